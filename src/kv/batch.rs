@@ -89,8 +89,17 @@ impl WriteBatch {
         writes: impl Iterator<Item = UnencodedWrite<'a>>,
     ) -> Option<Self> {
         let mut builder = WriteBatchBuilder::default();
-        writes.take_while(|write| builder.try_push(*write)).for_each(drop);
-        (builder.count > 0).then(|| builder.take_batch(first))
+        for write in writes {
+            let is_added = builder.try_push(write);
+            if !is_added {
+                break;
+            }
+        }
+
+        if builder.count == 0 {
+            return None;
+        }
+        Some(builder.take_batch(first))
     }
 
     /// Returns a batch of one transaction, which must have passed its [check](Transaction::check). The result may
@@ -146,7 +155,7 @@ impl UnencodedWrite<'_> {
     /// Returns an upper bound of the write's [`WriteOperation::payload_bytes`].
     pub(crate) fn pair_bytes_bound(&self) -> usize {
         match self {
-            Self::Command(change) => WriteOperation::Command(*change).payload_bytes(),
+            Self::Command(command) => WriteOperation::Command(*command).payload_bytes(),
             Self::Transaction(transaction) => transaction.encoded_length_bound(),
         }
     }
@@ -154,7 +163,7 @@ impl UnencodedWrite<'_> {
     /// Appends the write to `out`, in the encoding of [`WriteOperation::encode`].
     fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Command(change) => change.encode(out),
+            Self::Command(command) => command.encode(out),
             Self::Transaction(transaction) => {
                 out.push(BATCHED_TRANSACTION_TAG);
                 let encoded = codec::encode_into(transaction, out, usize::MAX);
@@ -179,13 +188,14 @@ impl WriteBatchBuilder {
     /// Adds a write. Returns `false`, and adds nothing, if the batch might then exceed its limits.
     pub(crate) fn try_push(&mut self, write: UnencodedWrite<'_>) -> bool {
         let bytes = self.commands.len() + write.pair_bytes_bound() + WRITE_OPERATION_OVERHEAD_BYTES;
-        let has_room = self.count < WRITES_PER_BATCH_MAX && bytes <= BATCH_BYTES_MAX;
-        if has_room {
-            write.encode(&mut self.commands);
-            self.count += 1;
-            self.transactions += usize::from(matches!(write, UnencodedWrite::Transaction(_)));
+        if self.count >= WRITES_PER_BATCH_MAX || bytes > BATCH_BYTES_MAX {
+            return false;
         }
-        has_room
+
+        write.encode(&mut self.commands);
+        self.count += 1;
+        self.transactions += usize::from(matches!(write, UnencodedWrite::Transaction(_)));
+        true
     }
 
     /// Returns the collected writes as a batch that is numbered from `first` on, and empties the builder. There must be

@@ -95,13 +95,15 @@ impl CachedReply {
 
     /// Returns the result of a transaction, or `None` if this is not a valid result of a transaction.
     pub(super) fn to_transaction_result(self) -> Option<Result<Transacted, Aborted>> {
-        let position = |number: u64| usize::try_from(number).ok();
         Some(match (self.kind, self.first, self.second) {
             (9, version, number) => Ok(Transacted::Done { version, number: number.cast_signed() }),
-            (10, condition, current) => Ok(Transacted::Unmet { condition: position(condition)?, current }),
+            (10, condition, current) => {
+                Ok(Transacted::Unmet { condition: usize::try_from(condition).ok()?, current })
+            }
             (11, step, reason) => {
-                let why = *ABORT_REASONS.get(position(reason.checked_sub(1)?)?)?;
-                Err(Aborted { step: position(step)?, why })
+                let position = usize::try_from(reason.checked_sub(1)?).ok()?;
+                let why = *ABORT_REASONS.get(position)?;
+                Err(Aborted { step: usize::try_from(step).ok()?, why })
             }
             _ => return None,
         })
@@ -109,7 +111,7 @@ impl CachedReply {
 
     /// Returns whether a snapshot of the format `version` may contain this reply.
     pub(super) fn is_valid_in_format(self, version: u8) -> bool {
-        self.to_reply().is_some()
-            || version > FIRST_SNAPSHOT_FORMAT_VERSION && self.to_transaction_result().is_some()
+        let allows_transactions = version > FIRST_SNAPSHOT_FORMAT_VERSION;
+        self.to_reply().is_some() || (allows_transactions && self.to_transaction_result().is_some())
     }
 }

@@ -29,20 +29,19 @@ const WRITE_CANCELLATION_KEY_BYTES_MAX: usize = 256;
 impl Transaction {
     /// Returns the cancellation for a write of `key`. Any client that may write the key may also send the cancellation.
     pub(crate) fn cancellation_of(key: &[u8]) -> Self {
-        Self::new().when(Condition::at(
-            key.get(..WRITE_CANCELLATION_KEY_BYTES_MAX).unwrap_or(key),
-            IMPOSSIBLE_KEY_VERSION,
-        ))
+        let shortened_key = key.get(..WRITE_CANCELLATION_KEY_BYTES_MAX).unwrap_or(key);
+        Self::new().when(Condition::at(shortened_key, IMPOSSIBLE_KEY_VERSION))
     }
 
     /// Returns whether this transaction has the form of a cancellation.
     pub(crate) fn cancels_in_doubt_write(&self) -> bool {
-        matches!(self.parts(), ([Condition::At { key, version: IMPOSSIBLE_KEY_VERSION }], []) if key.len() <= WRITE_CANCELLATION_KEY_BYTES_MAX)
+        let ([Condition::At { key, version }], []) = self.parts() else { return false };
+        *version == IMPOSSIBLE_KEY_VERSION && key.len() <= WRITE_CANCELLATION_KEY_BYTES_MAX
     }
 
     /// Returns the key of the first step, or the start of its range. Returns `None` if there are no steps.
     pub(crate) fn first_written_key(&self) -> Option<&[u8]> {
-        Some(match self.parts().1.first()? {
+        Some(match self.steps.first()? {
             TransactionWriteStep::Put { key, .. }
             | TransactionWriteStep::Append { key, .. }
             | TransactionWriteStep::Delete { key }
@@ -58,7 +57,10 @@ impl Transaction {
 impl WriteOperation<'_> {
     /// Returns whether this write has the form of a cancellation.
     pub(crate) fn cancels_in_doubt_write(&self) -> bool {
-        matches!(self, Self::Transaction(it) if it.step_count == 0 && Transaction::from(*it).cancels_in_doubt_write())
+        let Self::Transaction(transaction) = self else { return false };
+
+        // Check for steps first, so that ordinary transactions are not copied.
+        transaction.step_count == 0 && Transaction::from(*transaction).cancels_in_doubt_write()
     }
 }
 
@@ -66,9 +68,14 @@ impl StateMachine {
     /// Returns the outcome of a request whose sequence number was executed before, so that the leader can answer a
     /// retry without appending an entry. Returns `None` if the session has no reply for that number.
     pub(crate) fn cached_outcome(&self, request: &Request) -> Option<ApplyOutcome> {
-        request.owner_and_request_id().filter(|(_, id)| self.sessions.has_executed(*id))?;
+        let (_, id) = request.owner_and_request_id()?;
+        if !self.sessions.has_executed(id) {
+            return None;
+        }
+
+        // Apply the request to a throwaway clone. The session alone answers a retry, so the clone needs no pairs.
         let next = Position { index: self.applied.index.next(), term: self.applied.term };
-        let mut sessions = Self { pairs: PairStore::default(), ..self.clone() };
-        sessions.apply(next, Proposal { at: self.log_time, request: request.clone() }).ok()
+        let mut trial = Self { pairs: PairStore::default(), ..self.clone() };
+        trial.apply(next, Proposal { at: self.log_time, request: request.clone() }).ok()
     }
 }

@@ -13,6 +13,12 @@ use super::command::{Command, WriteFingerprint};
 use super::limits::{LimitError, Limits};
 use crate::codec::{ZeroCopyDecoder, put_length_prefixed, put_varint};
 
+// The bincode tags of the variants of `Command`.
+const PUT_TAG: u64 = 0;
+const APPEND_TAG: u64 = 1;
+const DELETE_TAG: u64 = 2;
+const COMPARE_AND_PUT_TAG: u64 = 3;
+
 /// A [`Command`] that borrows its key and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CommandRef<'a> {
@@ -30,6 +36,19 @@ pub(crate) enum MapCommandKind {
     Append,
     Delete,
     CompareAndPut { version: u64 },
+}
+
+impl MapCommandKind {
+    /// Returns the bincode tag of the corresponding variant of [`Command`].
+    #[inline]
+    fn tag(self) -> u64 {
+        match self {
+            Self::Put => PUT_TAG,
+            Self::Append => APPEND_TAG,
+            Self::Delete => DELETE_TAG,
+            Self::CompareAndPut { .. } => COMPARE_AND_PUT_TAG,
+        }
+    }
 }
 
 impl<'a> From<&'a Command> for CommandRef<'a> {
@@ -67,10 +86,10 @@ impl<'a> CommandRef<'a> {
         let key = rest.read_length_prefixed()?;
 
         let verb = match tag {
-            0 => MapCommandKind::Put,
-            1 => MapCommandKind::Append,
-            2 => MapCommandKind::Delete,
-            3 => MapCommandKind::CompareAndPut { version: rest.read_varint()? },
+            PUT_TAG => MapCommandKind::Put,
+            APPEND_TAG => MapCommandKind::Append,
+            DELETE_TAG => MapCommandKind::Delete,
+            COMPARE_AND_PUT_TAG => MapCommandKind::CompareAndPut { version: rest.read_varint()? },
             _ => return None,
         };
 
@@ -80,12 +99,8 @@ impl<'a> CommandRef<'a> {
 
     /// Appends the command to `out`, in the bincode encoding of a [`Command`].
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.push(match self.verb {
-            MapCommandKind::Put => 0,
-            MapCommandKind::Append => 1,
-            MapCommandKind::Delete => 2,
-            MapCommandKind::CompareAndPut { .. } => 3,
-        });
+        // A number as small as a tag is encoded in one byte.
+        out.push(self.verb.tag() as u8);
 
         put_length_prefixed(out, self.key);
         if let MapCommandKind::CompareAndPut { version } = self.verb {
@@ -98,17 +113,17 @@ impl<'a> CommandRef<'a> {
 
     /// Returns a checksum of the command's kind, expected version, key and value.
     pub(super) fn fingerprint(&self) -> WriteFingerprint {
-        let (kind, version) = match self.verb {
-            MapCommandKind::Put => (0, 0),
-            MapCommandKind::Append => (1, 0),
-            MapCommandKind::Delete => (2, 0),
-            MapCommandKind::CompareAndPut { version } => (3, version),
+        let version = match self.verb {
+            MapCommandKind::CompareAndPut { version } => version,
+            MapCommandKind::Put | MapCommandKind::Append | MapCommandKind::Delete => 0,
         };
-        let sum = hash_bytes(
-            hash_bytes(folded_multiply(kind ^ HASH_CONSTANTS[0], version ^ HASH_CONSTANTS[1]), self.key),
-            self.value,
-        );
-        WriteFingerprint((sum ^ sum >> 32) as u32)
+
+        let sum = folded_multiply(self.verb.tag() ^ HASH_CONSTANTS[0], version ^ HASH_CONSTANTS[1]);
+        let sum = hash_bytes(sum, self.key);
+        let sum = hash_bytes(sum, self.value);
+
+        // Fold the 64 bits into 32.
+        WriteFingerprint((sum ^ (sum >> 32)) as u32)
     }
 
     /// Checks the lengths of the key and the value against `limits`. See [`Command::check`].
@@ -144,7 +159,7 @@ fn hash_bytes(mut sum: u64, bytes: &[u8]) -> u64 {
     for block in blocks.iter() {
         add(u128::from_le_bytes(*block));
     }
-    add(rest.iter().fold(0, |block, byte| block << 8 | u128::from(*byte)));
+    add(rest.iter().fold(0, |block, byte| (block << 8) | u128::from(*byte)));
 
     folded_multiply(sum ^ HASH_CONSTANTS[2], bytes.len() as u64 ^ HASH_CONSTANTS[0])
 }

@@ -21,6 +21,26 @@ use super::transaction::{
 };
 use crate::codec::ZeroCopyDecoder;
 
+// The bincode tags of the variants of `TransactionWriteStep`.
+const PUT_TAG: u64 = 0;
+const APPEND_TAG: u64 = 1;
+const DELETE_TAG: u64 = 2;
+const ADD_TAG: u64 = 3;
+const INSERT_TAG: u64 = 4;
+const CLEAR_TAG: u64 = 5;
+const TOUCH_TAG: u64 = 6;
+const REPLACE_TAG: u64 = 7;
+
+// The bincode tags of the variants of `Condition`.
+const AT_TAG: u64 = 0;
+const PRESENT_TAG: u64 = 1;
+const HOLDS_TAG: u64 = 2;
+const COUNT_TAG: u64 = 3;
+
+// The bincode tags of the variants of `Keys`.
+const PREFIX_TAG: u64 = 0;
+const RANGE_TAG: u64 = 1;
+
 /// The bytes of a well-formed [`Transaction`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TransactionRef<'a> {
@@ -72,20 +92,29 @@ impl<'a> TransactionRef<'a> {
     /// Validates the transaction at the front of `rest`, and advances past it. Returns `None` if it is malformed.
     pub(super) fn read(rest: &mut ZeroCopyDecoder<'a>) -> Option<Self> {
         let start = rest.0;
+
+        // Validate the conditions without copying their keys and values.
         let mut counted = 0_u32;
-        for _ in 0..decode_clause_count(rest)? {
-            counted = counted.saturating_add(decode_condition(rest, |_| Bytes::new())?.counted_pairs_max());
+        for _ in 0..decode_part_count(rest)? {
+            let condition = decode_condition(rest, |_| Bytes::new())?;
+            counted = counted.saturating_add(condition.counted_pairs_max());
         }
-        let step_count = decode_clause_count(rest)?;
+
+        // Validate the steps, and remember where they begin.
+        let step_count = decode_part_count(rest)?;
         let steps_at = start.len() - rest.0.len();
-        (0..step_count).try_for_each(|_| TransactionStepRef::read(rest).map(drop))?;
-        Some(Self { bytes: start.get(..start.len() - rest.0.len())?, steps_at, step_count, counted })
+        for _ in 0..step_count {
+            TransactionStepRef::read(rest)?;
+        }
+
+        let length = start.len() - rest.0.len();
+        Some(Self { bytes: start.get(..length)?, steps_at, step_count, counted })
     }
 
     /// Decodes the conditions in order, copying their keys and values.
     pub(crate) fn conditions(&self) -> impl Iterator<Item = Condition> + use<'a> {
         let mut rest = ZeroCopyDecoder(self.bytes);
-        (0..decode_clause_count(&mut rest).unwrap_or(0))
+        (0..decode_part_count(&mut rest).unwrap_or(0))
             .map_while(move |_| decode_condition(&mut rest, Bytes::copy_from_slice))
     }
 
@@ -102,23 +131,17 @@ impl<'a> TransactionRef<'a> {
 
     /// Returns whether the transaction has more conditions and steps than clusters before version 5 accept.
     pub(crate) fn is_wide(&self) -> bool {
-        let conditions = decode_clause_count(&mut ZeroCopyDecoder(self.bytes)).unwrap_or(0);
+        let conditions = decode_part_count(&mut ZeroCopyDecoder(self.bytes)).unwrap_or(0);
         conditions + self.step_count > NARROW_TRANSACTION_PARTS_MAX
     }
 
     /// Returns whether [`Transaction::check`] is sure to pass. This test is quick but conservative: after `false`, the
     /// full check may still pass.
     pub(super) fn is_surely_within_limits(&self, limits: &Limits) -> bool {
-        let key_bytes = limits.key_bytes as usize;
-        let value_bytes = limits.value_bytes as usize;
-        let fits = |TransactionStepRef { verb, key, value, .. }| {
-            let added = if verb == StepKind::Insert { PUSHED_KEY_SUFFIX_DIGITS } else { 0 };
-            matches!(verb, StepKind::Clear(_))
-                || (1..=key_bytes).contains(&(key.len() + added)) && value.len() <= value_bytes
-        };
+        // If all conditions together are within the limit for a single one, then both limits on counting hold.
         self.counted <= PAIRS_COUNTED_OR_CLEARED_MAX
             && self.bytes.len() <= limits.transaction_bytes_max()
-            && self.steps().all(fits)
+            && self.steps().all(|step| step.is_within_limits(limits))
     }
 
     /// Checks the transaction against `limits`, like [`Transaction::check`]. Only a doubtful transaction is copied.
@@ -144,25 +167,38 @@ impl<'a> TransactionStepRef<'a> {
         let tag = rest.read_varint()?;
 
         // A clear begins with a range. Every other step begins with a key.
-        if tag == 5 {
+        if tag == CLEAR_TAG {
             let (key, end) = decode_key_range(rest)?;
             return Some(Self { verb: StepKind::Clear(end), key, value: &[], ttl_ms: None });
         }
 
         let key = rest.read_length_prefixed()?;
         let (verb, value, has_ttl) = match tag {
-            0 => (StepKind::Put, rest.read_length_prefixed()?, true),
-            1 => (StepKind::Append, rest.read_length_prefixed()?, false),
-            2 => (StepKind::Delete, &[][..], false),
-            3 => (StepKind::Add { by: rest.read_zigzag_varint()? }, &[][..], true),
-            4 => (StepKind::Insert, rest.read_length_prefixed()?, true),
-            6 => (StepKind::Touch, &[][..], true),
-            7 => (StepKind::Replace, rest.read_length_prefixed()?, false),
+            PUT_TAG => (StepKind::Put, rest.read_length_prefixed()?, true),
+            APPEND_TAG => (StepKind::Append, rest.read_length_prefixed()?, false),
+            DELETE_TAG => (StepKind::Delete, &[][..], false),
+            ADD_TAG => (StepKind::Add { by: rest.read_zigzag_varint()? }, &[][..], true),
+            INSERT_TAG => (StepKind::Insert, rest.read_length_prefixed()?, true),
+            TOUCH_TAG => (StepKind::Touch, &[][..], true),
+            REPLACE_TAG => (StepKind::Replace, rest.read_length_prefixed()?, false),
             _ => return None,
         };
 
         let ttl_ms = if has_ttl { rest.read_option(ZeroCopyDecoder::read_varint)? } else { None };
         Some(Self { verb, key, value, ttl_ms })
+    }
+
+    /// Returns whether the step's key and value have allowed lengths. The bounds of a clear are not limited.
+    #[inline]
+    fn is_within_limits(&self, limits: &Limits) -> bool {
+        if matches!(self.verb, StepKind::Clear(_)) {
+            return true;
+        }
+
+        let suffix = if self.verb == StepKind::Insert { PUSHED_KEY_SUFFIX_DIGITS } else { 0 };
+        let key_length = self.key.len() + suffix;
+        (1..=limits.key_bytes as usize).contains(&key_length)
+            && self.value.len() <= limits.value_bytes as usize
     }
 
     /// Returns the total length in bytes of the step's keys and value.
@@ -200,36 +236,39 @@ impl KeyRangeEnd<'_> {
 }
 
 /// Decodes the number of conditions or of steps. Returns `None` if it is malformed or over the limit.
-fn decode_clause_count(rest: &mut ZeroCopyDecoder<'_>) -> Option<usize> {
+fn decode_part_count(rest: &mut ZeroCopyDecoder<'_>) -> Option<usize> {
     const { assert!(CONDITIONS_MAX == STEPS_MAX) };
     usize::try_from(rest.read_varint()?).ok().filter(|count| *count <= STEPS_MAX)
 }
 
 /// Decodes [`Keys`] as the start of the range, or its prefix, and its end.
 fn decode_key_range<'a>(rest: &mut ZeroCopyDecoder<'a>) -> Option<(&'a [u8], KeyRangeEnd<'a>)> {
-    match (rest.read_varint()?, rest.read_length_prefixed()?) {
-        (0, prefix) => Some((prefix, KeyRangeEnd::WithPrefix)),
-        (1, start) => {
-            Some((start, KeyRangeEnd::Before(rest.read_option(ZeroCopyDecoder::read_length_prefixed)?)))
-        }
-        _ => None,
-    }
+    let tag = rest.read_varint()?;
+    let start = rest.read_length_prefixed()?;
+    let end = match tag {
+        PREFIX_TAG => KeyRangeEnd::WithPrefix,
+        RANGE_TAG => KeyRangeEnd::Before(rest.read_option(ZeroCopyDecoder::read_length_prefixed)?),
+        _ => return None,
+    };
+    Some((start, end))
 }
 
 /// Decodes a [`Condition`]. `copy` converts each key and value into owned bytes. A caller that only validates the
 /// condition passes a function that returns empty bytes.
 fn decode_condition(rest: &mut ZeroCopyDecoder<'_>, copy: impl Fn(&[u8]) -> Bytes) -> Option<Condition> {
     Some(match rest.read_varint()? {
-        0 => Condition::At { key: copy(rest.read_length_prefixed()?), version: rest.read_varint()? },
-        1 => Condition::Present { key: copy(rest.read_length_prefixed()?) },
-        2 => Condition::Holds {
+        AT_TAG => Condition::At { key: copy(rest.read_length_prefixed()?), version: rest.read_varint()? },
+        PRESENT_TAG => Condition::Present { key: copy(rest.read_length_prefixed()?) },
+        HOLDS_TAG => Condition::Holds {
             key: copy(rest.read_length_prefixed()?),
             value: copy(rest.read_length_prefixed()?),
         },
-        3 => {
+        COUNT_TAG => {
             let (start, end) = decode_key_range(rest)?;
-            let pairs = u32::try_from(rest.read_varint()?).ok()?..=u32::try_from(rest.read_varint()?).ok()?;
-            Condition::Count { keys: end.into_keys(copy(start), copy), pairs, since: rest.read_varint()? }
+            let pairs_min = u32::try_from(rest.read_varint()?).ok()?;
+            let pairs_max = u32::try_from(rest.read_varint()?).ok()?;
+            let keys = end.into_keys(copy(start), copy);
+            Condition::Count { keys, pairs: pairs_min..=pairs_max, since: rest.read_varint()? }
         }
         _ => return None,
     })

@@ -64,15 +64,16 @@ impl StateMachine {
     ///
     /// Does nothing if the key's expiry time differs from the saved one, or cannot be read.
     pub(crate) fn restore_leased_key(&mut self, (key, end): &LeasedKeyExpiry) {
-        if self.pairs.clone_allowing_blocking_reads().expiry(key).is_ok_and(|found| found == Some(*end)) {
+        let found = self.pairs.clone_allowing_blocking_reads().expiry(key);
+        if found.is_ok_and(|found| found == Some(*end)) {
             self.pairs.mark_leased(key, *end);
         }
     }
 
-    /// Returns the number of tick entries that it takes to remove all keys that have expired by `now`, up to a maximum.
+    /// Returns the number of tick entries needed to remove all keys that have expired by `now`, up to `ticks_max`.
     /// If counting them needs a table that cannot be read at once, assumes that every key with a TTL has expired.
-    pub(crate) fn expiry_ticks_needed(&self, now: LogTime, most: usize) -> usize {
-        let keys_max = self.keys_with_ttl_count().min(most * KEYS_EXPIRED_PER_TICK_MAX);
+    pub(crate) fn expiry_ticks_needed(&self, now: LogTime, ticks_max: usize) -> usize {
+        let keys_max = self.keys_with_ttl_count().min(ticks_max * KEYS_EXPIRED_PER_TICK_MAX);
         let keys = self.pairs.expired_keys(now, keys_max).map_or(keys_max, |keys| keys.len());
         keys.div_ceil(KEYS_EXPIRED_PER_TICK_MAX)
     }

@@ -22,6 +22,10 @@ pub const VALUE_BYTES_MAX: u32 = 1024 * 1024;
 /// The smallest [`Limits::window`] that any cluster may have. A client may keep this many writes in flight without
 /// knowing the cluster's window.
 pub const SESSION_WINDOW_MIN: u32 = 1_024;
+/// The largest [`Limits::window`] that any cluster may have.
+const SESSION_WINDOW_MAX: u64 = 16 * 1024;
+/// The largest [`Limits::sessions`] that any cluster may have.
+const SESSIONS_MAX: u64 = 1024 * 1024;
 
 /// The maximum number of bytes that encoding adds to the key and value of a [`Proposal`](super::Proposal).
 const PROPOSAL_OVERHEAD_BYTES: usize = 96;
@@ -91,9 +95,9 @@ impl Limits {
         let ranges = [
             ("key_bytes", u64::from(self.key_bytes), 1, u64::from(KEY_BYTES_MAX)),
             ("value_bytes", u64::from(self.value_bytes), 1, u64::from(VALUE_BYTES_MAX)),
-            ("sessions", u64::from(self.sessions), 1, 1024 * 1024),
+            ("sessions", u64::from(self.sessions), 1, SESSIONS_MAX),
             ("session_ttl_ms", self.session_ttl_ms, 1, u64::MAX),
-            ("window", u64::from(self.window), u64::from(window_min), 16 * 1024),
+            ("window", u64::from(self.window), u64::from(window_min), SESSION_WINDOW_MAX),
         ];
 
         for (limit, found, min, max) in ranges {

@@ -161,10 +161,12 @@ impl StateMachine {
         mut observer: impl FnMut(&[u8], KeyEffect<'_>),
     ) -> Result<ApplyOutcome, ApplyError> {
         // Writes have a zero-copy decoder. Other requests are rare, and go through serde.
-        Ok(match WriteRef::read_proposal(bytes, &self.limits) {
-            Some((at, write)) => self.apply_write(position, at, write, &mut observer)?,
-            None => self.apply_decoded(position, Proposal::decode(bytes, &self.limits)?, &mut observer)?,
-        })
+        if let Some((at, write)) = WriteRef::read_proposal(bytes, &self.limits) {
+            return Ok(self.apply_write(position, at, write, &mut observer)?);
+        }
+
+        let proposal = Proposal::decode(bytes, &self.limits)?;
+        Ok(self.apply_decoded(position, proposal, &mut observer)?)
     }
 
     /// Applies the write at `offset` of `span`, counted from 0, and calls `observer` for each key that changes.
@@ -201,20 +203,20 @@ impl StateMachine {
         self.advance_time(position, at, operation.keys_expired_max(), observer)?;
 
         match operation {
-            WriteOperation::Command(change) => self.execute_command(owner, id, change, observer),
+            WriteOperation::Command(command) => self.execute_command(owner, id, command, observer),
             WriteOperation::Transaction(transaction) => self.execute_transaction(
                 owner,
                 id,
                 transaction.fingerprint(),
-                |pairs, version, now, limits| match pairs.transact_in_place(
-                    transaction,
-                    version,
-                    now,
-                    limits,
-                    observer,
-                )? {
-                    Some(transacted) => Ok(Ok(transacted)),
-                    None => pairs.transact_on_overlay(&transaction.into(), version, now, limits, observer),
+                |pairs, version, now, limits| {
+                    // Simple transactions run straight from their bytes. Others are copied, and run on an overlay.
+                    let in_place = pairs.transact_in_place(transaction, version, now, limits, observer)?;
+                    match in_place {
+                        Some(transacted) => Ok(Ok(transacted)),
+                        None => {
+                            pairs.transact_on_overlay(&transaction.into(), version, now, limits, observer)
+                        }
+                    }
                 },
             ),
         }
@@ -231,14 +233,14 @@ impl StateMachine {
         &mut self,
         position: Position,
         at: LogTime,
-        ended_most: usize,
+        expired_keys_max: usize,
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<()> {
         self.advance_to_next_entry(position);
         self.log_time = self.log_time.max(at);
 
         self.sessions.expire_idle(self.log_time, &self.limits);
-        self.pairs.remove_expired(self.log_time, ended_most, observer)
+        self.pairs.remove_expired(self.log_time, expired_keys_max, observer)
     }
 
     /// Skips a committed entry that carries no proposal, such as a leader's no-op or the bootstrap entry.
@@ -277,10 +279,8 @@ impl StateMachine {
     /// Opens a session whose id is the index of the current entry.
     fn open_session(&mut self, owner: SessionOwner) -> ApplyOutcome {
         let session = SessionId(self.applied.index.0);
-        match self.sessions.open(session, owner, self.log_time, &self.limits) {
-            true => ApplyOutcome::Opened { session },
-            false => ApplyOutcome::TableFull,
-        }
+        let is_opened = self.sessions.open(session, owner, self.log_time, &self.limits);
+        if is_opened { ApplyOutcome::Opened { session } } else { ApplyOutcome::TableFull }
     }
 
     fn close_session(&mut self, owner: SessionOwner, session: SessionId) -> ApplyOutcome {
@@ -295,14 +295,16 @@ impl StateMachine {
         &mut self,
         owner: SessionOwner,
         id: RequestId,
-        change: CommandRef<'_>,
+        command: CommandRef<'_>,
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<ApplyOutcome> {
         let version = self.applied.index.0;
-        let run =
-            |pairs: &mut PairStore, limits: &Limits| pairs.execute_command(change, version, limits, observer);
+        let run = |pairs: &mut PairStore, limits: &Limits| {
+            pairs.execute_command(command, version, limits, observer)
+        };
 
-        Ok(match self.execute_once(owner, id, change.fingerprint(), |kept| kept.to_reply(), run)? {
+        let executed = self.execute_once(owner, id, command.fingerprint(), CachedReply::to_reply, run)?;
+        Ok(match executed {
             Ok((at, reply)) if at == self.applied.index => ApplyOutcome::Executed { at, reply },
             Ok((at, reply)) => ApplyOutcome::Duplicate { at, reply },
             Err(reason) => ApplyOutcome::Refused { reason },
@@ -327,7 +329,7 @@ impl StateMachine {
 
         // Only a transaction can set a TTL. The counter shows whether this one did.
         let ttls_set = self.pairs.ttls.set_count;
-        let executed = self.execute_once(owner, id, fingerprint, |kept| kept.to_transaction_result(), run)?;
+        let executed = self.execute_once(owner, id, fingerprint, CachedReply::to_transaction_result, run)?;
         if self.pairs.ttls.set_count != ttls_set {
             self.last_ttl_write = self.applied.index;
         }
@@ -351,28 +353,31 @@ impl StateMachine {
         recall: impl FnOnce(CachedReply) -> Option<R>,
         run: impl FnOnce(&mut PairStore, &Limits) -> ReadResult<R>,
     ) -> ReadResult<Result<(Index, R), SessionError>> {
-        Ok(match self.sessions.begin_request(owner, id, self.log_time, &self.limits) {
-            Err(reason) => Err(reason),
-            // Another request has used this sequence number, and its reply must not go to this client.
-            Ok((Some(executed), _)) if executed.has_different_fingerprint(fingerprint) => {
-                Err(SessionError::NumberTaken)
-            }
-            // The request is a retry.
-            Ok((Some(ExecutedRequest { at, reply, .. }), _)) => {
-                sometimes!("a duplicate write was answered from its session");
-                recall(reply).map(|result| (at, result)).ok_or(SessionError::NumberTaken)
-            }
-            // The request is new.
-            Ok((None, vacancy)) => {
-                let at = self.applied.index;
-                let result = run(&mut self.pairs, &self.limits)?;
+        let (executed, slot) = match self.sessions.begin_request(owner, id, self.log_time, &self.limits) {
+            Ok(found) => found,
+            Err(reason) => return Ok(Err(reason)),
+        };
 
-                let reply = result.into();
-                let fingerprint = Some(fingerprint);
-                vacancy.record(ExecutedRequest { sequence: id.sequence, at, reply, fingerprint });
-                Ok((at, result))
+        if let Some(executed) = executed {
+            // If another request has used this sequence number, its reply must not go to this client.
+            if executed.has_different_fingerprint(fingerprint) {
+                return Ok(Err(SessionError::NumberTaken));
             }
-        })
+
+            sometimes!("a duplicate write was answered from its session");
+            return Ok(match recall(executed.reply) {
+                Some(result) => Ok((executed.at, result)),
+                None => Err(SessionError::NumberTaken),
+            });
+        }
+
+        // The request is new. Execute it, and cache the result for any retry.
+        let at = self.applied.index;
+        let result = run(&mut self.pairs, &self.limits)?;
+        let reply = result.into();
+        let fingerprint = Some(fingerprint);
+        slot.record(ExecutedRequest { sequence: id.sequence, at, reply, fingerprint });
+        Ok(Ok((at, result)))
     }
 
     /// Returns the position of the last applied entry, or [`Position::ZERO`] before the first.

@@ -20,6 +20,8 @@ use super::store::ttl::KEYS_EXPIRED_PER_WRITE_MAX;
 use super::transaction::{Condition, Transact, TransactionLimitError};
 use crate::codec::{ZeroCopyDecoder, put_varint};
 
+/// The maximum length of a number in bincode's variable-length encoding: a marker byte and eight more.
+const VARINT_BYTES_MAX: usize = 9;
 /// The bincode tag of [`Request::Write`].
 const WRITE_REQUEST_TAG: u8 = 2;
 /// The bincode tag of [`Request::Transact`].
@@ -27,11 +29,13 @@ const TRANSACT_REQUEST_TAG: u8 = 4;
 /// The byte that precedes a transaction in a batch or a span. A command begins with its own tag, 0 to 3.
 pub(super) const BATCHED_TRANSACTION_TAG: u8 = 4;
 /// The maximum number of bytes that encoding adds to [`WriteOperation::payload_bytes`]: a tag, two lengths and a
-/// version. Each number takes up to 9 bytes.
-pub(super) const WRITE_OPERATION_OVERHEAD_BYTES: usize = 1 + 3 * 9;
+/// version.
+pub(super) const WRITE_OPERATION_OVERHEAD_BYTES: usize = 1 + 3 * VARINT_BYTES_MAX;
 /// The maximum number of bytes that encoding adds to a write that is alone in a proposal, or first in a span. Such a
 /// write also carries the log time, a tag or count of one byte, the owner, and the request id.
-pub(super) const ENCODED_WRITE_OVERHEAD_BYTES: usize = 9 + (1 + 16 + 3 * 9) + WRITE_OPERATION_OVERHEAD_BYTES;
+pub(super) const ENCODED_WRITE_OVERHEAD_BYTES: usize = VARINT_BYTES_MAX
+    + (1 + size_of::<SessionOwner>() + 3 * VARINT_BYTES_MAX)
+    + WRITE_OPERATION_OVERHEAD_BYTES;
 
 /// The change that a write makes: a command on one key, or a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +68,7 @@ impl<'a> WriteOperation<'a> {
     /// Appends the operation to `out`, in the encoding of a batch or a span.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Command(change) => change.encode(out),
+            Self::Command(command) => command.encode(out),
             Self::Transaction(transaction) => {
                 out.push(BATCHED_TRANSACTION_TAG);
                 out.extend_from_slice(transaction.bytes);
@@ -79,7 +83,7 @@ impl<'a> WriteOperation<'a> {
     /// Returns the length in bytes of a command's key and value, or of a whole encoded transaction.
     pub(super) fn payload_bytes(&self) -> usize {
         match self {
-            Self::Command(change) => change.key.len() + change.value.len(),
+            Self::Command(command) => command.key.len() + command.value.len(),
             Self::Transaction(transaction) => transaction.bytes.len(),
         }
     }
@@ -88,7 +92,7 @@ impl<'a> WriteOperation<'a> {
     /// prefix, and a step that clears a range yields the start of the range.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let (key, steps) = match self {
-            Self::Command(change) => (Some(change.key), None),
+            Self::Command(command) => (Some(command.key), None),
             Self::Transaction(transaction) => (None, Some(transaction.steps())),
         };
         key.into_iter().chain(steps.into_iter().flatten().map(|step| step.key))
@@ -122,7 +126,7 @@ impl<'a> WriteOperation<'a> {
     /// Returns the checksum by which a session recognizes a retry. It equals [`Request::fingerprint`].
     pub(crate) fn fingerprint(&self) -> WriteFingerprint {
         match self {
-            Self::Command(change) => change.fingerprint(),
+            Self::Command(command) => command.fingerprint(),
             Self::Transaction(transaction) => transaction.fingerprint(),
         }
     }
@@ -130,7 +134,7 @@ impl<'a> WriteOperation<'a> {
     /// Checks the operation against `limits`, as far as is possible without the map.
     pub(crate) fn check(&self, limits: &Limits) -> Result<(), TransactionLimitError> {
         match self {
-            Self::Command(change) => Ok(change.check(limits)?),
+            Self::Command(command) => Ok(command.check(limits)?),
             Self::Transaction(transaction) => transaction.check(limits),
         }
     }
@@ -172,7 +176,7 @@ impl<'a> WriteRef<'a> {
 
         // The request's tag already identifies a transaction, so `BATCHED_TRANSACTION_TAG` is left out.
         match self.operation {
-            WriteOperation::Command(change) => change.encode(&mut out),
+            WriteOperation::Command(command) => command.encode(&mut out),
             WriteOperation::Transaction(transaction) => out.extend_from_slice(transaction.bytes),
         }
         out
@@ -182,8 +186,8 @@ impl<'a> WriteRef<'a> {
 impl From<WriteRef<'_>> for Request {
     fn from(WriteRef { owner, id, operation }: WriteRef<'_>) -> Self {
         match operation {
-            WriteOperation::Command(change) => {
-                Self::Write { owner, write: Write { id, command: change.into() } }
+            WriteOperation::Command(command) => {
+                Self::Write { owner, write: Write { id, command: command.into() } }
             }
             WriteOperation::Transaction(transaction) => {
                 Self::Transact { owner, transact: Transact { id, transaction: transaction.into() } }
@@ -196,7 +200,9 @@ impl From<WriteRef<'_>> for Request {
 pub(super) fn read_request_id(rest: &mut ZeroCopyDecoder<'_>) -> Option<(SessionOwner, RequestId)> {
     let owner = SessionOwner(rest.read_byte_array()?);
     let session = SessionId(rest.read_varint()?);
-    Some((owner, RequestId { session, sequence: rest.read_varint()?, acked_below: rest.read_varint()? }))
+    let sequence = rest.read_varint()?;
+    let acked_below = rest.read_varint()?;
+    Some((owner, RequestId { session, sequence, acked_below }))
 }
 
 /// Appends a session's owner and a request id to `out`.

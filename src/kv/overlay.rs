@@ -11,6 +11,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use raftmap_storage::table::TableError;
@@ -81,25 +82,46 @@ impl PairStore {
 
     /// Tests one condition. Returns `None` if it is met, and otherwise the version or count that was found instead.
     pub(super) fn check_condition(&self, condition: &Condition) -> ReadResult<Option<u64>> {
-        Ok(match condition {
-            Condition::At { key, version } => Some(self.version(key)?).filter(|current| current != version),
-            Condition::Present { key } => Some(self.version(key)?).filter(|current| *current == 0),
-            Condition::Holds { key, value } => match self.find(key)? {
-                Some(found) if found.value_length() == value.len() && *found.value()? == **value => None,
-                found => Some(found.map_or(0, |found| found.version())),
-            },
-            Condition::Count { keys, pairs, since } => {
-                let mut count = 0;
-                let mut too_new = None;
-                self.for_each_key(keys, None, |_, version| {
-                    count += 1;
-                    too_new = Some(version).filter(|version| version > since);
-                    // One pair over the bound is enough to show that there are too many.
-                    too_new.is_none() && count <= *pairs.end()
-                })?;
-                too_new.or((!pairs.contains(&count)).then_some(count.into()))
+        match condition {
+            Condition::At { key, version } => {
+                let current = self.version(key)?;
+                Ok(if current == *version { None } else { Some(current) })
             }
-        })
+            Condition::Present { key } => {
+                let is_present = self.version(key)? != 0;
+                Ok(if is_present { None } else { Some(0) })
+            }
+            Condition::Holds { key, value } => {
+                let Some(found) = self.find(key)? else { return Ok(Some(0)) };
+
+                // Compare the lengths first, because reading the value may need the disk.
+                let is_equal = found.value_length() == value.len() && *found.value()? == **value;
+                Ok(if is_equal { None } else { Some(found.version()) })
+            }
+            Condition::Count { keys, pairs, since } => self.check_count(keys, pairs, *since),
+        }
+    }
+
+    /// Tests a [`Condition::Count`]. Returns `None` if it is met, and otherwise the first version above `since`, or
+    /// the count that is outside `allowed`.
+    fn check_count(&self, keys: &Keys, allowed: &RangeInclusive<u32>, since: u64) -> ReadResult<Option<u64>> {
+        let mut count: u32 = 0;
+        let mut too_new = None;
+        self.for_each_key(keys, None, |_, version| {
+            count += 1;
+            if version > since {
+                too_new = Some(version);
+                return false;
+            }
+
+            // One pair over the bound is enough to show that there are too many.
+            count <= *allowed.end()
+        })?;
+
+        if too_new.is_some() {
+            return Ok(too_new);
+        }
+        Ok(if allowed.contains(&count) { None } else { Some(u64::from(count)) })
     }
 
     /// Executes a transaction atomically for the entry at index `version`, and calls `observer` for each changed key.
@@ -194,11 +216,11 @@ impl<'a> TransactionOverlay<'a> {
                 self.store(key, value.clone())
             }
             TransactionWriteStep::Touch { key, ttl_ms } => {
-                let is_there = self.contains_key(key)?;
-                if is_there {
+                let exists = self.contains_key(key)?;
+                if exists {
                     self.set_ttl(key, *ttl_ms);
                 }
-                self.number = is_there.into();
+                self.number = exists.into();
                 Ok(())
             }
             TransactionWriteStep::Clear { keys } => self.clear(keys),
@@ -227,9 +249,10 @@ impl<'a> TransactionOverlay<'a> {
 
     /// Returns whether `key` exists, taking pending changes into account.
     fn contains_key(&self, key: &[u8]) -> ReadResult<bool> {
-        self.changed
-            .get(key)
-            .map_or_else(|| Ok(self.pairs.find(key)?.is_some()), |changed| Ok(changed.is_some()))
+        match self.changed.get(key) {
+            Some(changed) => Ok(changed.is_some()),
+            None => Ok(self.pairs.find(key)?.is_some()),
+        }
     }
 
     /// Stores a value, unless it is too long. The total of all stored values is limited too, because repeated appends
@@ -252,19 +275,19 @@ impl<'a> TransactionOverlay<'a> {
     /// All clear steps together may examine `PAIRS_COUNTED_OR_CLEARED_MAX` keys. A key that is both in the map and in
     /// the overlay counts twice.
     fn clear(&mut self, keys: &Keys) -> Result<(), TransactionStepFailure> {
-        let room = (PAIRS_COUNTED_OR_CLEARED_MAX as usize).saturating_sub(self.examined);
+        let remaining = (PAIRS_COUNTED_OR_CLEARED_MAX as usize).saturating_sub(self.examined);
         // Collect the range's keys from the map, and then from the overlay. One key over the limit is enough to show
         // that there are too many.
         let mut candidates = Vec::new();
         self.pairs.for_each_key(keys, None, |key, _| {
             candidates.push(Bytes::copy_from_slice(key));
-            candidates.len() <= room
+            candidates.len() <= remaining
         })?;
         let changed = self.changed.range(Bytes::copy_from_slice(keys.start_key())..);
         let changed_keys = changed.map(|(key, _)| key.clone()).take_while(|key| keys.is_before_end(key));
-        candidates.extend(changed_keys.take(room + 1));
+        candidates.extend(changed_keys.take(remaining + 1));
 
-        if candidates.len() > room {
+        if candidates.len() > remaining {
             return Err(AbortReason::TooMany.into());
         }
         self.examined += candidates.len();

@@ -36,8 +36,7 @@ type StepPlan<'a> = SmallVec<[PlannedTransactionStep<'a>; 2]>;
 struct PlannedTransactionStep<'a> {
     key: Cow<'a, [u8]>,
     value: PlannedStepValue<'a>,
-    /// The key's new TTL in milliseconds, or that it has none. `None`: unchanged.
-    ttl_ms: Option<Option<u64>>,
+    ttl: PlannedStepTtl,
 }
 
 /// What one step does to its key's value.
@@ -45,6 +44,13 @@ enum PlannedStepValue<'a> {
     Kept,
     Stored(Cow<'a, [u8]>),
     Removed,
+}
+
+/// What one step does to its key's TTL.
+enum PlannedStepTtl {
+    Kept,
+    /// The key gets this TTL in milliseconds, or is left without a TTL if this is `None`.
+    Set(Option<u64>),
 }
 
 impl PairStore {
@@ -63,12 +69,12 @@ impl PairStore {
         }
 
         // Test the conditions. The last one may mark the transaction's TTLs as those of a lease: see `leftovers`.
-        let mut is_of_lease = false;
+        let mut has_lease_mark = false;
         for (position, condition) in transaction.conditions().enumerate() {
             if let Some(current) = self.check_condition(&condition)? {
                 return Ok(Some(Transacted::Unmet { condition: position, current }));
             }
-            is_of_lease = condition.is_lease_mark();
+            has_lease_mark = condition.is_lease_mark();
         }
 
         // A single clear.
@@ -89,21 +95,23 @@ impl PairStore {
 
         // Any other mix of steps.
         let Some((plan, number)) = self.plan_steps(transaction, version, limits)? else { return Ok(None) };
-        for PlannedTransactionStep { key, value, ttl_ms } in &plan {
+        for PlannedTransactionStep { key, value, ttl } in &plan {
             let has_existed = match value {
                 PlannedStepValue::Kept => true,
                 PlannedStepValue::Stored(value) => self.put_and_notify(key, value, version, observer)?,
                 PlannedStepValue::Removed => self.delete_and_notify(key, observer)?,
             };
-            let Some(ttl_ms) = ttl_ms else { continue };
+
+            let PlannedStepTtl::Set(ttl_ms) = ttl else { continue };
             let end = ttl_ms.map(|ttl| LogTime(now.0.saturating_add(ttl)));
             self.set_expiry(key, has_existed, end)?;
             if let Some(end) = end
-                && is_of_lease
+                && has_lease_mark
             {
                 self.mark_leased(key, end);
             }
         }
+
         Ok(Some(Transacted::Done { version, number }))
     }
 
@@ -120,22 +128,28 @@ impl PairStore {
         let mut stored = 0;
 
         for (position, TransactionStepRef { verb, key, value, ttl_ms }) in transaction.steps().enumerate() {
-            let (value, ttl_ms) = match verb {
-                StepKind::Put | StepKind::Insert => (PlannedStepValue::Stored(value.into()), Some(ttl_ms)),
-                StepKind::Replace => (PlannedStepValue::Stored(value.into()), None),
-                StepKind::Delete => (PlannedStepValue::Removed, None),
+            let (value, ttl) = match verb {
+                StepKind::Put | StepKind::Insert => {
+                    (PlannedStepValue::Stored(value.into()), PlannedStepTtl::Set(ttl_ms))
+                }
+                StepKind::Replace => (PlannedStepValue::Stored(value.into()), PlannedStepTtl::Kept),
+                // Removing a pair removes its TTL too.
+                StepKind::Delete => (PlannedStepValue::Removed, PlannedStepTtl::Kept),
                 StepKind::Add { by } => {
                     let found = self.value(key)?;
                     let Ok(sum) = add_to_decimal(found.as_deref(), by) else { return Ok(None) };
                     number = sum;
-                    (
-                        PlannedStepValue::Stored(number.to_string().into_bytes().into()),
-                        found.is_none().then_some(ttl_ms),
-                    )
+
+                    // The TTL applies only if this step creates the key.
+                    let ttl =
+                        if found.is_none() { PlannedStepTtl::Set(ttl_ms) } else { PlannedStepTtl::Kept };
+                    (PlannedStepValue::Stored(sum.to_string().into_bytes().into()), ttl)
                 }
                 StepKind::Touch => {
-                    number = self.find(key)?.is_some().into();
-                    (PlannedStepValue::Kept, (number == 1).then_some(ttl_ms))
+                    let exists = self.find(key)?.is_some();
+                    number = i64::from(exists);
+                    let ttl = if exists { PlannedStepTtl::Set(ttl_ms) } else { PlannedStepTtl::Kept };
+                    (PlannedStepValue::Kept, ttl)
                 }
                 StepKind::Append | StepKind::Clear(_) => return Ok(None),
             };
@@ -148,17 +162,21 @@ impl PairStore {
                 stored += value.len() as u64;
             }
 
-            let key = match verb == StepKind::Insert {
-                true => Vec::from(pushed_key(key, version, position)).into(),
-                false => key.into(),
+            let key = if verb == StepKind::Insert {
+                Cow::Owned(Vec::from(pushed_key(key, version, position)))
+            } else {
+                Cow::Borrowed(key)
             };
-            plan.push(PlannedTransactionStep { key, value, ttl_ms });
+            plan.push(PlannedTransactionStep { key, value, ttl });
         }
 
         // The overlay reports changes in key order. Two steps on the same key need the overlay.
         plan.sort_unstable_by(|one, other| one.key.cmp(&other.key));
         let are_distinct = plan.is_sorted_by(|one, next| one.key < next.key);
-        Ok((are_distinct && stored <= limits.transaction_stored_bytes_max()).then_some((plan, number)))
+        if !are_distinct || stored > limits.transaction_stored_bytes_max() {
+            return Ok(None);
+        }
+        Ok(Some((plan, number)))
     }
 
     /// Executes a transaction whose steps are all puts without a TTL. Returns `None`, and changes nothing, if the
@@ -172,9 +190,9 @@ impl PairStore {
     ) -> ReadResult<Option<Transacted>> {
         let mut pairs = Vec::with_capacity(transaction.step_count);
         pairs.extend(transaction.steps().map(|step| (step.key, step.value)));
-        if pairs.iter().map(|(_, value)| value.len() as u64).sum::<u64>()
-            > limits.transaction_stored_bytes_max()
-        {
+
+        let stored: u64 = pairs.iter().map(|(_, value)| value.len() as u64).sum();
+        if stored > limits.transaction_stored_bytes_max() {
             return Ok(None);
         }
 

@@ -53,12 +53,14 @@ pub(super) fn first_key_after_prefix(prefix: &[u8]) -> Option<Bytes> {
 impl Keys {
     /// Returns whether every key that can be in this range starts with `prefix`.
     pub(crate) fn is_within_prefix(&self, prefix: &[u8]) -> bool {
-        self.start_key().starts_with(prefix)
-            && match self {
-                Self::Prefix(_) => true,
-                Self::Range { end, .. } => first_key_after_prefix(prefix)
-                    .is_none_or(|limit| end.as_ref().is_some_and(|end| *end <= limit)),
-            }
+        if !self.start_key().starts_with(prefix) {
+            return false;
+        }
+
+        // A range with explicit bounds must also end within the prefix, unless no key sorts after those with the prefix.
+        let Self::Range { end, .. } = self else { return true };
+        let Some(limit) = first_key_after_prefix(prefix) else { return true };
+        end.as_ref().is_some_and(|end| *end <= limit)
     }
 }
 

@@ -59,16 +59,17 @@ impl<'a> ReadAheadKeys<'a> {
         self.add_expiry(at, operation.keys_expired_max());
     }
 
-    /// Accounts for an entry with the log time `at`, which removes a bounded number of expired keys.
-    fn add_expiry(&mut self, at: LogTime, most: usize) {
+    /// Accounts for an entry with the log time `at`, which removes up to `expired_keys_max` expired keys.
+    fn add_expiry(&mut self, at: LogTime, expired_keys_max: usize) {
         self.log_time = self.log_time.max(at);
-        self.expired_max += most;
+        self.expired_max += expired_keys_max;
     }
 
     /// Returns the collected keys, followed by the keys that will expire. Finding the latter may wait for the disk. A
     /// read error is ignored, because it occurs again when the entries are applied.
     pub(crate) fn finish(mut self) -> Vec<Bytes> {
-        self.keys.extend(self.map.pairs.expired_keys(self.log_time, self.expired_max).unwrap_or_default());
+        let expired = self.map.pairs.expired_keys(self.log_time, self.expired_max).unwrap_or_default();
+        self.keys.extend(expired);
         self.keys
     }
 }

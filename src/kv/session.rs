@@ -45,6 +45,12 @@ use super::limits::Limits;
 /// one session, so expiry always keeps up.
 const SESSIONS_EXPIRED_PER_ENTRY_MAX: usize = 64;
 
+/// Acknowledged replies are dropped once they make up one part in this many of a session's replies.
+const ACKNOWLEDGED_REPLIES_DIVISOR: usize = 4;
+
+/// A session's reply buffer shrinks once its capacity is this multiple of the replies in it.
+const REPLY_BUFFER_SHRINK_FACTOR: usize = 4;
+
 /// An executed request with its cached reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ExecutedRequest {
@@ -123,10 +129,10 @@ impl Sessions {
 
     /// Returns whether the session holds a cached reply for this request id.
     pub(super) fn has_executed(&self, RequestId { session, sequence, .. }: RequestId) -> bool {
-        let session = self.table.get(&session);
-        session.is_some_and(|session| {
-            session.find_cached_reply(sequence, u32::MAX).is_ok_and(|found| found.is_some())
-        })
+        let Some(session) = self.table.get(&session) else { return false };
+
+        // The window makes no difference here, because a number beyond it has no reply.
+        matches!(session.find_cached_reply(sequence, u32::MAX), Ok(Some(_)))
     }
 
     /// Returns the earliest log time at which an entry may find a session to expire, or `None` without sessions.
@@ -176,15 +182,15 @@ impl Sessions {
     pub(super) fn begin_request(
         &mut self,
         owner: SessionOwner,
-        number: RequestId,
+        id: RequestId,
         now: LogTime,
         limits: &Limits,
     ) -> Result<(Option<ExecutedRequest>, ReplyCacheSlot<'_>), SessionError> {
-        let session = live_session(&mut self.table, number.session, owner, now, limits)?;
+        let session = live_session(&mut self.table, id.session, owner, now, limits)?;
         session.last_used = now;
-        self.replies -= session.acknowledge(number.acked_below);
+        self.replies -= session.acknowledge(id.acked_below);
 
-        let found = session.find_cached_reply(number.sequence, limits.window)?;
+        let found = session.find_cached_reply(id.sequence, limits.window)?;
         Ok((found, ReplyCacheSlot { session, replies: &mut self.replies }))
     }
 
@@ -262,14 +268,14 @@ impl Session {
 
         // Sequence numbers seldom have gaps, so the distance from the first reply is usually the answer.
         let distance = replies.first().map_or(0, |first| sequence.saturating_sub(first.sequence));
-        let most = distance.min(replies.len() as u64) as usize;
+        let guess = distance.min(replies.len() as u64) as usize;
 
         // Search only if a gap has made that guess too high.
-        match replies[..most].last() {
+        match replies[..guess].last() {
             Some(last) if last.sequence >= sequence => {
-                replies.partition_point(|kept| kept.sequence < sequence)
+                replies.partition_point(|cached| cached.sequence < sequence)
             }
-            Some(_) | None => most,
+            Some(_) | None => guess,
         }
     }
 
@@ -285,11 +291,13 @@ impl Session {
         self.acked_below = acked_below;
 
         // Dropping replies shifts all later ones, so wait until enough of them can be dropped together.
-        if acknowledged * 4 >= self.replies.len() {
+        if acknowledged * ACKNOWLEDGED_REPLIES_DIVISOR >= self.replies.len() {
             self.replies.drain(..acknowledged);
 
             // Release memory after a burst, so that an idle session is always small.
-            if self.replies.spilled() && self.replies.len() * 4 <= self.replies.capacity() {
+            if self.replies.spilled()
+                && self.replies.len() * REPLY_BUFFER_SHRINK_FACTOR <= self.replies.capacity()
+            {
                 self.replies.shrink_to_fit();
             }
         }
@@ -311,10 +319,7 @@ impl Session {
             });
         }
 
-        Ok(self
-            .replies
-            .get(self.count_replies_below(sequence))
-            .filter(|kept| kept.sequence == sequence)
-            .copied())
+        let candidate = self.replies.get(self.count_replies_below(sequence));
+        Ok(candidate.filter(|cached| cached.sequence == sequence).copied())
     }
 }

@@ -54,9 +54,10 @@ impl<'a> MultiWriteSpan<'a> {
         // A write takes at least two bytes, so a corrupt count cannot cause a huge allocation.
         let mut writes = Vec::with_capacity(count.min(rest.0.len() / 2));
         while writes.len() < count {
-            let [more] = rest.read_byte_array()?;
+            let [length_minus_one] = rest.read_byte_array()?;
             let (owner, first) = read_request_id(&mut rest)?;
-            for sequence in first.sequence..=first.sequence.checked_add(more.into())? {
+            let last_sequence = first.sequence.checked_add(length_minus_one.into())?;
+            for sequence in first.sequence..=last_sequence {
                 writes.push(WriteRef {
                     owner,
                     id: RequestId { sequence, ..first },
@@ -64,7 +65,12 @@ impl<'a> MultiWriteSpan<'a> {
                 });
             }
         }
-        (writes.len() == count && rest.0.iter().all(|byte| *byte == 0)).then_some(Self { at, writes })
+
+        // The last run must not exceed the count, and only padding may follow it.
+        if writes.len() != count || rest.0.iter().any(|byte| *byte != 0) {
+            return None;
+        }
+        Some(Self { at, writes })
     }
 
     /// Returns a copy of each write, as the proposal that it stands for.
@@ -85,8 +91,17 @@ pub(crate) struct SpanBuilder {
     bytes: Vec<u8>,
     /// The number of writes.
     count: usize,
-    /// The offset of the last run, and the write that would continue it.
-    run: Option<(usize, (SessionOwner, RequestId))>,
+    /// The last run, or `None` if no write could continue it.
+    run: Option<OpenRun>,
+}
+
+/// The last run of a span that is being built.
+#[derive(Clone, Copy, Debug)]
+struct OpenRun {
+    /// The offset of the run's length byte in the body.
+    offset: usize,
+    /// The owner and the request id that a write must have to continue the run.
+    next: (SessionOwner, RequestId),
 }
 
 impl SpanBuilder {
@@ -113,13 +128,14 @@ impl SpanBuilder {
 
         // Extend the last run if this write continues it and its one-byte length allows. Otherwise begin a run.
         let offset = match self.run {
-            Some((offset, next)) if next == (owner, id) && self.bytes[offset] < u8::MAX => {
+            Some(OpenRun { offset, next }) if next == (owner, id) && self.bytes[offset] < u8::MAX => {
                 self.bytes[offset] += 1;
                 offset
             }
             Some(_) | None => self.begin_same_session_run(owner, id),
         };
-        self.run = id.sequence.checked_add(1).map(|sequence| (offset, (owner, RequestId { sequence, ..id })));
+        let next_id = id.sequence.checked_add(1).map(|sequence| RequestId { sequence, ..id });
+        self.run = next_id.map(|next_id| OpenRun { offset, next: (owner, next_id) });
 
         operation.encode(&mut self.bytes);
         self.count += 1;
@@ -141,7 +157,7 @@ impl SpanBuilder {
 
         let mut rest = ZeroCopyDecoder(&self.bytes);
         let at = LogTime(rest.read_varint()?);
-        let [_] = rest.read_byte_array()?;
+        let [_run_length] = rest.read_byte_array()?;
         let (owner, id) = read_request_id(&mut rest)?;
         Some((at, WriteRef { owner, id, operation: WriteOperation::read(&mut rest)? }))
     }

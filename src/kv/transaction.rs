@@ -503,14 +503,13 @@ impl Transaction {
 
     /// Returns the keys that the push steps create if the transaction is committed at `version`, in step order.
     pub fn pushed_keys(&self, version: u64) -> Vec<Bytes> {
-        let pushed = |(position, step): (usize, &TransactionWriteStep)| {
+        let mut keys = Vec::new();
+        for (position, step) in self.steps.iter().enumerate() {
             if let TransactionWriteStep::Insert { prefix, .. } = step {
-                Some(pushed_key(prefix, version, position))
-            } else {
-                None
+                keys.push(pushed_key(prefix, version, position));
             }
-        };
-        self.steps.iter().enumerate().filter_map(pushed).collect()
+        }
+        keys
     }
 
     /// Returns the conditions and the steps. This is public for tests that model the map.
@@ -544,14 +543,15 @@ impl Transaction {
 
     /// Returns an upper bound of the encoded length in bytes, without encoding the transaction.
     pub(super) fn encoded_length_bound(&self) -> usize {
-        let lengths = self
-            .conditions
-            .iter()
-            .map(Condition::payload_bytes)
-            .chain(self.steps.iter().map(TransactionWriteStep::payload_bytes));
-        lengths.fold(CONDITION_OR_STEP_OVERHEAD_BYTES, |bound, length| {
-            bound + length + CONDITION_OR_STEP_OVERHEAD_BYTES
-        })
+        // One part's overhead also covers the lengths of the two lists.
+        let mut bound = CONDITION_OR_STEP_OVERHEAD_BYTES;
+        for condition in &self.conditions {
+            bound += condition.payload_bytes() + CONDITION_OR_STEP_OVERHEAD_BYTES;
+        }
+        for step in &self.steps {
+            bound += step.payload_bytes() + CONDITION_OR_STEP_OVERHEAD_BYTES;
+        }
+        bound
     }
 
     /// Returns a checksum of the transaction. Different transactions collide with a chance of about 1 in 2^32.
@@ -565,11 +565,18 @@ impl Transaction {
     /// [`TransactionLimitError`] says which limit and by how much.
     pub fn check(&self, limits: &Limits) -> Result<(), TransactionLimitError> {
         self.check_parts(limits)?;
+
+        // The exact length is expensive, so compute it only if the bound leaves any doubt.
         let limit = limits.transaction_bytes_max();
-        let length = Some(self.encoded_length_bound())
-            .filter(|bound| *bound <= limit)
-            .unwrap_or_else(|| codec::encoded_length(self));
-        if length > limit { Err(TransactionLimitError::Length { length, limit }) } else { Ok(()) }
+        if self.encoded_length_bound() <= limit {
+            return Ok(());
+        }
+
+        let length = codec::encoded_length(self);
+        if length > limit {
+            return Err(TransactionLimitError::Length { length, limit });
+        }
+        Ok(())
     }
 
     /// Performs every [`check`](Self::check) except that of the encoded length. This suffices for a transaction that
@@ -582,11 +589,24 @@ impl Transaction {
         if self.conditions.len() > CONDITIONS_MAX || self.steps.len() > STEPS_MAX {
             return Err(TransactionLimitError::Parts { found });
         }
-        self.steps.iter().try_for_each(|step| step.check(limits))?;
-        let counted = || self.conditions.iter().map(|condition| u64::from(condition.counted_pairs_max()));
-        let alone = counted().find(|pairs| *pairs > u64::from(PAIRS_COUNTED_OR_CLEARED_MAX));
-        let together = Some(counted().sum()).filter(|pairs| *pairs > PAIRS_COUNTED_PER_TRANSACTION_MAX);
-        alone.or(together).map_or(Ok(()), |found| Err(TransactionLimitError::Counted { found }))
+
+        for step in &self.steps {
+            step.check(limits)?;
+        }
+
+        // Counting pairs takes time, so it is limited for each condition and for all together.
+        let mut total = 0;
+        for condition in &self.conditions {
+            let pairs = u64::from(condition.counted_pairs_max());
+            if pairs > u64::from(PAIRS_COUNTED_OR_CLEARED_MAX) {
+                return Err(TransactionLimitError::Counted { found: pairs });
+            }
+            total += pairs;
+        }
+        if total > PAIRS_COUNTED_PER_TRANSACTION_MAX {
+            return Err(TransactionLimitError::Counted { found: total });
+        }
+        Ok(())
     }
 }
 
@@ -608,9 +628,12 @@ pub(crate) fn add_to_decimal(value: Option<&[u8]>, by: i64) -> Result<i64, Abort
 
     // Accept the canonical form only: `007` or `+49` is more likely a name than a count.
     let is_canonical = matches!(text.as_bytes(), [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
-    let number = if is_canonical { text.parse::<i64>().ok() } else { None };
+    if !is_canonical {
+        return Err(AbortReason::NoNumber);
+    }
 
-    number.ok_or(AbortReason::NoNumber)?.checked_add(by).ok_or(AbortReason::Overflow)
+    let number = text.parse::<i64>().map_err(|_| AbortReason::NoNumber)?;
+    number.checked_add(by).ok_or(AbortReason::Overflow)
 }
 
 /// Converts a TTL to milliseconds. Rounds up, so that a TTL is never shorter than requested.

@@ -57,17 +57,18 @@ impl PairStore {
         drop(scan);
 
         // Remove the pairs and their TTLs.
-        let mut last = 0..0;
+        let mut key_range = 0..0;
         for pair in &cleared {
-            last = last.end..pair.key_end;
-            let key = &key_bytes[last.clone()];
+            key_range = key_range.end..pair.key_end;
+            let key = &key_bytes[key_range.clone()];
             self.remove_existing_pair(key, pair.value_length, !pair.is_in_table);
             self.set_expiry(key, true, None)?;
             observer(key, KeyEffect::Removed);
         }
 
         if cleared.len() >= HINTED_PAIRS_MIN {
-            self.hint_cleared_range(keys.start_key(), &key_bytes[last]);
+            let last_key = &key_bytes[key_range];
+            self.hint_cleared_range(keys.start_key(), last_key);
         }
         Ok(Some(cleared.len()))
     }
@@ -82,10 +83,9 @@ impl PairStore {
         };
 
         for table in &layers.older.tables {
-            if table
-                .key_range(TablePart::Pairs)
-                .is_some_and(|(lowest, highest)| **lowest <= *last && *first <= **highest)
-            {
+            let Some((lowest, highest)) = table.key_range(TablePart::Pairs) else { continue };
+            let overlaps = **lowest <= *last && *first <= **highest;
+            if overlaps {
                 sometimes!("a clear left a hint");
                 table.add_scan_skip_hint(KeySpace::Pairs, hint.clone());
             }

@@ -119,28 +119,28 @@ impl StorageLayers {
         pair: StoredPair<'_>,
         replaced: Option<usize>,
     ) -> ReadResult<Option<usize>> {
-        self.tree_bytes += table_record_bytes(pair.key, pair.value.len());
+        self.tree_bytes += layer_memory_bytes(pair.key, pair.value.len());
 
         // The active tree held the previous value.
         if let Some(length) = replaced {
-            self.tree_bytes -= table_record_bytes(pair.key, length);
+            self.tree_bytes -= layer_memory_bytes(pair.key, length);
             return Ok(replaced);
         }
 
         // The key was removed since the last freeze, which hides any value in the older layers.
         if self.tombstones.get(pair.key).is_some() {
             self.tombstones.remove(pair.key);
-            self.tree_bytes -= table_record_bytes(pair.key, 0);
+            self.tree_bytes -= layer_memory_bytes(pair.key, 0);
             return Ok(None);
         }
 
         // Otherwise an older layer may hold the previous value.
-        let found =
-            self.find_below_newest_layer(pair.key)?.map(|found| (found.value_length(), found.is_in_table()));
-        if found.is_some_and(|(_, is_in_table)| is_in_table) {
+        let Some(found) = self.find_below_newest_layer(pair.key)? else { return Ok(None) };
+        let length = found.value_length();
+        if found.is_in_table() {
             self.count_lookup();
         }
-        Ok(found.map(|(length, _)| length))
+        Ok(Some(length))
     }
 
     /// Records that a write has found its key in a table. A restart would repeat that lookup.
@@ -154,16 +154,16 @@ impl StorageLayers {
     /// member may catch up from this member's changes.
     pub(in crate::kv) fn on_pair_removed(&mut self, key: &[u8], in_tree: Option<usize>) {
         match in_tree {
-            Some(length) => self.tree_bytes -= table_record_bytes(key, length),
+            Some(length) => self.tree_bytes -= layer_memory_bytes(key, length),
             None => self.replay_cost += 1,
         }
 
         self.tombstones.put(StoredPair { key, value: &[], version: self.index });
-        self.tree_bytes += table_record_bytes(key, 0);
+        self.tree_bytes += layer_memory_bytes(key, 0);
     }
 }
 
 /// Returns the memory in bytes that is charged for a pair or a tombstone in the newest layer.
-fn table_record_bytes(key: &[u8], value_length: usize) -> u64 {
+fn layer_memory_bytes(key: &[u8], value_length: usize) -> u64 {
     (key.len() + value_length) as u64 + PAIR_FOOTPRINT_BYTES
 }

@@ -86,18 +86,30 @@ pub struct FrozenTree {
     trees: [PairTree; TablePart::ALL.len()],
     /// The memory of the trees in bytes.
     bytes: u64,
-    /// If it has the TTLs: the entry that counts as setting all, and the floor of their queue.
-    ttls: Option<(u64, Bytes)>,
+    /// The state of the TTLs, or `None` if they stay in memory and are not part of this tree.
+    ttls: Option<FrozenTtls>,
+}
+
+/// What a frozen tree that holds TTLs must know to write them to a table.
+#[derive(Clone, Debug)]
+struct FrozenTtls {
+    /// The log index from which on TTLs go into tables. The entry at this index counts as having set every TTL.
+    in_tables_since: u64,
+    /// A lower bound of the keys in the expiry queue, which orders the TTLs by their expiry times.
+    floor: Bytes,
 }
 
 impl ImmutableLayers {
     fn new(frozen: Option<FrozenTree>, tables: Vec<Table>) -> Arc<Self> {
-        let of_tables = tables.iter().filter_map(|table| Some(&table.key_range(TablePart::Pairs)?.1[..]));
-        let of_frozen = frozen
-            .iter()
-            .filter_map(|frozen| Some(frozen.tree(TablePart::Pairs).descending(None).next()?.1.key));
-
-        let last_key = Bytes::copy_from_slice(of_tables.chain(of_frozen).max().unwrap_or_default());
+        let last_of_tables = tables.iter().filter_map(|table| {
+            let (_, last) = table.key_range(TablePart::Pairs)?;
+            Some(&last[..])
+        });
+        let last_of_frozen = frozen.iter().filter_map(|frozen| {
+            let (_, last) = frozen.tree(TablePart::Pairs).descending(None).next()?;
+            Some(last.key)
+        });
+        let last_key = Bytes::copy_from_slice(last_of_tables.chain(last_of_frozen).max().unwrap_or_default());
         Arc::new(Self { frozen, tables, last_key })
     }
 }
@@ -133,7 +145,7 @@ impl FrozenTree {
     /// Returns a lower bound of the keys in the expiry queue, or `None` if the tree holds no TTLs. See
     /// [`Table::expiry_floor`].
     pub fn expiry_floor(&self) -> Option<Bytes> {
-        self.ttls.as_ref().map(|(_, floor)| floor.clone())
+        self.ttls.as_ref().map(|ttls| ttls.floor.clone())
     }
 
     /// Returns the name of the table to write.
@@ -154,17 +166,22 @@ impl FrozenTree {
 
     /// Returns the records of the table to write, part by part, and each part in key order.
     pub fn records(&self) -> impl Iterator<Item = TableRecord<'_>> {
+        // TTLs that were set while they stayed in memory have no version. They get the index at which TTLs moved
+        // into tables, limited to this table's range of indexes.
         let TableName { after, through } = self.name;
-        let ttls_set_at = self.ttls.as_ref().map_or(0, |(since, _)| through.min(*since).max(after + 1));
+        let ttls_set_at = match &self.ttls {
+            Some(ttls) => through.min(ttls.in_tables_since).max(after + 1),
+            None => 0,
+        };
 
         TablePart::ALL.into_iter().flat_map(move |part| {
-            let least = if part.space() == KeySpace::Pairs { 0 } else { ttls_set_at };
+            let version_min = if part.space() == KeySpace::Pairs { 0 } else { ttls_set_at };
             let records = self.tree(part).ascending(&[]);
-            records.map(move |(_, it)| TableRecord {
+            records.map(move |(_, record)| TableRecord {
                 part,
-                key: it.key,
-                value: it.value,
-                version: it.version.max(least),
+                key: record.key,
+                value: record.value,
+                version: record.version.max(version_min),
             })
         })
     }
@@ -248,10 +265,10 @@ impl StateMachine {
     /// Returns the memory in bytes of the changes since the last freeze. Before the first freeze, that is the whole
     /// map.
     pub fn active_tree_memory_bytes(&self) -> u64 {
-        self.pairs
-            .layers
-            .as_ref()
-            .map_or_else(|| self.footprint(), |layers| layers.tree_bytes + self.pairs.ttls.unflushed_bytes())
+        match &self.pairs.layers {
+            Some(layers) => layers.tree_bytes + self.pairs.ttls.unflushed_bytes(),
+            None => self.footprint(),
+        }
     }
 
     /// Returns about how many table lookups the writes since the last freeze have needed. A restart would repeat them
@@ -285,21 +302,24 @@ impl StateMachine {
     /// Fails if a block is not cached and could not be requested. The caller can then fall back on
     /// [`warm_block_cache`](Self::warm_block_cache).
     pub fn announce_lookup(&self, key: &[u8]) -> ReadResult<()> {
-        let unless_announced =
-            |error| if matches!(error, TableError::Announced) { Ok(()) } else { Err(error) };
+        // `Announced` means that the disk has begun to read a block. The key may then exist, and have a TTL.
         match self.pairs.find(key) {
             Ok(None) => return Ok(()),
-            Ok(Some(_)) => {}
-            Err(error) => unless_announced(error)?,
+            Ok(Some(_)) | Err(TableError::Announced) => {}
+            Err(error) => return Err(error),
         }
-        self.pairs.expiry(key).map(drop).or_else(unless_announced)
+
+        match self.pairs.expiry(key) {
+            Ok(_) | Err(TableError::Announced) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Reads the blocks that a write of `key` will need into the block cache. Errors are ignored, because the write
     /// will meet them again.
     pub fn warm_block_cache(&self, key: &[u8]) {
         if self.pairs.find(key).is_ok_and(|found| found.is_some()) {
-            let _found_again = self.pairs.expiry(key);
+            let _read_only_for_the_cache = self.pairs.expiry(key);
         }
     }
 
@@ -312,18 +332,24 @@ impl StateMachine {
         if self.frozen().is_some() || name.through <= after {
             return;
         }
+
+        // Take the pairs and the tombstones. The count of the memory that read snapshots retain carries on.
         let tables = self.tables().to_vec();
         let pairs = std::mem::take(&mut self.pairs.tree);
         self.pairs.tree.retained = pairs.retained.clone();
         let tombstones = self.pairs.layers.take().map(|layers| layers.tombstones).unwrap_or_default();
-        let ttls = self.pairs.ttls.in_tables_since.map(|since| (since, self.pairs.ttls.floor.clone()));
-        let [expiries, queue] = match ttls {
-            Some(_) => {
-                let ttls = Arc::make_mut(&mut self.pairs.ttls);
-                [&mut ttls.expiries, &mut ttls.queue].map(std::mem::take)
+
+        // Take the TTLs too, if they go into tables.
+        let (ttls, expiries, queue) = match self.pairs.ttls.in_tables_since {
+            Some(in_tables_since) => {
+                let active = Arc::make_mut(&mut self.pairs.ttls);
+                let ttls = FrozenTtls { in_tables_since, floor: active.floor.clone() };
+                (Some(ttls), std::mem::take(&mut active.expiries), std::mem::take(&mut active.queue))
             }
-            None => [TtlLayer::default(), TtlLayer::default()],
+            None => (None, TtlLayer::default(), TtlLayer::default()),
         };
+
+        // The trees are in the order of `TablePart`.
         let trees =
             [pairs, tombstones, expiries.records, expiries.tombstones, queue.records, queue.tombstones];
         let older = ImmutableLayers::new(Some(FrozenTree { name, trees, bytes, ttls }), tables);
@@ -353,7 +379,8 @@ impl StateMachine {
             return None;
         }
 
-        tables.insert(tables.partition_point(|table| table.name() < merged.name()), merged.clone());
+        let position = tables.partition_point(|table| table.name() < merged.name());
+        tables.insert(position, merged.clone());
         self.pairs.layers.as_mut()?.older = ImmutableLayers::new(self.frozen().cloned(), tables);
         Some(replaced)
     }
@@ -378,7 +405,8 @@ impl StateMachine {
 
     /// Returns whether `older` has the tables that this map lacks.
     pub fn can_stack_on_tables_of(&self, older: &Self) -> bool {
-        self.missing_tables_through_index() <= older.tables().last().map_or(0, |newest| newest.name().through)
+        let available_through = older.tables().last().map_or(0, |newest| newest.name().through);
+        self.missing_tables_through_index() <= available_through
     }
 
     /// Returns whether this received map can be installed after `other`. A map of changes needs older tables beneath
@@ -405,7 +433,9 @@ impl StateMachine {
     /// Tables may have been written or merged while the clone was at work, so this map's older layers are kept. This
     /// map must not have been frozen since the clone was made.
     pub fn replace_with_later_clone(&mut self, mut later: Self) -> Self {
-        if let Some((own, later)) = self.pairs.layers.as_ref().zip(later.pairs.layers.as_mut()) {
+        if let Some(own) = &self.pairs.layers
+            && let Some(later) = &mut later.pairs.layers
+        {
             later.older = own.older.clone();
             later.access = own.access;
         }

@@ -33,6 +33,10 @@ use crate::kv::store::tree::{Located, PairTree};
 
 /// A run of removed pairs is noted as a hint whenever it has grown by this many pairs.
 const REMOVED_RUN_RECORDING_INTERVAL_PAIRS: u32 = 16;
+/// Within a run of removed pairs, the scan looks for an existing hint once per this many pairs.
+const HINT_LOOKUP_INTERVAL_PAIRS: u32 = REMOVED_RUN_RECORDING_INTERVAL_PAIRS / 2;
+/// The age of the newest table, which comes after the active tree and the frozen tree.
+const NEWEST_TABLE_AGE: usize = 2;
 /// The maximum number of removed pairs that a non-blocking scan skips. Its thread must not be held up for long, so the
 /// scan then fails as if it needed the disk, and the caller repeats it on a thread that may block.
 const NONBLOCKING_SCAN_REMOVED_PAIRS_MAX: u32 = 2_048;
@@ -166,37 +170,55 @@ impl<'a> MergedScan<'a> {
 
     /// Opens the cursors of all layers, and moves to the first pair that exists.
     fn begin(mut self, newest: LayeredSpace<'a>) -> ReadResult<Self> {
-        let Self { start, end, direction, space, layers, .. } = self;
-        let frozen =
-            layers.older.frozen.as_ref().map(|it| (it.tree(space.records()), it.tree(space.tombstones())));
-        for (age, (pairs, tombstones)) in
-            [(newest.records, newest.tombstones)].into_iter().chain(frozen).enumerate()
-        {
-            let mut pairs: Box<dyn Iterator<Item = Located<'a>>> = match direction {
-                Direction::Ascending => Box::new(pairs.ascending(start)),
-                Direction::Descending => Box::new(pairs.descending(end)),
-            };
-            self.sources
-                .push(Box::new(LayerCursor { age, pairs: LayerPairSource::Tree(pairs.next(), pairs) }));
-            self.tombstones
-                .extend(tombstones.page_for(start).map(|_| (age, LayerTombstoneCursor::Tree(tombstones))));
+        let Self { space, layers, .. } = self;
+
+        // Add the layers from newest to oldest, which is the order that `tombstones` must have.
+        self.add_tree(0, newest.records, newest.tombstones);
+        if let Some(frozen) = &layers.older.frozen {
+            self.add_tree(1, frozen.tree(space.records()), frozen.tree(space.tombstones()));
         }
-        for (age, table) in (2..).zip(layers.older.tables.iter().rev()) {
-            if let Some(mut cursor) = self.cursor_if_overlapping(table, space.records()) {
-                match (direction, end) {
-                    (Direction::Ascending, _) => cursor.seek(start)?,
-                    (Direction::Descending, Some(end)) => seek_past(&mut cursor, end)?,
-                    (Direction::Descending, None) => {}
-                }
-                self.sources.push(Box::new(LayerCursor { age, pairs: LayerPairSource::Table(cursor, None) }));
-            }
-            let tombstones = self.cursor_if_overlapping(table, space.tombstones());
-            self.tombstones
-                .extend(tombstones.map(|cursor| (age, LayerTombstoneCursor::Table(cursor.into()))));
+        for (age, table) in (NEWEST_TABLE_AGE..).zip(layers.older.tables.iter().rev()) {
+            self.add_table(age, table)?;
         }
+
+        let direction = self.direction;
         self.sources.retain(|source| source.key().is_some());
         self.sources.sort_by(|one, other| one.merge_order(other, direction));
-        self.skip_removed().map(|()| self)
+
+        self.skip_removed()?;
+        Ok(self)
+    }
+
+    /// Adds a layer that is in memory, with its cursor at the beginning of the range.
+    fn add_tree(&mut self, age: usize, pairs: &'a PairTree, tombstones: &'a PairTree) {
+        let mut pairs: Box<dyn Iterator<Item = Located<'a>> + 'a> = match self.direction {
+            Direction::Ascending => Box::new(pairs.ascending(self.start)),
+            Direction::Descending => Box::new(pairs.descending(self.end)),
+        };
+        let first = pairs.next();
+        self.sources.push(Box::new(LayerCursor { age, pairs: LayerPairSource::Tree(first, pairs) }));
+
+        let has_tombstones = tombstones.page_for(self.start).is_some();
+        if has_tombstones {
+            self.tombstones.push((age, LayerTombstoneCursor::Tree(tombstones)));
+        }
+    }
+
+    /// Adds a table, with its cursor at the beginning of the range. Parts outside the range are left out.
+    fn add_table(&mut self, age: usize, table: &Table) -> ReadResult<()> {
+        if let Some(mut cursor) = self.cursor_if_overlapping(table, self.space.records()) {
+            match (self.direction, self.end) {
+                (Direction::Ascending, _) => cursor.seek(self.start)?,
+                (Direction::Descending, Some(end)) => seek_past(&mut cursor, end)?,
+                (Direction::Descending, None) => {}
+            }
+            self.sources.push(Box::new(LayerCursor { age, pairs: LayerPairSource::Table(cursor, None) }));
+        }
+
+        if let Some(cursor) = self.cursor_if_overlapping(table, self.space.tombstones()) {
+            self.tombstones.push((age, LayerTombstoneCursor::Table(Box::new(cursor))));
+        }
+        Ok(())
     }
 
     /// Opens a cursor over one part of a table, or returns `None` if that part has no keys in the range.
@@ -279,32 +301,35 @@ impl<'a> MergedScan<'a> {
 
     /// Advances until the current key exists, or the range ends.
     fn skip_removed(&mut self) -> ReadResult<()> {
-        while let Some((first, key)) = self.sources.first().and_then(|first| Some((first, first.key()?))) {
-            let is_beyond = match self.direction {
+        while let Some(first) = self.sources.first()
+            && let Some(key) = first.key()
+        {
+            let is_beyond_range = match self.direction {
                 Direction::Ascending => self.end.is_some_and(|end| key >= end),
                 Direction::Descending => key < self.start,
             };
-            if is_beyond {
+            if is_beyond_range {
                 self.sources.clear();
                 break;
             }
-            if self.removed >= IMPATIENT_SCAN_REMOVED_PAIRS_MAX
-                && self.impatient_from.is_some_and(|from| key >= from)
-            {
+
+            // An impatient scan stops here, without asking whether the key is removed.
+            let has_skipped_many = self.removed >= IMPATIENT_SCAN_REMOVED_PAIRS_MAX;
+            if has_skipped_many && self.impatient_from.is_some_and(|from| key >= from) {
                 break;
             }
-            let mut newer = self.tombstones.iter_mut().take_while(|(age, _)| *age < first.age);
-            let Some(index) = newer.find_map(|(_, it)| it.tombstone_index_of(key).transpose()).transpose()?
-            else {
-                break;
-            };
+
+            // The key exists unless a newer layer has removed it.
+            let Some(index) = find_removal(&mut self.tombstones, first.age, key)? else { break };
+
             self.removed = self.removed.saturating_add(1);
-            if self.layers.access != DiskWaitPolicy::Blocking
-                && self.removed > NONBLOCKING_SCAN_REMOVED_PAIRS_MAX
-            {
+            let may_block = self.layers.access == DiskWaitPolicy::Blocking;
+            if !may_block && self.removed > NONBLOCKING_SCAN_REMOVED_PAIRS_MAX {
                 return Err(TableError::NotCached);
             }
-            self.skip_current_key(Some(index).filter(|index| *index < self.settled_below))?;
+
+            let settled_removal = if index < self.settled_below { Some(index) } else { None };
+            self.skip_current_key(settled_removal)?;
         }
         Ok(())
     }
@@ -338,7 +363,7 @@ impl<'a> MergedScan<'a> {
                 let from = || Bytes::copy_from_slice(cursor.key().unwrap_or_default());
                 let run = run.get_or_insert_with(|| RemovedRun { from: from(), passed: 0, index });
                 run.index = run.index.max(index);
-                run.skip_removed_pair(cursor, (self.space, self.direction), self.settled_below)?;
+                run.skip_removed_pair(cursor, self.space, self.direction, self.settled_below)?;
             }
         }
 
@@ -354,21 +379,43 @@ impl<'a> MergedScan<'a> {
     }
 }
 
+/// Returns the log index at which a layer newer than `age` removed `key`, or `None` if no such layer has a
+/// tombstone for it. `tombstones` holds each layer's age and cursor, newest first.
+#[inline]
+fn find_removal(
+    tombstones: &mut [(usize, LayerTombstoneCursor<'_>)],
+    age: usize,
+    key: &[u8],
+) -> ReadResult<Option<u64>> {
+    for (layer_age, cursor) in tombstones {
+        if *layer_age >= age {
+            break;
+        }
+        if let Some(index) = cursor.tombstone_index_of(key)? {
+            return Ok(Some(index));
+        }
+    }
+    Ok(None)
+}
+
 impl RemovedRun {
     /// Moves `cursor` past its current pair, which is removed. If a hint covers that pair, jumps past the whole hint.
     fn skip_removed_pair(
         &mut self,
         cursor: &mut TableCursor,
-        (space, direction): (KeySpace, Direction),
+        space: KeySpace,
+        direction: Direction,
         settled_below: u64,
     ) -> ReadResult<()> {
         let table = cursor.table();
         let key = cursor.key().unwrap_or_default();
-        let hint = self
-            .passed
-            .is_multiple_of(REMOVED_RUN_RECORDING_INTERVAL_PAIRS / 2)
-            .then(|| table.scan_skip_hint_containing(space, key, settled_below))
-            .flatten();
+        let hint = if self.passed.is_multiple_of(HINT_LOOKUP_INTERVAL_PAIRS) {
+            table.scan_skip_hint_containing(space, key, settled_below)
+        } else {
+            None
+        };
+
+        // Without a hint, step over the pair, and from time to time note the run so far.
         let Some(ScanSkipHint { first, last, index }) = hint else {
             self.passed = self.passed.wrapping_add(1);
             if self.passed.is_multiple_of(REMOVED_RUN_RECORDING_INTERVAL_PAIRS) {
@@ -376,15 +423,19 @@ impl RemovedRun {
             }
             return cursor.step();
         };
+
         sometimes!("a scan jumped over removed pairs");
         let (near, far) = if direction == Direction::Ascending { (first, last) } else { (last, first) };
         self.index = self.index.max(index);
+
         if direction.order(&near, &self.from).is_le() {
+            // The hint already covers the whole run, and the run now begins where the hint does.
             self.from = near;
         } else {
-            // The next scan needs one jump for both.
+            // The run began before the hint. Note both as one hint, so that the next scan needs a single jump.
             table.add_scan_skip_hint(space, self.hint_through(far.clone(), direction));
         }
+
         self.passed = 0;
         seek_past(cursor, &far)
     }
@@ -429,7 +480,10 @@ impl LayerTombstoneCursor<'_> {
             Self::Tree(tree) => Ok(tree.get(key).map(|(_, tombstone)| tombstone.version)),
             Self::Table(cursor) => {
                 cursor.seek(key)?;
-                (cursor.key() == Some(key)).then(|| cursor.version()).transpose()
+                if cursor.key() != Some(key) {
+                    return Ok(None);
+                }
+                cursor.version().map(Some)
             }
         }
     }

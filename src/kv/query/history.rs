@@ -21,6 +21,14 @@ use bytes::{Buf, BufMut};
 const HISTORY_BLOCK_BYTES: usize = 16 << 10;
 /// The length in bytes of the fields before a change's key.
 const HISTORY_RECORD_HEADER_BYTES: usize = 17;
+/// Under a small memory limit, a block takes one part in this many of the limit. Evicting a block then leaves most
+/// of the history.
+const HISTORY_BLOCKS_MIN: usize = 4;
+
+// The encoded kinds of `KeyEffect`.
+const STORED_KIND: u8 = 0;
+const REMOVED_KIND: u8 = 1;
+const EXPIRED_KIND: u8 = 2;
 
 /// What an entry has done to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,19 +93,23 @@ impl ChangeHistory {
     /// Records what the entry at `index` did to `key`. The index must not be lower than in any earlier call.
     pub fn record_change(&mut self, index: u64, key: &[u8], effect: KeyEffect<'_>) {
         let (kind, value) = match effect {
-            KeyEffect::Stored(value) => (0, value),
-            KeyEffect::Removed => (1, &[][..]),
-            KeyEffect::Expired => (2, &[][..]),
+            KeyEffect::Stored(value) => (STORED_KIND, value),
+            KeyEffect::Removed => (REMOVED_KIND, &[][..]),
+            KeyEffect::Expired => (EXPIRED_KIND, &[][..]),
         };
 
         // A change that can never fit leaves a gap, so the history is complete only after it.
         let length = HISTORY_RECORD_HEADER_BYTES + key.len() + value.len();
         if length > self.bytes_max {
-            return self.reset_at(index);
+            self.reset_at(index);
+            return;
         }
 
-        if self.blocks.back().is_none_or(|block| block.records.len() + length > block.records.capacity()) {
-            self.add_block(HISTORY_BLOCK_BYTES.min(self.bytes_max / 4).max(length));
+        let fits =
+            self.blocks.back().is_some_and(|block| block.records.len() + length <= block.records.capacity());
+        if !fits {
+            let usual_capacity = HISTORY_BLOCK_BYTES.min(self.bytes_max / HISTORY_BLOCKS_MIN);
+            self.add_block(usual_capacity.max(length));
         }
 
         let Some(ChangeHistoryBlock { last, records }) = self.blocks.back_mut() else { return };
@@ -152,8 +164,8 @@ impl ChangeHistoryBlock {
             rest = body;
 
             let effect = match kind {
-                0 => KeyEffect::Stored(value),
-                1 => KeyEffect::Removed,
+                STORED_KIND => KeyEffect::Stored(value),
+                REMOVED_KIND => KeyEffect::Removed,
                 _ => KeyEffect::Expired,
             };
             Some((index, key, effect))

@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use super::scan::{Page, SCAN_PAGE_PAIRS_MAX, Scan};
 use super::select::SelectedKey;
+use super::visit::VisitedState;
 use crate::codec::{self, optional_octets};
 use crate::kv::layers::{FrozenTree, ReadResult};
 use crate::kv::machine::StateMachine;
@@ -33,6 +34,8 @@ use crate::kv::store::pairs::{PairStore, Versioned};
 
 /// The maximum number of pairs that one request counts. A longer range takes several requests.
 const PAIRS_COUNTED_PER_REQUEST_MAX: u32 = 5 * SCAN_PAGE_PAIRS_MAX;
+/// The maximum number of keys that a [`Scan`] contains: the two bounds of its range, and `after`.
+const KEYS_IN_SCAN_MAX: usize = 3;
 
 /// Identifies a read snapshot. A retried [`ReadSnapshotRequest::Open`] may find a later state, and then opens a second
 /// read snapshot beside the first.
@@ -134,16 +137,33 @@ pub struct ReadSnapshots {
     held: ReadSnapshotStates,
     /// A counter that rises whenever `held` changes.
     revision: u64,
-    /// The bytes of each tree that was written to a table, and the indexes of the states that hold it.
-    written_trees: Vec<(RangeInclusive<u64>, u64)>,
+    /// The flushed trees that read snapshots may still hold.
+    written_trees: Vec<FlushedTree>,
     /// The bytes of flushed trees that do not count against the memory limit.
     written_bytes_max: u64,
+}
+
+/// A tree that the map has replaced by a table, but that older states still refer to.
+#[derive(Debug)]
+struct FlushedTree {
+    /// The log indexes of the states that hold the tree.
+    indexes: RangeInclusive<u64>,
+    /// The memory of the tree in bytes.
+    bytes: u64,
+}
+
+/// The state that one read snapshot holds.
+#[derive(Clone, Debug)]
+struct HeldState {
+    pairs: Arc<PairStore>,
+    /// The time, by the member's clock, at which the read snapshot is released.
+    expires_at: Duration,
 }
 
 /// The states of a member's read snapshots, oldest first, each with its expiry time by the member's clock. Cloning
 /// copies one pointer, so the states can be handed to readers on other threads.
 #[derive(Clone, Debug, Default)]
-pub struct ReadSnapshotStates(OrdMap<ReadSnapshotId, (Arc<PairStore>, Duration)>);
+pub struct ReadSnapshotStates(OrdMap<ReadSnapshotId, HeldState>);
 
 impl ReadSnapshotStates {
     /// Reads from the state `id`. Returns `None` if that state is not held.
@@ -155,24 +175,27 @@ impl ReadSnapshotStates {
         id: ReadSnapshotId,
         read: &ReadSnapshotSelection,
     ) -> ReadResult<Option<ReadSnapshotResponse>> {
-        self.0.get(&id).map(|(pairs, _)| pairs.serve_read_snapshot_query(read)).transpose()
+        let Some(state) = self.0.get(&id) else { return Ok(None) };
+        state.pairs.serve_read_snapshot_query(read).map(Some)
     }
 
     /// Returns the state `id` for a scan that borrows its pairs, or `None` if that state is not held.
-    pub(crate) fn state_to_visit(&self, id: ReadSnapshotId) -> Option<super::visit::VisitedState<'_>> {
-        self.0.get(&id).map(|(pairs, _)| super::visit::VisitedState(pairs))
+    pub(crate) fn state_to_visit(&self, id: ReadSnapshotId) -> Option<VisitedState<'_>> {
+        self.0.get(&id).map(|state| VisitedState(&state.pairs))
     }
 
     /// Returns a set with only the state `id`, whose reads wait for the disk. The set is empty if `id` is `None` or is
     /// not held.
     #[must_use]
     pub fn blocking_clone_of(&self, id: Option<ReadSnapshotId>) -> Self {
-        let held = id.and_then(|id| self.0.get_key_value(&id));
-        Self(
-            held.map(|(id, (pairs, until))| (*id, (Arc::new(pairs.clone_allowing_blocking_reads()), *until)))
-                .into_iter()
-                .collect(),
-        )
+        let mut states = Self::default();
+        if let Some(id) = id
+            && let Some(state) = self.0.get(&id)
+        {
+            let pairs = Arc::new(state.pairs.clone_allowing_blocking_reads());
+            states.0.insert(id, HeldState { pairs, expires_at: state.expires_at });
+        }
+        states
     }
 
     /// Returns whether any held state has its log index in `indexes`.
@@ -214,10 +237,9 @@ impl ReadSnapshotRequest {
     /// Returns the approximate memory use in bytes.
     pub fn memory_bytes(&self) -> usize {
         let (keys, scan) = self.keys_and_scan();
-        keys.iter()
-            .map(|key| size_of_val(key) + key.0.len())
-            .chain(scan.map(|scan| 3 * scan.longest_key()))
-            .sum()
+        let key_bytes: usize = keys.iter().map(|key| size_of_val(key) + key.0.len()).sum();
+        let scan_bytes = scan.map_or(0, |scan| KEYS_IN_SCAN_MAX * scan.longest_key());
+        key_bytes + scan_bytes
     }
 }
 
@@ -257,35 +279,37 @@ impl ReadSnapshots {
     /// Returns an upper bound of the replaced pages that are kept alive, in bytes. The map has a running total of such
     /// pages, so this is the growth of that total since the oldest read snapshot was opened.
     fn retained_overwritten_bytes(&self, map: &StateMachine) -> u64 {
-        let oldest = self.held.0.get_min();
-        oldest.map_or(0, |(_, (pairs, _))| {
-            map.pairs.tree.retained.bytes.saturating_sub(pairs.tree.retained.bytes)
-        })
+        let Some((_, oldest)) = self.held.0.get_min() else { return 0 };
+        map.pairs.tree.retained.bytes.saturating_sub(oldest.pairs.tree.retained.bytes)
     }
 
     /// Returns the bytes of the flushed trees that some read snapshot still holds.
     fn retained_flushed_tree_bytes(&self) -> u64 {
-        let held = self.written_trees.iter().filter(|(indexes, _)| self.held.has_state_in_range(indexes));
-        held.map(|(_, bytes)| bytes).sum()
+        let held = self.written_trees.iter().filter(|tree| self.held.has_state_in_range(&tree.indexes));
+        held.map(|tree| tree.bytes).sum()
     }
 
     /// Records that a table has replaced the tree `frozen` in `map`. From now on, read snapshots may keep `bytes_max`
     /// of flushed trees in addition to their memory limit.
     pub fn on_frozen_tree_written(&mut self, frozen: &FrozenTree, map: &StateMachine, bytes_max: u64) {
-        self.written_trees.push((frozen.name().after..=map.applied_index().0, frozen.memory_bytes()));
-        self.written_trees.retain(|(indexes, _)| self.held.has_state_in_range(indexes));
+        // Every state from the previous freeze until now holds the tree, either as its active or as its frozen tree.
+        let indexes = frozen.name().after..=map.applied_index().0;
+        self.written_trees.push(FlushedTree { indexes, bytes: frozen.memory_bytes() });
+
+        self.written_trees.retain(|tree| self.held.has_state_in_range(&tree.indexes));
         self.written_bytes_max = bytes_max;
     }
 
     /// Releases the oldest read snapshot, and returns whether it did. Read snapshots with an unlimited lifetime are
     /// left for their client to close.
     pub fn release_oldest(&mut self) -> bool {
-        let oldest = if self.limits.lifetime != Duration::MAX {
-            self.held.0.get_min().map(|(id, _)| *id)
-        } else {
-            None
-        };
-        oldest.inspect(|oldest| self.release(*oldest)).is_some()
+        if self.limits.lifetime == Duration::MAX {
+            return false;
+        }
+
+        let Some((oldest, _)) = self.held.0.get_min() else { return false };
+        self.release(*oldest);
+        true
     }
 
     /// Serves a request against `map`, the member's applied state. Returns the log index of the state that the response
@@ -304,15 +328,7 @@ impl ReadSnapshots {
                 (map.applied_index(), ReadSnapshotResponse::TooMany)
             }
             ReadSnapshotRequest::Open { token } => {
-                let id = ReadSnapshotId { index: map.applied_index(), token: *token };
-                let pairs = PairStore {
-                    tree: map.pairs.tree.clone(),
-                    layers: map.pairs.layers.clone(),
-                    ..PairStore::default()
-                };
-                map.pairs.tree.retained.set_newest_snapshot_tree(Some(&pairs.tree));
-                self.held.0.insert(id, (pairs.into(), now.saturating_add(self.limits.lifetime)));
-                self.revision += 1;
+                let id = self.open(now, map, *token);
                 (id.index, ReadSnapshotResponse::Opened)
             }
             ReadSnapshotRequest::Read(id, read) => {
@@ -326,31 +342,61 @@ impl ReadSnapshots {
         })
     }
 
+    /// Holds the current state of `map` as a new read snapshot, and returns its id.
+    fn open(&mut self, now: Duration, map: &mut StateMachine, token: u64) -> ReadSnapshotId {
+        let id = ReadSnapshotId { index: map.applied_index(), token };
+
+        // No read of a read snapshot needs the TTLs, so they are left out.
+        let pairs = PairStore {
+            tree: map.pairs.tree.clone(),
+            layers: map.pairs.layers.clone(),
+            ..PairStore::default()
+        };
+
+        // From now on, the map counts the pages that its writes leave to this read snapshot.
+        map.pairs.tree.retained.set_newest_snapshot_tree(Some(&pairs.tree));
+
+        let expires_at = now.saturating_add(self.limits.lifetime);
+        self.held.0.insert(id, HeldState { pairs: Arc::new(pairs), expires_at });
+        self.revision += 1;
+        id
+    }
+
     /// Releases the read snapshots whose lifetime has ended by `now`.
     pub fn release_expired(&mut self, now: Duration) {
-        let expired = self.held.0.iter().filter(|(_, (_, until))| *until <= now).map(|(id, _)| *id);
+        let expired = self.held.0.iter().filter(|(_, state)| state.expires_at <= now).map(|(id, _)| *id);
         for id in expired.collect::<Vec<_>>() {
             self.release(id);
         }
     }
 
+    /// Releases the read snapshot `id`, if it is held.
     fn release(&mut self, id: ReadSnapshotId) {
-        self.revision += u64::from(self.held.0.remove(&id).is_some());
+        let released = self.held.0.remove(&id);
+        if released.is_some() {
+            self.revision += 1;
+        }
     }
 
     /// Releases the oldest read snapshots until the rest keep no more memory alive than the limit allows.
     pub fn enforce_memory_limit(&mut self, map: &mut StateMachine) {
-        while self.retained_overwritten_bytes(map)
-            + self.retained_flushed_tree_bytes().saturating_sub(self.written_bytes_max)
-            > self.limits.bytes as u64
+        while self.exceeds_memory_limit(map)
             && let Some((oldest, _)) = self.held.0.get_min()
         {
             self.release(*oldest);
         }
-        map.pairs
-            .tree
-            .retained
-            .set_newest_snapshot_tree(self.held.0.get_max().map(|(_, (pairs, _))| &pairs.tree));
+
+        // The newest read snapshot may have been released, here or since the last call.
+        let newest = self.held.0.get_max().map(|(_, state)| &state.pairs.tree);
+        map.pairs.tree.retained.set_newest_snapshot_tree(newest);
+    }
+
+    /// Returns whether the read snapshots keep too much memory alive. Flushed trees have an allowance of their own.
+    #[inline]
+    fn exceeds_memory_limit(&self, map: &StateMachine) -> bool {
+        let overwritten = self.retained_overwritten_bytes(map);
+        let flushed = self.retained_flushed_tree_bytes().saturating_sub(self.written_bytes_max);
+        overwritten + flushed > self.limits.bytes as u64
     }
 
     /// Releases all read snapshots. Call this when the map is replaced, because each would keep the whole old map
@@ -383,22 +429,29 @@ impl PairStore {
                 .map_or(ReadSnapshotResponse::TooLong, ReadSnapshotResponse::Values),
             ReadSnapshotSelection::Page(scan) => ReadSnapshotResponse::Page(self.scan(scan)?),
             ReadSnapshotSelection::PageBack(scan) => ReadSnapshotResponse::Page(self.scan_back(scan)?),
-            ReadSnapshotSelection::Count(scan) => {
-                let limit = scan.limit.clamp(1, PAIRS_COUNTED_PER_REQUEST_MAX);
-                let mut seen = 0;
-                let mut last = None;
-                self.for_each_key(&scan.keys, scan.after.as_deref(), |key, _| {
-                    seen += 1;
-                    if seen == limit {
-                        last = Some(Bytes::copy_from_slice(key));
-                    }
-                    seen <= limit
-                })?;
-                ReadSnapshotResponse::Counted {
-                    pairs: seen.min(limit).into(),
-                    last: if seen > limit { last } else { None },
-                }
+            ReadSnapshotSelection::Count(scan) => self.count_pairs(scan)?,
+        })
+    }
+
+    /// Counts the pairs in the range of `scan`, up to its limit.
+    fn count_pairs(&self, scan: &Scan) -> ReadResult<ReadSnapshotResponse> {
+        let limit = scan.limit.clamp(1, PAIRS_COUNTED_PER_REQUEST_MAX);
+
+        // Look at one key beyond the limit, to learn whether the range has more.
+        let mut seen: u32 = 0;
+        let mut last = None;
+        self.for_each_key(&scan.keys, scan.after.as_deref(), |key, _| {
+            seen += 1;
+            if seen == limit {
+                last = Some(Bytes::copy_from_slice(key));
             }
+            seen <= limit
+        })?;
+
+        let has_more = seen > limit;
+        Ok(ReadSnapshotResponse::Counted {
+            pairs: seen.min(limit).into(),
+            last: if has_more { last } else { None },
         })
     }
 }

@@ -159,7 +159,8 @@ impl Keys {
             Self::Prefix(prefix) => prefix,
             Self::Range { start, end } => {
                 let end = end.as_deref().unwrap_or_default();
-                &start[..start.iter().zip(end).take_while(|(one, other)| one == other).count()]
+                let length = start.iter().zip(end).take_while(|(one, other)| one == other).count();
+                &start[..length]
             }
         }
     }
@@ -198,8 +199,12 @@ impl Keys {
 
     /// Returns the inclusive start and the exclusive end of the part of the range that is above `after`.
     fn bounds_after(&self, after: Option<&[u8]>) -> (Cow<'_, [u8]>, Option<Bytes>) {
-        let next = after.filter(|after| *after >= self.start_key()).map(|after| [after, &[0]].concat());
-        (next.map_or(self.start_key().into(), Cow::Owned), self.end_key())
+        let start: Cow<'_, [u8]> = match after {
+            // The next possible key is `after` followed by a zero byte.
+            Some(after) if after >= self.start_key() => Cow::Owned([after, &[0]].concat()),
+            Some(_) | None => Cow::Borrowed(self.start_key()),
+        };
+        (start, self.end_key())
     }
 
     /// Returns whether `key`, which must not be before [`Keys::start_key`], is in the range.
@@ -229,13 +234,18 @@ impl PairStore {
         mut visit: impl FnMut(&[u8], u64) -> bool,
     ) -> ReadResult<()> {
         let Some(pairs) = self.layered_pairs() else {
+            // `all` stops at the first `false`.
             self.ascending(keys, after).all(|(_, pair)| visit(pair.key, pair.version));
             return Ok(());
         };
 
         let (start, end) = keys.bounds_after(after);
         let mut pairs = MergedScan::new(pairs, (&start, end.as_deref()), Direction::Ascending)?;
-        while pairs.current_key()?.is_some_and(|(key, version)| visit(key, version)) {
+        while let Some((key, version)) = pairs.current_key()? {
+            let wants_more = visit(key, version);
+            if !wants_more {
+                break;
+            }
             pairs.advance()?;
         }
         Ok(())
@@ -265,21 +275,26 @@ impl PairStore {
         let mut more = false;
         self.for_each_key(&scan.keys, scan.after.as_deref(), |key, version| {
             let is_too_long = (key_bytes.len() + key.len()) as u64 > SCAN_PAGE_BYTES_MAX;
-            more = ends_and_versions.len() == limit || is_too_long;
-            if !more {
-                key_bytes.extend_from_slice(key);
-                ends_and_versions.push((key_bytes.len(), version));
+            if ends_and_versions.len() == limit || is_too_long {
+                more = true;
+                return false;
             }
-            !more
+
+            key_bytes.extend_from_slice(key);
+            ends_and_versions.push((key_bytes.len(), version));
+            true
         })?;
+
+        // Slice the keys out of the buffer. Each begins where the previous key ends.
         let key_bytes = Bytes::from(key_bytes);
+        let mut pairs = Vec::with_capacity(ends_and_versions.len());
         let mut start = 0;
-        let pair = |(end, version)| Pair {
-            key: key_bytes.slice(std::mem::replace(&mut start, end)..end),
-            value: Bytes::new(),
-            version,
-        };
-        Ok(Page { pairs: ends_and_versions.into_iter().map(pair).collect(), more })
+        for (end, version) in ends_and_versions {
+            pairs.push(Pair { key: key_bytes.slice(start..end), value: Bytes::new(), version });
+            start = end;
+        }
+
+        Ok(Page { pairs, more })
     }
 
     /// Returns the next page of `scan` in descending key order, which holds keys below `scan.after`.
@@ -331,19 +346,29 @@ fn fill_page<'a>(pairs: impl Iterator<Item = Located<'a>>, limit: u32) -> Page {
     let limit = limit.clamp(1, SCAN_PAGE_PAIRS_MAX) as usize;
     let mut bytes = 0;
     let mut page = Page { pairs: Vec::with_capacity(limit.min(PREALLOCATED_PAGE_PAIRS_MAX)), more: false };
+
+    // The leaf of the previous pair, and its records as shared bytes. An oversized leaf is not shared.
     let mut current: Option<(&LeafPage, Option<Bytes>)> = None;
-    for (from, pair) in pairs {
+
+    for (leaf, pair) in pairs {
+        // The first pair is included whatever its size.
         bytes += pair.key.len() as u64 + pair.value.len() as u64;
-        page.more = page.pairs.len() == limit || (bytes > SCAN_PAGE_BYTES_MAX && !page.pairs.is_empty());
-        if page.more {
+        let is_too_long = bytes > SCAN_PAGE_BYTES_MAX && !page.pairs.is_empty();
+        if page.pairs.len() == limit || is_too_long {
+            page.more = true;
             break;
         }
-        current.take_if(|(stored, _)| stored.records().as_ptr() != from.records().as_ptr());
-        let (key, value) = match current.get_or_insert_with(|| (from, from.records_as_shared_bytes())) {
-            (_, Some(records)) => (records.slice_ref(pair.key), records.slice_ref(pair.value)),
-            (_, None) => (Bytes::copy_from_slice(pair.key), from.value(pair)),
+
+        // Share each leaf once, when the scan enters it.
+        current.take_if(|(previous, _)| previous.records().as_ptr() != leaf.records().as_ptr());
+        let (_, shared) = current.get_or_insert_with(|| (leaf, leaf.records_as_shared_bytes()));
+
+        let (key, value) = match shared {
+            Some(records) => (records.slice_ref(pair.key), records.slice_ref(pair.value)),
+            None => (Bytes::copy_from_slice(pair.key), leaf.value(pair)),
         };
         page.pairs.push(Pair { key, value, version: pair.version });
     }
+
     page
 }

@@ -24,6 +24,8 @@ use crate::kv::transaction::{CONDITIONS_MAX, Condition, NARROW_TRANSACTION_PARTS
 pub const KEYS_PER_READ_MAX: usize = 1_024;
 /// The maximum total size of the values in one response: 2 MiB.
 pub const SELECT_RESPONSE_BYTES_MAX: usize = 2 << 20;
+/// The memory in bytes that a listed key takes in addition to its own bytes: the size of a `Bytes` on 64 bits.
+const SELECTED_KEY_OVERHEAD_BYTES: usize = 32;
 
 /// A read that is served only if its conditions are met.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,12 +153,10 @@ impl ConditionalSelect {
 
     /// Returns the approximate memory use in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let keys: usize = self.wanted.keys().iter().map(|key| 32 + key.0.len()).sum();
-        keys + self
-            .conditions
-            .iter()
-            .map(|condition| size_of::<Condition>() + condition.payload_bytes())
-            .sum::<usize>()
+        let keys = self.wanted.keys().iter().map(|key| SELECTED_KEY_OVERHEAD_BYTES + key.0.len());
+        let conditions =
+            self.conditions.iter().map(|condition| size_of::<Condition>() + condition.payload_bytes());
+        keys.sum::<usize>() + conditions.sum::<usize>()
     }
 }
 
@@ -171,22 +171,28 @@ impl StateMachine {
             return Ok(SelectResult::Unmet);
         }
 
-        let with_ttl = |key: &[u8], found| {
-            let left = |end: LogTime| Duration::from_millis(end.0.saturating_sub(now.max(self.log_time).0));
-            Ok(WithTtl { found, left: self.pairs.expiry(key)?.map(left) })
-        };
         Ok(match &select.wanted {
             SelectTarget::Page(scan) => SelectResult::Page(self.scan(scan)?),
             SelectTarget::PageBack(scan) => SelectResult::Page(self.pairs.scan_back(scan)?),
             SelectTarget::KeyPage(scan) => SelectResult::Page(self.pairs.scan_keys(scan)?),
-            SelectTarget::Keys(keys) => self
-                .pairs
-                .get_each(keys, |_, found| Ok(found))?
-                .map_or(SelectResult::TooLong, SelectResult::Values),
+            SelectTarget::Keys(keys) => {
+                let values = self.pairs.get_each(keys, |_, found| Ok(found))?;
+                values.map_or(SelectResult::TooLong, SelectResult::Values)
+            }
             SelectTarget::Ttls(keys) => {
-                self.pairs.get_each(keys, with_ttl)?.map_or(SelectResult::TooLong, SelectResult::Ttls)
+                let now = now.max(self.log_time);
+                let values =
+                    self.pairs.get_each(keys, |key, found| self.with_remaining_ttl(key, found, now))?;
+                values.map_or(SelectResult::TooLong, SelectResult::Ttls)
             }
         })
+    }
+
+    /// Combines the value `found` with the TTL that its `key` has left at `now`.
+    fn with_remaining_ttl(&self, key: &[u8], found: Versioned, now: LogTime) -> ReadResult<WithTtl> {
+        let end = self.pairs.expiry(key)?;
+        let left = end.map(|end| Duration::from_millis(end.0.saturating_sub(now.0)));
+        Ok(WithTtl { found, left })
     }
 }
 

@@ -147,9 +147,10 @@ impl Visit {
         mut visit: impl FnMut(PairRef<'_>) -> ControlFlow<B>,
     ) -> ReadResult<VisitEnd<B>> {
         loop {
-            let pair = match self.omits_values {
-                true => pairs.current_key()?.map(|(key, version)| PairRef { key, value: &[], version }),
-                false => pairs.current_pair_ref()?,
+            let pair = if self.omits_values {
+                pairs.current_key()?.map(|(key, version)| PairRef { key, value: &[], version })
+            } else {
+                pairs.current_pair_ref()?
             };
             let Some(pair) = pair else { return Ok(VisitEnd::Exhausted) };
 

@@ -31,6 +31,8 @@ const WATCH_RESPONSE_BYTES_MAX: usize = 2 << 20;
 const WATCH_CHANGE_OVERHEAD_BYTES: usize = 256;
 /// The maximum number of changes that fit into a response, which bounds what a client decodes.
 const CHANGES_PER_WATCH_RESPONSE_MAX: usize = WATCH_RESPONSE_BYTES_MAX / WATCH_CHANGE_OVERHEAD_BYTES;
+/// A client assumes that a response with more bytes of changes than this may have been cut short.
+const LONG_WATCH_RESPONSE_BYTES: usize = WATCH_RESPONSE_BYTES_MAX / 4;
 
 /// Requests the changes after the index `after`, for a mirror that has loaded `keys` up to `through`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,11 +90,11 @@ pub struct KeyChange {
 impl WatchRequest {
     /// Returns the length in bytes of the longest key in the request.
     pub fn longest_key(&self) -> usize {
-        self.keys.longest_bound_length().max(if let MirrorLoadProgress::Key(key) = &self.through {
-            key.len()
-        } else {
-            0
-        })
+        let loaded_key_length = match &self.through {
+            MirrorLoadProgress::Key(key) => key.len(),
+            MirrorLoadProgress::Nothing | MirrorLoadProgress::All => 0,
+        };
+        self.keys.longest_bound_length().max(loaded_key_length)
     }
 
     /// Returns whether the client needs the changes of `key`. A key that is not loaded yet will arrive with a later
@@ -129,7 +131,7 @@ impl WatchResponse {
     /// Returns whether this response is so long that it may have hit the size limit, and so may end before the member's
     /// latest entry.
     pub(crate) fn may_be_cut_short(&self) -> bool {
-        self.changes.iter().map(KeyChange::charged_bytes).sum::<usize>() > WATCH_RESPONSE_BYTES_MAX / 4
+        self.changes.iter().map(KeyChange::charged_bytes).sum::<usize>() > LONG_WATCH_RESPONSE_BYTES
     }
 }
 
@@ -139,8 +141,11 @@ impl StateMachine {
     /// # Errors
     /// A table cannot be read.
     pub fn serve_watch(&self, history: &ChangeHistory, watch: &WatchRequest) -> ReadResult<WatchResponse> {
-        let (response, scan) = self.plan_watch_response(history, watch);
-        Ok(WatchResponse { page: scan.map(|scan| self.scan(&scan)).transpose()?, ..response })
+        let (mut response, scan) = self.plan_watch_response(history, watch);
+        if let Some(scan) = scan {
+            response.page = Some(self.scan(&scan)?);
+        }
+        Ok(response)
     }
 
     /// Returns the response to a watch request without its page. If the response needs a page, also returns the scan
@@ -160,11 +165,10 @@ impl StateMachine {
 
         // A page shows the current state, so it can only join a mirror that the changes bring up to that state without
         // a gap.
+        let is_up_to_date = response.after == watch.after && response.index == applied;
         let after = match &watch.through {
             MirrorLoadProgress::Nothing => None,
-            MirrorLoadProgress::Key(last) if (response.after, response.index) == (watch.after, applied) => {
-                Some(last.clone())
-            }
+            MirrorLoadProgress::Key(last) if is_up_to_date => Some(last.clone()),
             MirrorLoadProgress::Key(_) | MirrorLoadProgress::All => return (response, None),
         };
 
@@ -182,23 +186,25 @@ impl StateMachine {
         skip: u32,
     ) -> WatchResponse {
         let applied = self.applied.index.0;
-        let mut bytes = 0;
         let after = watch.after.max(history.complete_after()).min(applied);
-        let mut all = history.changes_after(after).filter(|(_, key, _)| watch.is_key_loaded(key)).peekable();
-        let Some((entry, ..)) = all.peek().copied() else {
+        let mut changes =
+            history.changes_after(after).filter(|(_, key, _)| watch.is_key_loaded(key)).peekable();
+        let Some((entry, ..)) = changes.peek().copied() else {
             return WatchResponse::without_changes(after..applied);
         };
+
+        let unsent = changes.take_while(|(index, ..)| *index == entry).skip(skip as usize);
         let mut response = WatchResponse::without_changes(after..entry);
-        for changed in
-            all.take_while(|(index, ..)| *index == entry).skip(skip as usize).map(KeyChange::from_history)
-        {
-            bytes += changed.charged_bytes();
+        let mut bytes = 0;
+        for change in unsent.map(KeyChange::from_history) {
+            bytes += change.charged_bytes();
             if bytes > WATCH_RESPONSE_BYTES_MAX {
                 response.index = entry - 1;
                 break;
             }
-            response.changes.push(changed);
+            response.changes.push(change);
         }
+
         response
     }
 }
@@ -207,25 +213,28 @@ impl StateMachine {
 fn whole_entries_response(history: &ChangeHistory, watch: &WatchRequest, applied: u64) -> WatchResponse {
     // Start later than requested if the history does not reach back far enough.
     let after = watch.after.max(history.complete_after()).min(applied);
+    let changes = history.changes_after(after).filter(|(_, key, _)| watch.is_key_loaded(key));
+
     let mut response = WatchResponse::without_changes(after..applied);
     let mut bytes = 0;
-    for changed in history
-        .changes_after(after)
-        .filter(|(_, key, _)| watch.is_key_loaded(key))
-        .map(KeyChange::from_history)
-    {
-        let index = changed.index;
-        bytes += changed.charged_bytes();
-        if bytes > WATCH_RESPONSE_BYTES_MAX {
-            response.changes.retain(|change| change.index < index);
-            response.index = index - 1;
-            return if response.changes.is_empty() {
-                WatchResponse::without_changes(index..index)
-            } else {
-                response
-            };
+    for change in changes.map(KeyChange::from_history) {
+        bytes += change.charged_bytes();
+        if bytes <= WATCH_RESPONSE_BYTES_MAX {
+            response.changes.push(change);
+            continue;
         }
-        response.changes.push(changed);
+
+        // This entry does not fit, so take its other changes out again.
+        let entry = change.index;
+        response.changes.retain(|earlier| earlier.index < entry);
+
+        // If the entry is too large even alone, report it as a gap.
+        if response.changes.is_empty() {
+            return WatchResponse::without_changes(entry..entry);
+        }
+        response.index = entry - 1;
+        break;
     }
+
     response
 }

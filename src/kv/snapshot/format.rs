@@ -140,7 +140,7 @@ impl SnapshotHeadRecord {
         if version == FIRST_SNAPSHOT_FORMAT_VERSION {
             SNAPSHOT_HEAD_RECORD_BYTES
         } else {
-            SNAPSHOT_HEAD_RECORD_BYTES + 8
+            SNAPSHOT_HEAD_RECORD_BYTES + size_of::<u64>()
         }
     }
 

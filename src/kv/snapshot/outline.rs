@@ -85,9 +85,10 @@ impl SnapshotWithoutPairs {
             let mut visited = Ok(Ok(()));
             let pass = |pair: TableRecord<'_>| {
                 if pair.part == TablePart::Pairs && matches!(visited, Ok(Ok(()))) {
-                    visited = ttls
-                        .expiry_of(pair.key)
-                        .map(|end| visit(pair, end.map(|end| self.map.time_until(end))));
+                    visited = ttls.expiry_of(pair.key).map(|end| {
+                        let remaining_ttl = end.map(|end| self.map.time_until(end));
+                        visit(pair, remaining_ttl)
+                    });
                 }
             };
             decoder.feed_and_pass_pairs(&chunk, pass).map_err(&invalid)?;

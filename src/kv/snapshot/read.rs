@@ -27,9 +27,9 @@ use raftmap_storage::types::Position;
 use thiserror::Error;
 
 use super::format::{
-    FIRST_SNAPSHOT_FORMAT_VERSION, NEWEST_SNAPSHOT_FORMAT_VERSION, SNAPSHOT_HAS_TABLES_FLAG,
-    SNAPSHOT_RECORD_HEADER_BYTES, SNAPSHOT_TTLS_IN_TABLES_FLAG, SnapshotHeadRecord, SnapshotRecordKind,
-    SnapshotRecordReader, decode_pair, decode_session, decode_ttl_record,
+    FIRST_SNAPSHOT_FORMAT_VERSION, NEWEST_SNAPSHOT_FORMAT_VERSION, PAIR_RECORD_FIXED_BYTES,
+    SNAPSHOT_HAS_TABLES_FLAG, SNAPSHOT_RECORD_HEADER_BYTES, SNAPSHOT_TTLS_IN_TABLES_FLAG, SnapshotHeadRecord,
+    SnapshotRecordKind, SnapshotRecordReader, decode_pair, decode_session, decode_ttl_record,
 };
 use super::outline::SnapshotWithoutPairs;
 use crate::kv::command::SessionId;
@@ -243,7 +243,10 @@ impl SnapshotDecoder {
         if self.failed.is_none() {
             self.failed = self.consume(bytes, &mut pass).err();
         }
-        self.failed.clone().map_or(Ok(()), Err)
+        match &self.failed {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Returns the state machine, once the whole content has been fed.
@@ -253,17 +256,15 @@ impl SnapshotDecoder {
     pub fn finish(self) -> Result<StateMachine, SnapshotDecodeError> {
         let at = self.record;
         let map = self.into_state_machine()?;
-        let has_pairs = map
-            .pairs
-            .ttls
-            .expiries
-            .records
-            .ascending(&[])
-            .all(|(_, ttl)| map.pairs.tree.get(ttl.key).is_some());
-        match has_pairs {
-            true => Ok(map),
-            false => Err(SnapshotDecodeError::Damaged { at, what: TTL_OF_ABSENT_KEY_MESSAGE }),
+
+        // Now that the tree is built, check that every TTL belongs to a pair.
+        for (_, ttl) in map.pairs.ttls.expiries.records.ascending(&[]) {
+            if map.pairs.tree.get(ttl.key).is_none() {
+                return Err(SnapshotDecodeError::Damaged { at, what: TTL_OF_ABSENT_KEY_MESSAGE });
+            }
         }
+
+        Ok(map)
     }
 
     /// Checks that the content is complete and includes its pairs. Returns the position of the snapshot's last entry.
@@ -278,24 +279,35 @@ impl SnapshotDecoder {
     /// Checks that a content without pairs is complete. Returns its position, its limits, and the totals of the records
     /// that its tables must hold.
     pub(crate) fn summary(&self) -> Result<(Position, Limits, RecordTotals), SnapshotDecodeError> {
+        self.check_complete()?;
+
         let SnapshotHeadRecord { applied, limits, pairs, ttls, .. } = self.head;
+        let pair_totals = (pairs, self.data_bytes.unwrap_or(0));
+
+        // Each of the two key spaces of TTLs holds every key and every expiry time once.
         let time_bytes = ttls.saturating_mul(EXPIRY_TIME_BYTES as u64);
-        let ttls =
+        let ttl_totals =
             if self.omits_ttls { (ttls, self.ttls.key_bytes.saturating_add(time_bytes)) } else { (0, 0) };
-        self.check_complete().map(|()| (applied, limits, [(pairs, self.data_bytes.unwrap_or(0)), ttls, ttls]))
+
+        Ok((applied, limits, [pair_totals, ttl_totals, ttl_totals]))
     }
 
     /// Estimates the memory of the map in a content of `length` bytes, from the content's first bytes `start`.
     pub(crate) fn estimate_footprint(start: &[u8], length: u64) -> FootprintEstimate {
+        // Decode only the head. An error is ignored, because loading the snapshot will report it.
         let mut decoder = Self::without_keeping_pairs();
         let _found_again_by_the_load = decoder.feed(&start[..start.len().min(HEAD_SEARCH_BYTES)]);
-        // No record is shorter than its header.
-        let [pairs, ttls] = [decoder.head.pairs, decoder.head.ttls]
-            .map(|count| count.min(length / SNAPSHOT_RECORD_HEADER_BYTES as u64));
-        let beyond_record = PAIR_FOOTPRINT_BYTES
-            - (SNAPSHOT_RECORD_HEADER_BYTES + super::format::PAIR_RECORD_FIXED_BYTES) as u64;
+
+        // The counts are untrusted, but no record is shorter than its header.
+        let records_max = length / SNAPSHOT_RECORD_HEADER_BYTES as u64;
+        let pairs = decoder.head.pairs.min(records_max);
+        let ttls = decoder.head.ttls.min(records_max);
+
+        // `length` already includes the fixed fields of each pair's record.
+        let pair_overhead =
+            PAIR_FOOTPRINT_BYTES - (SNAPSHOT_RECORD_HEADER_BYTES + PAIR_RECORD_FIXED_BYTES) as u64;
         let ttl_bytes = if decoder.omits_ttls { 0 } else { ttls * TTL_FOOTPRINT_BYTES };
-        FootprintEstimate { bytes: length + pairs * beyond_record + ttl_bytes, ttl_bytes }
+        FootprintEstimate { bytes: length + pairs * pair_overhead + ttl_bytes, ttl_bytes }
     }
 
     /// Returns the [`StateMachine::bytes_after_full_merge`] of the map in a content without pairs, from the content's
@@ -323,16 +335,13 @@ impl SnapshotDecoder {
 
     /// Checks that the whole content has been fed without an error.
     fn check_complete(&self) -> Result<(), SnapshotDecodeError> {
-        match (&self.failed, self.next) {
-            (Some(error), _) => Err(error.clone()),
-            (None, ExpectedSnapshotItem::End) => Ok(()),
-            (
-                None,
-                ExpectedSnapshotItem::Version
-                | ExpectedSnapshotItem::Header(_)
-                | ExpectedSnapshotItem::Body(..),
-            ) => Err(SnapshotDecodeError::Incomplete { at: self.fed }),
+        if let Some(error) = &self.failed {
+            return Err(error.clone());
         }
+        if !matches!(self.next, ExpectedSnapshotItem::End) {
+            return Err(SnapshotDecodeError::Incomplete { at: self.fed });
+        }
+        Ok(())
     }
 
     /// Returns the state machine of a decoder [`without_keeping_pairs`](Self::without_keeping_pairs), with its pairs in
@@ -344,13 +353,18 @@ impl SnapshotDecoder {
     /// # Errors
     /// As [`SnapshotDecoder::finish`].
     pub fn finish_on_tables(self, tables: Vec<Table>) -> Result<StateMachine, SnapshotDecodeError> {
-        let least = self.ttl_record_bytes();
+        let ttl_bytes = self.ttl_record_bytes();
         let mut map = self.into_state_machine()?;
-        let least = least.saturating_add(map.pairs.length as u64).saturating_add(map.pairs.bytes);
-        let has_all = tables.first().is_none_or(|oldest| oldest.name().after == 0);
-        if has_all && least > tables.iter().map(Table::record_bytes).sum() {
+
+        // Tables that hold the whole map must be large enough for the counts in the head. Each pair takes at least
+        // one byte beyond its key and value.
+        let needed = ttl_bytes.saturating_add(map.pairs.length as u64).saturating_add(map.pairs.bytes);
+        let holds_whole_map = tables.first().is_none_or(|oldest| oldest.name().after == 0);
+        if holds_whole_map && needed > tables.iter().map(Table::record_bytes).sum() {
+            // The head record follows the version byte.
             return Err(SnapshotDecodeError::Damaged { at: 1, what: "more pairs than its tables have" });
         }
+
         map.pairs.set_tables(tables, map.applied.index.0);
         Ok(map)
     }
@@ -383,24 +397,24 @@ impl SnapshotDecoder {
         pass: &mut impl FnMut(TableRecord<'_>),
     ) -> Result<(), SnapshotDecodeError> {
         while !bytes.is_empty() {
-            let wanted = self.next.bytes_needed().saturating_sub(self.pending.len());
-            if wanted == 0 {
+            let missing = self.next.bytes_needed().saturating_sub(self.pending.len());
+            if missing == 0 {
                 return Err(self.damage_error("bytes after the last record"));
             }
 
-            let (here, rest) = bytes.split_at(wanted.min(bytes.len()));
-            self.fed += here.len() as u64;
+            let (piece, rest) = bytes.split_at(missing.min(bytes.len()));
+            self.fed += piece.len() as u64;
             bytes = rest;
 
             // The whole item is in this chunk, so it needs no copy.
-            if self.pending.is_empty() && here.len() == wanted {
-                self.process_item(here, pass)?;
+            if self.pending.is_empty() && piece.len() == missing {
+                self.process_item(piece, pass)?;
                 continue;
             }
 
             // The item spans chunks. Buffer it until it is complete, and keep the buffer's allocation for the next.
-            self.pending.extend_from_slice(here);
-            if here.len() == wanted {
+            self.pending.extend_from_slice(piece);
+            if piece.len() == missing {
                 let whole = std::mem::take(&mut self.pending);
                 self.process_item(&whole, pass)?;
                 self.pending = whole;
@@ -477,15 +491,15 @@ impl SnapshotDecoder {
     fn read_header(&mut self, expected: SnapshotRecordKind, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
         let mut header = SnapshotRecordReader(bytes);
         let kind = header.array().and_then(|[byte]| SnapshotRecordKind::from_byte(byte));
-        self.require_or_report_damage(kind == Some(expected), "unexpected record kind")?;
+        self.require(kind == Some(expected), "unexpected record kind")?;
 
         let length = header.u32().map_or(usize::MAX, |length| length as usize);
-        self.require_or_report_damage(
+        self.require(
             length <= expected.body_bytes_max(self.version, &self.head.limits),
             "length over the limits",
         )?;
         // No body is empty, and an empty one would never be complete.
-        self.require_or_report_damage(length > 0, "empty body")?;
+        self.require(length > 0, "empty body")?;
 
         self.next = ExpectedSnapshotItem::Body(expected, length);
         Ok(())
@@ -495,16 +509,18 @@ impl SnapshotDecoder {
     fn read_head_record(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
         let head = SnapshotHeadRecord::decode(self.version, SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("wrong head length"))?;
-        self.require_or_report_damage(head.limits.check_stored_ranges().is_ok(), "limits out of range")?;
-        self.require_or_report_damage(
+        self.require(head.limits.check_stored_ranges().is_ok(), "limits out of range")?;
+        self.require(
             head.sessions <= u64::from(head.limits.sessions),
             "more sessions than the limits allow",
         )?;
+
         // Each pair and session was created by an entry of its own, except that one transaction can store several pairs.
-        let together = if self.version == FIRST_SNAPSHOT_FORMAT_VERSION { 1 } else { STEPS_MAX as u64 };
-        let made = head.pairs.div_ceil(together).saturating_add(head.sessions);
-        self.require_or_report_damage(made <= head.applied.index.0, "more records than entries")?;
-        self.require_or_report_damage(head.ttls <= head.pairs, "more TTLs than pairs")?;
+        let pairs_per_entry =
+            if self.version == FIRST_SNAPSHOT_FORMAT_VERSION { 1 } else { STEPS_MAX as u64 };
+        let entries_needed = head.pairs.div_ceil(pairs_per_entry).saturating_add(head.sessions);
+        self.require(entries_needed <= head.applied.index.0, "more records than entries")?;
+        self.require(head.ttls <= head.pairs, "more TTLs than pairs")?;
 
         self.machine = StateMachine::new(head.limits);
         self.machine.log_time = head.log_time;
@@ -525,16 +541,10 @@ impl SnapshotDecoder {
             .ok_or_else(|| self.damage_error("pair shorter than its key"))?;
 
         let limits = &self.head.limits;
-        self.require_or_report_damage(limits.check_key(pair.key).is_ok(), "key outside the limits")?;
-        self.require_or_report_damage(
-            limits.check_value(pair.value.len() as u64).is_ok(),
-            "value outside the limits",
-        )?;
-        self.require_or_report_damage(pair.key > self.pairs.last_key(), "keys out of order")?;
-        self.require_or_report_damage(
-            (1..=self.head.applied.index.0).contains(&pair.version),
-            "version out of range",
-        )?;
+        self.require(limits.check_key(pair.key).is_ok(), "key outside the limits")?;
+        self.require(limits.check_value(pair.value.len() as u64).is_ok(), "value outside the limits")?;
+        self.require(pair.key > self.pairs.last_key(), "keys out of order")?;
+        self.require((1..=self.head.applied.index.0).contains(&pair.version), "version out of range")?;
 
         if self.is_for_tables {
             self.pairs.count_without_storing(pair);
@@ -556,18 +566,12 @@ impl SnapshotDecoder {
             .ok_or_else(|| self.damage_error("malformed session"))?;
 
         // Session ids are the indexes of the entries that opened the sessions.
-        let rises = self.machine.sessions.table.get_max().is_none_or(|(last, _)| *last < id);
-        self.require_or_report_damage(rises, "sessions out of order")?;
-        self.require_or_report_damage(
-            (1..=self.head.applied.index.0).contains(&id.0),
-            "session id out of range",
-        )?;
+        let is_in_order = self.machine.sessions.table.get_max().is_none_or(|(last, _)| *last < id);
+        self.require(is_in_order, "sessions out of order")?;
+        self.require((1..=self.head.applied.index.0).contains(&id.0), "session id out of range")?;
 
-        self.require_or_report_damage(
-            session.queued <= session.last_used,
-            "session queued after its last use",
-        )?;
-        self.require_or_report_damage(session.last_used <= self.head.log_time, "session used in the future")?;
+        self.require(session.queued <= session.last_used, "session queued after its last use")?;
+        self.require(session.last_used <= self.head.log_time, "session used in the future")?;
         self.check_replies(id, &session)?;
 
         self.machine.sessions.insert(id, session);
@@ -583,10 +587,7 @@ impl SnapshotDecoder {
             self.ttls.count = self.head.ttls as usize;
         }
 
-        self.require_or_report_damage(
-            body.is_empty() && self.data_bytes >= Some(self.ttls.key_bytes),
-            "wrong sizes",
-        )
+        self.require(body.is_empty() && self.data_bytes >= Some(self.ttls.key_bytes), "wrong sizes")
     }
 
     /// Validates a TTL, and then either keeps it or hands it to `pass`. The TTL's pair is not checked here.
@@ -597,7 +598,7 @@ impl SnapshotDecoder {
     ) -> Result<(), SnapshotDecodeError> {
         let (end, key) = decode_ttl_record(SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("TTL without an expiry time"))?;
-        self.require_or_report_damage(*self.last_ttl_key < *key, "TTLs out of order")?;
+        self.require(*self.last_ttl_key < *key, "TTLs out of order")?;
 
         key.clone_into(&mut self.last_ttl_key);
         if self.ttls.count == 0 {
@@ -621,25 +622,22 @@ impl SnapshotDecoder {
 
     /// Checks that a session's cached replies are in order, within its window, and from entries after it was opened.
     fn check_replies(&self, id: SessionId, session: &Session) -> Result<(), SnapshotDecodeError> {
-        self.require_or_report_damage(session.acked_below > 0, "sequence numbers start at 1")?;
-        let rising = session.replies.is_sorted_by(|one, next| one.sequence < next.sequence);
-        self.require_or_report_damage(rising, "replies out of order")?;
+        self.require(session.acked_below > 0, "sequence numbers start at 1")?;
+        let is_in_order = session.replies.is_sorted_by(|one, next| one.sequence < next.sequence);
+        self.require(is_in_order, "replies out of order")?;
 
         let window = u64::from(self.head.limits.window);
         let entries = id.0.saturating_add(1)..=self.head.applied.index.0;
         for executed in &session.replies {
             let distance = executed.sequence.checked_sub(session.acked_below);
-            self.require_or_report_damage(
-                distance.is_some_and(|distance| distance < window),
-                "reply outside the window",
-            )?;
-            self.require_or_report_damage(entries.contains(&executed.at.0), "reply index out of range")?;
+            self.require(distance.is_some_and(|distance| distance < window), "reply outside the window")?;
+            self.require(entries.contains(&executed.at.0), "reply index out of range")?;
         }
         Ok(())
     }
 
     /// Fails with `what` as the damage of the current record, unless the condition `holds`.
-    fn require_or_report_damage(&self, holds: bool, what: &'static str) -> Result<(), SnapshotDecodeError> {
+    fn require(&self, holds: bool, what: &'static str) -> Result<(), SnapshotDecodeError> {
         if holds { Ok(()) } else { Err(self.damage_error(what)) }
     }
 

@@ -108,9 +108,11 @@ impl SnapshotImage {
     /// not copy that page for a later write.
     pub fn into_chunks(self) -> SnapshotChunks {
         let start = self.encoded_head();
-        let scan = self
-            .has_tables()
-            .then(|| (Box::new(self.machine.pairs.clone_allowing_blocking_reads()), Scan::prefix("")));
+        let scan = if self.has_tables() {
+            Some((Box::new(self.machine.pairs.clone_allowing_blocking_reads()), Scan::prefix("")))
+        } else {
+            None
+        };
         let ttls = Some(self.ttls_alone());
         SnapshotChunks { scan, ttls, ..SnapshotChunks::new(start, self.machine) }
     }
@@ -134,17 +136,19 @@ impl SnapshotImage {
     /// Returns the short content of a snapshot whose pairs are in tables. It holds the TTLs unless they are in tables
     /// too.
     pub fn into_chunks_without_pairs(mut self) -> SnapshotChunks {
-        let has_ttls = !self.machine.allows_ttls_in_tables();
-        let flags = SNAPSHOT_HAS_TABLES_FLAG + if has_ttls { 0 } else { SNAPSHOT_TTLS_IN_TABLES_FLAG };
+        let omits_ttls = self.machine.allows_ttls_in_tables();
+
+        // The content begins with the flagged version, the head, and the sizes of what it omits.
+        let flags = SNAPSHOT_HAS_TABLES_FLAG + if omits_ttls { SNAPSHOT_TTLS_IN_TABLES_FLAG } else { 0 };
         let mut start = vec![flags + self.machine.version];
         SnapshotHeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);
-        let ttl_key_bytes = (!has_ttls).then(|| self.machine.keys_with_ttl_bytes());
+        let ttl_key_bytes = if omits_ttls { Some(self.machine.keys_with_ttl_bytes()) } else { None };
         encode_snapshot_tables_record(&mut start, self.machine.data_bytes(), ttl_key_bytes);
+
+        // The sessions follow, and perhaps the TTLs, but no pairs.
         self.machine.pairs.tree = PairTree::default();
-        SnapshotChunks {
-            ttls: has_ttls.then(|| self.ttls_alone()),
-            ..SnapshotChunks::new(start, self.machine)
-        }
+        let ttls = if omits_ttls { None } else { Some(self.ttls_alone()) };
+        SnapshotChunks { ttls, ..SnapshotChunks::new(start, self.machine) }
     }
 
     /// Returns the BLAKE3 hash of the content.
@@ -280,9 +284,19 @@ impl SnapshotChunks {
     fn fill_chunk(&mut self, chunk: &mut Vec<u8>) -> ReadResult<bool> {
         chunk.clear();
         chunk.append(&mut self.start);
-        while chunk.len() < SNAPSHOT_ENCODER_CHUNK_BYTES
-            && self.append_next_record(chunk).inspect_err(|_| self.start = chunk.clone())?
-        {}
+
+        while chunk.len() < SNAPSHOT_ENCODER_CHUNK_BYTES {
+            match self.append_next_record(chunk) {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(error) => {
+                    // The records so far cannot be read again, so keep them for the retry.
+                    self.start = chunk.clone();
+                    return Err(error);
+                }
+            }
+        }
+
         Ok(!chunk.is_empty())
     }
 }
@@ -292,6 +306,10 @@ impl Iterator for SnapshotChunks {
 
     fn next(&mut self) -> Option<Self::Item> {
         let mut chunk = Vec::with_capacity(SNAPSHOT_ENCODER_CHUNK_BYTES + LEAF_PAGE_BYTES_MAX);
-        self.fill_chunk(&mut chunk).map(|is_filled| is_filled.then_some(chunk)).transpose()
+        match self.fill_chunk(&mut chunk) {
+            Ok(true) => Some(Ok(chunk)),
+            Ok(false) => None,
+            Err(error) => Some(Err(error)),
+        }
     }
 }

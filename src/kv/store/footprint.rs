@@ -28,6 +28,8 @@ use crate::kv::transaction::{Condition, PUSHED_KEY_SUFFIX_DIGITS, TransactionWri
 pub(in crate::kv) const PAIR_FOOTPRINT_BYTES: u64 = 64;
 /// The overhead of a TTL in bytes, in addition to the copies of its key.
 pub(in crate::kv) const TTL_FOOTPRINT_BYTES: u64 = 160;
+/// The copies of its key that a TTL holds: one in the index by key, and one in the index by expiry time.
+const KEY_COPIES_PER_TTL: u64 = 2;
 /// The length of the longest number that an add step stores: a sign and 19 digits.
 const COUNTER_VALUE_DIGITS_MAX: u64 = 20;
 
@@ -63,6 +65,16 @@ pub enum WriteConditionState {
     Outdated,
 }
 
+/// The result of trying a write on a clone of the map, as if its conditions were met.
+struct Trial {
+    /// The pairs after the write.
+    pairs: PairStore,
+    /// The keys that the write has stored or removed.
+    changed: Vec<Vec<u8>>,
+    /// The conditions that were set aside.
+    conditions: Vec<Condition>,
+}
+
 impl PairStore {
     fn footprint(&self) -> u64 {
         self.footprint_without_ttls() + self.ttl_footprint()
@@ -70,7 +82,7 @@ impl PairStore {
 
     /// Returns the part of the footprint that is due to TTLs.
     fn ttl_footprint(&self) -> u64 {
-        self.ttls.count as u64 * TTL_FOOTPRINT_BYTES + 2 * self.ttls.key_bytes
+        self.ttls.count as u64 * TTL_FOOTPRINT_BYTES + KEY_COPIES_PER_TTL * self.ttls.key_bytes
     }
 
     fn footprint_without_ttls(&self) -> u64 {
@@ -90,11 +102,13 @@ impl WriteOperation<'_> {
             Self::Command(CommandRef { verb: MapCommandKind::Delete, .. }) => 0,
             Self::Command(_) => self.payload_bytes() as u64 + PAIR_FOOTPRINT_BYTES,
             Self::Transaction(transaction) => {
-                let each = PAIR_FOOTPRINT_BYTES
+                // Assume the worst of each step: a new pair with a TTL, a generated key, and the longest number.
+                let key_copies = 1 + KEY_COPIES_PER_TTL;
+                let overhead = PAIR_FOOTPRINT_BYTES
                     + TTL_FOOTPRINT_BYTES
                     + COUNTER_VALUE_DIGITS_MAX
-                    + 3 * PUSHED_KEY_SUFFIX_DIGITS as u64;
-                transaction.steps().map(|step| 3 * step.payload_bytes() as u64 + each).sum()
+                    + key_copies * PUSHED_KEY_SUFFIX_DIGITS as u64;
+                transaction.steps().map(|step| key_copies * step.payload_bytes() as u64 + overhead).sum()
             }
         }
     }
@@ -102,7 +116,7 @@ impl WriteOperation<'_> {
     /// Returns whether the write may store a value.
     pub(crate) fn stores_values(&self) -> bool {
         match self {
-            Self::Command(change) => change.verb != MapCommandKind::Delete,
+            Self::Command(command) => command.verb != MapCommandKind::Delete,
             Self::Transaction(transaction) => transaction
                 .steps()
                 .any(|step| !matches!(step.verb, StepKind::Delete | StepKind::Clear(_) | StepKind::Touch)),
@@ -119,7 +133,7 @@ impl WriteOperation<'_> {
     /// value out of a table, and a clear leaves up to a thousand tombstones.
     pub(crate) fn may_amplify_writes(&self) -> bool {
         match self {
-            Self::Command(change) => change.verb == MapCommandKind::Append,
+            Self::Command(command) => command.verb == MapCommandKind::Append,
             Self::Transaction(transaction) => {
                 transaction.steps().any(|step| matches!(step.verb, StepKind::Append | StepKind::Clear(_)))
             }
@@ -130,7 +144,7 @@ impl WriteOperation<'_> {
 /// Returns the maximum number of bytes that a TTL adds for `key`, or for a key that is generated with `key` as its
 /// prefix.
 fn ttl_bytes_of(key: &[u8]) -> u64 {
-    TTL_FOOTPRINT_BYTES + 2 * (key.len() + PUSHED_KEY_SUFFIX_DIGITS) as u64
+    TTL_FOOTPRINT_BYTES + KEY_COPIES_PER_TTL * (key.len() + PUSHED_KEY_SUFFIX_DIGITS) as u64
 }
 
 /// Returns whether a step changes a value and leaves its TTL alone, as the steps of a counter do.
@@ -175,7 +189,7 @@ impl StateMachine {
     /// Returns about the bytes that the pairs, and the TTLs that are in tables, take in a snapshot's content.
     pub(crate) fn table_record_bytes(&self) -> u64 {
         // Tables hold each TTL twice, but a snapshot holds it once.
-        self.pair_records_bytes() + self.pairs.ttls.table_bytes() / 2
+        self.pair_records_bytes() + self.pairs.ttls.table_bytes() / KEY_COPIES_PER_TTL
     }
 
     /// Returns what this request would do to the footprint if it were applied next and its conditions were met. The map
@@ -184,55 +198,26 @@ impl StateMachine {
     /// # Errors
     /// A table cannot be read.
     pub fn growth_of(&self, request: &Request) -> ReadResult<FootprintGrowth> {
-        let mut trial = self.pairs.clone();
-        let version = self.applied.index.next().0;
-        let mut changed = Vec::new();
-        let mut observer = |key: &[u8], _: KeyEffect<'_>| changed.push(key.to_vec());
-        let mut conditions = Vec::new();
-        if let Some(layers) = &mut trial.layers {
-            layers.index = version;
-        }
-        match request {
-            Request::Write { write, .. } if !self.sessions.has_executed(write.id) => {
-                let mut change = CommandRef::from(&write.command);
-                if let MapCommandKind::CompareAndPut { version } = change.verb {
-                    conditions.push(Condition::at(change.key, version));
-                    change.verb = MapCommandKind::Put;
-                }
-                trial.execute_command(change, version, &self.limits, &mut observer)?;
-            }
-            Request::Transact { transact, .. } if !self.sessions.has_executed(transact.id) => {
-                let mut steps = transact.transaction.clone();
-                // A transaction outside the limits is aborted, and its conditions may count too many pairs.
-                if steps.check_parts(&self.limits).is_ok() {
-                    conditions = std::mem::take(&mut steps.conditions);
-                    let _aborted_adds_nothing = trial.transact_on_overlay(
-                        &steps,
-                        version,
-                        self.log_time,
-                        &self.limits,
-                        &mut observer,
-                    )?;
-                }
-            }
-            Request::Write { .. }
-            | Request::Transact { .. }
-            | Request::Open { .. }
-            | Request::Close { .. }
-            | Request::Tick => {}
-        }
+        let Trial { pairs: trial, changed, conditions } = self.try_on_clone(request)?;
+
+        // Compare each changed key before and after.
         let mut added = 0;
         let mut freed = Vec::new();
         for key in &changed {
             let before = self.pairs.footprint_of(key)?;
             let after = trial.footprint_of(key)?;
             added += after.saturating_sub(before);
-            freed.extend((after < before).then(|| key.clone()));
+            if after < before {
+                freed.push(key.clone());
+            }
         }
+
+        // Compare the totals.
         let net = trial.footprint().saturating_sub(self.footprint());
         let adds_only_ttls = trial.footprint_without_ttls() <= self.pairs.footprint_without_ttls();
         let ttl_bytes = trial.ttl_footprint() + self.new_counter_ttl_bytes(request)?;
         let ttl_net = ttl_bytes.saturating_sub(self.pairs.ttl_footprint());
+
         let conditions = self.condition_state(&conditions)?;
         Ok(FootprintGrowth {
             net,
@@ -245,12 +230,60 @@ impl StateMachine {
         })
     }
 
+    /// Executes `request` on a clone of the pairs, as the next entry. Its conditions are set aside, because writes
+    /// that are ahead of it in the log may yet make them true.
+    fn try_on_clone(&self, request: &Request) -> ReadResult<Trial> {
+        let mut trial = self.pairs.clone();
+        let version = self.applied.index.next().0;
+        if let Some(layers) = &mut trial.layers {
+            layers.index = version;
+        }
+
+        let mut changed = Vec::new();
+        let mut observer = |key: &[u8], _: KeyEffect<'_>| changed.push(key.to_vec());
+        let mut conditions = Vec::new();
+        match request {
+            Request::Write { write, .. } if !self.sessions.has_executed(write.id) => {
+                let mut command = CommandRef::from(&write.command);
+                if let MapCommandKind::CompareAndPut { version } = command.verb {
+                    conditions.push(Condition::at(command.key, version));
+                    command.verb = MapCommandKind::Put;
+                }
+                trial.execute_command(command, version, &self.limits, &mut observer)?;
+            }
+            Request::Transact { transact, .. } if !self.sessions.has_executed(transact.id) => {
+                let mut steps = transact.transaction.clone();
+
+                // Skip a transaction outside the limits. It will be aborted, and its conditions may count too
+                // many pairs.
+                if steps.check_parts(&self.limits).is_ok() {
+                    conditions = std::mem::take(&mut steps.conditions);
+                    let _aborted_adds_nothing = trial.transact_on_overlay(
+                        &steps,
+                        version,
+                        self.log_time,
+                        &self.limits,
+                        &mut observer,
+                    )?;
+                }
+            }
+            // A retry is not executed again, and the other requests store nothing.
+            Request::Write { .. }
+            | Request::Transact { .. }
+            | Request::Open { .. }
+            | Request::Close { .. }
+            | Request::Tick => {}
+        }
+
+        Ok(Trial { pairs: trial, changed, conditions })
+    }
+
     /// Returns the bytes to charge for the future TTLs of the counters that `request` creates. See [`keeps_ttl`].
     fn new_counter_ttl_bytes(&self, request: &Request) -> ReadResult<u64> {
         let Request::Transact { transact, .. } = request else { return Ok(0) };
 
         let mut bytes = 0;
-        for step in transact.transaction.parts().1 {
+        for step in &transact.transaction.steps {
             if let TransactionWriteStep::Add { key, ttl_ms: None, .. }
             | TransactionWriteStep::Replace { key, .. } = step
                 && !self.sessions.has_executed(transact.id)

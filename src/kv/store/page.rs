@@ -41,9 +41,9 @@ impl LeafPage {
         // Allocate the `Arc` at its final size and fill it in place, which saves a copy. A new `Arc` is never shared.
         let mut page: Arc<[u8]> =
             iter::repeat_n(0, pairs.iter().map(StoredPair::record_bytes).sum()).collect();
-        if let Some(mut room) = Arc::get_mut(&mut page) {
+        if let Some(mut unwritten) = Arc::get_mut(&mut page) {
             for pair in pairs.iter() {
-                pair.encode(&mut room);
+                pair.encode(&mut unwritten);
             }
         }
         Self(page)
@@ -53,10 +53,10 @@ impl LeafPage {
     fn with_pair_between(before: &[u8], pair: StoredPair<'_>, after: &[u8]) -> Self {
         let mut page: Arc<[u8]> =
             iter::repeat_n(0, before.len() + pair.record_bytes() + after.len()).collect();
-        if let Some(mut room) = Arc::get_mut(&mut page) {
-            room.put_slice(before);
-            pair.encode(&mut room);
-            room.put_slice(after);
+        if let Some(mut unwritten) = Arc::get_mut(&mut page) {
+            unwritten.put_slice(before);
+            pair.encode(&mut unwritten);
+            unwritten.put_slice(after);
         }
         Self(page)
     }
@@ -142,30 +142,49 @@ impl LeafPage {
     pub(in crate::kv) fn put(&mut self, pair: StoredPair<'_>) -> (Option<usize>, [Option<Self>; 2]) {
         let range = self.record_range(pair.key);
         let length = pair.record_bytes();
+
+        // The old record has the same key, so the two records differ in length only by their values.
         let replaced =
             if range.is_empty() { None } else { (pair.value.len() + range.len()).checked_sub(length) };
+
+        // A record of the same length is overwritten in place, unless a clone of the map shares the page.
         if range.len() == length
             && let Some(page) = Arc::get_mut(&mut self.0)
         {
             pair.encode(&mut &mut page[range]);
             return (replaced, [None, None]);
         }
+
+        // Otherwise rebuild the page. If it must be split, split it at the new pair, so that inserts in ascending
+        // order leave full pages untouched.
         let before = &self.0[..range.start];
         let after = &self.0[range.end..];
-        let kept =
-            |part: &[u8]| if part.len() == self.0.len() { self.clone() } else { Self::from_records(part) };
-        let fits = |others: usize| others == 0 || others + length <= LEAF_PAGE_BYTES_MAX;
-        let (first, more) = if fits(before.len() + after.len()) {
+        let fits_with = |others: usize| others == 0 || others + length <= LEAF_PAGE_BYTES_MAX;
+        let (first, more) = if fits_with(before.len() + after.len()) {
+            // [before pair after]
             (Self::with_pair_between(before, pair, after), [None, None])
-        } else if before.len() <= after.len() && fits(before.len()) {
-            (Self::with_pair_between(before, pair, &[]), [Some(kept(after)), None])
-        } else if before.len() > after.len() && fits(after.len()) {
-            (kept(before), [Some(Self::with_pair_between(&[], pair, after)), None])
+        } else if before.len() <= after.len() && fits_with(before.len()) {
+            // [before pair] [after]
+            (Self::with_pair_between(before, pair, &[]), [Some(self.page_of_part(after)), None])
+        } else if before.len() > after.len() && fits_with(after.len()) {
+            // [before] [pair after]
+            (self.page_of_part(before), [Some(Self::with_pair_between(&[], pair, after)), None])
         } else {
-            (kept(before), [Some(Self::with_pair_between(&[], pair, &[])), Some(kept(after))])
+            // [before] [pair] [after]
+            (
+                self.page_of_part(before),
+                [Some(Self::with_pair_between(&[], pair, &[])), Some(self.page_of_part(after))],
+            )
         };
+
         *self = first;
         (replaced, more)
+    }
+
+    /// Returns a page of `part`, a slice of this page's records. If that is all of them, nothing is copied.
+    #[inline]
+    fn page_of_part(&self, part: &[u8]) -> Self {
+        if part.len() == self.0.len() { self.clone() } else { Self::from_records(part) }
     }
 
     /// Removes the pair of `key`, if the page has it.
@@ -184,7 +203,8 @@ impl LeafPage {
         last: &[u8],
     ) -> Option<(&[u8], &[u8])> {
         let (before, after) = self.0.split_at(self.record_range(first).start);
-        PairRecordIter(after).next().is_none_or(|next| next.key > last).then_some((before, after))
+        let has_record_between = PairRecordIter(after).next().is_some_and(|next| next.key <= last);
+        if has_record_between { None } else { Some((before, after)) }
     }
 
     /// Returns the byte range of the record of `key`. If the key is absent, returns an empty range at the point where

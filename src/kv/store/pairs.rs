@@ -86,22 +86,23 @@ impl PairStore {
         }
 
         let Some(layers) = &self.layers else { return Ok(None) };
-        layers.find_below_newest_layer(key)?.map(|found| found.read_versioned()).transpose()
+        let Some(found) = layers.find_below_newest_layer(key)? else { return Ok(None) };
+        found.read_versioned().map(Some)
     }
 
     /// Executes a command for the entry at index `version`. A put removes the key's TTL, but an append keeps it.
     pub(in crate::kv) fn execute_command(
         &mut self,
-        change: CommandRef<'_>,
+        command: CommandRef<'_>,
         version: u64,
         limits: &Limits,
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<Reply> {
-        if let Err(error) = change.check(limits) {
+        if let Err(error) = command.check(limits) {
             return Ok(Reply::OutsideLimits(error));
         }
 
-        let CommandRef { verb, key, value } = change;
+        let CommandRef { verb, key, value } = command;
         Ok(match verb {
             MapCommandKind::Put => {
                 let has_existed = self.put_and_notify(key, value, version, observer)?;
@@ -186,9 +187,9 @@ impl PairStore {
         let mut end = 0;
         let mut bytes = 0;
         while let Some(first) = pairs.get(next) {
-            while let Some(pair) = pairs
-                .get(end)
-                .filter(|pair| end == next || bytes + pair.record_bytes() <= LEAF_PAGE_BYTES_MAX)
+            // Extend the window. It always takes its first pair, however long that is.
+            while let Some(pair) = pairs.get(end)
+                && (end == next || bytes + pair.record_bytes() <= LEAF_PAGE_BYTES_MAX)
             {
                 end += 1;
                 bytes += pair.record_bytes();
@@ -196,7 +197,8 @@ impl PairStore {
 
             // Insert the window as a page, or else insert only its first pair and try again.
             let page = &pairs[next..end];
-            if self.tree.try_insert_page(page) {
+            let is_inserted = self.tree.try_insert_page(page);
+            if is_inserted {
                 for pair in page {
                     let has_existed = self.count_stored_pair(*pair, None)?;
                     self.set_expiry(pair.key, has_existed, None)?;
@@ -237,7 +239,8 @@ impl PairStore {
     /// Removes a pair and its TTL. Returns whether the key existed.
     pub(in crate::kv) fn delete(&mut self, key: &[u8]) -> ReadResult<bool> {
         let has_existed = self.remove_pair(key)?;
-        self.set_expiry(key, has_existed, None).map(|()| has_existed)
+        self.set_expiry(key, has_existed, None)?;
+        Ok(has_existed)
     }
 
     /// Removes a pair, and leaves its TTL for the caller to remove. Returns whether the key existed.

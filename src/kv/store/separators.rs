@@ -44,13 +44,16 @@ pub(super) struct SeparatorKeys {
 fn split_key(rest: &[u8]) -> (u64, &[u8]) {
     match rest.first_chunk() {
         // Eight bytes or more: load eight, and replace the last with the count.
-        Some(bytes) => (
-            u64::from_be_bytes(*bytes) & !0xFF | KEY_BYTES_PER_SEPARATOR_HEAD as u64,
-            &rest[KEY_BYTES_PER_SEPARATOR_HEAD..],
-        ),
+        Some(bytes) => {
+            let head = (u64::from_be_bytes(*bytes) & !0xFF) | KEY_BYTES_PER_SEPARATOR_HEAD as u64;
+            (head, &rest[KEY_BYTES_PER_SEPARATOR_HEAD..])
+        }
         // Up to seven bytes: shift each into its place, above the count.
         None => {
-            let bytes = rest.iter().enumerate().map(|(at, byte)| u64::from(*byte) << (56 - 8 * at));
+            let bytes = rest
+                .iter()
+                .enumerate()
+                .map(|(at, byte)| u64::from(*byte) << (8 * (KEY_BYTES_PER_SEPARATOR_HEAD - at)));
             (bytes.fold(rest.len() as u64, |head, byte| head | byte), &[])
         }
     }
@@ -73,9 +76,11 @@ impl SeparatorKeys {
 
     /// Creates the separators from `keys`, which must be in ascending order.
     pub(super) fn from_keys(keys: &[CompactKey]) -> Self {
-        let ends = keys.first().zip(keys.last());
-        let prefix = ends.map(|(first, last)| CompactKey::copy(&first[..common_prefix_length(first, last)]));
-        let prefix = prefix.unwrap_or_default();
+        // The keys are sorted, so all share the prefix that the first and the last have in common.
+        let prefix = match (keys.first(), keys.last()) {
+            (Some(first), Some(last)) => CompactKey::copy(&first[..common_prefix_length(first, last)]),
+            _ => CompactKey::default(),
+        };
 
         let heads = [UNUSED_SEPARATOR_HEAD; BRANCH_CHILDREN_MAX + 1];
         let mut separators = Self { prefix, length: 0, heads, tails: Vec::new() };
@@ -105,15 +110,17 @@ impl SeparatorKeys {
             return if *key < self.prefix[..] { 0 } else { self.length };
         };
         let (head, tail) = split_key(rest);
-        let line = SEPARATOR_HEADS_PER_CACHE_LINE
-            * (1..BRANCH_CHILDREN_MAX / SEPARATOR_HEADS_PER_CACHE_LINE)
-                .filter(|line| self.heads[line * SEPARATOR_HEADS_PER_CACHE_LINE] <= head)
-                .count();
-        let end = line
-            + self.heads[line..line + SEPARATOR_HEADS_PER_CACHE_LINE]
-                .iter()
-                .filter(|other| **other <= head)
-                .count();
+
+        // Count the heads that are at most `head`: first whole cache lines, by one head of each, and then within one
+        // line. These reads overlap, whereas a binary search would wait for each cache line in turn.
+        let lines_below = (1..BRANCH_CHILDREN_MAX / SEPARATOR_HEADS_PER_CACHE_LINE)
+            .filter(|line| self.heads[line * SEPARATOR_HEADS_PER_CACHE_LINE] <= head)
+            .count();
+        let line_start = lines_below * SEPARATOR_HEADS_PER_CACHE_LINE;
+        let line = &self.heads[line_start..line_start + SEPARATOR_HEADS_PER_CACHE_LINE];
+        let end = line_start + line.iter().filter(|other| **other <= head).count();
+
+        // That is the answer, unless the key's head equals some separators' heads and their tails must decide.
         if self.tails.is_empty() || self.heads[..end].last() != Some(&head) {
             return end;
         }

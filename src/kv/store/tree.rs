@@ -78,33 +78,33 @@ impl RetainedMemory {
     /// Returns the size of `page` in bytes if the newest read snapshot holds it, and otherwise 0.
     #[inline]
     fn page_cost(&self, page: &LeafPage) -> u64 {
-        let is_held = |root: Arc<TreeBranch>| {
-            root.page_for(page.first_key()).is_some_and(|held| held.is_same_allocation(page))
-        };
-        if page.reference_count() > 1 && self.newest.upgrade().is_some_and(is_held) {
-            page.memory_bytes()
-        } else {
-            0
+        // The usual case: nothing else shares the page.
+        if page.reference_count() <= 1 {
+            return 0;
         }
+        let Some(root) = self.newest.upgrade() else { return 0 };
+
+        let is_held = root.page_for(page.first_key()).is_some_and(|held| held.is_same_allocation(page));
+        if is_held { page.memory_bytes() } else { 0 }
     }
 
     /// Returns the size of `branch` in bytes if the newest read snapshot holds it, and otherwise 0.
     #[inline]
     fn branch_cost(&self, branch: &Arc<TreeBranch>) -> u64 {
-        // If the snapshot has the branch, any key below it leads there.
-        let is_held = |root: Arc<TreeBranch>| {
-            let key = branch.page_for(&[]).map_or(&[][..], LeafPage::first_key);
-            let mut path = iter::successors(Some(&root), |above| match above.child_for(key)? {
-                TreeChild::Branch(below) => Some(below),
-                TreeChild::Page(_) => None,
-            });
-            path.any(|held| Arc::ptr_eq(held, branch))
-        };
-        if Arc::strong_count(branch) > 1 && self.newest.upgrade().is_some_and(is_held) {
-            branch.memory_bytes()
-        } else {
-            0
+        // The usual case: nothing else shares the branch.
+        if Arc::strong_count(branch) <= 1 {
+            return 0;
         }
+        let Some(root) = self.newest.upgrade() else { return 0 };
+
+        // If the read snapshot holds the branch, then the path to any key below the branch passes through it.
+        let key = branch.page_for(&[]).map_or(&[][..], LeafPage::first_key);
+        let mut held = &root;
+        while !Arc::ptr_eq(held, branch) {
+            let Some(TreeChild::Branch(below)) = held.child_for(key) else { return 0 };
+            held = below;
+        }
+        branch.memory_bytes()
     }
 }
 
@@ -384,18 +384,22 @@ impl TreeBranch {
                 replaced
             }
             Some(TreeChild::Page(page)) => {
-                let held = retained.page_cost(page);
-                let old = page.records().as_ptr();
-                let (replaced, more) = page.put(pair);
-                // A pair that goes before or after a full page leaves that page as it is.
-                if held > 0
-                    && iter::once(&*page)
-                        .chain(more.iter().flatten())
-                        .all(|new| new.records().as_ptr() != old)
-                {
-                    retained.bytes += held;
+                let cost = retained.page_cost(page);
+                let old_records = page.records().as_ptr();
+                let (replaced, split_off) = page.put(pair);
+
+                // A read snapshot is left with the old page only if the map no longer uses it. The map does keep
+                // a full page if the pair goes before or after all of its records.
+                if cost > 0 {
+                    let mut pages = iter::once(&*page).chain(split_off.iter().flatten());
+                    let is_still_used = pages.any(|new| new.records().as_ptr() == old_records);
+                    if !is_still_used {
+                        retained.bytes += cost;
+                    }
                 }
-                for (at, right) in (at..).zip(more.into_iter().flatten()) {
+
+                // Add the pages that were split off, each after the one before it.
+                for (at, right) in (at..).zip(split_off.into_iter().flatten()) {
                     if let TreeChild::Page(left) = &self.children[at] {
                         let separator =
                             separators::shortest_separator_between(left.last_key(), right.first_key());
@@ -446,22 +450,34 @@ impl TreeBranch {
 
     /// Removes the child at `at` if it has become empty, and merges it with a neighbour if it has become small.
     fn merge_or_remove_child(&mut self, at: usize, retained: &mut RetainedMemory) {
-        let (fill, limit) = self.children[at].size_and_limit();
-        if fill == 0 {
-            return self.remove_child(at);
+        let (size, limit) = self.children[at].size_and_limit();
+        if size == 0 {
+            self.remove_child(at);
+            return;
         }
-        let fits = |other: usize| {
-            self.children.get(other).is_some_and(|other| fill + other.size_and_limit().0 <= limit * 3 / 4)
+        if size > limit / 2 {
+            return;
+        }
+
+        // Prefer the left neighbour. A quarter of the merged node must stay free, or it might soon split again.
+        let merged_size_max = limit * 3 / 4;
+        let fits_with = |neighbour: usize| {
+            self.children
+                .get(neighbour)
+                .is_some_and(|other| size + other.size_and_limit().0 <= merged_size_max)
         };
-        let left = match at.checked_sub(1) {
-            _ if fill > limit / 2 => return,
-            Some(before) if fits(before) => before,
-            _ if fits(at + 1) => at,
-            _ => return,
+        let left = if at > 0 && fits_with(at - 1) {
+            at - 1
+        } else if fits_with(at + 1) {
+            at
+        } else {
+            return;
         };
-        // The neighbour may be held, whatever the page of this write is.
+
+        // Both children are replaced. A read snapshot may hold the neighbour, even if it no longer shares this child.
         retained.bytes +=
             self.children[left..=left + 1].iter().map(|child| retained.child_cost(child)).sum::<u64>();
+
         self.children[left] = match (&self.children[left], &self.children[left + 1]) {
             (TreeChild::Page(one), TreeChild::Page(next)) => TreeChild::Page(one.concat(next)),
             (TreeChild::Branch(one), TreeChild::Branch(next)) => {

@@ -101,6 +101,21 @@ struct ExpiredKeys {
     floor: Bytes,
 }
 
+impl ExpiredKeys {
+    /// Offers the next key of the queue. Takes it and returns `true` if it has expired by `now` and fewer than
+    /// `keys_max` are taken. Otherwise the key becomes the new floor, and the search is over.
+    #[inline]
+    fn offer(&mut self, queue_key: &[u8], now: LogTime, keys_max: usize) -> bool {
+        if self.queue_keys.len() < keys_max && split_queue_key(queue_key).0 <= now {
+            self.queue_keys.push(Bytes::copy_from_slice(queue_key));
+            true
+        } else {
+            self.floor = Bytes::copy_from_slice(queue_key);
+            false
+        }
+    }
+}
+
 impl Default for Ttls {
     fn default() -> Self {
         Self {
@@ -125,7 +140,8 @@ impl TtlLayer {
         }
 
         // All values of a key space have the same length, so only a new record takes more memory.
-        if self.records.put(StoredPair { key, value, version: index.unwrap_or(0) }).is_none() {
+        let replaced = self.records.put(StoredPair { key, value, version: index.unwrap_or(0) });
+        if replaced.is_none() {
             self.memory_bytes += tree_record_bytes(key, value);
         }
     }
@@ -140,9 +156,9 @@ impl TtlLayer {
         }
 
         // A tombstone hides the record in the older layers.
-        if let Some(version) = index
-            && self.tombstones.put(StoredPair { key, value: &[], version }).is_none()
-        {
+        let Some(version) = index else { return };
+        let replaced = self.tombstones.put(StoredPair { key, value: &[], version });
+        if replaced.is_none() {
             self.memory_bytes += tree_record_bytes(key, &[]);
         }
     }
@@ -176,7 +192,10 @@ impl Ttls {
             self.floor = FLOOR_OF_EMPTY_QUEUE;
         }
 
-        let Some(end) = end else { return self.expiries.remove(key, &[0; EXPIRY_TIME_BYTES], index) };
+        let Some(end) = end else {
+            self.expiries.remove(key, &[0; EXPIRY_TIME_BYTES], index);
+            return;
+        };
 
         // Store the new TTL in both key spaces.
         let queue_key = queue_key(end, key);
@@ -244,7 +263,8 @@ impl PairStore {
     ) -> ReadResult<()> {
         let may_have_ttl = has_existed && self.ttls.count > 0;
         let before = if may_have_ttl { self.find_expiry(key)? } else { None };
-        if let (Some((_, true)), Some(layers)) = (before, &mut self.layers) {
+        let was_in_table = matches!(before, Some((_, true)));
+        if was_in_table && let Some(layers) = &mut self.layers {
             layers.count_lookup();
         }
 
@@ -272,9 +292,14 @@ impl PairStore {
         if self.ttls.count == 0 {
             return None;
         }
+
+        // Without layers, the tree's first key is the head of the queue. With layers, the head may be in a table.
         let first = self.ttls.queue.records.page_for(&[]).and_then(|page| page.pairs().next());
-        let exact = if self.ttl_layers().is_none() { first } else { None };
-        Some(split_queue_key(exact.map_or(&self.ttls.floor[..], |first| first.key)).0)
+        let queue_key = match first {
+            Some(first) if self.ttl_layers().is_none() => first.key,
+            Some(_) | None => &self.ttls.floor[..],
+        };
+        Some(split_queue_key(queue_key).0)
     }
 
     /// Returns whether the floor allows that a key has expired by `now`. This is the cheap test that every entry makes.
@@ -283,54 +308,61 @@ impl PairStore {
         self.ttls.count > 0 && split_queue_key(&self.ttls.floor).0 <= now
     }
 
-    /// Returns a bounded number of the keys that have expired by `now`, in the order of their removal.
-    pub(in crate::kv) fn expired_keys(&self, now: LogTime, most: usize) -> ReadResult<Vec<Bytes>> {
+    /// Returns up to `keys_max` of the keys that have expired by `now`, in the order of their removal.
+    pub(in crate::kv) fn expired_keys(&self, now: LogTime, keys_max: usize) -> ReadResult<Vec<Bytes>> {
         if !self.may_have_expired_keys(now) {
             return Ok(Vec::new());
         }
 
-        let queue_keys = self.find_expired(now, most)?.queue_keys;
+        let queue_keys = self.find_expired(now, keys_max)?.queue_keys;
         Ok(queue_keys.iter().map(|key| key.slice_ref(split_queue_key(key).1)).collect())
     }
 
-    /// Returns a bounded number of expired keys from the head of the queue, and the floor of the keys that remain.
-    fn find_expired(&self, now: LogTime, most: usize) -> ReadResult<ExpiredKeys> {
+    /// Returns up to `keys_max` expired keys from the head of the queue, and the floor of the keys that remain.
+    fn find_expired(&self, now: LogTime, keys_max: usize) -> ReadResult<ExpiredKeys> {
         let mut expired = ExpiredKeys { queue_keys: Vec::new(), floor: FLOOR_OF_EMPTY_QUEUE };
-        let mut take = |key: &[u8]| {
-            let is_taken = expired.queue_keys.len() < most && split_queue_key(key).0 <= now;
-            match is_taken {
-                true => expired.queue_keys.push(Bytes::copy_from_slice(key)),
-                false => expired.floor = Bytes::copy_from_slice(key),
-            }
-            is_taken
-        };
+
+        // Without layers, the whole queue is one tree.
         let Some(layers) = self.ttl_layers() else {
-            self.ttls.queue.records.ascending(&self.ttls.floor).all(|(_, record)| take(record.key));
+            for (_, record) in self.ttls.queue.records.ascending(&self.ttls.floor) {
+                let is_taken = expired.offer(record.key, now, keys_max);
+                if !is_taken {
+                    break;
+                }
+            }
             return Ok(expired);
         };
-        // Any key beyond `now` is a floor, also one that was removed.
-        let later = now.0.checked_add(1).map(u64::to_be_bytes);
+
+        // Any key beyond `now` can serve as the floor, even a removed one. The scan therefore need not skip a long
+        // run of removed keys there.
+        let after_now = now.0.checked_add(1).map(u64::to_be_bytes);
+        let impatient_from = after_now.as_ref().map(|time| &time[..]);
         let queue = self.ttls.queue.above(layers, KeySpace::ExpiryQueue);
-        let mut scan = MergedScan::impatient_from(queue, &self.ttls.floor, later.as_ref().map(|it| &it[..]))?;
-        while scan.current_key()?.is_some_and(|(key, _)| take(key)) {
+        let mut scan = MergedScan::impatient_from(queue, &self.ttls.floor, impatient_from)?;
+        while let Some((key, _)) = scan.current_key()? {
+            let is_taken = expired.offer(key, now, keys_max);
+            if !is_taken {
+                break;
+            }
             scan.advance()?;
         }
+
         Ok(expired)
     }
 
-    /// Removes a bounded number of the pairs that have expired by `now`, earliest first, and tells `observer` of each.
+    /// Removes up to `keys_max` of the pairs that have expired by `now`, earliest first, and tells `observer` of each.
     #[inline]
     pub(in crate::kv) fn remove_expired(
         &mut self,
         now: LogTime,
-        most: usize,
+        keys_max: usize,
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<()> {
         if !self.may_have_expired_keys(now) {
             return Ok(());
         }
 
-        let ExpiredKeys { queue_keys, floor } = self.find_expired(now, most)?;
+        let ExpiredKeys { queue_keys, floor } = self.find_expired(now, keys_max)?;
         for (end, key) in queue_keys.iter().map(|key| split_queue_key(key)) {
             sometimes!("a key expired");
             self.remove_pair(key)?;
@@ -342,16 +374,16 @@ impl PairStore {
         Ok(())
     }
 
-    /// Returns a bounded number of the keys with a TTL from `start` on, in key order, with their expiry times.
+    /// Returns up to `keys_max` of the keys with a TTL from `start` on, in key order, with their expiry times.
     pub(in crate::kv) fn expiries_from(
         &self,
         start: &[u8],
-        most: usize,
+        keys_max: usize,
     ) -> ReadResult<Vec<(Bytes, LogTime)>> {
         let Some(layers) = self.ttl_layers() else {
-            let records = self.ttls.expiries.records.ascending(start).take(most);
+            let records = self.ttls.expiries.records.ascending(start).take(keys_max);
             return Ok(records
-                .map(|(_, it)| (Bytes::copy_from_slice(it.key), decode_expiry(it.value)))
+                .map(|(_, record)| (Bytes::copy_from_slice(record.key), decode_expiry(record.value)))
                 .collect());
         };
 
@@ -359,7 +391,7 @@ impl PairStore {
         let mut scan = MergedScan::new(expiries, (start, None), Direction::Ascending)?;
         let mut found = Vec::new();
 
-        while found.len() < most
+        while found.len() < keys_max
             && let Some(record) = scan.current_pair()?
         {
             found.push((record.key, decode_expiry(&record.value)));
@@ -372,10 +404,10 @@ impl PairStore {
 /// Returns the [record bytes](raftmap_storage::table::Table::record_bytes) that `count` TTLs take in a table, if their
 /// keys have `key_bytes` in total.
 pub(in crate::kv) fn ttl_table_bytes(count: u64, key_bytes: u64) -> u64 {
-    count
-        .saturating_mul(EXPIRY_TIME_BYTES as u64 + RECORD_OVERHEAD_BYTES)
-        .saturating_add(key_bytes)
-        .saturating_mul(2)
+    // The expiries and the expiry queue each hold every key and every expiry time once.
+    let fixed_bytes = count.saturating_mul(EXPIRY_TIME_BYTES as u64 + RECORD_OVERHEAD_BYTES);
+    let bytes_per_key_space = fixed_bytes.saturating_add(key_bytes);
+    bytes_per_key_space.saturating_mul(2)
 }
 
 /// Returns the key in the expiry queue that corresponds to a record of the expiries.
@@ -386,19 +418,17 @@ pub(crate) fn queue_key_of(expiry: TableRecord<'_>) -> Box<[u8]> {
 /// Returns the length of the map's key within a table record. Returns `None` if that key is empty, or if the record
 /// does not have the form that its key space requires.
 pub(crate) fn map_key_length(record: TableRecord<'_>) -> Option<usize> {
-    match record.part.space() {
-        KeySpace::Pairs => Some(record.key.len()),
-        KeySpace::Expiries => (record.part.is_tombstones() || record.value.len() == EXPIRY_TIME_BYTES)
-            .then_some(record.key.len()),
-        KeySpace::ExpiryQueue => {
-            if record.value.is_empty() {
-                record.key.len().checked_sub(EXPIRY_TIME_BYTES)
-            } else {
-                None
-            }
+    let length = match record.part.space() {
+        KeySpace::Pairs => record.key.len(),
+        KeySpace::Expiries if record.part.is_tombstones() || record.value.len() == EXPIRY_TIME_BYTES => {
+            record.key.len()
         }
-    }
-    .filter(|length| *length > 0)
+        KeySpace::ExpiryQueue if record.value.is_empty() => {
+            record.key.len().checked_sub(EXPIRY_TIME_BYTES)?
+        }
+        KeySpace::Expiries | KeySpace::ExpiryQueue => return None,
+    };
+    (length > 0).then_some(length)
 }
 
 /// Returns the key under which `key` is in the expiry queue. The time is big-endian, so that keys sort by it.
@@ -411,9 +441,10 @@ fn queue_key(end: LogTime, key: &[u8]) -> SmallVec<[u8; 128]> {
 /// Splits a key of the expiry queue into the expiry time and the map's key. A key that is too short gives time 0.
 #[inline]
 fn split_queue_key(queue_key: &[u8]) -> (LogTime, &[u8]) {
-    queue_key
-        .split_first_chunk()
-        .map_or((LogTime(0), &[]), |(end, key)| (LogTime(u64::from_be_bytes(*end)), key))
+    match queue_key.split_first_chunk::<EXPIRY_TIME_BYTES>() {
+        Some((end, key)) => (LogTime(u64::from_be_bytes(*end)), key),
+        None => (LogTime(0), &[][..]),
+    }
 }
 
 /// Decodes the value of a record of the expiries. A value that is too short gives the latest possible time.

@@ -24,11 +24,8 @@ impl PairTree {
     pub(in crate::kv) fn try_insert_page(&mut self, pairs: &[StoredPair<'_>]) -> bool {
         let [first, .., last] = pairs else { return false };
 
-        let is_stored = make_branch_writable(&mut self.root, &mut self.retained).try_insert_page(
-            pairs,
-            (*first, *last),
-            &mut self.retained,
-        );
+        let root = make_branch_writable(&mut self.root, &mut self.retained);
+        let is_stored = root.try_insert_page(pairs, *first, *last, &mut self.retained);
         self.split_root_if_wide();
         is_stored
     }
@@ -40,7 +37,8 @@ impl TreeBranch {
     fn try_insert_page(
         &mut self,
         pairs: &[StoredPair<'_>],
-        (first, last): (StoredPair<'_>, StoredPair<'_>),
+        first: StoredPair<'_>,
+        last: StoredPair<'_>,
         retained: &mut RetainedMemory,
     ) -> bool {
         // All pairs must belong to the same child.
@@ -52,7 +50,7 @@ impl TreeBranch {
         match self.children.get_mut(at) {
             Some(TreeChild::Branch(below)) => {
                 let below = make_branch_writable(below, retained);
-                let is_stored = below.try_insert_page(pairs, (first, last), retained);
+                let is_stored = below.try_insert_page(pairs, first, last, retained);
                 if below.children.len() > BRANCH_CHILDREN_MAX {
                     let (separator, right) = below.split();
                     self.insert_after(at, &separator, right);
@@ -79,11 +77,8 @@ impl TreeBranch {
                 let separator = separators::shortest_separator_between(page.last_key(), first.key);
                 self.insert_after(at, &separator, TreeChild::Page(LeafPage::from_pairs(pairs)));
                 if let Some(later) = later {
-                    self.insert_after(
-                        at + 1,
-                        &separators::shortest_separator_between(last.key, later.first_key()),
-                        TreeChild::Page(later),
-                    );
+                    let separator = separators::shortest_separator_between(last.key, later.first_key());
+                    self.insert_after(at + 1, &separator, TreeChild::Page(later));
                 }
                 true
             }
