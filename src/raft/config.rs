@@ -1,4 +1,10 @@
-//! The inputs for starting a Raft core: its limits, and the state restored from disk.
+//! The inputs to [`Raft::new`](super::Raft::new): the node's settings, and the state that it recovered from disk.
+//!
+//! Both are validated once, here, so the rest of the Raft core can rely on them. [`RaftConfig`] holds the settings of a
+//! single node. It is unrelated to [`Configuration`], the replicated list of the cluster's members.
+//!
+//! The core has no clock. Its *driver*, the code that performs the core's I/O, reports time in *ticks* of a fixed
+//! length.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,70 +19,79 @@ use super::membership::configuration::{Address, Configuration};
 use super::membership::history::ConfigurationHistory;
 use super::startup_check::remembered::NodeRunId;
 
-/// The limits of one core. All times are in ticks, whose length is the host's choice.
+/// The identity, timeouts and size limits of one Raft node. All times are in ticks, whose length the driver chooses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftConfig {
-    /// This node.
+    /// The id of this node.
     pub id: NodeId,
     /// The id of this node's data directory.
     pub disk: DiskId,
-    /// Identifies this run of the node: the boot counter and a random mark.
+    /// Identifies this run of the node, so that peers can tell it from earlier runs and from a copy of its data
+    /// directory.
     pub start: NodeRunId,
     /// The newest protocol version that this node supports.
     pub max_protocol: Version,
-    /// Addresses of the initial members. The bootstrap configuration has none.
+    /// The addresses of the initial members, which the bootstrap entry does not record.
     pub addresses: BTreeMap<NodeId, Address>,
-    /// Length of a tick in milliseconds, for reporting durations.
+    /// The length of a tick in milliseconds, for converting between ticks and real time.
     pub tick_ms: u64,
-    /// Minimum and maximum election timeout, inclusive. A new timeout is drawn for every wait (thesis 3.4). The minimum is also
-    /// how long a follower refuses votes after hearing its leader, how long a leader may lack a quorum, and how long a sync may
-    /// take before the disk counts as stuck.
+    /// The minimum and the maximum election timeout, inclusive. A new timeout is drawn for every wait (thesis 3.4).
+    ///
+    /// The minimum is also how long a follower refuses votes after hearing from its leader, how long a leader may lack
+    /// a quorum, and how long a sync may take before a normally fast disk counts as stuck.
     pub election_ticks: (u32, u32),
-    /// Ticks between two heartbeats; below the shortest election timeout.
+    /// The ticks between two heartbeats. Must be less than the minimum election timeout.
     pub heartbeat_ticks: u32,
-    /// How long the startup check waits for the peers' greetings, if that is to exceed twice the maximum election timeout.
+    /// How long a restarted node waits for its peers to confirm that its data directory is not stale (the *startup
+    /// check*). Values below twice the maximum election timeout have no effect.
     pub startup_wait_ticks: u32,
-    /// The unit of the waits before a member is replaced and before the cluster version is raised. Outside tests, the maximum
-    /// election timeout.
+    /// The unit of the long waits before a member is replaced and before the cluster version is raised. Outside tests,
+    /// this is the maximum election timeout.
     pub wait_unit_ticks: u32,
-    /// Payload bytes in one append; one entry always fits.
+    /// The maximum payload bytes in one append. A single larger entry is still sent.
     pub append_bytes_max: usize,
-    /// Entries in one append.
+    /// The maximum number of log indexes in one append.
     pub append_entries_max: usize,
-    /// Unacknowledged appends in flight to one follower.
+    /// The maximum number of unacknowledged appends to one follower.
     pub inflight_appends_max: usize,
-    /// Payload bytes in flight to one follower; one append is always allowed.
+    /// The maximum unacknowledged payload bytes to one follower. A single larger append is still sent.
     pub inflight_bytes_max: usize,
-    /// Payload bytes proposed here that are not yet committed, or not yet durable here; one proposal is always allowed.
+    /// The maximum payload bytes that a leader may have uncommitted, or not yet synced to its own disk. A single larger
+    /// proposal is still accepted.
     pub uncommitted_bytes_max: u64,
-    /// Limit on [`Raft::raft_state_bytes`](super::Raft::raft_state_bytes), exceeded by less than one entry. At the limit,
-    /// proposals are refused and a follower skips entries, except a new leader's no-op and the entries of earlier terms that must
-    /// commit with it before compaction is possible. `None`: no limit.
+    /// The limit on [`Raft::raft_state_bytes`](super::Raft::raft_state_bytes), or `None` for no limit. The log may
+    /// exceed the limit by less than one entry.
+    ///
+    /// At the limit, a leader refuses proposals and a follower skips entries. A new leader's no-op and the entries of
+    /// earlier terms are exempt, because they must commit before the log can be compacted.
     pub log_bytes_max: Option<u64>,
     /// The largest payload that the storage accepts, in bytes. An append with a larger entry is dropped as invalid.
     pub payload_max: usize,
-    /// Payload bytes of the log's tail to keep in memory. Entries that are not sealed yet are kept even beyond this limit.
+    /// The payload bytes of the newest entries to keep in memory. Entries that cannot yet be read back from disk are
+    /// kept even beyond this limit.
     pub tail_bytes: usize,
-    /// Random seed for the election timeouts. Each member needs a different seed.
+    /// The random seed for the election timeouts. Each member needs a different seed.
     pub seed: u64,
 }
 
 /// The state recovered from disk, as of the last synced batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PersistedRaftState {
-    /// Term and vote.
+    /// The current term, and the vote cast in that term.
     pub hard_state: HardState,
-    /// The snapshot that replaces the start of the log. The host has restored the map from it.
+    /// The snapshot that replaces the start of the log, if any. The driver has already restored the map from it.
     pub snapshot: Option<SnapshotId>,
-    /// The voters of the bootstrap entry, or none. Ignored if `configurations` has a configuration for the start of the log.
+    /// The voters of the bootstrap entry, or an empty set. Ignored if `configurations` has a configuration for the
+    /// start of the log.
     pub membership: StaticMembership,
-    /// The snapshot's configuration, if it has one, and those of the entries above it, in order.
+    /// The configuration in the snapshot, if any, followed by the configurations in the log. Each comes with its log
+    /// index.
     pub configurations: Vec<(Index, Arc<Configuration>)>,
-    /// Every live entry above the snapshot, in order.
+    /// The term and payload length at every index above the snapshot, in order.
     pub log: Vec<EntryMeta>,
     /// The last entries of `log`, with their payloads.
     pub tail: Vec<Entry>,
-    /// Entries up to here can be read back from sealed segments.
+    /// The highest index that can be read back from a *sealed* segment, a log file that is no longer written to.
     pub sealed_through: Index,
 }
 
@@ -86,43 +101,43 @@ pub enum RaftConfigError {
     /// Node ids count from 1.
     #[error("node id 0 is not a member: choose ids from 1")]
     NodeIdZero,
-    /// A limit is zero.
+    /// A setting that must be positive is zero.
     #[error("{field} is 0: it must be at least 1")]
     Zero {
-        /// The field's name.
+        /// The name of the setting.
         field: &'static str,
     },
     /// Followers would campaign between two heartbeats.
     #[error("election timeout of {election} ticks is not above the heartbeat of {heartbeat} ticks")]
     ElectionTooShort {
-        /// Ticks between two heartbeats.
+        /// The ticks between two heartbeats.
         heartbeat: u32,
-        /// The shortest election timeout.
+        /// The minimum election timeout, in ticks.
         election: u32,
     },
     /// The minimum election timeout is above the maximum.
     #[error("election timeout goes from {min} to {max} ticks: the minimum must not be above the maximum")]
     ElectionRange {
-        /// The minimum.
+        /// The minimum election timeout, in ticks.
         min: u32,
-        /// The maximum.
+        /// The maximum election timeout, in ticks.
         max: u32,
     },
-    /// This node is not among the voters.
+    /// This node is not among the voters of the log's bootstrap entry.
     #[error(
         "node {id} is not among the voters {voters:?}: start the node with the id that its data directory belongs to, or on \
          another directory"
     )]
     NotAVoter {
-        /// This node.
+        /// The id of this node.
         id: NodeId,
-        /// The voters.
+        /// The voters of the bootstrap entry.
         voters: Vec<NodeId>,
     },
-    /// More voters than a bootstrap entry can name.
+    /// The restored state has more voters than a bootstrap entry can name.
     #[error("{count} voters: at most {VOTERS_MAX} are supported")]
     TooManyVoters {
-        /// How many there are.
+        /// The number of voters.
         count: usize,
     },
     /// The restored state is inconsistent.
@@ -130,47 +145,52 @@ pub enum RaftConfigError {
     Restored {
         /// The position of the inconsistency.
         at: Position,
-        /// What is wrong.
+        /// A description of the inconsistency.
         what: &'static str,
     },
 }
 
 impl RaftConfig {
-    /// The minimum election timeout: ticks for which a leader, a quorum or a disk may be unresponsive without consequence.
+    /// Returns the minimum election timeout: the ticks for which a leader, a quorum or a disk may be unresponsive
+    /// without consequence.
     pub(super) fn election_timeout_min(&self) -> u32 {
         self.election_ticks.0
     }
 
-    /// Ticks without contact after which a new incarnation may replace a member: 10 s by default.
+    /// Returns the ticks for which a member must be silent before a node with a new data directory may take its id.
+    /// This is 10 s by default.
     pub(super) fn member_replacement_wait_ticks(&self) -> u64 {
         20 * u64::from(self.wait_unit_ticks)
     }
 
-    /// Ticks for which all voters must have supported a version before the leader raises the cluster version automatically: a
-    /// minute by default. Until then an upgrade can be rolled back.
+    /// Returns the ticks for which all members must have supported a version before the leader raises the cluster
+    /// version. Until then an operator can roll the upgrade back. This is a minute by default.
     pub(super) fn upgrade_wait_ticks(&self) -> u64 {
         6 * self.member_replacement_wait_ticks()
     }
 
-    /// Ticks for which the startup check waits for the peers' greetings: 1 s by default.
+    /// Returns the ticks for which the [startup check](super::startup_check) waits for the peers' greetings. This is 1
+    /// s by default.
     pub(super) fn startup_check_timeout(&self) -> u64 {
         (2 * u64::from(self.election_ticks.1)).max(self.startup_wait_ticks.into())
     }
 
-    /// Ticks without a leader after which the longest log seen in the startup check stops restricting votes. The node with that
-    /// log may have started last, so this allows for its own startup check and two of its campaigns.
+    /// Returns the ticks without a leader after which a restarted node stops insisting on the longest log that its
+    /// peers reported. The peer with that log may have started last, so this allows for that peer's own startup check
+    /// and two of its campaigns.
     pub(super) fn vote_restriction_timeout(&self) -> u64 {
         self.startup_check_timeout() + 2 * u64::from(self.election_ticks.1)
     }
 
-    /// Checks each limit, and the relations between them.
+    /// Checks each setting, and the relations between the timeouts.
     ///
     /// # Errors
-    /// The first invalid limit.
+    /// Returns an error for the first invalid setting.
     pub fn validate(&self) -> Result<(), RaftConfigError> {
         if self.id.0 == 0 {
             return Err(RaftConfigError::NodeIdZero);
         }
+
         let limits = [
             ("heartbeat_ticks", u64::from(self.heartbeat_ticks)),
             ("append_bytes_max", self.append_bytes_max as u64),
@@ -184,6 +204,7 @@ impl RaftConfig {
         if let Some((field, _)) = limits.into_iter().find(|(_, limit)| *limit == 0) {
             return Err(RaftConfigError::Zero { field });
         }
+
         let (min, max) = self.election_ticks;
         if min > max {
             return Err(RaftConfigError::ElectionRange { min, max });
@@ -191,40 +212,45 @@ impl RaftConfig {
         if min <= self.heartbeat_ticks {
             return Err(RaftConfigError::ElectionTooShort { heartbeat: self.heartbeat_ticks, election: min });
         }
+
         Ok(())
     }
 }
 
 impl PersistedRaftState {
-    /// The position just before the first log entry.
+    /// Returns the position just before the first log entry: the snapshot's position, or zero without a snapshot.
     pub(super) fn position_before_first_entry(&self) -> Position {
         self.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position)
     }
 
-    /// The configuration history, from the start of the log.
+    /// Builds the history of the configurations in the restored log.
     pub(super) fn configurations(&self) -> ConfigurationHistory {
         let base = self.position_before_first_entry().index;
         let mut configurations = ConfigurationHistory::new(
             base,
             Arc::new(Configuration::from_bootstrap_voters(&self.membership.voters)),
         );
+
+        // A configuration at or below `base` comes from the snapshot, and replaces the bootstrap voters.
         for (index, configuration) in &self.configurations {
             match *index > base {
                 true => configurations.append(*index, configuration.clone()),
                 false => configurations.install(base, configuration.clone()),
             }
         }
+
         configurations
     }
 
-    /// Whether the node has no log yet, and so knows no members.
+    /// Returns whether the node has no log yet, and so knows no members.
     fn is_empty(&self) -> bool {
         self.log.is_empty() && self.snapshot.is_none() && self.membership.voters.is_empty()
     }
 
-    /// Checks the restored state against the core's invariants.
+    /// Checks that the state restored for node `id` satisfies the invariants of the Raft core.
     pub(super) fn validate(&self, id: NodeId) -> Result<(), RaftConfigError> {
         let voters = &self.membership.voters;
+
         // Once the log has configuration entries, a node may hold it without being a member yet.
         if self.configurations.is_empty() && !self.is_empty() && !voters.contains(&id) {
             return Err(RaftConfigError::NotAVoter { id, voters: voters.iter().copied().collect() });
@@ -232,11 +258,14 @@ impl PersistedRaftState {
         if voters.len() > VOTERS_MAX {
             return Err(RaftConfigError::TooManyVoters { count: voters.len() });
         }
+
         self.check_terms()?;
         self.check_tail()
     }
 
     fn check_terms(&self) -> Result<(), RaftConfigError> {
+        /// Checks that the terms in the log never decrease and do not exceed the node's term, and that the log ends
+        /// with a whole entry.
         let mut at = self.position_before_first_entry();
         for meta in &self.log {
             let next = Position { index: at.index.next(), term: meta.term };
@@ -245,15 +274,20 @@ impl PersistedRaftState {
             }
             at = next;
         }
+
+        // An entry that spans several indexes has length 0 at all but the last of them.
         if self.log.last().is_some_and(|meta| meta.payload_len == 0) {
             return Err(RaftConfigError::Restored { at, what: "the entry is empty" });
         }
+
         if at.term > self.hard_state.term {
             return Err(RaftConfigError::Restored { at, what: "its term is above the node's" });
         }
+
         Ok(())
     }
 
+    /// Checks that `tail` matches the end of `log`, and that all earlier entries can be read back from disk.
     fn check_tail(&self) -> Result<(), RaftConfigError> {
         let last = Index(self.position_before_first_entry().index.0.saturating_add(self.log.len() as u64));
         let spanned: u64 = self.tail.iter().map(|entry| entry::log_indexes_spanned(&entry.payload)).sum();
@@ -261,11 +295,15 @@ impl PersistedRaftState {
             let at = self.tail.first().map_or(Position::ZERO, |entry| entry.position);
             return Err(RaftConfigError::Restored { at, what: "the tail has more entries than the log" });
         };
+
+        // The entries before the tail are not in memory, so they must be in sealed segments.
         let mut index = Index(self.position_before_first_entry().index.0.saturating_add(skipped as u64));
         if index > self.sealed_through.min(last) {
             let at = Position { index, ..Position::ZERO };
             return Err(RaftConfigError::Restored { at, what: "the entry is neither sealed nor in memory" });
         }
+
+        // Compare index by index. An entry that spans several indexes has its length at the last of them.
         let found = self.tail.iter().flat_map(|entry| {
             entry::spanned_positions(entry)
                 .map(|at| (at, if at == entry.position { entry.payload.len() } else { 0 }))
@@ -280,6 +318,7 @@ impl PersistedRaftState {
                 });
             }
         }
+
         Ok(())
     }
 }

@@ -1,4 +1,17 @@
-//! The state shared by all roles: term, log, commit index, disk, and the `Ready` under construction.
+//! The state that a node keeps in every role: its term and vote, its log, and the commit index.
+//!
+//! [`Raft`](super::Raft) consists of a [`RaftCore`] and the current role. A role changes the log and sends messages
+//! only through the core, which collects the resulting work in a [`Ready`] for the *driver*, the code that performs the
+//! I/O. The core also answers the questions that several roles share:
+//!
+//! - **When may a message leave?** A message must not promise what a crash could undo. See [`RaftCore::send`].
+//! - **Is the disk stuck?** Timeouts adapt to the duration of recent syncs. A node whose disk exceeds them leaves
+//!   leadership to another node.
+//! - **Does another entry fit?** Both the log's size limit and the disk may refuse an entry. Sizes count whole
+//!   *frames*: an entry's payload plus the header and padding that it has on disk.
+//!
+//! An [`Incarnation`] is a node id together with one data directory. A [*span*](super::entry) is a single entry that
+//! carries several writes, with a log index for each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -22,100 +35,124 @@ use super::startup_check::greeting::StartupCheckState;
 use super::timer::{ElectionTimer, RaftRng};
 use super::{EvictedEntries, EvictedReadError};
 
-/// Payload bytes that one `Ready` hands out to be applied; one entry always fits.
+/// The maximum payload bytes that one `Ready` delivers to be applied. A single larger entry is still delivered.
 const APPLY_BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Entries that one `Ready` hands out to be applied. Each may be an append command that copies a 1 MiB value, and a leader sends
-/// no heartbeats while it applies.
+
+/// The maximum number of log indexes that one `Ready` delivers to be applied. Each command may copy a 1 MiB value, and
+/// a leader sends no heartbeats while it applies.
 const APPLY_BATCH_ENTRIES_MAX: usize = 256;
-/// A member waits for a sync, or for votes, this multiple of its slowest recent sync: one sync here, one at a voter, and one for
-/// the disks' other work.
+
+/// The timeout for a sync or an election, as a multiple of the slowest recent sync. It allows for one sync on this
+/// node, one on a voter, and one for the disks' other work.
 const SLOWEST_SYNC_TO_TIMEOUT_MULTIPLIER: u64 = 3;
-/// Limit on adaptive timeouts, as a multiple of the minimum election timeout. A disk slower than this counts as stuck.
+
+/// The limit on adaptive timeouts, as a multiple of the minimum election timeout. A slower disk counts as stuck.
 const SYNC_TIMEOUT_FACTOR_MAX: u64 = 8;
-/// Bytes per tick (6 MiB/s) that a disk must write to be fast enough for a leader.
+
+/// The bytes that a disk must write per tick (about 6 MiB/s) to be fast enough for a leader.
 const LEADER_DISK_BYTES_PER_TICK_MIN: u64 = 64 * 1024;
-/// The largest single write of the write-ahead log.
+
+/// The most unsynced bytes for which a sync gets extra time. This is the largest single write of the write-ahead log.
 const STUCK_CHECK_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// A hard state's frame: a term and a vote.
+
+/// The size on disk of a hard state, whose payload is a term and a vote of 8 bytes each.
 const HARD_STATE_FRAME_BYTES: u64 = frame_len(16);
 
+/// The part of a node's Raft state that outlives changes of role.
 #[derive(Debug)]
 pub(super) struct RaftCore {
+    /// This node's identity, timeouts and limits.
     pub(super) config: RaftConfig,
+    /// The cluster configurations in the log. The newest is in effect.
     pub(super) configurations: ConfigurationHistory,
-    /// The candidate (node and disk id) voted for in this term. `None` after a restart: the hard state stores only the node id.
+    /// The incarnation that received this term's vote. `None` after a restart, because the hard state stores only the
+    /// node id.
     pub(super) voted_for: Option<Incarnation>,
+    /// The current term, and the vote cast in that term. They may not be durable yet.
     pub(super) hard_state: HardState,
     pub(super) log: RaftLog,
+    /// Tracks which changes have been submitted to the disk, and which are durable.
     pub(super) disk: DurabilityTracker,
-    /// Highest index known to be durable on a quorum. Never decreases. `applied <= delivered <= committed <= last`.
+    /// The highest index known to be durable on a quorum. It never decreases, and
+    /// `applied <= delivered <= committed <= last`.
     pub(super) committed: Index,
-    /// Highest index handed out to be applied.
+    /// The highest index that has been delivered to the driver to be applied.
     pub(super) delivered: Index,
-    /// Highest index that the host has reported as applied.
+    /// The highest index that the driver has reported as applied.
     pub(super) applied: Index,
-    /// The tick since which the next committed entries, evicted from memory, are being read back from disk.
+    /// The tick at which the next entries to apply were requested from disk. `None` unless that read is pending.
     pub(super) awaits_evicted: Option<u64>,
-    /// The host takes no committed entries for now.
+    /// Whether the driver has paused the delivery of committed entries.
     pub(super) holds_committed: bool,
-    /// The tick since which the host's disk keeps it from applying the entries that it has.
+    /// The tick since which the driver has been waiting for its disk to apply the delivered entries, if it is waiting.
     pub(super) blocked_since: Option<u64>,
-    /// The host's state is damaged, and it applies nothing until a snapshot replaces that.
+    /// Whether the driver's map is damaged. The driver then applies nothing until a snapshot has replaced the map.
     pub(super) needs_snapshot: bool,
+    /// This node's attempts to give up leadership while its map is damaged.
     pub(super) handover: Handover,
     /// The highest commit index in any append that has arrived.
     pub(super) leader_commit: Index,
-    /// The peers that have sent a hello since this process started; at most [`MEMBERS_MAX`].
+    /// The latest *hello* (connection handshake) of each peer since this process started. Holds at most [`MEMBERS_MAX`]
+    /// peers.
     pub(super) hellos: BTreeMap<NodeId, PeerHandshakeInfo>,
-    /// If the cluster is as new as this process: the highest version that it and all the members that it has ever met support. No
-    /// member was upgraded to that version, so none needs time to roll back. Otherwise version 1.
+    /// The highest cluster version that needs no wait for a possible rollback, because no member was upgraded to it.
+    ///
+    /// If this process bootstrapped the cluster, this is the highest version that this node and all the peers that it
+    /// has met support. Otherwise it is version 1, unless the driver has waived the wait.
     pub(super) bootstrapped_with: Version,
+    /// The state of the [startup check](super::startup_check), which detects stale data directories.
     pub(super) greetings: StartupCheckState,
-    /// The cluster id that this node, as leader, writes into the first version 2 configuration. `None`: use a random origin.
+    /// The cluster id that this node, as leader, writes into the first version 2 configuration. With `None`, the leader
+    /// draws a random id.
     pub(super) cluster_id: Option<ClusterUuid>,
-    /// The initial members of a cluster that `init` bootstrapped here: the only voter promotes all of them in one change.
+    /// The initial members of a cluster that `init` bootstrapped on this node. The leader promotes all of them in one
+    /// change.
     pub(super) initial_voters: Vec<Incarnation>,
-    /// Ticks since this process started.
+    /// The ticks since this process started.
     pub(super) now: u64,
-    /// Number of messages dropped as invalid.
+    /// The number of messages dropped as invalid.
     pub(super) dropped: u64,
-    /// The disk has no room for more entries.
+    /// Whether the driver has reported that the disk is full.
     pub(super) no_space: bool,
-    /// Frame bytes that may still be accepted, if the disk is nearly full.
+    /// The frame bytes that still fit in the log's existing files, if the disk is nearly full. `None` means no limit.
     preallocated_bytes: Option<u64>,
-    /// The log's next file is ready, or is expected to find space.
+    /// Whether the log's next file is ready, or is expected to fit on the disk.
     expects_spare: bool,
+    /// The source of election timeouts and random cluster ids.
     pub(super) random: RaftRng,
     /// The last read id assigned. Ids are unique within this process, across terms.
     last_read: ReadId,
-    /// The work collected for the host so far.
+    /// The work collected for the driver so far.
     pub(super) ready: Ready,
 }
 
-/// What is known of a peer from its hello.
+/// The facts that a peer announced in its hello, the handshake that opens a connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PeerHandshakeInfo {
-    /// The disk id in its latest hello.
+    /// The id of the peer's data directory.
     pub(super) disk: DiskId,
-    /// The newest protocol version that it supports.
+    /// The newest protocol version that the peer supports.
     pub(super) max_protocol: Version,
-    /// The tick since which it has announced `max_protocol`.
+    /// The tick at which the peer first announced its current `max_protocol`.
     pub(super) since: u64,
-    /// The address of its connection.
+    /// The address from which the peer is connected.
     pub(super) address: SocketAddr,
-    /// It transfers leadership whenever it is elected.
+    /// Whether the peer declines leadership, which means that it transfers leadership whenever it is elected.
     pub(super) no_lead: bool,
 }
 
 impl RaftCore {
+    /// Creates the core from validated settings and restored state. Only the snapshot counts as committed at first.
     pub(super) fn new(config: RaftConfig, restored: PersistedRaftState) -> Self {
         let base = restored.position_before_first_entry();
         let hard_state = restored.hard_state;
         let configurations = restored.configurations();
         let log = RaftLog::new(base, restored.log, restored.tail, restored.sealed_through, config.tail_bytes);
-        // The host may have written the bootstrap entry itself.
+
+        // A log with only the bootstrap entry belongs to a new cluster: the driver may have written that entry itself.
         let bootstrapped_with = if log.last().index == Index(1) { config.max_protocol } else { Version::V1 };
         let random = RaftRng::new(config.seed ^ config.id.0.rotate_left(32));
+
         Self {
             configurations,
             voted_for: None,
@@ -156,40 +193,41 @@ impl RaftCore {
         self.hard_state.term
     }
 
-    /// The newest configuration, committed or not. Quorums are counted by it.
+    /// Returns the newest configuration, committed or not. Quorums are counted in this configuration.
     pub(super) fn configuration(&self) -> &Configuration {
         self.configurations.newest().1
     }
 
-    /// Whether the log has a bootstrap entry or a snapshot. Until then this node knows no members, has promised nothing, and only
-    /// reports that its log is empty.
+    /// Returns whether the log has a bootstrap entry or a snapshot. Until then this node knows no members, has promised
+    /// nothing, and only reports that its log is empty.
     pub(super) fn is_bootstrapped(&self) -> bool {
         !self.configuration().members.is_empty()
     }
 
+    /// Returns this node's id together with the id of its data directory.
     pub(super) fn incarnation(&self) -> Incarnation {
         Incarnation { id: self.config.id, disk: self.config.disk }
     }
 
-    /// Whether this node is a voter, incoming or outgoing, in its newest configuration.
+    /// Returns whether this node is a voter, incoming or outgoing, in its newest configuration.
     pub(super) fn is_self_voter(&self) -> bool {
         self.configuration().has_vote(self.incarnation())
     }
 
-    /// Whether `candidate` already got this term's vote, which may be granted again in case the response was lost. Another
-    /// incarnation of the same node does not qualify.
+    /// Returns whether `candidate` already has this term's vote. The vote may then be granted again, in case the
+    /// response was lost. Another incarnation of the same node does not qualify, once configurations record disk ids.
     pub(super) fn has_voted_for(&self, candidate: Incarnation) -> bool {
         self.hard_state.vote == Some(candidate.id)
             && (self.configuration().cluster_version.has_static_membership()
                 || self.voted_for == Some(candidate))
     }
 
-    /// Whether this node alone is a quorum.
+    /// Returns whether this node alone is a quorum.
     pub(super) fn is_quorum_alone(&self) -> bool {
         self.configuration().is_quorum(|incarnation| incarnation.id == self.config.id)
     }
 
-    /// All other nodes in the newest configuration.
+    /// Returns all other nodes in the newest configuration, including voters that are being removed.
     pub(super) fn other_members(&self) -> BTreeSet<NodeId> {
         self.configuration()
             .members_and_leaving_voters()
@@ -198,32 +236,38 @@ impl RaftCore {
             .collect()
     }
 
-    /// All other voters, incoming or outgoing, in the newest configuration.
+    /// Returns all other voters, incoming or outgoing, in the newest configuration.
     pub(super) fn other_voters(&self) -> BTreeSet<NodeId> {
         let voters = self.configuration().voters().chain(self.configuration().outgoing());
         voters.map(|incarnation| incarnation.id).filter(|voter| *voter != self.config.id).collect()
     }
 
-    /// An election timeout must be longer than a vote takes, including its sync (Raft paper 5.6), so it grows if this disk is
-    /// slow. The speed of the other disks is unknown, so each failed election doubles the timeout until a leader is heard.
+    /// Returns a new election timer. `leader` is the current term's leader, if known.
+    ///
+    /// An election timeout must be longer than a vote takes, including its sync (Raft paper 5.6), so the timeout grows
+    /// if this node's disk is slow.
     pub(super) fn new_timer(&mut self, leader: Option<NodeId>) -> ElectionTimer {
         let (min, max) = self.config.election_ticks;
+
+        // The speed of the other disks is unknown, so each failed election doubles the timeout until a leader is heard.
         let failed_elections = if leader.is_some() { 0 } else { self.leaderless_terms() };
         let doublings = failed_elections.min(SYNC_TIMEOUT_FACTOR_MAX.ilog2());
         let timeout = (self.sync_timeout() << doublings).min(self.sync_timeout_max());
+
+        // Shift the whole configured range, so that it starts at the adapted timeout.
         let more = u32::try_from(timeout).unwrap_or(u32::MAX).saturating_sub(min);
         ElectionTimer::new(&mut self.random, (min.saturating_add(more), max.saturating_add(more)))
     }
 
-    /// The number of terms between the last entry's term and ours. Their elections failed: a leader starts its term with an
-    /// entry.
+    /// Returns the number of terms strictly between the last entry's term and the current term. Their elections have
+    /// presumably failed, because a leader starts its term with an entry.
     fn leaderless_terms(&self) -> u32 {
         let terms = self.term().0.saturating_sub(self.log.last().term.0);
         u32::try_from(terms).unwrap_or(u32::MAX).saturating_sub(1)
     }
 
-    /// Ticks without a completed sync after which the disk counts as stuck: the minimum election timeout, or more if recent syncs
-    /// were slow.
+    /// Returns the ticks without a completed sync after which the disk counts as stuck. This is the minimum election
+    /// timeout, or more if recent syncs were slow.
     fn sync_timeout(&self) -> u64 {
         let shortest = u64::from(self.config.election_timeout_min());
         self.disk
@@ -232,23 +276,27 @@ impl RaftCore {
             .clamp(shortest, self.sync_timeout_max())
     }
 
+    /// Returns the limit on adaptive timeouts, in ticks.
     fn sync_timeout_max(&self) -> u64 {
         u64::from(self.config.election_timeout_min()) * SYNC_TIMEOUT_FACTOR_MAX
     }
 
+    /// Returns a new id for a linearizable read.
     pub(super) fn allocate_read_id(&mut self) -> ReadId {
         self.last_read.0 += 1;
         self.last_read
     }
 
-    /// Whether a sync has been pending for so long that another member should lead. Never true if this node alone is a quorum.
+    /// Returns whether a sync has been pending for so long that another member should lead. Returns `false` if this
+    /// node alone is a quorum.
     pub(super) fn is_disk_sync_stuck(&self) -> bool {
+        // A large write gets extra time.
         let writing = self.disk.in_flight_bytes().min(STUCK_CHECK_BYTES_MAX) / LEADER_DISK_BYTES_PER_TICK_MIN;
         !self.is_quorum_alone() && self.disk.is_stuck(self.now, self.sync_timeout() + writing)
     }
 
-    /// Whether reading committed entries has taken so long that another member should lead. Never true if this node alone is a
-    /// quorum.
+    /// Returns whether reading or applying committed entries has waited for the disk for so long that another member
+    /// should lead. Returns `false` if this node alone is a quorum.
     pub(super) fn is_stuck_reading(&self) -> bool {
         let hangs = self
             .awaits_evicted
@@ -258,17 +306,19 @@ impl RaftCore {
         hangs && !self.is_quorum_alone()
     }
 
-    /// Whether another member should lead, because this node's disk hangs on writes or on reads of committed entries.
+    /// Returns whether this node's disk hangs, on writes or on reads of committed entries.
     pub(super) fn is_disk_stuck(&self) -> bool {
         self.is_disk_sync_stuck() || self.is_stuck_reading()
     }
 
-    /// Whether the startup check is over, and this log is as up to date as any log seen in it.
+    /// Returns whether the startup check is over, and this log is as up to date as every log that the peers reported
+    /// during the check.
     pub(super) fn has_passed_startup_check(&self) -> bool {
         !self.is_in_startup_check() && self.covers_longest_log(self.log.last())
     }
 
-    /// A candidate must be able to make its vote durable, and a leader its log.
+    /// Returns whether this node may start an election. It needs a working disk, because a candidate must make its vote
+    /// durable, and a leader its log.
     pub(super) fn may_campaign(&self) -> bool {
         self.has_passed_startup_check()
             && !self.is_disk_stuck()
@@ -277,38 +327,47 @@ impl RaftCore {
             && self.now >= self.handover.campaigns_from
     }
 
+    /// Returns whether node `id` is an incoming voter in the newest configuration. A voter that is being removed is
+    /// not.
     pub(super) fn is_voter(&self, id: NodeId) -> bool {
         self.configuration().voters().any(|incarnation| incarnation.id == id)
     }
 
-    /// Bytes of the frames above the last durable snapshot, plus one hard state.
+    /// Returns the size that counts against the log's limit: the frames above the last durable snapshot, plus one hard
+    /// state.
     pub(super) fn raft_state_bytes(&self) -> u64 {
         HARD_STATE_FRAME_BYTES.saturating_add(self.log.frame_bytes_above_snapshot())
     }
 
-    /// The log's size limit, if it has been reached. A follower cannot take half a span, so space for one is held in reserve.
+    /// Returns the log's size limit if the log has reached that limit, and `None` otherwise.
     pub(super) fn reached_log_limit(&self) -> Option<u64> {
+        // A follower cannot accept half a span, so the size of one span is held in reserve.
         let reserve = if self.configuration().cluster_version.has_multi_write_spans() {
             self.span_frame_max()
         } else {
             0
         };
+
         self.config.log_bytes_max.filter(|max| self.raft_state_bytes().saturating_add(reserve) >= *max)
     }
 
-    /// The size of the largest span in the log.
+    /// Returns the maximum frame size of a span, in bytes. A small log gets proportionally small spans.
     fn span_frame_max(&self) -> u64 {
         self.config.log_bytes_max.map_or(u64::MAX, |max| max / 8).min(entry::SPAN_FRAME_BYTES_MAX)
     }
 
-    /// Whether both the log's size limit and the disk leave room for more entries.
+    /// Returns whether both the log's size limit and the disk allow more entries.
     pub(super) fn has_room_for_entries(&self) -> bool {
         !self.no_space && self.reached_log_limit().is_none()
     }
 
-    /// `preallocated_bytes`: frame bytes for which the log has files ready, including the frames that are not durable yet.
+    /// Records how many frame bytes fit in the log's existing files, or `None` for no limit. `expects_spare` says
+    /// whether the log's next file is expected to fit on the disk.
     pub(super) fn set_preallocated_bytes(&mut self, preallocated_bytes: Option<u64>, expects_spare: bool) {
         self.expects_spare = expects_spare;
+
+        // The reported figure includes the bytes that unsynced entries will take, so subtract those entries with their
+        // headers and padding.
         self.preallocated_bytes = preallocated_bytes.map(|preallocated_bytes| {
             let (entries, bytes) = self.disk.unsynced_entries_and_bytes(&self.log);
             preallocated_bytes
@@ -317,43 +376,53 @@ impl RaftCore {
         });
     }
 
+    /// Returns whether an entry with a payload of `payload_len` bytes fits in the log's existing files.
     pub(super) fn has_disk_space_for(&self, payload_len: usize) -> bool {
         self.preallocated_bytes
             .is_none_or(|preallocated_bytes| preallocated_bytes >= frame_len(payload_len as u64))
     }
 
-    /// Reserves disk space for an entry, if there is any: an entry that waited for space would block the votes queued after it.
-    /// A single entry may wait for a file that is expected: if the file never comes, that entry shows the disk to be stuck.
+    /// Reserves disk space for an entry, and returns whether the entry may be appended.
+    ///
+    /// An entry that waited for space would block the votes queued after it, so an entry that does not fit is normally
+    /// refused.
     pub(super) fn reserve_disk_space(&mut self, payload_len: usize) -> bool {
         let Some(preallocated_bytes) = &mut self.preallocated_bytes else { return true };
         let left = preallocated_bytes.checked_sub(frame_len(payload_len as u64));
+
+        // A single entry may wait for the log's next file. If that file never comes, the entry shows the disk to be
+        // stuck.
         let takes =
             left.is_some() || self.expects_spare && self.disk.unsynced_entries_and_bytes(&self.log).0 == 0;
         if takes {
             *preallocated_bytes = left.unwrap_or(0);
         } else if self.disk.is_idle() {
-            // Only the report of a sync tells of a file that has become ready.
+            // The driver reports a new file only together with a sync, so cause a sync.
             self.disk.force_batch();
         }
+
         takes
     }
 
-    /// The payload bytes of a span that fits within the log's size limit and on the disk, and that every member accepts.
+    /// Returns the payload size of the largest span that fits in the log and on the disk, and that every member
+    /// accepts.
     pub(super) fn span_room(&self) -> u64 {
         let in_log = if self.reached_log_limit().is_some() { 0 } else { self.span_frame_max() };
         let frame = in_log.min(self.preallocated_bytes.unwrap_or(u64::MAX));
         frame.saturating_sub(frame_len(FRAME_ALIGN)).min(self.config.payload_max as u64)
     }
 
-    /// Whether a follower appends `entry`. A full log refuses entries, with exceptions: it must accept a new leader's no-op, and the entries of
-    /// earlier terms below it that cannot be compacted yet: nothing commits until the no-op does (thesis 3.6.2). A leader with a
-    /// higher limit may have more such entries than fit here. `commit`: the leader's commit index, capped at what this log
-    /// matches.
+    /// Reserves space for an entry that a follower has received, and returns whether the follower may append the entry.
+    /// `commit` is the leader's commit index, capped at the index up to which the two logs match.
+    ///
+    /// A full log refuses entries, except for those without which the cluster could never make progress again.
     pub(super) fn try_reserve_entry(&mut self, entry: &Entry, commit: Index) -> bool {
-        // Configurations are always accepted: otherwise a member that the log is waiting for could never be replaced.
+        // Nothing commits until a new leader's no-op does (thesis 3.6.2). Without configurations, a member that the log
+        // is waiting for could never be replaced.
         if matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::NoOp | EntryKind::Configuration)) {
             return true;
         }
+
         let length = frame_len(entry.payload.len() as u64);
         let has_place =
             self.preallocated_bytes.is_some_and(|preallocated_bytes| preallocated_bytes >= length);
@@ -365,18 +434,23 @@ impl RaftCore {
             return true;
         }
 
-        // A repair needs a snapshot above the applied index, so the next entry must commit, and the quorum may need this copy.
+        // A damaged map is repaired with a snapshot above its applied index. So the next entry must commit, and the
+        // quorum may need this node's copy.
         if self.needs_snapshot && self.log.last().index <= self.applied && (has_place || !self.no_space) {
             sometimes!("a full follower accepted the entry that its repair needs");
             return true;
         }
 
+        // The leader's no-op can only follow the entries of earlier terms, and a leader with a higher limit may have
+        // more of those than fit here. Accept them if this log cannot be compacted first.
         let is_older = entry.position.term < self.term();
-        // A node that needs a snapshot compacts nothing, and the leader has none for it until it has committed more than is applied here.
+        // A damaged node compacts nothing, and the leader has no snapshot for it until more is committed than is
+        // applied here.
         let cannot_compact = self.committed.max(commit) <= self.log.snapshot_index()
             || self.needs_snapshot && commit <= self.applied;
         let awaited = is_older && cannot_compact;
-        // Even if no file can be added, the existing files may have space.
+
+        // On a full disk no file can be added, but the existing files may still have space.
         let takes = if self.no_space { is_older && has_place } else { awaited };
         if takes {
             sometimes!("a full follower accepted an entry of an earlier term");
@@ -384,7 +458,7 @@ impl RaftCore {
         takes
     }
 
-    /// Submits an empty batch to an idle disk, to check that it still responds.
+    /// Submits an empty batch if the disk is idle, to check that the disk still responds.
     pub(super) fn probe_disk(&mut self) {
         if self.disk.is_idle() {
             sometimes!("a leader probed its idle disk");
@@ -392,9 +466,10 @@ impl RaftCore {
         }
     }
 
-    /// Term and vote change together, in one record (Raft paper, Figure 2: persistent state).
+    /// Sets the term and the vote, which are persisted together in one record (Raft paper, Figure 2).
     pub(super) fn set_hard_state(&mut self, term: Term, vote: Option<NodeId>) {
         assert!(term >= self.term(), "term goes back from {} to {term}", self.term());
+
         let new = HardState { term, vote };
         if new != self.hard_state {
             self.hard_state = new;
@@ -403,7 +478,8 @@ impl RaftCore {
         }
     }
 
-    /// Sends a message once the current term is durable; immediately if it already is.
+    /// Sends a message as soon as the current term is durable, which is usually at once. Votes and acknowledgements
+    /// must use [`Self::send_after_sync`] instead.
     pub(super) fn send(&mut self, to: NodeId, body: MessageBody) {
         if self.disk.is_durable_in_term(self.term()) {
             self.send_now(to, self.term(), body);
@@ -412,7 +488,7 @@ impl RaftCore {
         }
     }
 
-    /// Sends a message that stays true even if this node crashes.
+    /// Sends a message without waiting for the disk. The message must stay true even if this node crashes.
     ///
     /// # Panics
     /// If `body` makes a claim about durable state.
@@ -427,6 +503,8 @@ impl RaftCore {
         self.disk.hold_message_until_durable(Outbound { to, message });
     }
 
+    /// Records the hello of a peer that has connected from `address`. The hello of a new peer is ignored once
+    /// [`MEMBERS_MAX`] peers are known.
     pub(super) fn record_hello(
         &mut self,
         incarnation: Incarnation,
@@ -434,8 +512,11 @@ impl RaftCore {
         address: SocketAddr,
     ) {
         self.bootstrapped_with = self.bootstrapped_with.min(max_protocol);
+
+        // Reconnecting with the same version does not restart the wait for an upgrade to become final.
         let before = self.hellos.get(&incarnation.id).filter(|before| before.max_protocol == max_protocol);
         let since = before.map_or(self.now, |before| before.since);
+
         if self.hellos.len() < MEMBERS_MAX || self.hellos.contains_key(&incarnation.id) {
             self.hellos.insert(
                 incarnation.id,
@@ -444,6 +525,7 @@ impl RaftCore {
         }
     }
 
+    /// Returns whether peer `id` has announced that it transfers leadership whenever it is elected.
     pub(super) fn declines_leadership(&self, id: NodeId) -> bool {
         self.hellos.get(&id).is_some_and(|hellos| hellos.no_lead)
     }
@@ -454,8 +536,11 @@ impl RaftCore {
         if self.term() < term {
             self.set_hard_state(term, None);
         }
+
         self.configurations.reset(Index(0), Arc::new(configuration));
         self.log.append(bootstrap);
+
+        // The cluster is new, so it can start at the highest version that all known nodes support.
         self.bootstrapped_with = self
             .hellos
             .values()
@@ -472,12 +557,14 @@ impl RaftCore {
                 Err(error) => unreachable!("entry {index} was validated before it was appended: {error}"),
             }
         }
+
         self.log.append(entry);
     }
 
     /// Removes the entries above `last`, none of which may be committed.
     pub(super) fn truncate(&mut self, last: Position) {
         assert!(last.index >= self.committed, "truncating to {last}, below the commit at {}", self.committed);
+
         self.log.truncate(last.index);
         self.configurations.truncate(last.index);
         self.disk.on_truncated(last);
@@ -485,33 +572,39 @@ impl RaftCore {
         self.report_truncation_from(last.index.next());
     }
 
-    /// Withdraws pending acknowledgements of entries above `last`: those entries were dropped before they were written.
+    /// Withdraws the unsent acknowledgements of entries above `last`, because those entries were dropped before they
+    /// were written.
     fn withdraw_acks_above(&mut self, last: Index) {
         if self.disk.withdraw_acks_above(last) {
             sometimes!("a pending acknowledgement was withdrawn");
         }
     }
 
+    /// Tells the driver, in the next `Ready`, that the entries from `index` on may have been replaced.
     fn report_truncation_from(&mut self, index: Index) {
         let from = self.ready.truncated_from.map_or(index, |earlier| earlier.min(index));
         self.ready.truncated_from = Some(from);
     }
 
-    /// The last entry that is committed here.
+    /// Returns the position of the entry at the commit index.
     pub(super) fn committed_position(&self) -> Position {
-        let term = self.log.term_at(self.committed).unwrap_or_default(); // it is in the log, or its base
+        let term = self.log.term_at(self.committed).unwrap_or_default(); // the commit index is always in the log
         Position { index: self.committed, term }
     }
 
-    /// Raises the commit index to `index`, capped at the end of this log. An entry is committed as a whole.
+    /// Raises the commit index to `index`, capped at the end of this log. An index inside a span is rounded down,
+    /// because an entry commits as a whole.
     pub(super) fn commit(&mut self, index: Index) {
         self.committed = self.committed.max(self.log.floor_entry_end(index.min(self.log.last().index)));
     }
 
-    /// Installs a snapshot from the leader. It replaces the log up to its position, which is above our applied index.
+    /// Installs a snapshot from the leader, which replaces the log up to the snapshot's position. That position must be
+    /// above the applied index.
     pub(super) fn install(&mut self, snapshot: SnapshotId, configuration: Arc<Configuration>) {
         let position = snapshot.position;
-        // A matching suffix stays: it may hold entries we have acknowledged (Raft paper 7, Figure 13).
+
+        // If the log contains the snapshot's last entry, the entries after it stay, because this node may have
+        // acknowledged them (Raft paper 7, Figure 13).
         let reset = !self.log.holds(position);
         if !reset {
             sometimes!("a snapshot was installed and the log's suffix kept");
@@ -525,6 +618,8 @@ impl RaftCore {
             self.configurations.install(position.index, configuration);
         }
         self.disk.queue_snapshot_mark(SnapshotMark { snapshot, reset });
+
+        // The driver restores the map from the snapshot, and resumes applying after it.
         self.committed = self.committed.max(position.index);
         self.delivered = position.index;
         self.applied = position.index;
@@ -532,20 +627,23 @@ impl RaftCore {
         self.ready.restore = Some(snapshot);
     }
 
-    /// Handles a local snapshot that is now durable under its final name.
+    /// Handles a local snapshot that is durable under its final name. The next batch records the snapshot in the log.
     pub(super) fn on_snapshot_published(&mut self, snapshot: SnapshotId) {
         let position = snapshot.position;
         if position.index <= self.log.snapshot_index() {
-            return; // a newer one is in force, perhaps from the leader
+            return; // a newer snapshot is in effect, perhaps from the leader
         }
+
         let durable = self.disk.durable_index();
         assert!(position.index <= self.applied, "snapshot at {position}, applied {}", self.applied);
         assert!(position.index <= durable, "snapshot at {position}, durable {durable}");
         assert!(self.log.holds(position), "snapshot at {position} is not of this log");
+
         self.disk.queue_snapshot_mark(SnapshotMark { snapshot, reset: false });
     }
 
-    /// Records a completed sync, whatever it made durable. Its duration is capped at the most that can affect the timeouts.
+    /// Records that a sync has completed, even if it covered only part of a batch. Its duration is capped at the
+    /// longest duration that can still affect the timeouts.
     pub(super) fn on_sync_progress(&mut self) {
         self.disk.record_sync_duration(
             self.now,
@@ -553,7 +651,8 @@ impl RaftCore {
         );
     }
 
-    /// Batches up to `through` are durable.
+    /// Records that all batches up to `through` are durable. This releases the messages that waited for them, and
+    /// compacts the log if one of them recorded a snapshot.
     pub(super) fn on_synced(&mut self, through: BatchNumber) {
         self.on_sync_progress();
         if let Some(snapshot) = self.disk.on_batches_durable(through, &mut self.ready.messages) {
@@ -562,12 +661,14 @@ impl RaftCore {
         }
     }
 
-    /// Whether there are committed entries to hand out that are not waiting to be read back from disk.
+    /// Returns whether committed entries can be delivered now. They cannot while they are being read back from disk, or
+    /// while the driver has paused delivery.
     pub(super) fn has_entries_to_apply(&self) -> bool {
         self.delivered < self.committed && self.awaits_evicted.is_none() && !self.holds_committed
     }
 
-    /// The next entries to apply.
+    /// Returns the next committed entries to deliver. The list is empty if there are none, or if they must first be
+    /// read back from disk.
     pub(super) fn next_entries_to_apply(
         &mut self,
         evicted: &mut dyn EvictedEntries,
@@ -575,6 +676,7 @@ impl RaftCore {
         if !self.has_entries_to_apply() {
             return Ok(Vec::new());
         }
+
         let limits =
             EntryBatchLimits { count_max: APPLY_BATCH_ENTRIES_MAX, bytes_max: APPLY_BATCH_BYTES_MAX };
         let entries = self.log.read(self.delivered.next(), self.committed, limits, evicted)?;
@@ -582,7 +684,7 @@ impl RaftCore {
         Ok(entries.unwrap_or_default())
     }
 
-    /// Whether the host has work to do, not counting what the current role has yet to prepare.
+    /// Returns whether the driver has work to do, not counting the messages that a leader has yet to build.
     pub(super) fn has_work(&self) -> bool {
         self.has_entries_to_apply()
             || self.disk.has_batch(&self.log)
@@ -590,8 +692,8 @@ impl RaftCore {
             || !self.ready.is_empty()
     }
 
-    /// Panics if an invariant on term, log or commit index is broken (numbered as in the `raft` module's documentation). Checks
-    /// only the ends of the log.
+    /// Panics if an invariant on the term, the log or the commit index is broken. Checks only the ends of the log. The
+    /// numbers in the messages refer to the [list of invariants](super#invariants).
     pub(super) fn check_log_ends(&self) {
         let last = self.log.last();
         assert!(last.term <= self.term(), "1: last entry {last} above term {}", self.term());
@@ -603,10 +705,15 @@ impl RaftCore {
             "2: snapshot {} uncommitted",
             self.log.snapshot_index()
         );
+
         self.log.check_boundary_invariants();
         self.disk.check_invariants(&self.log, self.term());
+
+        // A node with an empty log has not voted.
         let is_silent = self.hard_state.vote.is_none() && last == Position::ZERO;
         assert!(self.is_bootstrapped() || is_silent, "13: {:?}, and the log ends at {last}", self.hard_state);
+
+        // Only a pre-vote and its grant may carry a term that is not durable, because that term has not started yet.
         for Outbound { message: Message { term, body }, .. } in &self.ready.messages {
             let asks =
                 matches!(body, MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true });
@@ -617,7 +724,7 @@ impl RaftCore {
         }
     }
 
-    /// As [`Self::check_log_ends`], for the whole log.
+    /// Panics if an invariant is broken anywhere in the log. This is the slow form of [`Self::check_log_ends`].
     pub(super) fn check_invariants(&self) {
         self.check_log_ends();
         self.log.check_invariants();

@@ -1,4 +1,15 @@
-//! Message dispatch: term handling (Raft paper 5.1), routing to the current role, and granting votes.
+//! Handles a valid incoming message: compares its term, routes it to the current role, and grants votes.
+//!
+//! [`Raft::step`] calls into this module in three cases (Raft paper 5.1):
+//!
+//! 1. A message of an older term gets at most a response that carries the current term
+//!    ([`Raft::respond_to_stale_term`]).
+//! 2. A message of a newer term usually makes this node a follower in that term ([`Raft::should_adopt_term`]).
+//! 3. Every message that is not stale then goes to [`Raft::dispatch_to_role`], which ignores a message that the current
+//!    role has no use for.
+//!
+//! Requests for votes are answered here, because the rules are the same in every role. A message's sender is an
+//! [`Incarnation`]: a node id together with the id of one data directory.
 
 use raftmap_storage::types::{NodeId, Position, Term};
 
@@ -8,13 +19,14 @@ use super::message::{Append, AppendOutcome, MessageBody};
 use super::role::follower::Follower;
 use super::{Raft, RaftRole, RoleTransition};
 
-/// Terms.
+/// Handling of terms that differ from this node's term.
 impl Raft {
-    /// Whether this node adopts the higher term of a message. It does not for a pre-vote, whose term may never start, nor for a
-    /// vote request while it hears a leader or is the leader (thesis 4.2.3).
+    /// Returns whether this node adopts `term`, the higher term of a message.
     pub(super) fn should_adopt_term(&self, term: Term, body: &MessageBody) -> bool {
         match body {
+            // The term of a pre-vote may never start.
             MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true } => false,
+            // A candidate must not depose a live leader, unless that leader asked for the election (thesis 4.2.3).
             MessageBody::Vote { transfer, .. } => *transfer || !self.has_recent_leader(),
             MessageBody::PreVoteReply { granted: false }
             | MessageBody::VoteReply { .. }
@@ -28,6 +40,7 @@ impl Raft {
         }
     }
 
+    /// Returns whether this node leads, or has heard from a leader within the minimum election timeout.
     fn has_recent_leader(&self) -> bool {
         match &self.role {
             RaftRole::Follower(follower) => follower.has_recent_leader(&self.core),
@@ -36,7 +49,8 @@ impl Raft {
         }
     }
 
-    /// Responds to a message of an old term with our term, so that a deposed leader steps down and a lagging member catches up.
+    /// Responds to a request of an old term with the current term, so that a deposed leader steps down and a lagging
+    /// member catches up.
     pub(super) fn respond_to_stale_term(&mut self, from: NodeId, body: &MessageBody) {
         let core = &mut self.core;
         match body {
@@ -66,8 +80,10 @@ impl Raft {
     }
 }
 
-/// Routing by role. These messages are of our term, or about votes in a term that we did not adopt.
+/// Routing by role. The messages are of the current term, or concern votes in a higher term that this node did not
+/// adopt.
 impl Raft {
+    /// Passes a message to its handler, and returns the change of role that results.
     pub(super) fn dispatch_to_role(
         &mut self,
         incarnation: Incarnation,
@@ -75,6 +91,7 @@ impl Raft {
         body: MessageBody,
     ) -> RoleTransition {
         let from = incarnation.id;
+
         match body {
             MessageBody::PreVote { last } => self.on_pre_vote(from, term, last),
             MessageBody::PreVoteReply { granted } => self.on_pre_vote_reply(from, term, granted),
@@ -119,17 +136,21 @@ impl Raft {
                     RoleTransition::Stay
                 }
             },
-            MessageBody::GreetingRequest { .. } | MessageBody::Greeting(_) => RoleTransition::Stay, // see `greeting`
+            MessageBody::GreetingRequest { .. } | MessageBody::Greeting(_) => RoleTransition::Stay, // handled in `step`
         }
     }
 
-    /// Follows `from`, the leader of our term. `None` if this node follows another leader or leads, which Election Safety rules
-    /// out.
+    /// Makes this node a follower of `from`, which has sent a leader's message in the current term, and returns the
+    /// state for handling that message.
+    ///
+    /// Returns `None` and counts the message as dropped if this node leads or follows another leader. Election Safety
+    /// rules both cases out.
     fn follow_leader(&mut self, from: NodeId) -> Option<(&mut Follower, &mut RaftCore)> {
         if matches!(self.role, RaftRole::PreCandidate(_) | RaftRole::Candidate(_)) {
             sometimes!("a candidate found that another leads");
             self.apply_role_transition(RoleTransition::Follow { term: self.core.term(), leader: Some(from) });
         }
+
         match &mut self.role {
             RaftRole::Follower(follower) if follower.leader.is_none_or(|leader| leader == from) => {
                 follower.leader = Some(from);
@@ -146,28 +167,37 @@ impl Raft {
         }
     }
 
-    /// Whether a log that ends in `last` is at least as up to date as ours (Raft paper 5.4.1): by term first, then by length.
+    /// Returns whether a candidate's log that ends in `last` is at least as up to date as this node's log (Raft paper
+    /// 5.4.1).
+    ///
+    /// A restarted node may have lost entries, so for a while the candidate must also match the longest log that the
+    /// peers reported in the [startup check](super::startup_check).
     fn is_up_to_date(&self, last: Position) -> bool {
         let ours = self.core.log.last();
         (last.term, last.index) >= (ours.term, ours.index) && self.core.covers_longest_log(last)
     }
 
+    /// Tells `from` whether this node would vote for it in `term`. Changes no state (thesis 9.6).
     fn on_pre_vote(&mut self, from: NodeId, term: Term, last: Position) -> RoleTransition {
         // A node with a stuck disk could not grant the real vote either.
         let willing = !self.has_recent_leader() && !self.core.is_disk_sync_stuck();
         if !willing {
             sometimes!("a pre-vote was refused due to a live leader or a stuck disk");
         }
+
         let granted = willing && term > self.core.term() && self.is_up_to_date(last);
         if granted {
-            // The response carries the candidate's next term; our term does not change.
+            // The response carries the candidate's next term. This node's term does not change.
             self.core.send_now(from, term, MessageBody::PreVoteReply { granted });
         } else {
             self.core.send(from, MessageBody::PreVoteReply { granted });
         }
+
         RoleTransition::Stay
     }
 
+    /// Counts a response to this node's pre-vote. A grant counts only if it is for the term that this node is about to
+    /// start.
     fn on_pre_vote_reply(&mut self, from: NodeId, term: Term, granted: bool) -> RoleTransition {
         match &mut self.role {
             RaftRole::PreCandidate(campaign) if !granted || term == self.core.term().next() => {
@@ -180,14 +210,19 @@ impl Raft {
         }
     }
 
+    /// Grants or refuses a vote to a candidate whose log ends in `last` (Raft paper 5.2).
     fn on_vote(&mut self, from: Incarnation, term: Term, last: Position) -> RoleTransition {
         if term > self.core.term() {
-            return RoleTransition::Stay; // not adopted: we hear a leader
+            return RoleTransition::Stay; // the term was not adopted, because this node hears a leader
         }
+
+        // A node has one vote per term, and casts none once it knows the term's leader.
         let free = match self.core.hard_state.vote {
             Some(_) => self.core.has_voted_for(from),
             None => self.leader().is_none(),
         };
+
+        // A restarted node also refuses if it may have lost the record of a vote in this term.
         let granted = free && self.core.is_vote_certain() && self.is_up_to_date(last);
         if free && !granted {
             sometimes!("a vote was refused for an older log");
@@ -197,12 +232,15 @@ impl Raft {
             self.core.voted_for = Some(from);
             self.restart_timer_after_vote();
         }
+
+        // The vote must be durable before the candidate can count it.
         let from = from.id;
         self.core.send_after_sync(from, MessageBody::VoteReply { granted });
         RoleTransition::Stay
     }
 
-    /// After granting its vote, a member waits a full election timeout for the winner.
+    /// Restarts the election timer after a vote was granted, which gives the candidate a full timeout to win. This node
+    /// abandons any campaign of its own.
     fn restart_timer_after_vote(&mut self) {
         match &mut self.role {
             RaftRole::Follower(follower) => follower.restart_timer(&mut self.core),

@@ -1,33 +1,42 @@
-//! The kinds of entries: the first byte of a payload says what the rest is.
+//! The encoding of log entries. Storage treats a payload as plain bytes, and this module gives those bytes their
+//! meaning.
+//!
+//! The first byte of a payload is the entry's kind, which determines the rest:
 //!
 //! | byte | kind          | rest                                                                                 |
 //! |------|---------------|--------------------------------------------------------------------------------------|
 //! | 0    | no-op         | nothing                                                                              |
 //! | 1    | command       | opaque to Raft                                                                       |
-//! | 2    | bootstrap     | [`BootstrapEntry`]; only at index 1                                                       |
+//! | 2    | bootstrap     | [`BootstrapEntry`]; only at index 1                                                  |
 //! | 3    | configuration | [`Configuration`](super::membership::configuration::Configuration): the new members  |
 //! | 4    | span          | its number of indexes less one (1 to 255), then a command for each, opaque to Raft   |
 //! | 5..  | reserved      | refused, so that no member acts on an entry that it cannot read                      |
 //!
-//! A *span* is one entry with several consecutive indexes, of which its position has the last. Many writes then share a frame
-//! and a checksum, and each keeps a log index as its version. Logs end, match, commit and are compacted only where an entry ends.
+//! A *span* is a single entry that carries several commands, and occupies one log index for each. The commands share
+//! one header and checksum on disk, yet each write keeps a log index of its own, which serves as the version of its
+//! key.
+//!
+//! For example, a span of three commands that is appended after index 7 occupies indexes 8, 9 and 10. Its position has
+//! the last of these indexes. A log can end, match another log, be committed or be compacted at index 7 or 10, but
+//! never at 8 or 9.
 
 use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use raftmap_storage::types::{ClusterId, Entry, Index, NodeId, Position, StaticMembership};
 
-/// Maximum number of voters in a bootstrap entry.
+/// The maximum number of voters in a bootstrap entry.
 pub const VOTERS_MAX: usize = 64;
-/// Maximum size of the replicated limits in a bootstrap entry, in bytes.
+/// The maximum size of the replicated limits in a bootstrap entry, in bytes.
 pub const ENCODED_LIMITS_BYTES_MAX: usize = 4096;
 
-/// A span is padded with zeros to this many bytes per index. Each index takes memory and replay time, which the log's size
-/// limit must bound.
+/// The minimum payload size of a span per index, in bytes. A shorter span is padded with zeros, so that the log's size
+/// limit also bounds the memory and the replay time that the indexes cost.
 pub const BYTES_PER_LOG_INDEX_MIN: usize = 64;
-/// Bytes of a span before its commands.
+/// The bytes of a span that precede its commands: the kind and the count.
 pub const MULTI_WRITE_SPAN_HEADER_BYTES: usize = 2;
 
+// The first byte of each kind of entry.
 const NO_OP_ENTRY_TAG: u8 = 0;
 /// The first byte of a command's payload.
 pub(crate) const COMMAND_ENTRY_TAG: u8 = 1;
@@ -35,12 +44,14 @@ const BOOTSTRAP_ENTRY_TAG: u8 = 2;
 /// The first byte of a configuration entry.
 pub const CONFIGURATION: u8 = 3;
 const MULTI_WRITE_SPAN_TAG: u8 = 4;
+
+/// The format version of the bootstrap entry, which follows its kind.
 const BOOTSTRAP_VERSION: u8 = 1;
 
 /// The kind of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EntryKind {
-    /// A new leader's first entry (thesis 3.6.2, 6.4): changes nothing.
+    /// A new leader's first entry, which changes nothing in the state machine (thesis 3.6.2, 6.4).
     NoOp,
     /// A command for the state machine.
     Command,
@@ -58,23 +69,23 @@ pub enum EntryKindError {
     /// The payload is empty.
     #[error("empty entry: a payload begins with its kind")]
     Empty,
-    /// A kind of a later version.
+    /// The first byte is a kind that only a later version knows.
     #[error("entry kind {0} is reserved: a newer version wrote the entry, upgrade this node")]
     Reserved(u8),
-    /// A no-op with trailing bytes.
+    /// A no-op has trailing bytes. Holds the payload's length.
     #[error("no-op entry of {0} bytes is malformed: a no-op entry has exactly one byte")]
     NoOpTooLong(usize),
-    /// A span with one index, or without its padding.
+    /// A span has a single index, or lacks its padding. Holds the payload's length.
     #[error(
         "span entry of {0} bytes is malformed: it has several indexes, and {BYTES_PER_LOG_INDEX_MIN} bytes for each"
     )]
     SpanTooShort(usize),
 }
 
-/// The kind of a payload.
+/// Returns the kind of the entry with this payload.
 ///
 /// # Errors
-/// When the payload is empty, or of a kind that this version does not know.
+/// If the payload is empty or malformed, or of a kind that this version does not know.
 pub fn entry_kind(payload: &[u8]) -> Result<EntryKind, EntryKindError> {
     match payload {
         [] => Err(EntryKindError::Empty),
@@ -93,7 +104,7 @@ pub fn entry_kind(payload: &[u8]) -> Result<EntryKind, EntryKindError> {
     }
 }
 
-/// The number of indexes that an entry with this payload spans.
+/// Returns the number of log indexes that an entry with this payload occupies. This is 1 for every kind but a span.
 pub fn log_indexes_spanned(payload: &[u8]) -> u64 {
     match payload {
         [MULTI_WRITE_SPAN_TAG, earlier, ..] => u64::from(*earlier) + 1,
@@ -101,27 +112,29 @@ pub fn log_indexes_spanned(payload: &[u8]) -> u64 {
     }
 }
 
-/// The first index that an entry spans.
+/// Returns the first log index that an entry occupies.
 pub fn first_index(entry: &Entry) -> Index {
     Index(entry.position.index.0.saturating_sub(log_indexes_spanned(&entry.payload) - 1))
 }
 
-/// The position of each index that an entry spans.
+/// Returns the position of each log index that an entry occupies, in order.
 pub fn spanned_positions(entry: &Entry) -> impl Iterator<Item = Position> + use<> {
     let Position { index: last, term } = entry.position;
     (first_index(entry).0..=last.0).map(move |index| Position { index: Index(index), term })
 }
 
-/// The payload bytes of a span of `count` commands that take `body_len` bytes.
+/// Returns the padded payload size of a span with `count` commands, which together take `body_len` bytes.
 pub fn span_payload_len(count: usize, body_len: usize) -> usize {
     (MULTI_WRITE_SPAN_HEADER_BYTES + body_len).max(count * BYTES_PER_LOG_INDEX_MIN)
 }
 
-/// The most bytes of a span's frame. Beyond that, sharing a frame saves nothing.
+/// The maximum size of a span on disk, including its header, in bytes. A larger span would save nothing more.
 pub(super) const SPAN_FRAME_BYTES_MAX: u64 = 64 << 10;
 
-/// The payload of a span of `count` commands, from 2 to [`SPAN_MAX`](raftmap_storage::types::SPAN_MAX). [`entry_kind`] refuses the
-/// result of another count.
+/// Builds the payload of a span from `count` encoded commands in `body`.
+///
+/// `count` must be from 2 to [`SPAN_MAX`](raftmap_storage::types::SPAN_MAX). With any other count, [`entry_kind`]
+/// refuses the result.
 pub fn multi_write_span_payload(count: usize, body: &[u8]) -> Bytes {
     let length = span_payload_len(count, body.len());
     let mut payload = Vec::with_capacity(length);
@@ -131,17 +144,17 @@ pub fn multi_write_span_payload(count: usize, body: &[u8]) -> Bytes {
     payload.into()
 }
 
-/// The number of commands in a span, and their bytes with the padding.
+/// Returns the number of commands in a span, and their bytes including the padding.
 pub fn split_span_payload(payload: &[u8]) -> (usize, &[u8]) {
     (log_indexes_spanned(payload) as usize, payload.get(MULTI_WRITE_SPAN_HEADER_BYTES..).unwrap_or_default())
 }
 
-/// The payload of a no-op.
+/// Returns the payload of a no-op.
 pub fn no_op_payload() -> Bytes {
     Bytes::from_static(&[NO_OP_ENTRY_TAG])
 }
 
-/// The payload of a command: its kind, then `body`.
+/// Builds the payload of a command: its kind, followed by `body`.
 pub fn command_payload(body: &[u8]) -> Bytes {
     let mut payload = BytesMut::with_capacity(1 + body.len());
     payload.put_u8(COMMAND_ENTRY_TAG);
@@ -149,7 +162,7 @@ pub fn command_payload(body: &[u8]) -> Bytes {
     payload.freeze()
 }
 
-/// The body of a command, not copied; `None` for other kinds.
+/// Returns the body of a command without copying it, or `None` for any other kind of entry.
 pub fn command_body(payload: &Bytes) -> Option<Bytes> {
     match entry_kind(payload) {
         Ok(EntryKind::Command) => Some(payload.slice(1..)),
@@ -159,18 +172,29 @@ pub fn command_body(payload: &Bytes) -> Option<Bytes> {
     }
 }
 
-/// A cluster's bootstrap settings: the entry at index 1, term 1. Every initial member writes it locally at its first start, so
-/// its content must be identical on all of them. It has no addresses.
+/// The first entry of every log (index 1, term 1), which holds the cluster's initial settings.
 ///
-/// Bytes, little-endian: kind 2 · version 1 · cluster id (16) · number of voters (u16) · voter ids, ascending (u64 each) · length
-/// of the limits (u32) · the limits. Nothing follows.
+/// No leader exists yet to replicate this entry, so every initial member writes it locally at its first start. Its
+/// content must therefore be identical on all of them. It contains no addresses.
+///
+/// The payload consists of these fields, with little-endian integers:
+///
+/// | field                   | bytes                    |
+/// |-------------------------|--------------------------|
+/// | kind (2), format (1)    | 1 each                   |
+/// | cluster name            | 16                       |
+/// | number of voters        | 2                        |
+/// | voter ids, ascending    | 8 each                   |
+/// | length of the limits    | 4                        |
+/// | limits                  | the rest of the payload  |
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BootstrapEntry {
-    /// Which cluster.
+    /// The cluster name, which nodes must share to accept each other as peers.
     pub cluster: ClusterId,
     /// The initial voters: 1 to [`VOTERS_MAX`] ids, none of them 0.
     pub voters: BTreeSet<NodeId>,
-    /// The replicated limits as the map encodes them; at most [`ENCODED_LIMITS_BYTES_MAX`].
+    /// The limits that all members must apply to the map, in the map's own encoding. At most
+    /// [`ENCODED_LIMITS_BYTES_MAX`] bytes.
     pub limits: Bytes,
 }
 
@@ -180,21 +204,21 @@ pub enum BootstrapError {
     /// The entry is truncated.
     #[error("bootstrap entry ends early")]
     Short,
-    /// The entry has trailing bytes.
+    /// The entry has this many trailing bytes.
     #[error("{0} trailing bytes after the bootstrap entry")]
     Trailing(usize),
-    /// Another kind of entry.
+    /// The payload is another kind of entry.
     #[error("the log's first entry is not a bootstrap entry")]
     OtherKind,
-    /// An unsupported format version.
+    /// The entry has an unsupported format version.
     #[error(
         "the log's first entry has format {0}, and this program reads format {BOOTSTRAP_VERSION}: upgrade this program"
     )]
     Version(u8),
-    /// No voters, or more than [`VOTERS_MAX`].
+    /// The entry has no voters, or more than [`VOTERS_MAX`].
     #[error("the bootstrap entry lists {0} voters: 1 to {VOTERS_MAX} are supported")]
     Voters(usize),
-    /// Voter ids must be ascending and above 0.
+    /// A voter id is 0, or is not above the previous id.
     #[error("in the bootstrap entry, voter id {} is 0 or out of order", .0)]
     VoterOrder(NodeId),
     /// The limits are longer than [`ENCODED_LIMITS_BYTES_MAX`].
@@ -205,7 +229,7 @@ pub enum BootstrapError {
 }
 
 impl BootstrapEntry {
-    /// The entry that every member writes first.
+    /// Returns the log entry that every initial member writes first.
     ///
     /// # Errors
     /// When voters or limits are out of range.
@@ -213,7 +237,7 @@ impl BootstrapEntry {
         Ok(Entry::new(Position::new(1, 1), self.encode()?))
     }
 
-    /// The BLAKE3 of the payload, by which initial members compare their settings.
+    /// Returns the BLAKE3 hash of the payload, by which the initial members compare their settings.
     ///
     /// # Errors
     /// When voters or limits are out of range.
@@ -221,12 +245,12 @@ impl BootstrapEntry {
         Ok(*blake3::hash(&self.encode()?).as_bytes())
     }
 
-    /// The initial voters.
+    /// Returns the initial voters.
     pub fn membership(&self) -> StaticMembership {
         StaticMembership { voters: self.voters.clone() }
     }
 
-    /// The payload; equal values give equal bytes.
+    /// Encodes the entry's payload. Equal values give equal bytes.
     ///
     /// # Errors
     /// When voters or limits are out of range.
@@ -238,20 +262,23 @@ impl BootstrapEntry {
         if self.limits.len() > ENCODED_LIMITS_BYTES_MAX {
             return Err(BootstrapError::Limits(self.limits.len()));
         }
+
         let mut bytes = BytesMut::with_capacity(24 + 8 * self.voters.len() + self.limits.len());
         bytes.put_u8(BOOTSTRAP_ENTRY_TAG);
         bytes.put_u8(BOOTSTRAP_VERSION);
         bytes.put_slice(&self.cluster.0);
+
         bytes.put_u16_le(self.voters.len() as u16); // at most VOTERS_MAX
         for voter in self.voters.iter() {
             bytes.put_u64_le(voter.0);
         }
-        bytes.put_u32_le(self.limits.len() as u32); // at most LIMITS_BYTES_MAX
+
+        bytes.put_u32_le(self.limits.len() as u32); // at most ENCODED_LIMITS_BYTES_MAX
         bytes.put_slice(&self.limits);
         Ok(bytes.freeze())
     }
 
-    /// Decodes a payload.
+    /// Decodes the payload of a bootstrap entry.
     ///
     /// # Errors
     /// When the bytes are not exactly what [`Self::encode`] writes.
@@ -260,11 +287,15 @@ impl BootstrapEntry {
         if input.array::<1>()? != [BOOTSTRAP_ENTRY_TAG] {
             return Err(BootstrapError::OtherKind);
         }
+
         let [version] = input.array()?;
         if version != BOOTSTRAP_VERSION {
             return Err(BootstrapError::Version(version));
         }
+
         let cluster = ClusterId(input.array()?);
+
+        // Voter ids must ascend, so that each set of voters has a single encoding.
         let count = usize::from(u16::from_le_bytes(input.array()?));
         check_voter_count(count)?;
         let mut voters = BTreeSet::new();
@@ -275,11 +306,13 @@ impl BootstrapEntry {
             }
             voters.insert(voter);
         }
+
         let length = u32::from_le_bytes(input.array()?) as usize;
         if length > ENCODED_LIMITS_BYTES_MAX {
             return Err(BootstrapError::Limits(length));
         }
         let limits = Bytes::copy_from_slice(input.take(length)?);
+
         match input.0.len() {
             0 => Ok(Self { cluster, voters, limits }),
             trailing => Err(BootstrapError::Trailing(trailing)),
@@ -287,20 +320,23 @@ impl BootstrapEntry {
     }
 }
 
+/// Checks that a bootstrap entry can have `count` voters.
 fn check_voter_count(count: usize) -> Result<(), BootstrapError> {
     if (1..=VOTERS_MAX).contains(&count) { Ok(()) } else { Err(BootstrapError::Voters(count)) }
 }
 
-/// The bytes not yet decoded.
+/// A cursor over a bootstrap entry, which holds the bytes that have not been decoded yet.
 struct BootstrapEntryDecoder<'a>(&'a [u8]);
 
 impl<'a> BootstrapEntryDecoder<'a> {
+    /// Consumes the next `length` bytes.
     fn take(&mut self, length: usize) -> Result<&'a [u8], BootstrapError> {
         let (taken, rest) = self.0.split_at_checked(length).ok_or(BootstrapError::Short)?;
         self.0 = rest;
         Ok(taken)
     }
 
+    /// Consumes the next `N` bytes as an array.
     fn array<const N: usize>(&mut self) -> Result<[u8; N], BootstrapError> {
         let (taken, rest) = self.0.split_first_chunk().ok_or(BootstrapError::Short)?;
         self.0 = rest;
@@ -308,7 +344,7 @@ impl<'a> BootstrapEntryDecoder<'a> {
     }
 }
 
-// Released names.
+// These aliases keep the names that earlier releases made public.
 #[doc(hidden)]
 pub use self::EntryKind as Kind;
 #[doc(hidden)]

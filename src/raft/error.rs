@@ -1,4 +1,7 @@
-//! Errors of the Raft core: refused requests, and failures to read evicted entries back.
+//! The errors that the Raft core returns to its *driver*, the code that feeds the core and performs its I/O.
+//!
+//! [`ProposeError`], [`ChangeError`] and [`ReadIndexError`] are refusals: the request had no effect, and can often be
+//! retried. [`EvictedReadError`] is a failure of the disk, after which the driver should stop the node.
 
 use std::error::Error;
 
@@ -7,7 +10,7 @@ use raftmap_storage::types::{Index, NodeId, Position};
 use super::entry::EntryKindError;
 use super::membership::configuration::ConfigurationError;
 
-/// Why a proposal was not appended to the log. It had no effect.
+/// Why a proposal was not appended to the log. The proposal had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Only the leader accepts proposals.
@@ -16,12 +19,13 @@ pub enum ProposeError {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,
     },
-    /// Backpressure: too many bytes are uncommitted. Retry once some have committed.
+    /// Too many bytes are waiting for a quorum or for the leader's disk, or the disk is nearly full. Retry once some
+    /// entries have committed.
     #[error("{bytes} bytes are waiting for a quorum or for this disk, the limit is {max}: try again")]
     Busy {
-        /// Payload bytes proposed and not committed.
+        /// The payload bytes that are not yet committed, or not yet synced on the leader.
         bytes: u64,
-        /// The limit on uncommitted bytes.
+        /// The limit on those waiting bytes.
         max: u64,
     },
     /// A leadership transfer is in progress. Retry shortly at the new leader.
@@ -30,20 +34,21 @@ pub enum ProposeError {
     /// The log has reached its size limit. Retry after the next compaction.
     #[error("the log holds {bytes} bytes, the limit is {max}: try again after the next snapshot")]
     LogFull {
-        /// Bytes of Raft state.
+        /// The current size of the log, in bytes.
         bytes: u64,
         /// The limit on the log's size, in bytes.
         max: u64,
     },
-    /// Only the core creates no-op, bootstrap and configuration entries.
+    /// The payload is a no-op, bootstrap or configuration entry, which only the Raft core creates. Also returned for an
+    /// entry with several writes, while some member may be unable to read such entries.
     #[error("only commands can be proposed: the Raft core creates all other entries")]
     OwnKind,
-    /// Not an entry that every member could read.
+    /// The payload is not a valid entry.
     #[error(transparent)]
     Kind(#[from] EntryKindError),
 }
 
-/// Why a membership change was refused. It had no effect.
+/// Why a membership change was refused. The change had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// Only the leader changes the membership.
@@ -52,18 +57,20 @@ pub enum ChangeError {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,
     },
-    /// Another change is not final yet, the leader is new, or a leadership transfer is in progress. Retry.
+    /// Another change is not final yet, the leader is new, or a leadership transfer is in progress. Retry later.
     #[error("another membership change is in progress: try again")]
     UnderWay,
-    /// Too few of the old or the new voters responded recently: the change could be neither completed nor rolled back.
+    /// Too few of the old or the new voters have responded recently, so the change could be neither completed nor
+    /// rolled back.
     #[error(
         "no quorum of both the old and the new voters responded recently: start the voters that are down, or remove those first"
     )]
     NoMajority,
-    /// The change removes the leader. It must transfer leadership first, and the next leader makes the change.
+    /// The change removes the leader. The leader must first transfer leadership, and its successor then makes the
+    /// change.
     #[error("the leader cannot remove itself: transfer leadership, then ask the new leader")]
     LeaderLeaves,
-    /// The change is never allowed.
+    /// The change is never allowed. Holds the rule that it breaks.
     #[error("invalid membership change: {0}")]
     Refused(&'static str),
     /// The configuration is invalid.
@@ -71,19 +78,19 @@ pub enum ChangeError {
     Configuration(#[from] ConfigurationError),
 }
 
-/// Why a linearizable read was not accepted. It had no effect.
+/// Why a linearizable read was not accepted. The read had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadIndexError {
-    /// Only a leader knows the commit index.
+    /// Only the leader knows the current commit index.
     #[error("not the leader: {}", describe_leader(*leader))]
     NotLeader {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,
     },
-    /// The leader has not committed an entry in its term yet, which takes one round trip. Retry.
+    /// The leader has not committed an entry in its term yet, which takes one round trip. Retry shortly.
     #[error("the leader has committed nothing in its term yet: try again")]
     NotReady,
-    /// Too many reads are pending. Retry.
+    /// Too many reads are pending. Retry shortly.
     #[error("{max} reads are already pending: try again")]
     Busy {
         /// The limit on pending reads.
@@ -91,23 +98,25 @@ pub enum ReadIndexError {
     },
 }
 
+/// Returns the text that follows "not the leader: " in an error message.
 fn describe_leader(leader: Option<NodeId>) -> String {
     leader.map_or_else(|| "the leader is unknown".into(), |leader| format!("node {leader} is"))
 }
 
-/// Evicted entries could not be read back. Nothing was sent or applied in their place.
+/// Why log entries that were evicted from memory could not be read back from disk. Nothing was sent or applied in their
+/// place.
 #[derive(Debug, thiserror::Error)]
 pub enum EvictedReadError {
-    /// The store returned an error.
+    /// The log on disk returned an error.
     #[error("cannot read evicted log entries from disk")]
     Store(#[source] Box<dyn Error + Send + Sync>),
-    /// The store returned no entries.
+    /// The log on disk returned no entries.
     #[error("entry {from} has not been compacted, but the log on disk did not return it")]
     Missing {
         /// The first index requested.
         from: Index,
     },
-    /// The store returned an entry that differs from the one written.
+    /// The log on disk returned an entry whose index or term differs from the entry that was written.
     #[error(
         "the store returned entry {found} for index {wanted}: the log on disk differs from the one in memory"
     )]
@@ -120,7 +129,7 @@ pub enum EvictedReadError {
 }
 
 impl EvictedReadError {
-    /// Wraps an error of the store.
+    /// Wraps an error of the log on disk.
     pub fn from_store_error(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::Store(source.into())
     }

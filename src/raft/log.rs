@@ -1,18 +1,28 @@
-//! The in-memory log: the term and length of every live entry, and the last entries with their payloads.
+//! The Raft log as the core sees it: the term and length of every entry, and the payloads of the newest entries.
+//!
+//! Raft mostly compares terms, so the log keeps that metadata in memory for all entries. Payloads are large, so only
+//! the *tail* keeps them. Older payloads are *evicted*, and read back from disk through [`EvictedEntries`] when they
+//! are needed.
 //!
 //! ```text
 //!        base          snapshot                     last
 //!          |  trailing    |          live             |
 //! metas:   [..............|...........................]     every index after `base`
-//! tail:            [......|...........................]     the last entries, with payloads, on the heap
+//! tail:            [......|...........................]     the newest entries, with their payloads
 //! ```
-//! Entries after the snapshot are live: they count in [`RaftLog::frame_bytes_above_snapshot`] and are on disk. Trailing entries, which the snapshot
-//! covers, are kept for slightly lagging followers as long as they are on the heap. If a follower awaits more of them, to
-//! continue after the snapshot that it is being sent, they stay readable in their segments, up to the size of a snapshot. When
-//! the tail is over its limit, it evicts its oldest entry if that entry can be read from disk, or is trailing and not awaited.
 //!
-//! An entry that spans several indexes has its length at the last of them, and length 0 at the others: no payload is empty.
-//! `base`, `snapshot` and `last` are always the end of an entry.
+//! - *Live* entries follow the snapshot. They are on disk, and count towards the log's size limit.
+//! - *Trailing* entries are already covered by the snapshot. They are kept while they are in the tail, so that a
+//!   slightly lagging follower needs no snapshot.
+//! - *Retained* entries are trailing entries that a follower still needs, for example to continue after the snapshot
+//!   that it is being sent. They stay readable on disk after eviction, as long as they are smaller than a new snapshot.
+//!
+//! When the tail exceeds its limit, the oldest entry is evicted if it is *sealed* (in a finished log file, from which
+//! it can be read back), or if it is trailing and not retained.
+//!
+//! An entry can [span](super::entry) several indexes. Its length is then recorded at the last of them, and the others
+//! have length 0, which no real payload has. `base`, `snapshot` and `last` are always the end of an entry. An entry's
+//! *frame* is its payload plus the header and padding that it has on disk.
 
 use std::collections::VecDeque;
 
@@ -21,53 +31,59 @@ use raftmap_storage::types::{Entry, EntryMeta, Index, Position, Term, frame_len}
 use super::entry::{first_index, log_indexes_spanned};
 use super::{EvictedEntries, EvictedReadError};
 
-/// How much compacted log is kept for a lagging follower.
+/// An amount of already compacted log that a leader may keep for a lagging follower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TrailingLogLimits {
-    /// The bytes of its frames.
+    /// The size of the entries on disk, in bytes.
     pub bytes: u64,
-    /// The indexes that it spans.
+    /// The number of log indexes that the entries occupy.
     pub indexes: u64,
 }
 
 /// Limits on one batch of entries. The first limit reached applies, and one entry always fits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EntryBatchLimits {
-    /// Indexes.
+    /// The maximum number of log indexes.
     pub(super) count_max: usize,
-    /// Payload bytes.
+    /// The maximum payload bytes.
     pub(super) bytes_max: usize,
 }
 
+/// The in-memory view of a node's log. The module documentation has its layout.
 #[derive(Debug)]
 pub(super) struct RaftLog {
-    /// The entry right before `metas`. `base.index <= snapshot`.
+    /// The position just before the first element of `metas`. `base.index <= snapshot`.
     base: Position,
-    /// The last entry covered by the newest durable or installed snapshot.
+    /// The last index covered by the newest durable or installed snapshot.
     snapshot: Index,
+    /// The term and payload length at every index after `base`.
     metas: VecDeque<EntryMeta>,
     /// The last entries of `metas`, with their payloads.
     tail: VecDeque<Entry>,
+    /// The total payload size of `tail`.
     tail_bytes: usize,
+    /// The payload size above which `tail` evicts entries.
     tail_bytes_max: usize,
-    /// Entries up to here are in finished segment files, so they may leave memory: [`EvictedEntries`] reads them back.
-    /// `sealed <= last`.
+    /// The highest index that is in a finished log file, and so can be evicted and read back. `sealed <= last`.
     sealed: Index,
-    /// Frame bytes of the entries above `snapshot`.
+    /// The frame bytes of the live entries.
     bytes: u64,
-    /// The first entry that some follower still needs.
+    /// The first index that some follower still needs, if any.
     awaited: Option<Index>,
-    /// Frame bytes of the trailing entries.
+    /// The frame bytes of the trailing entries.
     trailing: u64,
-    /// Limit on the trailing bytes kept for a follower: sending more would take longer than another snapshot.
+    /// The limit on the trailing bytes that are retained. This is the size of the snapshot, because sending more log
+    /// would take longer than sending another snapshot.
     trailing_max: u64,
-    /// The least such limit, however short the snapshot's file is.
+    /// The amount of trailing log that may be retained even if the snapshot is smaller.
     trailing_max_floor: TrailingLogLimits,
-    /// Entries up to this index can no longer be read from disk: the host may have deleted their segments.
+    /// The highest index that can no longer be read from disk, because the driver may have deleted its file.
     forgotten: Index,
 }
 
 impl RaftLog {
+    /// Creates the log from restored state. `base` is the snapshot's position, and `metas` describes every index after
+    /// it.
     pub(super) fn new(
         base: Position,
         metas: Vec<EntryMeta>,
@@ -79,6 +95,7 @@ impl RaftLog {
         let tail_bytes = tail.iter().map(|entry| entry.payload.len()).sum();
         let metas = VecDeque::from(metas);
         let tail = VecDeque::from(tail);
+
         let mut log = Self {
             base,
             snapshot: base.index,
@@ -94,38 +111,40 @@ impl RaftLog {
             trailing_max_floor: TrailingLogLimits::default(),
             forgotten: base.index,
         };
+
         log.sealed = sealed.min(log.last().index);
         log.evict_excess();
         log
     }
 
-    /// The position of the last entry, or the base if the log is empty.
+    /// Returns the position of the last entry, or the base if the log is empty.
     pub(super) fn last(&self) -> Position {
         let index = Index(self.base.index.0 + self.metas.len() as u64);
         Position { index, term: self.metas.back().map_or(self.base.term, |meta| meta.term) }
     }
 
-    /// The entry right before the first one that can still be sent.
+    /// Returns the position just before the first entry that can still be sent to a follower.
     pub(super) fn base(&self) -> Position {
         self.base
     }
 
-    /// The last entry covered by the snapshot.
+    /// Returns the last index that the snapshot covers.
     pub(super) fn snapshot_index(&self) -> Index {
         self.snapshot
     }
 
-    /// Frame bytes of the entries above the snapshot.
+    /// Returns the size on disk of the entries above the snapshot.
     pub(super) fn frame_bytes_above_snapshot(&self) -> u64 {
         self.bytes
     }
 
+    /// Returns the metadata at `index`, or `None` if `index` is after the end or not after the base.
     fn meta(&self, index: Index) -> Option<&EntryMeta> {
         let offset = index.0.checked_sub(self.base.index.0)?.checked_sub(1)?;
         self.metas.get(usize::try_from(offset).ok()?)
     }
 
-    /// The term at `index`; `None` after the end and before the base.
+    /// Returns the term at `index`, or `None` if `index` is before the base or after the end.
     pub(super) fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.base.index {
             return Some(self.base.term);
@@ -133,22 +152,23 @@ impl RaftLog {
         self.meta(index).map(|meta| meta.term)
     }
 
+    /// Returns the position at `index`, or `None` if `index` is before the base or after the end.
     pub(super) fn position_at(&self, index: Index) -> Option<Position> {
         self.term_at(index).map(|term| Position { index, term })
     }
 
-    /// Whether the entry at this position is in this log.
+    /// Returns whether this log has an entry that ends at the index of `position`, with the same term.
     pub(super) fn holds(&self, position: Position) -> bool {
         self.term_at(position.index) == Some(position.term)
             && !self.entry_continues_after_index(position.index)
     }
 
-    /// Whether the entry at `index` also spans the next index.
+    /// Returns whether the entry at `index` also spans the next index.
     pub(super) fn entry_continues_after_index(&self, index: Index) -> bool {
         self.meta(index).is_some_and(|meta| meta.payload_len == 0)
     }
 
-    /// The highest index up to `index` at which an entry ends.
+    /// Rounds `index` down to the nearest index at which an entry ends.
     pub(super) fn floor_entry_end(&self, mut index: Index) -> Index {
         while self.entry_continues_after_index(index) {
             index = index.prev();
@@ -156,7 +176,7 @@ impl RaftLog {
         index
     }
 
-    /// The last index of the entry that spans `index`.
+    /// Rounds `index` up to the nearest index at which an entry ends.
     fn ceil_entry_end(&self, mut index: Index) -> Index {
         while self.entry_continues_after_index(index) {
             index = index.next();
@@ -164,7 +184,7 @@ impl RaftLog {
         index
     }
 
-    /// Payload bytes of the entries in `from..=through`.
+    /// Returns the payload bytes of the entries in `from..=through`.
     pub(super) fn payload_bytes(&self, from: Index, through: Index) -> u64 {
         let first = from.max(self.base.index.next()).0;
         (first..=through.min(self.last().index).0)
@@ -173,83 +193,96 @@ impl RaftLog {
             .sum()
     }
 
-    /// The first index of the term at `index`. Terms never decrease, so a binary search finds it.
+    /// Returns the first known index that has the same term as `index`, or `None` if `index` is not in the log.
     pub(super) fn first_of_term(&self, index: Index) -> Option<Index> {
         let term = self.term_at(index)?;
         if term == self.base.term {
             return Some(self.base.index);
         }
+
+        // Terms never decrease, so a binary search finds the start of the term.
         let earlier = self.metas.partition_point(|meta| meta.term < term);
         Some(Index(self.base.index.0 + earlier as u64 + 1))
     }
 
-    /// The last index whose term is not above `term`.
+    /// Returns the last index whose term is at most `term`, or the base if the log has no such entry.
     pub(super) fn last_index_up_to_term(&self, term: Term) -> Index {
         let count = self.metas.partition_point(|meta| meta.term <= term);
         Index(self.base.index.0 + count as u64)
     }
 
+    /// Appends an entry, which must directly follow the last entry and must not have a lower term.
     pub(super) fn append(&mut self, entry: Entry) {
         let last = self.last();
         assert!(first_index(&entry) == last.index.next(), "appending {} after {last}", entry.position);
         assert!(entry.position.term >= last.term, "appending {} after {last}", entry.position);
+
         let payload_len = u32::try_from(entry.payload.len()).unwrap_or(u32::MAX); // frames are far smaller
         let meta = EntryMeta { term: entry.position.term, payload_len };
         self.bytes += meta_frame_len(&meta);
         self.tail_bytes += entry.payload.len();
+
+        // Only the entry's last index carries its length.
         let earlier = log_indexes_spanned(&entry.payload) as usize - 1;
         self.metas.extend(std::iter::repeat_n(EntryMeta { payload_len: 0, ..meta }, earlier));
         self.metas.push_back(meta);
         self.tail.push_back(entry);
+
         self.evict_excess();
     }
 
-    /// Makes `last` the last index.
+    /// Removes the entries above `last`, which must be the end of an entry and not below the snapshot.
     pub(super) fn truncate(&mut self, last: Index) {
         assert!(last >= self.snapshot, "truncating to {last}, below the snapshot at {}", self.snapshot);
         assert!(!self.entry_continues_after_index(last), "truncating to {last}, in the middle of an entry");
+
         while self.last().index > last {
             self.bytes -= self.metas.pop_back().as_ref().map_or(0, meta_frame_len);
         }
+
         while self.tail.back().is_some_and(|entry| entry.position.index > last) {
             self.tail_bytes -= self.tail.pop_back().map_or(0, |entry| entry.payload.len());
         }
+
         self.sealed = self.sealed.min(last);
     }
 
-    /// Compacts the log for a snapshot of `length` bytes at `snapshot`. Entries up to there stay only while on the heap or
-    /// awaited.
+    /// Compacts the log for a snapshot of `length` bytes at index `snapshot`. The live entries up to that index become
+    /// trailing entries.
     pub(super) fn compact(&mut self, snapshot: Index, length: u64) {
         assert!(snapshot <= self.last().index, "snapshot at {snapshot} after the end {}", self.last());
+
         for index in self.snapshot.next().0..=snapshot.0 {
             let frame = self.meta(Index(index)).map_or(0, meta_frame_len);
             self.bytes -= frame;
             self.trailing += frame;
         }
+
         self.snapshot = self.snapshot.max(snapshot);
         self.trailing_max = length;
         self.trim_memory();
     }
 
-    /// Sets the first index that some follower still needs; `None` if no follower lags.
+    /// Sets the first index that some follower still needs, or `None` to retain nothing for followers.
     pub(super) fn set_retained_from(&mut self, awaited: Option<Index>) {
         self.awaited = awaited;
         self.trim_memory();
     }
 
-    /// Records that one more follower needs the entries from `from` on.
+    /// Records that one more follower needs the entries starting at `from`.
     pub(super) fn lower_retained_from(&mut self, from: Index) {
         self.awaited = Some(self.awaited.map_or(from, |awaited| awaited.min(from)));
     }
 
-    /// Returns the index up to which no entry will be read back from disk any more.
+    /// Gives up reading back the trailing entries that no follower needs. Returns the index up to which the driver may
+    /// delete the log's files.
     pub(super) fn release_unneeded_evicted_entries(&mut self) -> Index {
         let unused = self.awaited.map_or(self.snapshot, |awaited| awaited.prev().min(self.snapshot));
         self.forgotten = self.forgotten.max(unused).max(self.base.index);
         self.forgotten
     }
 
-    /// Whether the trailing entry at `index` must stay readable after it is evicted from the heap.
+    /// Returns whether the trailing entry at `index` must stay readable after it is evicted from memory.
     fn is_retained(&self, index: Index) -> bool {
         let TrailingLogLimits { bytes, indexes } = self.trailing_max_floor;
         let is_within_floor = self.trailing <= bytes && self.snapshot.0 - self.base.index.0 <= indexes;
@@ -258,12 +291,13 @@ impl RaftLog {
             && (self.trailing <= self.trailing_max || is_within_floor)
     }
 
+    /// Frees the memory that is no longer needed after a limit or the snapshot has changed.
     fn trim_memory(&mut self) {
         self.drop_unneeded_trailing_entries();
         self.evict_excess();
     }
 
-    /// Drops the trailing entries that are neither on the heap nor awaited.
+    /// Drops the metadata of the oldest trailing entries, as long as they are neither in the tail nor retained.
     fn drop_unneeded_trailing_entries(&mut self) {
         while self.base.index < self.snapshot
             && self.first_in_memory_index() > self.base.index.next()
@@ -278,74 +312,88 @@ impl RaftLog {
         self.metas.clear();
         self.tail.clear();
         self.base = snapshot;
+
         self.snapshot = snapshot.index;
         self.sealed = snapshot.index;
+
         self.bytes = 0;
         self.tail_bytes = 0;
         self.trailing = 0;
         self.forgotten = snapshot.index;
     }
 
-    /// Entries up to `through` can be read back from now on.
+    /// Records that the entries up to `through` are sealed, and so can be evicted and read back.
     pub(super) fn mark_evictable_through(&mut self, through: Index) {
         self.sealed = self.sealed.max(through.min(self.last().index));
         self.evict_excess();
     }
 
+    /// Sets the amount of trailing log that may be retained even if the snapshot is smaller.
     pub(super) fn set_trailing_max_floor(&mut self, limits: TrailingLogLimits) {
         if std::mem::replace(&mut self.trailing_max_floor, limits) != limits {
             self.trim_memory();
         }
     }
 
+    /// Sets the payload size above which the tail evicts entries.
     pub(super) fn set_tail_bytes_max(&mut self, bytes: usize) {
         self.tail_bytes_max = bytes;
         self.evict_excess();
     }
 
-    /// The first index of the tail, or the next index if the tail is empty.
+    /// Returns the first index of the tail, or the index after the log's end if the tail is empty.
     fn first_in_memory_index(&self) -> Index {
         self.tail.front().map_or_else(|| self.last().index.next(), first_index)
     }
 
-    /// The entries on the heap, from the one that spans `from`.
+    /// Returns the entries of the tail, starting with the entry that contains index `from`.
     fn tail_from(&self, from: Index) -> impl Iterator<Item = &Entry> {
         self.tail.range(self.tail.partition_point(|entry| entry.position.index < from)..)
     }
 
+    /// Drops the metadata at every index of the oldest trailing entry, and advances the base past that entry.
     fn drop_first_entry(&mut self) {
         while let Some(meta) = self.metas.pop_front() {
             self.trailing -= meta_frame_len(&meta);
             self.base = Position { index: self.base.index.next(), term: meta.term };
+
+            // Only an entry's last index has a length.
             if meta.payload_len > 0 {
                 return;
             }
         }
     }
 
+    /// Evicts the oldest entries from the tail, until the tail is within its limit or its oldest entry must stay.
     fn evict_excess(&mut self) {
         while self.tail_bytes > self.tail_bytes_max {
             let Some(first) = self.tail.front() else { return };
             if !self.may_evict(first.position.index) {
                 return;
             }
+
             self.tail_bytes -= first.payload.len();
             self.tail.pop_front();
             self.drop_unneeded_trailing_entries();
         }
     }
 
+    /// Returns whether the entry that ends at `index` may leave memory, because it can be read back or is no longer
+    /// needed.
     fn may_evict(&self, index: Index) -> bool {
         index <= self.sealed || (index <= self.snapshot && !self.is_retained(index))
     }
 
-    /// The entries on the heap from `from` to the end. Entries not yet submitted to the disk are always on the heap.
+    /// Returns the entries of the tail from `from` to the end. Entries that have not been submitted to the disk are
+    /// always in the tail.
     pub(super) fn in_memory_entries_from(&self, from: Index) -> Vec<Entry> {
         self.tail_from(from).cloned().collect()
     }
 
-    /// Reads the entry that spans `from`, and those after it that end by `through` and are within the limits. `from` must be
-    /// after the base and not after the end. `None` while they are being read from disk.
+    /// Reads the entry that contains index `from`, and as many of the following entries up to `through` as the limits
+    /// allow. Returns `None` while the entries are being read back from disk.
+    ///
+    /// `from` must be after the base and not after the end.
     pub(super) fn read(
         &self,
         from: Index,
@@ -354,8 +402,12 @@ impl RaftLog {
         evicted: &mut dyn EvictedEntries,
     ) -> Result<Option<Vec<Entry>>, EvictedReadError> {
         let heap = self.first_in_memory_index();
+
+        // Apply the limit on the count, but always include the whole first entry.
         let through = through.min(Index(from.0.saturating_add(count_max as u64).saturating_sub(1)));
         let through = through.max(self.ceil_entry_end(from));
+
+        // A single call reads either from disk or from memory.
         if from < heap {
             let through = through.min(heap.prev());
             let Some(mut entries) = evicted.read(from, through, bytes_max)? else { return Ok(None) };
@@ -369,6 +421,7 @@ impl RaftLog {
                 Ok(Some(entries))
             };
         }
+
         let mut bytes = 0;
         let within = |entry: &&Entry| {
             let first = bytes == 0;
@@ -378,7 +431,8 @@ impl RaftLog {
         Ok(Some(self.tail_from(from).take_while(within).cloned().collect()))
     }
 
-    /// Checks entries read from disk against the in-memory metadata. Entries that differ must never be sent or applied.
+    /// Checks that `entries`, which were read starting at `from`, are consecutive and have the indexes and terms in
+    /// `metas`. An entry that differs must never be sent or applied.
     fn check_read<'a>(
         &self,
         from: Index,
@@ -391,8 +445,10 @@ impl RaftLog {
             {
                 return Err(EvictedReadError::Mismatch { wanted: index, found: entry.position });
             }
+
             index = entry.position.index.next();
         }
+
         Ok(())
     }
 
@@ -401,43 +457,55 @@ impl RaftLog {
         let last = self.last();
         assert!(self.base.index <= self.snapshot && self.snapshot <= last.index, "{self:?}");
         assert!(self.sealed <= last.index.max(self.snapshot), "sealed {} beyond the end", self.sealed);
+
+        // The tail starts with an entry of this log, and everything before it can be read back.
         let heap = self.first_in_memory_index();
         assert!(heap.prev() <= self.sealed.max(self.base.index), "{heap} is the first on the heap, {self:?}");
         let first = self.tail.front().map(|entry| entry.position);
         assert!(first.is_none_or(|first| self.holds(first)), "{first:?} is the first on the heap");
+
+        // No boundary lies inside an entry.
         assert!(
             ![self.snapshot, heap.prev(), last.index]
                 .iter()
                 .any(|end| self.entry_continues_after_index(*end)),
             "{self:?}"
         );
+
+        // The tail reaches the end of the log, and the last term is the highest.
         let newest = self.tail.back().map(|entry| entry.position);
         assert!(newest.is_none_or(|newest| newest == last), "{newest:?} is the newest, and the end {last}");
         let before = self.term_at(last.index.prev());
         assert!(before.is_none_or(|before| before <= last.term), "{last} after an entry of term {before:?}");
+
+        // The tail exceeds its limit only if its oldest entry must stay.
         let may_go = first.is_some_and(|first| self.may_evict(first.index));
         assert!(self.tail_bytes <= self.tail_bytes_max || !may_go, "the tail is over its bound");
     }
 
-    /// Panics when the counters have drifted from what they count.
+    /// Panics if the log is inconsistent anywhere, or if a byte counter differs from the entries that it counts.
     pub(super) fn check_invariants(&self) {
         self.check_boundary_invariants();
+
         let live = self.metas.iter().skip((self.snapshot.0 - self.base.index.0) as usize);
         assert_eq!(self.bytes, live.map(meta_frame_len).sum::<u64>(), "bytes of live entries");
         let trailing = self.metas.iter().take((self.snapshot.0 - self.base.index.0) as usize);
         assert_eq!(self.trailing, trailing.map(meta_frame_len).sum::<u64>(), "bytes of trailing entries");
         let tail_bytes = self.tail.iter().map(|entry| entry.payload.len()).sum::<usize>();
         assert_eq!(self.tail_bytes, tail_bytes, "payload bytes on the heap");
+
         let mut term = self.base.term;
         for meta in &self.metas {
             assert!(meta.term >= term, "terms of the log go back from {term} to {}", meta.term);
             term = meta.term;
         }
+
         let checked = self.check_read(self.first_in_memory_index(), &self.tail);
         assert!(checked.is_ok(), "heap against records: {checked:?}");
     }
 }
 
+/// Returns the bytes on disk that one index accounts for. An entry with several indexes counts at the last of them.
 fn meta_frame_len(meta: &EntryMeta) -> u64 {
     if meta.payload_len == 0 { 0 } else { frame_len(u64::from(meta.payload_len)) }
 }

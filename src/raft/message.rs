@@ -1,4 +1,10 @@
-//! The Raft messages between members. Messages are not trusted: the role that receives one checks every field.
+//! The Raft messages that members exchange.
+//!
+//! Messages are one-way: a response is a message of its own, and any message may be lost, duplicated or reordered. A
+//! receiver does not trust a message, and validates its fields before acting on it. Beyond the Raft paper, there are a
+//! pre-vote, heartbeats that are separate from appends, and greetings that detect a stale data directory.
+//!
+//! "Thesis" refers to Ongaro's dissertation on Raft. The encoding of these messages is in the `wire` module.
 
 use std::sync::Arc;
 
@@ -8,7 +14,7 @@ use super::membership::configuration::Configuration;
 use super::startup_check::greeting::Greeting;
 use super::startup_check::remembered::NodeRunId;
 
-/// One message to one member.
+/// A message to send, with its recipient.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outbound {
     /// The recipient.
@@ -20,7 +26,8 @@ pub struct Outbound {
 /// A Raft message, with the sender's term.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// The sender's term; for `PreVote` the term it would campaign in.
+    /// The sender's term. A `PreVote`, and a response that grants it, carry the term in which the candidate would
+    /// campaign.
     pub term: Term,
     /// The content.
     pub body: MessageBody,
@@ -43,7 +50,8 @@ pub enum MessageBody {
     Vote {
         /// The last entry of the candidate's log.
         last: Position,
-        /// The leader asked for this election (TimeoutNow), so stickiness does not apply (thesis 4.2.3).
+        /// Whether the leader asked for this election with `TimeoutNow`. A voter then considers the request even though
+        /// it has a live leader (thesis 4.2.3).
         transfer: bool,
     },
     /// The response to a `Vote`. Sent only after the vote is durable.
@@ -51,35 +59,38 @@ pub enum MessageBody {
         /// Whether the vote is given.
         granted: bool,
     },
-    /// AppendEntries (Raft paper 5.3). An empty append is a probe.
+    /// AppendEntries (Raft paper 5.3).
     Append(Append),
     /// The response to an `Append`. Sent only after the entries that it acknowledges are durable.
     AppendReply(AppendOutcome),
-    /// The leader's heartbeat.
+    /// Tells a follower that the leader is alive, and asks it to confirm the leader's term.
     Heartbeat {
-        /// The commit index, capped at what this follower is known to hold; in protocol 2 also at the leader's durable index.
+        /// The commit index, capped at what this follower is known to hold. From protocol 2 on, it is also capped at
+        /// the leader's durable index.
         commit: Index,
-        /// The newest read round; 0 if there is none. A response confirms all rounds up to it.
+        /// The number of the leader's newest round of heartbeats, or 0 before the first. A response confirms the reads
+        /// that wait for this round or an earlier round (thesis 6.4).
         round: u64,
     },
     /// The response to a heartbeat.
     HeartbeatReply {
         /// The round of the heartbeat.
         round: u64,
-        /// This node's disk has not finished a sync for longer than an election timeout.
+        /// Whether the follower's disk has not finished a sync for longer than an election timeout.
         stuck: bool,
     },
-    /// A snapshot file has arrived from the leader of `term`, complete and verified. The node passes this message to its own core
-    /// when the transfer ends; it is never sent between members.
+    /// Reports that a snapshot file has arrived from the leader, complete and verified. A node passes this message to
+    /// its own Raft core when the transfer ends. It is never sent between members.
     InstallSnapshot {
-        /// The file, published under its name.
+        /// The snapshot, whose file is durable under its final name.
         snapshot: SnapshotId,
-        /// The configuration at that point of the log.
+        /// The cluster configuration at the snapshot's index.
         configuration: Arc<Configuration>,
     },
-    /// Tells the target of a leadership transfer to campaign at once (thesis 3.10). Members of version 0.1.0 ignore it.
+    /// Tells the target of a leadership transfer to campaign at once (thesis 3.10). Members of release 0.1.0 ignore it.
     TimeoutNow,
-    /// Sent on each new connection: asks what the receiver remembers of the sender's data directory (see the startup check).
+    /// Asks what the receiver remembers of the sender's data directory, so that the sender can tell whether the
+    /// directory is stale. Sent on each new connection.
     GreetingRequest {
         /// Identifies the sender's current run.
         start: NodeRunId,
@@ -88,21 +99,21 @@ pub enum MessageBody {
     Greeting(Box<Greeting>),
 }
 
-/// An AppendEntries request. Without entries it is a probe.
+/// An AppendEntries request. An append without entries only asks whether the follower's log contains `prev`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Append {
-    /// Sequence number, from 1, among this leader's appends to this follower. A rejection echoes it.
+    /// The sequence number among this leader's appends to this follower, counted from 1. A rejection echoes the number.
     pub number: u64,
     /// The entry right before `entries`.
     pub prev: Position,
     /// The leader's commit index.
     pub commit: Index,
-    /// Contiguous, directly after `prev`.
+    /// The consecutive entries that follow `prev`.
     pub entries: Vec<Entry>,
 }
 
 impl MessageBody {
-    /// Whether the message claims that a vote or entries are durable at the sender.
+    /// Returns whether the message claims that a vote or entries are durable at the sender.
     pub(super) fn claims_durability(&self) -> bool {
         match self {
             Self::Vote { .. }
@@ -126,40 +137,46 @@ impl MessageBody {
 /// The result of an `Append`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendOutcome {
-    /// The log equals the leader's up to `matched`, durably.
+    /// The follower's log equals the leader's up to `matched`, and is durable up to there.
     Accepted {
-        /// The last entry confirmed: never above what an `Append` carried.
+        /// The last index that is confirmed. It is never above what the leader has sent.
         matched: Index,
-        /// The follower's log is at its size limit, or its disk is full, so it skipped the entries after `matched`. Once there is
-        /// room it sends this response again, unprompted, with `full` unset. That may be lost, so the leader probes at each
-        /// heartbeat.
+        /// Whether the follower skipped the entries after `matched`, because its log is at its size limit or its disk
+        /// is full.
+        ///
+        /// Once the follower has space again, it repeats this response with `full` unset. That response may be lost, so
+        /// the leader also retries at each heartbeat.
         full: bool,
     },
-    /// The follower has no entry at `prev`, or one of another term.
+    /// The follower has no entry at `prev`, or has an entry of another term there.
     Rejected {
         /// The number of the rejected append. A higher number reflects a later state of the log, however late responses arrive.
         number: u64,
         /// The `prev` of the rejected append.
         prev: Index,
-        /// The follower's last entry.
+        /// The last index of the follower's log.
         last: Index,
-        /// The follower's term at `prev`, if any, and the first index of that term, so that the leader can skip the whole term
-        /// (Raft paper 5.3, last paragraph).
+        /// If the follower has an entry at `prev`: the term of that entry, and the follower's first index in that term.
+        /// This lets the leader skip the whole term (Raft paper 5.3, last paragraph).
         conflict: Option<Position>,
     },
 }
 
 impl AppendOutcome {
-    /// The response of a node with an empty log to every message from a leader: it needs a snapshot. It rejects no particular
-    /// append, since none has the number 0, and does not count as activity of a voter.
+    /// The response of a node with an empty log to every append and heartbeat, which asks for a snapshot. It rejects no
+    /// particular append, since none has the number 0, and does not count as activity of a voter.
     pub(super) const EMPTY_LOG_REJECTION: Self =
         Self::Rejected { number: 0, prev: Index(0), last: Index(0), conflict: None };
 }
 
-/// The highest term. Elections never reach it, and it leaves room to add without overflow.
+/// The highest valid term. Elections never reach it, and adding to it cannot overflow.
 pub const TERM_MAX: Term = Term(1 << 62);
-/// A message is dropped if its term is more than this above ours. Four elections a second would take 30 years to get that far.
-/// Without the limit, one message from a faulty member could push all nodes to the highest term, where no election is possible.
+
+/// The most by which a message's term may exceed the receiver's term. A message beyond that is dropped.
+///
+/// Four elections a second would take 30 years to get that far. Without the limit, one message from a faulty member
+/// could push all nodes to the highest term, where no election is possible.
 pub const TERM_JUMP_MAX: u64 = 1 << 32;
-/// The highest index of a log.
+
+/// The highest valid log index. Adding to it cannot overflow.
 pub const INDEX_MAX: Index = Index(1 << 62);

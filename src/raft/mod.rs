@@ -1,22 +1,44 @@
-//! Raft as pure steps: inputs in, one [`Ready`] out. No clock, file, socket, thread or random number inside.
+//! The Raft consensus algorithm, as a deterministic state machine without I/O.
 //!
-//! The host calls [`Raft::step`], [`Raft::tick`], [`Raft::propose`], [`Raft::read_index`] and the methods that report disk
-//! progress, in any order. Then, while [`Raft::has_ready`], it takes a [`Ready`] and carries out its fields from first to last.
-//! Section numbers refer to Ongaro's thesis, or to the Raft paper where stated.
+//! [`Raft`] is one node's part of the protocol. It uses no clock, file, socket or thread, so a simulator can run the
+//! same code as production. The surrounding code, its *driver*, feeds it inputs and performs the work that results:
+//!
+//! 1. The driver reports what has happened, in any order: a message ([`Raft::step`]), the passing of time
+//!    ([`Raft::tick`]), a write ([`Raft::propose`]), a read ([`Raft::read_index`]), or a finished sync
+//!    ([`Raft::on_durable`]).
+//! 2. While [`Raft::has_ready`] is true, the driver takes a [`Ready`] and carries out its fields from first to last: it
+//!    sends messages, writes a batch to disk, and applies committed entries.
+//!
+//! For example, a write on the leader takes two `Ready`s. After `propose`, the first has appends for the followers and
+//! a batch for the leader's own disk. Once `on_durable` and the followers' responses show that a quorum has the entry,
+//! the second has the entry in [`Ready::committed`].
+//!
+//! # Terms
+//!
+//! - An [`Incarnation`] is a node id together with the random *disk id* of one data directory. Votes belong to
+//!   incarnations, because a node with a new directory has forgotten its promises.
+//! - A [*span*](entry) is a single entry that carries several writes, with a log index for each.
+//! - An entry is *evicted* when its payload leaves memory. It can then be read back through [`EvictedEntries`].
+//! - A *hello* is the handshake that opens a connection between two nodes.
+//! - In the *startup check*, a restarted node asks its peers whether its data directory is stale.
+//! - "Thesis" refers to Ongaro's dissertation, and "Raft paper" to the extended paper by Ongaro and Ousterhout.
 //!
 //! # Invariants
-//! They hold after every call. [`Raft::check_invariants`] checks them in every test script, fuzz input and simulation.
+//!
+//! These hold after every call. [`Raft::check_invariants`] checks them in every test script, fuzz input and simulation.
 //!
 //! 1. No entry's term is above the node's term, and the terms in a log never decrease.
 //! 2. `snapshot <= committed`, `applied <= delivered <= committed <= last`; a committed entry is never truncated.
-//! 3. `durable <= submitted <= last`, and no message refers to an entry, a vote or a term before it is durable. The exception is
-//!    a leader, which sends entries before it counts its own copy.
+//! 3. `durable <= submitted <= last`, and no message refers to an entry, a vote or a term before it is durable. The
+//!    exception is a leader, which sends its entries at once, but counts its own copy only when that is durable.
 //! 4. A candidate and a leader have voted for themselves in their term; a vote never changes within its term.
-//! 5. Entries evicted from the heap are sealed or below the snapshot. Only entries that are neither keep the tail over its limit.
+//! 5. Entries evicted from memory are in a finished log file or below the snapshot. Only entries that are neither may
+//!    keep the log's memory over its limit.
 //! 6. A leader's own no-op is in its log, in its term. It commits by counting replicas only for entries of its own term, and
 //!    counts itself only up to its durable index.
 //! 7. For each follower `matched < next`, `matched <= sent <= last`, and the appends in flight fit the window.
-//! 8. Reads wait only at a leader that has committed in its term, and each ends in `reads` or in `reads_failed`.
+//! 8. Reads wait only at a leader that has committed in its term, and each ends in `Ready::reads` or
+//!    `Ready::reads_failed`.
 //! 9. Each configuration in a log is a valid successor of the previous one, and the newest is in effect, committed or not.
 //! 10. A leader has at most one configuration above its commit index, and appends none before it has committed in its own term.
 //! 11. A leader tracks the progress of exactly the other nodes in the newest configuration.
@@ -80,10 +102,13 @@ use self::role::follower::Follower;
 use self::role::leader::Leader;
 use self::timer::ElectionTimer;
 
-/// Access to entries evicted from the heap. Another thread reads them back, so the core never blocks.
+/// Access to log entries that were evicted from memory. Another thread reads them back from disk, so the core never
+/// blocks.
 pub trait EvictedEntries {
-    /// Reads entries from `from` on: at least one, none after `through`, and a second one only within `bytes_max` payload bytes.
-    /// Their checksums are verified. `None` while they are being read: retry after [`Raft::on_evicted_read`].
+    /// Reads the entries starting at `from`, with their checksums verified. Returns at least one entry, none after
+    /// `through`, and further entries only while they fit in `bytes_max` payload bytes.
+    ///
+    /// Returns `None` while the entries are being read. The core asks again after [`Raft::on_evicted_read`].
     ///
     /// # Errors
     /// [`EvictedReadError`] if the entry at `from` cannot be read. An empty result must never be returned instead.
@@ -95,14 +120,15 @@ pub trait EvictedEntries {
     ) -> Result<Option<Vec<Entry>>, EvictedReadError>;
 }
 
-/// One member's protocol state.
+/// One node's Raft state machine. The [module documentation](self) explains how to drive it.
 #[derive(Debug)]
 pub struct Raft {
+    /// The state that the node keeps in every role.
     core: RaftCore,
     role: RaftRole,
-    /// The soft state last reported to the host.
+    /// The term, role and leader that were last reported to the driver.
     reported_soft_state: SoftState,
-    /// The configuration last reported to the host.
+    /// The configuration that was last reported to the driver.
     reported_configuration: Arc<Configuration>,
 }
 
@@ -119,18 +145,25 @@ enum RaftRole {
     Leader(Leader),
 }
 
-/// The role transition that a role requests. Only [`Raft::apply_role_transition`] performs transitions.
+/// A change of role that the current role requests. Only [`Raft::apply_role_transition`] performs such changes.
 #[derive(Debug)]
 enum RoleTransition {
+    /// Keep the current role.
     Stay,
+    /// Become a follower.
     Follow {
+        /// The current term, or a higher term to adopt.
         term: Term,
+        /// The leader of that term, if known.
         leader: Option<NodeId>,
     },
+    /// Start a pre-vote.
     PreCampaign,
+    /// Start an election in the next term.
     Campaign,
-    /// Like `ElectionCampaign`, but requested by the leader for a leadership transfer.
+    /// Start an election at the leader's request, to complete a leadership transfer.
     TakeOver,
+    /// Become the leader of the current term.
     Lead,
 }
 
@@ -142,10 +175,14 @@ impl Raft {
     pub fn new(config: RaftConfig, restored: PersistedRaftState) -> Result<Self, RaftConfigError> {
         config.validate()?;
         restored.validate(config.id)?;
+
         let mut core = RaftCore::new(config, restored);
         core.begin_startup_check();
+
+        // A node that alone is a quorum has no leader to wait for.
         let timer = if core.is_quorum_alone() { ElectionTimer::at_once() } else { core.new_timer(None) };
         let follower = Follower::new(&core, None, timer);
+
         let reported_soft_state = SoftState { term: core.term(), leader: None, role: RoleKind::Follower };
         let reported_configuration = core.configurations.newest().1.clone();
         Ok(Self { core, role: RaftRole::Follower(follower), reported_soft_state, reported_configuration })
@@ -154,25 +191,28 @@ impl Raft {
     /// Writes the bootstrap entry to this node's empty log, making it an initial member with the others in `bootstrap`.
     ///
     /// # Errors
-    /// When `bootstrap` is out of range.
+    /// If the voters or limits in `bootstrap` are out of range.
     ///
     /// # Panics
     /// If the log is not empty.
     pub fn bootstrap(&mut self, bootstrap: &BootstrapEntry) -> Result<(), BootstrapError> {
         assert!(!self.core.is_bootstrapped(), "a log is bootstrapped only once");
         let entry = bootstrap.entry()?;
+
         let leader = self.leader();
         self.core.append_bootstrap(entry, Configuration::from_bootstrap_voters(&bootstrap.voters));
         self.apply_role_transition(RoleTransition::Follow { term: self.core.term(), leader });
         Ok(())
     }
 
-    /// Sets the cluster id for the first configuration of cluster version 2, in case this node appends it.
+    /// Sets the cluster id for the first configuration of cluster version 2, in case this node appends that
+    /// configuration.
     pub fn set_cluster_id(&mut self, id: Option<ClusterUuid>) {
         self.core.cluster_id = id;
     }
 
-    /// Lets a sole member raise the cluster version up to `version` at once, because no way back to an older release is kept.
+    /// Lets a sole member raise the cluster version up to `version` at once. The leader normally waits first, so that
+    /// an upgrade can be rolled back. Has no effect in a cluster with other members.
     pub fn skip_upgrade_wait(&mut self, version: Version) {
         let core = &mut self.core;
         if core.configuration().members_and_leaving_voters().count() == 1 {
@@ -180,31 +220,35 @@ impl Raft {
         }
     }
 
-    /// Defers all promotions until these members can be promoted together, in one change. An empty list lifts the restriction.
+    /// Defers all promotions until `voters` can be promoted together, in one change. An empty list lifts the
+    /// restriction.
     pub fn defer_promotions(&mut self, voters: Vec<Incarnation>) {
         self.core.initial_voters = voters;
     }
 
-    /// Whether the log has a bootstrap entry or a snapshot. Until then this node only waits for [`Self::bootstrap`] or a leader's
-    /// snapshot.
+    /// Returns whether the log has a bootstrap entry or a snapshot. Until then this node only waits for
+    /// [`Self::bootstrap`] or a leader's snapshot.
     pub fn is_bootstrapped(&self) -> bool {
         self.core.is_bootstrapped()
     }
 
-    /// One tick of the host's clock has passed.
+    /// Advances the node's clock by one tick, which may trigger heartbeats, an election or other timeouts.
     pub fn tick(&mut self) {
         let core = &mut self.core;
         core.now += 1;
+
         let next = match &mut self.role {
             RaftRole::Follower(follower) => follower.tick(core),
             RaftRole::PreCandidate(campaign) | RaftRole::Candidate(campaign) => campaign.tick(core),
             RaftRole::Leader(leader) => leader.tick(core),
         };
         self.apply_role_transition(next);
+
         self.tick_startup_check();
     }
 
-    /// Ticks until the next tick that has an effect, at least 1. The host may sleep until then and deliver the ticks together.
+    /// Returns the number of ticks, at least 1, until a tick has an effect. The driver may sleep until then, and
+    /// deliver the ticks together.
     pub fn ticks_until_due(&self) -> u32 {
         let ticks = match &self.role {
             RaftRole::Follower(follower) => follower.ticks_until_due(),
@@ -214,8 +258,8 @@ impl Raft {
         ticks.max(1)
     }
 
-    /// Handles `message` from `from`, whose identity the host has authenticated. Invalid messages are dropped and counted in
-    /// [`RaftStatus::dropped`].
+    /// Handles a message from the peer `from`, whose identity the driver has authenticated. Invalid messages are
+    /// dropped, and counted in [`RaftStatus::dropped`].
     pub fn step(&mut self, from: Incarnation, message: Message) {
         if !self.core.is_bootstrapped() && !validate::is_allowed_on_empty_log(&message.body) {
             return;
@@ -224,6 +268,9 @@ impl Raft {
             self.core.dropped += 1;
             return;
         }
+
+        // Greetings are handled in any term and role. Everything else waits until they have shown that this node's data
+        // directory is not stale.
         if let MessageBody::GreetingRequest { start } = message.body {
             return self.send_greeting(from, start);
         }
@@ -231,32 +278,40 @@ impl Raft {
             return self.on_startup_check_reply(from, message.term, greeting);
         }
         if self.core.is_in_startup_check() || self.core.awaits_startup_check_reply(from.id) {
-            return; // the sender retries whatever matters
+            return; // the sender repeats any message that matters
         }
+
         let Message { term, mut body } = message;
         if term < self.core.term() {
             return self.respond_to_stale_term(from.id, &body);
         }
+
+        // Leadership is never transferred to a removed node, so such a node cannot claim a transfer.
         if let MessageBody::Vote { transfer, .. } = &mut body {
-            *transfer &= self.core.configuration().contains_incarnation(from); // leadership is never transferred to a removed node
+            *transfer &= self.core.configuration().contains_incarnation(from);
         }
         if term > self.core.term() && self.should_adopt_term(term, &body) {
             self.apply_role_transition(RoleTransition::Follow { term, leader: None });
         }
+
         let next = self.dispatch_to_role(from, term, body);
         self.apply_role_transition(next);
     }
 
-    /// Appends `payload` to the log, if this node leads. The first byte is the entry's kind: see [`entry::command_payload`]. The
-    /// outcome is known when the entry at the returned index is applied: the proposal succeeded only if the term matches too.
+    /// Appends `payload` to the log if this node leads, and returns the entry's position. The payload's first byte is
+    /// the entry's kind (see [`entry::command_payload`]).
+    ///
+    /// The outcome is known when the entry at the returned index is applied. The proposal has succeeded only if that
+    /// entry has the returned term too.
     ///
     /// # Errors
-    /// [`ProposeError`]: nothing was done.
+    /// [`ProposeError`] if the proposal was refused. It then had no effect.
     pub fn propose(&mut self, payload: Bytes) -> Result<Position, ProposeError> {
         self.try_propose(self.core.reached_log_limit(), payload)
     }
 
-    /// As [`Raft::propose`], but exempt from the log's size limit. The caller bounds such entries.
+    /// Proposes an entry like [`Raft::propose`], even if the log has reached its size limit. The caller must limit the
+    /// number of such entries.
     ///
     /// # Errors
     /// As [`Raft::propose`].
@@ -264,6 +319,8 @@ impl Raft {
         self.try_propose(None, payload)
     }
 
+    /// Passes a proposal to the leader role. `bound_reached` is the log's size limit, if the proposal must be refused
+    /// because of that limit.
     fn try_propose(&mut self, bound_reached: Option<u64>, payload: Bytes) -> Result<Position, ProposeError> {
         let leader = self.leader();
         match &mut self.role {
@@ -274,8 +331,8 @@ impl Raft {
         }
     }
 
-    /// The payload bytes of the largest [span](entry) that [`Raft::propose`] accepts now, without passing any limit. 0 on a node
-    /// that does not lead, and below cluster version 3.
+    /// Returns the payload size of the largest [span](entry) that [`Raft::propose`] would accept now. Returns 0 on a
+    /// node that does not lead, and below cluster version 3.
     pub fn span_room(&self) -> u64 {
         match &self.role {
             RaftRole::Leader(leader) => leader.span_room(&self.core),
@@ -283,8 +340,8 @@ impl Raft {
         }
     }
 
-    /// Starts a leadership transfer, if this node leads (see `role::transfer`). Proposals are refused meanwhile. Returns whether
-    /// there is another voter to transfer to.
+    /// Starts a leadership transfer to any other voter, during which proposals are refused. Returns `false` if this
+    /// node does not lead, or if there is no other voter.
     pub fn transfer_leadership(&mut self) -> bool {
         match &mut self.role {
             RaftRole::Leader(leader) => leader.transfer_leadership(&mut self.core, None),
@@ -292,26 +349,27 @@ impl Raft {
         }
     }
 
-    /// Records whether a peer that was just [met](Self::on_peer_connected) transfers leadership whenever it is elected. Such a
-    /// voter is the last choice of a leadership transfer.
+    /// Records whether a peer that has just [connected](Self::on_peer_connected) declines leadership, which means that
+    /// it transfers leadership whenever it is elected. Such a voter is the last choice of a leadership transfer.
     pub fn set_peer_declines_leadership(&mut self, id: NodeId, no_lead: bool) {
         self.core.hellos.entry(id).and_modify(|hellos| hellos.no_lead = no_lead);
     }
 
-    /// Whether a peer has announced that it does not keep leadership.
+    /// Returns whether a peer has announced that it transfers leadership whenever it is elected.
     pub fn declines_leadership(&self, id: NodeId) -> bool {
         self.core.declines_leadership(id)
     }
 
-    /// Whether this node leads and is transferring leadership. A transfer lasts at most one election timeout.
+    /// Returns whether this node leads and is transferring leadership. A transfer lasts at most one election timeout.
     pub fn is_transferring_leadership(&self) -> bool {
         matches!(&self.role, RaftRole::Leader(leader) if leader.is_transferring_leadership())
     }
 
-    /// Appends a configuration, if this node leads. It takes effect at once, and is permanent once its entry is committed.
+    /// Appends a configuration, if this node leads. The configuration takes effect at once, and is permanent once its
+    /// entry is committed.
     ///
     /// # Errors
-    /// [`ChangeError`]: nothing was done.
+    /// [`ChangeError`] if the change was refused. It then had no effect.
     pub fn propose_configuration(&mut self, next: &Configuration) -> Result<Position, ChangeError> {
         let leader = self.leader();
         match &mut self.role {
@@ -322,11 +380,11 @@ impl Raft {
         }
     }
 
-    /// Takes the next step towards an admin request. `Ok`: the requested state is reached and committed. Repeat the call until
-    /// then; it is idempotent.
+    /// Takes the next step towards an admin request. Returns `Ok` once the requested state is reached and committed.
+    /// The call is idempotent, and must be repeated until then.
     ///
     /// # Errors
-    /// [`AdminError`]: the request's progress, or what blocks it.
+    /// [`AdminError`] says how far the request has come, or what blocks it.
     pub fn admin_request(&mut self, admin_request: &AdminRequest) -> Result<(), AdminError> {
         let leader = self.leader();
         match &mut self.role {
@@ -337,10 +395,10 @@ impl Raft {
         }
     }
 
-    /// `Ok` if this node leads and the cluster version allows the entries introduced by version 2.
+    /// Checks that this node leads, and that the cluster has version 2 or later.
     ///
     /// # Errors
-    /// [`AdminError`]: the members that support only version 1, or what else the cluster is waiting for.
+    /// [`AdminError`] names the members that support only version 1, or whatever else the cluster is waiting for.
     pub fn check_dynamic_membership(&self) -> Result<(), AdminError> {
         match &self.role {
             RaftRole::Leader(leader) => leader.check_dynamic_membership(&self.core),
@@ -350,42 +408,44 @@ impl Raft {
         }
     }
 
-    /// What the membership change in progress is waiting for, as text, if this node leads.
+    /// Describes what the membership change in progress is waiting for. Returns `None` if there is no such change, or
+    /// if this node does not lead.
     pub fn describe_membership_change_wait(&self) -> Option<String> {
         let RaftRole::Leader(leader) = &self.role else { return None };
         leader.describe_membership_change_wait(&self.core)
     }
 
-    /// The newest configuration, committed or not. It has no members while the log is empty.
+    /// Returns the newest configuration, committed or not. It has no members while the log is empty.
     pub fn configuration(&self) -> &Arc<Configuration> {
         self.core.configurations.newest().1
     }
 
-    /// The highest cluster version that this node may support.
+    /// Returns the newest protocol version that this node supports.
     pub fn max_protocol(&self) -> Version {
         self.core.config.max_protocol
     }
 
-    /// The newest configuration that cannot be rolled back.
+    /// Returns the newest configuration that cannot be rolled back.
     pub fn newest_irrevocable_configuration(&self) -> &Arc<Configuration> {
         self.core.configurations.newest_irrevocable(self.core.committed)
     }
 
-    /// Whether this node's incarnation is in the newest configuration.
+    /// Returns whether this node's incarnation is in the newest configuration.
     pub fn is_in_configuration(&self) -> bool {
         self.configuration().contains_incarnation(self.core.incarnation())
     }
 
-    /// The configuration at `index`, for a snapshot of it; `None` before the log's beginning.
+    /// Returns the configuration that a snapshot at `index` must contain, or `None` if `index` precedes the oldest
+    /// known configuration.
     pub fn configuration_at(&self, index: Index) -> Option<&Arc<Configuration>> {
         self.core.configurations.at(index)
     }
 
-    /// Starts a linearizable read and returns its id. The id comes back in [`Ready::reads`] with the index that must be applied
-    /// before reading, or in [`Ready::reads_failed`].
+    /// Starts a linearizable read, and returns its id. The id comes back either in [`Ready::reads`], with the index
+    /// that must be applied before reading, or in [`Ready::reads_failed`].
     ///
     /// # Errors
-    /// [`ReadIndexError`]: the read was not accepted.
+    /// [`ReadIndexError`] if the read was not accepted.
     pub fn read_index(&mut self) -> Result<ReadId, ReadIndexError> {
         let leader = self.leader();
         match &mut self.role {
@@ -396,9 +456,11 @@ impl Raft {
         }
     }
 
-    /// Every batch up to `through` is durable.
+    /// Reports that every batch up to `through` is durable.
     pub fn on_durable(&mut self, through: BatchNumber) {
         self.core.on_synced(through);
+
+        // The leader's own copy may complete a quorum, and a follower may have compacted its log.
         match &mut self.role {
             RaftRole::Leader(leader) => {
                 leader.advance_commit(&mut self.core);
@@ -414,10 +476,10 @@ impl Raft {
         self.core.on_sync_progress();
     }
 
-    /// The host has applied everything up to `through`.
+    /// Reports that the driver has applied every entry up to `through`.
     ///
     /// # Panics
-    /// If `through` was never handed out to be applied.
+    /// If `through` was never delivered in a [`Ready`].
     pub fn on_applied(&mut self, through: Index) {
         let delivered = self.core.delivered;
         assert!(through <= delivered, "applied {through}, but only {delivered} was handed out");
@@ -425,16 +487,19 @@ impl Raft {
         self.core.blocked_since = None;
     }
 
-    /// While `holds`, no [`Ready`] has committed entries. `is_blocked`: the host waits for its disk before it can apply those that
-    /// it has. A leader steps down if that lasts, and no entry is applied meanwhile.
+    /// Pauses or resumes the delivery of committed entries. While the first flag is set, no [`Ready`] has any.
+    ///
+    /// `is_blocked` says that the driver is waiting for its disk before it can apply the entries that it already has. A
+    /// leader steps down if that lasts too long without any entry being applied.
     pub fn pause_applying(&mut self, holds: bool, is_blocked: bool) {
         self.core.holds_committed = holds;
         self.core.blocked_since = is_blocked.then(|| self.core.blocked_since.unwrap_or(self.core.now));
     }
 
-    /// Entries up to `through` can be read back through [`EvictedEntries`], so the heap may drop them.
+    /// Reports that the entries up to `through` can be read back through [`EvictedEntries`], so that they may be
+    /// evicted from memory.
     pub fn mark_evictable_through(&mut self, through: Index) {
-        // An entry that is not durable yet may differ from the sealed entry at the same index.
+        // Above the durable index, the disk may still hold an older entry at the same index.
         let through = through.min(self.core.disk.durable_index());
         self.core.log.mark_evictable_through(through);
     }
@@ -447,14 +512,16 @@ impl Raft {
         }
     }
 
-    /// `preallocated_bytes`: frame bytes for which the log has files ready, including the frames that are not durable yet. Entries beyond
-    /// that are not accepted. `None`: no limit. `expects_spare`: a single entry beyond that may wait for the log's next file.
+    /// Limits new entries to what fits in the log's existing files, for when the disk is nearly full.
+    ///
+    /// `preallocated_bytes` is the space in those files that durable entries have not used, or `None` for no limit. If
+    /// `expects_spare` is set, a single entry beyond the limit may wait for the log's next file.
     pub fn set_preallocated_bytes(&mut self, preallocated_bytes: Option<u64>, expects_spare: bool) {
         self.core.set_preallocated_bytes(preallocated_bytes, expects_spare);
     }
 
-    /// Reports whether the disk is full. If so, a follower skips entries, as at the log's size limit, to leave room for votes.
-    /// Refusing proposals is up to the host.
+    /// Reports whether the disk is full. If so, a follower skips entries as it does at the log's size limit, to leave
+    /// space for votes. Refusing proposals is up to the driver.
     pub fn set_disk_full(&mut self, no_space: bool) {
         self.core.no_space = no_space;
         if let RaftRole::Follower(follower) = &mut self.role {
@@ -462,7 +529,7 @@ impl Raft {
         }
     }
 
-    /// Sets the log's size limit in bytes; `None`: no limit.
+    /// Sets the log's size limit in bytes, or `None` for no limit.
     pub fn set_log_bound(&mut self, bytes_max: Option<u64>) {
         self.core.config.log_bytes_max = bytes_max;
         if let RaftRole::Follower(follower) = &mut self.role {
@@ -476,33 +543,35 @@ impl Raft {
         self.core.log.set_tail_bytes_max(tail_bytes);
     }
 
-    /// Keeps this much of the compacted log for a lagging follower, even if the snapshot's file is shorter.
+    /// Allows this much of the compacted log to be kept for a lagging follower, even if sending the snapshot would take
+    /// fewer bytes.
     pub fn keep_trailing_log(&mut self, limits: TrailingLogLimits) {
         self.core.log.set_trailing_max_floor(limits);
     }
 
-    /// Whether this node leads, and does not know that `peer` has the log up to its snapshot.
+    /// Returns whether this node leads, and `peer` has not acknowledged the log up to this node's snapshot.
     pub fn is_behind_snapshot(&self, peer: NodeId) -> bool {
         self.status().peers.iter().any(|it| it.id == peer && it.matched < self.snapshot_index())
     }
 
-    /// Whether a leader has committed entries beyond this log. A quorum without this node then has all of it that is committed.
+    /// Returns whether a leader has committed entries beyond the end of this log. If so, a quorum without this node
+    /// holds every committed entry that this node has.
     pub fn is_outrun(&self) -> bool {
         self.core.leader_commit > self.core.log.last().index
     }
 
-    /// Whether the host last reported the disk as full.
+    /// Returns whether the driver last reported the disk as full.
     pub fn is_disk_full(&self) -> bool {
         self.core.no_space
     }
 
-    /// Whether both the disk and the log's size limit leave room for more entries.
+    /// Returns whether both the disk and the log's size limit allow more entries.
     pub fn has_room_for_entries(&self) -> bool {
         self.core.has_room_for_entries()
     }
 
-    /// Reports that a local snapshot is durable under its final name. The next [`Ready`] marks it, and the log is compacted once
-    /// that batch is durable. Ignored if there is already a newer snapshot.
+    /// Reports that a local snapshot is durable under its final name. The next [`Ready`] records the snapshot in its
+    /// batch, and the log is compacted once that batch is durable. Ignored if there is already a newer snapshot.
     ///
     /// # Panics
     /// If the snapshot is ahead of the applied or the durable index.
@@ -510,15 +579,16 @@ impl Raft {
         self.core.on_snapshot_published(snapshot);
     }
 
-    /// Whether the latest hello under this node id came from another incarnation.
+    /// Returns whether the latest hello under the node id of `incarnation` came from a different data directory.
     pub fn is_superseded_incarnation(&self, incarnation: Incarnation) -> bool {
         let hellos = self.core.hellos.get(&incarnation.id);
         incarnation.disk != configuration::WILDCARD_DISK_ID
             && hellos.is_some_and(|known| known.disk != incarnation.disk)
     }
 
-    /// Reports the result for a snapshot in [`Ready::snapshots_wanted`]: the id of the snapshot that was sent completely, or a
-    /// failure. After a failure it is requested again an election timeout later, if the peer is still active and needs it.
+    /// Reports the result of a transfer requested in [`Ready::snapshots_wanted`]: the snapshot that was sent
+    /// completely, or a failure. After a failure the transfer is requested again, at the earliest an election timeout
+    /// later, if the peer is still active and needs it.
     #[allow(
         clippy::result_unit_err,
         reason = "the cause is the host's to log; here a failure only means: later"
@@ -530,7 +600,7 @@ impl Raft {
         }
     }
 
-    /// Whether [`Self::ready`] would have something to do.
+    /// Returns whether [`Self::ready`] would return any work.
     pub fn has_ready(&self) -> bool {
         let leads_on = matches!(&self.role, RaftRole::Leader(leader) if leader.has_work(&self.core));
         leads_on
@@ -539,24 +609,32 @@ impl Raft {
             || self.has_unreported_configuration()
     }
 
-    /// Returns all pending work. Appends are built here, so that entries proposed since the last call share a message.
+    /// Takes all pending work. Appends are built only here, so that the entries proposed since the last call share a
+    /// message.
     ///
     /// # Errors
-    /// If an evicted entry cannot be read back. Nothing is lost and the next call retries, but the host should stop the node.
+    /// If an evicted entry cannot be read back. Nothing is lost and the next call retries, but the driver should stop
+    /// the node.
     pub fn ready(&mut self, evicted: &mut dyn EvictedEntries) -> Result<Ready, EvictedReadError> {
         if let RaftRole::Leader(leader) = &mut self.role {
             leader.prepare_messages(&mut self.core, evicted)?;
         }
+
         let committed = self.core.next_entries_to_apply(evicted)?;
         let core = &mut self.core;
         if let Some(last) = committed.last() {
             core.delivered = last.position.index;
         }
+
+        // Take the batch first, because the held messages must wait for it.
         let batch = core.disk.take_batch(core.hard_state, &core.log, core.now);
         core.disk.release_held_messages(&mut core.ready.messages);
+
         let mut ready = std::mem::take(&mut core.ready);
         ready.batch = batch;
         ready.committed = committed;
+
+        // Report the soft state and the configuration only if they have changed.
         let soft_state = self.soft_state();
         if soft_state != self.reported_soft_state {
             self.reported_soft_state = soft_state;
@@ -566,15 +644,17 @@ impl Raft {
             self.reported_configuration = self.configuration().clone();
             ready.configuration = Some(self.reported_configuration.clone());
         }
+
         Ok(ready)
     }
 
-    /// Whether the configuration has changed since it was last reported to the host.
+    /// Returns whether the configuration has changed since it was last reported to the driver.
     fn has_unreported_configuration(&self) -> bool {
         !Arc::ptr_eq(&self.reported_configuration, self.configuration())
     }
 
-    /// Returns the index up to which no entry will be read back any more, so that its segments can be deleted.
+    /// Returns the index up to which no entry will be read back any more, so that the driver can delete the log's files
+    /// up to there.
     pub fn release_unneeded_evicted_entries(&mut self) -> Index {
         self.core.log.release_unneeded_evicted_entries()
     }
@@ -610,9 +690,11 @@ impl Raft {
         }
     }
 
+    /// Returns the leader of the current term, if this node knows it.
     fn leader(&self) -> Option<NodeId> {
         match &self.role {
-            // A non-voter does not campaign on a timeout, so it stops reporting its leader here: it may have been removed.
+            // A follower that may not campaign stays a follower after a timeout. It must then stop reporting its old
+            // leader, which may have removed it from the cluster.
             RaftRole::Follower(follower) => {
                 let may_campaign = self.core.is_self_voter() && self.core.has_passed_startup_check();
                 if follower.timed_out && !may_campaign { None } else { follower.leader }

@@ -1,25 +1,29 @@
-//! Read-only queries of the Raft core.
+//! Read-only questions that the *driver*, the code that performs a Raft node's I/O, can ask about the node's state.
+//!
+//! The driver uses the answers for status reports, and for decisions that lie outside Raft: when to take a snapshot,
+//! whether it may sleep, or whether the node can stop without harming the cluster. The methods that change the state
+//! are in the parent module.
 
 use raftmap_storage::types::{Index, NodeId, Position};
 
 use super::log::EntryBatchLimits;
 use super::{EvictedEntries, EvictedReadError, PeerStatus, Raft, RaftRole, RaftStatus, RoleKind, SoftState};
 
-/// What a log has at a position.
+/// The result of looking up a position (an index and a term) in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EntryLookup {
-    /// An entry of that term, with this checksum.
+    /// The log has an entry at that position. Holds the checksum of its payload.
     Entry(u32),
-    /// No entry, or one of another term.
+    /// The log has no entry at that index, or has an entry of another term.
     Absent,
     /// A snapshot has replaced the entry at that index.
     Compacted,
-    /// The entry is being read from the disk: ask again after [`Raft::on_evicted_read`].
+    /// The entry is being read from disk. Ask again after [`Raft::on_evicted_read`].
     Reading,
 }
 
 impl Raft {
-    /// The current state of this core.
+    /// Returns a summary of the node's current state.
     pub fn status(&self) -> RaftStatus {
         let core = &self.core;
         let SoftState { term, leader, role } = self.soft_state();
@@ -30,6 +34,7 @@ impl Raft {
             }
             RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => Vec::new(),
         };
+
         RaftStatus {
             id: core.id(),
             term,
@@ -47,10 +52,10 @@ impl Raft {
         }
     }
 
-    /// What the log has at `position`.
+    /// Looks up the entry at `position`. Nodes compare the result to find out whether their logs have the same history.
     ///
     /// # Errors
-    /// The entry cannot be read back.
+    /// If the entry was evicted from memory, and cannot be read back from disk.
     pub fn look_up_entry(
         &self,
         position: Position,
@@ -59,14 +64,17 @@ impl Raft {
         let log = &self.core.log;
         let index = position.index;
         let base = log.base();
+
         if index <= base.index {
-            // Terms never go back.
+            // Terms never decrease, so no compacted entry has a higher term than the base.
             let is_other = base.term < position.term || index == base.index && base != position;
             return Ok(if is_other { EntryLookup::Absent } else { EntryLookup::Compacted });
         }
+
         if !log.holds(position) {
             return Ok(EntryLookup::Absent);
         }
+
         let entries = log.read(index, index, EntryBatchLimits { count_max: 1, bytes_max: 1 }, evicted)?;
         Ok(entries
             .unwrap_or_default()
@@ -74,8 +82,8 @@ impl Raft {
             .map_or(EntryLookup::Reading, |entry| EntryLookup::Entry(entry.payload_crc)))
     }
 
-    /// The positions of the newest configuration and of the newest committed one. A configuration that came with a snapshot has
-    /// the snapshot's position.
+    /// Returns the position of the newest configuration, followed by that of the newest configuration that cannot be
+    /// rolled back. A configuration that has been compacted gets the position at which the log starts.
     pub fn configuration_positions(&self) -> [Position; 2] {
         let log = &self.core.log;
         let configurations = &self.core.configurations;
@@ -84,23 +92,24 @@ impl Raft {
         indexes.map(|index| log.position_at(index).unwrap_or(log.base()))
     }
 
-    /// The last index covered by the last durable or installed snapshot; 0 if there is none.
+    /// Returns the last index that the newest durable or installed snapshot covers, or 0 if there is no snapshot.
     pub fn snapshot_index(&self) -> Index {
         self.core.log.snapshot_index()
     }
 
-    /// Entries up to here are on this node's disk.
+    /// Returns the highest index up to which the log is durable on this node.
     pub fn durable_index(&self) -> Index {
         self.core.disk.durable_index()
     }
 
-    /// Whether the next [`Ready`](super::Ready) can hand out committed entries: each hands out a few hundred at most.
+    /// Returns whether the next [`Ready`](super::Ready) can deliver committed entries. Each `Ready` delivers a few
+    /// hundred at most.
     pub fn has_entries_to_apply(&self) -> bool {
         self.core.has_entries_to_apply()
     }
 
-    /// Whether waiting for more committed entries is futile: no leader was heard for an election timeout, or the disk hangs while
-    /// reading them.
+    /// Returns whether waiting for more committed entries is futile, because no leader was heard for an election
+    /// timeout, or because the disk hangs while reading them.
     pub fn cannot_catch_up(&self) -> bool {
         let unled = match &self.role {
             RaftRole::Follower(follower) => follower.timed_out,
@@ -110,11 +119,13 @@ impl Raft {
         unled || self.core.is_stuck_reading()
     }
 
-    /// Whether a membership change is in progress, as far as this node knows, and may still need it.
+    /// Returns whether a membership change is in progress, as far as this node knows, and may still need this node to
+    /// complete.
     pub fn is_changing_members(&self) -> bool {
         let (index, configuration) = self.core.configurations.newest();
         let is_uncommitted =
             index > self.core.committed && configuration.members_and_leaving_voters().count() > 1;
+
         match &self.role {
             RaftRole::Leader(leader) => is_uncommitted || leader.is_automatic_change_due(&self.core),
             // A restarted node does not know what is committed until it has a leader.
@@ -128,7 +139,8 @@ impl Raft {
         }
     }
 
-    /// Whether this node is one of the followers that the quorum can spare. Those are the voters with the lowest ids.
+    /// Returns whether this node is a follower that the quorum can do without, and so may block on its disk. The
+    /// followers with the lowest ids are chosen, so that all nodes agree on them.
     pub fn is_spare_follower(&self) -> bool {
         let (Some(leader), configuration) = (self.leader(), self.core.configuration()) else { return false };
         let spare = configuration.voters().count().saturating_sub(1) / 2;
@@ -136,8 +148,8 @@ impl Raft {
         !configuration.is_joint() && first.any(|voter| voter.id == self.core.id())
     }
 
-    /// Whether no tick has an effect before the next input: this node leads a cluster of one, all is committed, and the cluster
-    /// version is final.
+    /// Returns whether ticks have no effect until the next input. That is so if this node leads a cluster of one, every
+    /// entry is committed, and the cluster version cannot rise further.
     pub fn is_idle_sole_leader(&self) -> bool {
         let core = &self.core;
         let configuration = self.core.configuration();
@@ -147,22 +159,22 @@ impl Raft {
             && configuration.cluster_version >= core.config.max_protocol
     }
 
-    /// The number of members with a lower id than this node's.
+    /// Returns the number of members with a lower id than this node's.
     pub fn rank_by_id(&self) -> usize {
         self.core.configuration().members.range(..self.core.id()).count()
     }
 
-    /// The highest index that is known to be committed.
+    /// Returns the highest index that is known to be committed.
     pub fn commit_index(&self) -> Index {
         self.core.committed
     }
 
-    /// The index of the last entry in the log.
+    /// Returns the index of the last entry in the log.
     pub fn last_index(&self) -> Index {
         self.core.log.last().index
     }
 
-    /// Whether this node leads and is sending a snapshot to a follower.
+    /// Returns whether this node leads and is sending a snapshot to a follower.
     pub fn sends_snapshot(&self) -> bool {
         let RaftRole::Leader(leader) = &self.role else { return false };
         let now = self.core.now;
@@ -170,17 +182,18 @@ impl Raft {
         leader.peers().values().any(|peer| peer.awaits_snapshot(now, timeout))
     }
 
-    /// Whether an entry with this payload fits in the log files that are already preallocated.
+    /// Returns whether an entry with a payload of `payload_len` bytes fits in the log's existing files.
     pub fn has_disk_space_for(&self, payload_len: usize) -> bool {
         self.core.has_disk_space_for(payload_len)
     }
 
-    /// Bytes on disk of the entries above the last durable snapshot, and of one hard state.
+    /// Returns the size that counts against the log's limit: the bytes on disk of the entries above the last durable
+    /// snapshot, plus one record of the term and vote.
     pub fn raft_state_bytes(&self) -> u64 {
         self.core.raft_state_bytes()
     }
 
-    /// This node's term and role, and the leader as far as it knows.
+    /// Returns this node's term and role, and the leader as far as this node knows.
     pub fn soft_state(&self) -> SoftState {
         let role = match &self.role {
             RaftRole::Follower(_) => RoleKind::Follower,
@@ -191,7 +204,8 @@ impl Raft {
         SoftState { term: self.core.term(), leader: self.leader(), role }
     }
 
-    /// The number of entries in the in-memory log, which determines the cost of [`Raft::check_invariants`].
+    /// Returns the number of indexes that the log tracks in memory, which determines the cost of
+    /// [`Raft::check_invariants`].
     pub fn log_length(&self) -> u64 {
         self.core.log.last().index.0 - self.core.log.base().index.0
     }

@@ -1,17 +1,23 @@
-//! Majority quorums. Any two of them intersect, which is what elections, commits and reads rely on.
+//! Majority arithmetic for a single set of voters.
+//!
+//! Any two majorities of a set share a voter, which is what elections, commits and reads rely on. During joint
+//! consensus there are two sets, and `Configuration` combines the results for both.
 
-/// How many of `voters` make a majority.
+/// Returns the size of the smallest majority among `voters` voters.
 pub(super) fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Whether a majority says yes; every voter's answer must be given, our own included.
+/// Returns whether a majority of the answers is `true`. There must be one answer for every voter, including this node.
 pub(super) fn has_majority(answers: impl Iterator<Item = bool>) -> bool {
     let (voters, yes) = answers.fold((0, 0), |(voters, yes), answer| (voters + 1, yes + usize::from(answer)));
     yes >= majority(voters)
 }
 
-/// The highest value that a majority has reached; every voter's value must be given, its own included.
+/// Returns the highest value that a majority has reached, or the default if there are no voters. There must be one
+/// value for every voter, including this node.
+///
+/// For example, if three voters hold the log up to indexes 9, 4 and 7, a majority has reached 7.
 pub(super) fn majority_value<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
     values.sort_unstable_by(|a, b| b.cmp(a));
     majority(values.len()).checked_sub(1).and_then(|at| values.get(at)).copied().unwrap_or_default()

@@ -1,4 +1,8 @@
-//! What the core asks its host to do, in the order in which it must be done.
+//! The output of the Raft core: the work that its *driver*, the code that performs the I/O, must carry out.
+//!
+//! The core never sends, writes or applies anything itself. It collects that work in a [`Ready`], which the driver
+//! takes with `Raft::ready` after it has passed in some inputs. The driver later reports the results back as further
+//! inputs, for example that a batch is durable. The other types here are the parts of a `Ready`.
 
 use std::sync::Arc;
 
@@ -8,51 +12,57 @@ use super::membership::configuration::{Configuration, Incarnation};
 use super::message::Outbound;
 use super::startup_check::remembered::DetectedDataLoss;
 
-/// A batch's number: counts from 1, one for each [`Batch`], reported back through `Raft::on_durable`.
+/// The sequence number of a [`Batch`] of disk writes, counted from 1. The driver passes it to `Raft::on_durable` once
+/// the batch is synced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BatchNumber(pub u64);
 
-/// The id of a linearizable read that awaits confirmation by a quorum; assigned by `Raft::read_index`.
+/// The id of a linearizable read that waits for a quorum to confirm the leader. `Raft::read_index` assigns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReadId(pub u64);
 
-/// Work for the host. Carry the fields out from the first to the last.
+/// A bundle of work for the driver. The driver first checks the last two fields, which stop the node, and then carries
+/// out the other fields from first to last.
 #[derive(Debug, Default)]
 pub struct Ready {
-    /// 1. Send. No message depends on `batch`: the votes and acknowledgements for it follow once it is durable.
+    /// The messages to send. None of them depends on `batch`: the votes and acknowledgements for that batch follow once
+    /// it is durable.
     pub messages: Vec<Outbound>,
-    /// 2. Write and sync; `None` where there is nothing to write.
+    /// The changes to write to the log and sync, if any.
     pub batch: Option<(BatchNumber, Batch)>,
-    /// 3. Set when role, term or leader changed.
+    /// The node's new term, role and leader, if any of them has changed.
     pub status: Option<SoftState>,
-    /// 4. Entries at and above this index may have been replaced. The outcome of proposals waiting there with another term is
-    ///    unknown.
+    /// The lowest index whose entry may have been replaced, if any. The outcome of the proposals that wait at or above
+    /// this index with another term is unknown.
     pub truncated_from: Option<Index>,
-    /// 5. Replace the map by this published snapshot before anything below is applied.
+    /// A snapshot from the leader, from which the map must be restored before any further entry is applied.
     pub restore: Option<SnapshotId>,
-    /// 6. The new configuration, committed or not: connect to its members.
+    /// The new cluster configuration, committed or not, if it has changed. The driver connects to its members.
     pub configuration: Option<Arc<Configuration>>,
-    /// 7. Apply, in order. Committed; not necessarily durable here yet.
+    /// The committed entries to apply, in order. They may not be durable on this node yet.
     pub committed: Vec<Entry>,
-    /// 8. Reads that failed because the leader stepped down. They had no effect: retry at the next leader.
+    /// The reads that failed because the leader stepped down. They had no effect, and can be retried at the next
+    /// leader.
     pub reads_failed: Vec<ReadId>,
-    /// 9. Reads whose round is confirmed: answer each once its index is applied.
+    /// The reads that a quorum has confirmed. Each may be answered once the index beside it is applied.
     pub reads: Vec<(ReadId, Index)>,
-    /// 10. Members whose next entry is no longer in the log: stream the latest durable snapshot to each, then
-    ///     report by `Raft::on_snapshot_transfer_result`.
+    /// The members whose next entry is no longer in the log. The driver sends the latest durable snapshot to each, and
+    /// then calls `Raft::on_snapshot_transfer_result`.
     pub snapshots_wanted: Vec<Incarnation>,
-    /// 11. Members whose log is shorter than what they acknowledged (thesis 3.8: their disk lost synced data or was replaced).
-    ///     They do not count towards a quorum until they have caught up.
+    /// The members whose log is shorter than what they acknowledged, because their disk lost synced data or was
+    /// replaced (thesis 3.8). They do not count towards a quorum until they have caught up.
     pub regressions: Vec<FollowerLogRegression>,
-    /// 12. The leader's log contradicts our committed entries: stop, before doing anything else.
+    /// Set if the leader's log contradicts this node's committed entries. The driver must stop before doing anything
+    /// else.
     pub contradiction: Option<LeaderLacksEntries>,
-    /// 13. This node's data directory is stale or has lost data: stop, before doing anything else.
+    /// Set if this node's data directory is stale or has lost data. The driver must stop before doing anything else.
     pub forgot: Option<StaleDirectoryReport>,
 }
 
 impl Ready {
-    /// Whether there is nothing to do. A new field does not compile until it has its line here.
+    /// Returns whether there is nothing to do.
     pub(super) fn is_empty(&self) -> bool {
+        // Name every field, so that the compiler rejects a new field that is not checked here.
         let Self {
             messages,
             batch,
@@ -68,6 +78,7 @@ impl Ready {
             contradiction,
             forgot,
         } = self;
+
         messages.is_empty()
             && batch.is_none()
             && status.is_none()
@@ -84,38 +95,39 @@ impl Ready {
     }
 }
 
-/// A leader lacks entries that are committed here. No election can cause this: a log was emptied or swapped.
+/// Evidence that a leader lacks entries that are committed on this node. No election can cause this, so a log must have
+/// been emptied or swapped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderLacksEntries {
-    /// The leader.
+    /// The id of the leader.
     pub leader: NodeId,
-    /// The last entry that is committed here.
+    /// The last entry that is committed on this node.
     pub committed: Position,
-    /// What the leader has at or below that index.
+    /// The position in the leader's log that contradicts the committed entries.
     pub shown: Position,
 }
 
-/// A peer remembers state of this node that its data directory no longer has.
+/// Evidence that a peer remembers state of this node that this node's data directory no longer has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StaleDirectoryReport {
-    /// The peer.
+    /// The peer that remembers the state.
     pub by: NodeId,
-    /// What is missing.
+    /// The state that is missing.
     pub loss: DetectedDataLoss,
 }
 
 /// A follower whose log is shorter than what it acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FollowerLogRegression {
-    /// The member.
+    /// The id of the follower.
     pub peer: NodeId,
-    /// The highest index it ever acknowledged to this leader.
+    /// The highest index that the follower has acknowledged to this leader.
     pub acknowledged: Index,
-    /// The last index it shows now.
+    /// The highest index at which the follower's log may still match the leader's.
     pub shown: Index,
 }
 
-/// A node's term and role, and the leader as far as it knows.
+/// A node's term and role, and the leader as far as the node knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SoftState {
     /// This node's term.

@@ -1,36 +1,46 @@
-//! Replacing the state of a member whose log is intact. Replication goes on beside the transfer: the quorum may need that member.
+//! Raft's part in repairing a *damaged* member: a member whose log is intact, but whose map (the state machine) is
+//! corrupt.
 //!
-//! Only a leader with intact state can repair others, so a damaged leader hands over to an intact voter. That transfer can fail for
-//! as long as the term lasts:
+//! The repair replaces the map with a snapshot from the leader. The member applies nothing meanwhile, but it keeps
+//! voting and replicating, because the quorum may need it. The *driver*, the code around the Raft core, detects the
+//! damage and sends the snapshot.
 //!
-//! - the voter's log is full of uncommitted entries, and a full log takes more entries only of an earlier term;
-//! - the voter needs entries that this leader has compacted, and that another damaged voter still has;
-//! - so many damaged voters are asked first that each transfer times out.
+//! Only an intact leader can repair others, so a damaged leader transfers leadership to an intact voter. That transfer
+//! can keep failing for as long as the term lasts, in three ways:
 //!
-//! A new term ends all three, so a damaged leader that cannot hand over steps down.
+//! - The voter's log is full of uncommitted entries, and a full log accepts more entries only if they are of an earlier
+//!   term.
+//! - The voter needs entries that this leader has compacted, and that another damaged voter still has.
+//! - So many damaged voters are asked first that each transfer times out.
+//!
+//! A new term resolves all three, so a damaged leader that cannot transfer leadership steps down.
 
 use raftmap_storage::types::{Index, NodeId};
 
 use super::{Raft, RaftRole, RoleTransition, entry};
 
-/// How often a damaged leader doubles its wait for a successor. If no log reaches back to the intact voter, no election helps, and
-/// each one adds a no-op to logs that cannot be compacted.
+/// The maximum number of times that a damaged leader doubles its wait for a successor.
+///
+/// The wait grows because elections may be futile: if no log reaches back to the intact voter, each election only adds
+/// a no-op to logs that cannot be compacted.
 const HANDOVER_DOUBLINGS_MAX: u32 = 6;
 
-/// The attempts of a damaged node to leave leadership to an intact voter.
+/// The state of a damaged node's attempts to leave leadership to an intact voter.
 #[derive(Debug, Default)]
 pub(super) struct Handover {
-    /// The tick since which an intact voter responds to this node as its leader.
+    /// The tick since which an intact voter has been responding to this node as its leader, if any voter does.
     successor_since: Option<u64>,
-    /// How often this node has stepped down since it was damaged.
+    /// The number of times that this node has stepped down since it was damaged.
     step_downs: u32,
     /// The tick before which this node does not campaign, because it has just stepped down.
     pub(super) campaigns_from: u64,
 }
 
 impl Raft {
-    /// Reports whether the host's state is damaged. It must then apply nothing. This node installs any snapshot above its applied
-    /// index, keeps the entries after it, and hands them out again. It takes leadership only if no other voter does.
+    /// Reports whether the driver's map is damaged. While it is, the driver must apply nothing.
+    ///
+    /// A damaged node installs any snapshot above its applied index, keeps the entries after the snapshot, and delivers
+    /// them again. It takes leadership only if no other voter does.
     pub fn set_needs_snapshot(&mut self, needs_snapshot: bool) {
         self.core.needs_snapshot = needs_snapshot;
         if !needs_snapshot {
@@ -38,8 +48,11 @@ impl Raft {
         }
     }
 
-    /// For each tick of a node that [needs a snapshot](Self::set_needs_snapshot). A leader transfers leadership, and steps down if
-    /// an intact voter responds for an election timeout without taking over. `is_damaged` tells which peers need a snapshot too.
+    /// Makes a damaged leader pass on its leadership. Call this on every tick while the node [needs a
+    /// snapshot](Self::set_needs_snapshot). `is_damaged` says whether a peer is damaged too.
+    ///
+    /// The leader starts a leadership transfer. It steps down if an intact voter has responded for an election timeout
+    /// without taking over.
     pub fn hand_over_for_repair(&mut self, is_damaged: impl Fn(NodeId) -> bool) {
         let RaftRole::Leader(leader) = &mut self.role else { return };
         let core = &mut self.core;
@@ -55,7 +68,8 @@ impl Raft {
             return;
         }
 
-        // The recorded tick may be from an earlier term.
+        // Give the transfer time to succeed. The recorded tick may be from an earlier term, so count from this term's
+        // start at the earliest.
         let since = leader.began.max(*core.handover.successor_since.get_or_insert(core.now));
         let timeout = u64::from(core.config.election_ticks.1);
         let patience = timeout << core.handover.step_downs.min(HANDOVER_DOUBLINGS_MAX);
@@ -71,9 +85,10 @@ impl Raft {
         self.apply_role_transition(RoleTransition::Follow { term, leader: None });
     }
 
-    /// Appends a no-op, if this node leads and its log ends at `index`, so that there can be a snapshot above that.
+    /// Appends a no-op if this node leads and its log ends at `index`, the applied index of a damaged member. The
+    /// repair needs a snapshot above that index, which an idle cluster would never produce.
     pub fn extend_log_beyond(&mut self, index: Index) {
-        // A leader's log has all that any member has applied, so a higher index is no true report.
+        // A leader's log contains everything that any member has applied, so an index beyond its end is a false report.
         if let RaftRole::Leader(leader) = &mut self.role
             && self.core.log.last().index == index
         {
@@ -82,7 +97,8 @@ impl Raft {
         }
     }
 
-    /// Reports that the host sends a follower the snapshot at `index`, which no [`Ready`](super::Ready) has asked for.
+    /// Reports that the driver is sending a follower the snapshot at `index`, although no [`Ready`](super::Ready) has
+    /// asked for it. The leader then accepts the follower's acknowledgement of that snapshot.
     pub fn on_unrequested_snapshot_sent(&mut self, to: NodeId, index: Index) {
         if let RaftRole::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&to)

@@ -1,8 +1,13 @@
-//! The election timer and the small generator that its timeouts are drawn from.
+//! The randomized election timer.
+//!
+//! If all followers timed out together, they would split the vote again and again. So each wait gets a new random
+//! timeout (thesis 3.4). The timer counts ticks, and the random numbers come from a seed, so a simulation can repeat a
+//! run exactly.
 
 use raftmap_storage::random::SplitMix64;
 
-/// Good enough to keep members from campaigning at the same time. Not for secrets.
+/// A seeded generator of random numbers. It is good enough to keep members from campaigning at the same time, but not
+/// for secrets.
 #[derive(Clone, Debug)]
 pub(super) struct RaftRng(SplitMix64);
 
@@ -15,7 +20,7 @@ impl RaftRng {
         self.0.draw()
     }
 
-    /// Draws a unique origin: the seeds come from all members' entropy.
+    /// Draws an *origin*, the 32 bytes that identify a new cluster's history. It is as unique as this node's seed.
     pub(super) fn random_cluster_origin(&mut self) -> [u8; 32] {
         let mut origin = [0; 32];
         for part in origin.chunks_mut(8) {
@@ -24,42 +29,45 @@ impl RaftRng {
         origin
     }
 
-    /// One of `min..=max`.
+    /// Draws a number from `min..=max`.
     fn between(&mut self, (min, max): (u32, u32)) -> u32 {
         let choices = u64::from(max.saturating_sub(min)) + 1;
         min.saturating_add((self.next() % choices) as u32)
     }
 }
 
-/// Counts ticks up to a timeout, which is drawn again for every wait so that split votes do not repeat (thesis 3.4).
+/// A timer that counts ticks up to a random timeout. Each wait uses a new timer.
 #[derive(Clone, Debug)]
 pub(super) struct ElectionTimer {
+    /// The ticks since the wait began.
     elapsed: u32,
+    /// The number of ticks after which the timer fires.
     timeout: u32,
 }
 
 impl ElectionTimer {
+    /// Starts a timer whose timeout is drawn from `range`, which gives the minimum and the maximum ticks, inclusive.
     pub(super) fn new(random: &mut RaftRng, range: (u32, u32)) -> Self {
         Self { elapsed: 0, timeout: random.between(range) }
     }
 
-    /// Fires at the next tick: a node that alone is a quorum need not wait.
+    /// Starts a timer that fires at the next tick, for a node that alone is a quorum and need not wait.
     pub(super) fn at_once() -> Self {
         Self { elapsed: 0, timeout: 1 }
     }
 
-    /// Counts one tick; whether the time is up.
+    /// Counts one tick, and returns whether the timeout has been reached.
     pub(super) fn tick(&mut self) -> bool {
         self.elapsed = self.elapsed.saturating_add(1);
         self.elapsed >= self.timeout
     }
 
-    /// Ticks until the time is up.
+    /// Returns the ticks until the timer fires.
     pub(super) fn remaining_ticks(&self) -> u32 {
         self.timeout.saturating_sub(self.elapsed)
     }
 
-    /// Ticks since the wait began.
+    /// Returns the ticks since the wait began.
     pub(super) fn elapsed(&self) -> u32 {
         self.elapsed
     }

@@ -1,4 +1,14 @@
-//! Transitions between roles.
+//! Changes of a node's role.
+//!
+//! A role cannot replace itself. Its handlers return a [`RoleTransition`] instead, which this module carries out:
+//!
+//! ```text
+//!            timeout               pre-vote won            election won
+//! follower ----------> pre-candidate ----------> candidate ----------> leader
+//! ```
+//!
+//! A follower that the leader asks to take over skips the pre-vote. Every role becomes a follower when it adopts a
+//! higher term. A candidate also does so when it loses, and a leader when it loses its quorum.
 
 use raftmap_storage::types::{NodeId, Term};
 
@@ -8,7 +18,8 @@ use super::role::leader::Leader;
 use super::{Raft, RaftRole, RoleTransition};
 
 impl Raft {
-    /// The only place where the role changes.
+    /// Carries out `next`, and any transitions that follow from it at once. For example, a sole voter wins its pre-vote
+    /// and its election without waiting for a message.
     pub(super) fn apply_role_transition(&mut self, mut next: RoleTransition) {
         loop {
             next = match next {
@@ -30,6 +41,8 @@ impl Raft {
         }
     }
 
+    /// Starts an election in the next term, and returns the transition that follows at once. `transfer` says that the
+    /// leader asked for this election.
     fn campaign(&mut self, transfer: bool) -> RoleTransition {
         let campaign = ElectionCampaign::start_election(&mut self.core, transfer);
         let then = campaign.outcome(&self.core, RoleTransition::Lead);
@@ -37,12 +50,15 @@ impl Raft {
         then
     }
 
+    /// Makes this node a follower in `term`, of `leader` if the leader is known.
     fn become_follower(&mut self, term: Term, leader: Option<NodeId>) -> RoleTransition {
+        // Save what a leader knows about its followers before that state is dropped.
         self.remember_progress();
+
+        // Only a new term clears the vote. Within its term a vote stays, whatever becomes of the candidate.
         if term > self.core.term() {
             self.core.set_hard_state(term, None);
         }
-        // Within its term a vote stays, whatever becomes of the candidate.
         let timer = self.core.new_timer(leader);
         let waiting = Follower::new(&self.core, leader, timer);
         match std::mem::replace(&mut self.role, RaftRole::Follower(waiting)) {
@@ -52,10 +68,12 @@ impl Raft {
             }
             RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {}
             RaftRole::Leader(leader) => {
+                // Stop keeping entries for followers, and fail the reads that were not confirmed.
                 self.core.log.set_retained_from(None);
                 self.core.ready.reads_failed.extend(leader.abandon_reads());
             }
         }
+
         RoleTransition::Stay
     }
 }

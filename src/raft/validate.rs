@@ -1,5 +1,11 @@
-//! Validation of incoming messages. A correct member of this cluster never sends a message that fails here. Such a message is
-//! dropped and counted, so the rest of the core can rely on the values in all other messages.
+//! Validation of incoming messages, before they can affect the node's term or log.
+//!
+//! A message is checked for its sender, for numbers that are out of range, and for entries that are corrupt or out of
+//! order. A correct, current member of this cluster never sends a message that fails these checks. `Raft::step` drops
+//! and counts such a message, so the rest of the core can rely on the values in all other messages.
+//!
+//! A sender is an [`Incarnation`]: a node id together with the id of one data directory. Configurations record
+//! incarnations from cluster version 2 on, and only node ids before that.
 
 use std::borrow::Cow;
 
@@ -12,12 +18,14 @@ use super::message::{Append, AppendOutcome, INDEX_MAX, Message, MessageBody, TER
 use super::startup_check::greeting::Greeting;
 use super::startup_check::remembered::RememberedPeerProgress;
 
+/// Returns whether a correct peer could have sent `message`.
 pub(super) fn is_plausible_message(core: &RaftCore, from: Incarnation, message: &Message) -> bool {
     let term = message.term;
     let highest_term = TERM_MAX.0.min(core.term().0.saturating_add(TERM_JUMP_MAX));
     if from.id == core.id() || !is_sender_accepted(core, from, &message.body) || term.0 > highest_term {
         return false;
     }
+
     match &message.body {
         MessageBody::PreVote { last } | MessageBody::Vote { last, transfer: _ } => {
             is_valid_position(*last, term)
@@ -37,7 +45,8 @@ pub(super) fn is_plausible_message(core: &RaftCore, from: Incarnation, message: 
         }
         MessageBody::Heartbeat { commit, round: _ } => *commit <= INDEX_MAX,
         MessageBody::InstallSnapshot { snapshot, configuration } => {
-            // A version 1 snapshot names members by node id alone. An empty log cannot tell whether that means this incarnation.
+            // A version 1 snapshot names members by node id alone. A node with an empty log cannot tell whether its id
+            // there means this incarnation.
             let names_incarnations = configuration.cluster_version.has_dynamic_membership();
             let is_listed = core.is_bootstrapped() && configuration.disk_of(core.id()).is_some();
             snapshot.position.index > Index(0)
@@ -53,6 +62,7 @@ pub(super) fn is_plausible_message(core: &RaftCore, from: Incarnation, message: 
                 voted: voted_term,
                 held: held_index,
             } = known.unwrap_or_default();
+
             // A joint configuration has two sets of voters.
             is_valid_position(*last, term)
                 && voters.len() <= 2 * MEMBERS_MAX
@@ -68,7 +78,8 @@ pub(super) fn is_plausible_message(core: &RaftCore, from: Incarnation, message: 
     }
 }
 
-/// Whether a node with an empty log handles this message: only a leader's messages, and a peer's `GreetingRequest`.
+/// Returns whether a node with an empty log handles this message. It handles only a leader's messages, and a peer's
+/// `GreetingRequest`.
 pub(super) fn is_allowed_on_empty_log(body: &MessageBody) -> bool {
     match body {
         MessageBody::Append(_)
@@ -86,8 +97,11 @@ pub(super) fn is_allowed_on_empty_log(body: &MessageBody) -> bool {
     }
 }
 
-/// A request may come from a member that our newest configuration lacks, because we may be lagging. A response counts only if its
-/// incarnation is in that configuration. Otherwise even its term is ignored, or a removed node could depose every leader.
+/// Returns whether this kind of message is accepted from the sender `from`.
+///
+/// A request may come from a member that the newest configuration lacks, because this node may be lagging. A response
+/// counts only if its sender is in that configuration. Otherwise even its term is ignored, or a removed node could
+/// depose every leader.
 fn is_sender_accepted(core: &RaftCore, from: Incarnation, body: &MessageBody) -> bool {
     let asks = match body {
         MessageBody::PreVote { .. }
@@ -103,6 +117,7 @@ fn is_sender_accepted(core: &RaftCore, from: Incarnation, body: &MessageBody) ->
         | MessageBody::AppendReply(_)
         | MessageBody::HeartbeatReply { .. } => false,
     };
+
     // An initial member may have missed the first configuration with disk ids.
     let may_be_newer = || {
         let both_speak = core
@@ -111,14 +126,17 @@ fn is_sender_accepted(core: &RaftCore, from: Incarnation, body: &MessageBody) ->
             .is_some_and(|hellos| hellos.max_protocol.min(core.config.max_protocol).has_dynamic_membership());
         core.configuration().cluster_version.has_dynamic_membership() || !core.is_bootstrapped() || both_speak
     };
+
     core.configuration().contains_incarnation(from) || asks && may_be_newer()
 }
 
-/// Whether each configuration is a valid successor of the previous one, if that one is known.
+/// Returns whether each configuration among `entries` can be decoded, and is a valid successor of the previous
+/// configuration. The first is compared with the configuration at `prev`, if this log contains `prev`.
 fn are_valid_configurations(core: &RaftCore, prev: Position, entries: &[Entry]) -> bool {
     let known = core.log.holds(prev).then(|| core.configurations.at(prev.index)).flatten();
     let mut before: Option<Cow<'_, Configuration>> =
         known.map(|configuration| Cow::Borrowed(&**configuration));
+
     for entry in
         entries.iter().filter(|entry| entry::entry_kind(&entry.payload) == Ok(EntryKind::Configuration))
     {
@@ -128,15 +146,17 @@ fn are_valid_configurations(core: &RaftCore, prev: Position, entries: &[Entry]) 
         }
         before = Some(Cow::Owned(configuration));
     }
+
     true
 }
 
-/// Whether a position is in range. No log holds an entry of a later term than its node's.
+/// Returns whether a position is in range for a sender in `term`. No log holds an entry of a later term than its
+/// node's.
 fn is_valid_position(position: Position, term: Term) -> bool {
     position.index <= INDEX_MAX && position.term <= term
 }
 
-/// Whether the entries are contiguous after `prev`, have non-decreasing terms, are intact, and are of known kinds.
+/// Returns whether the entries follow `prev` without gaps, have non-decreasing terms up to `term`, and are each valid.
 fn are_valid_entries(prev: Position, entries: &[Entry], term: Term) -> bool {
     let mut before = prev;
     for entry in entries {
@@ -149,9 +169,11 @@ fn are_valid_entries(prev: Position, entries: &[Entry], term: Term) -> bool {
         }
         before = position;
     }
+
     true
 }
 
+/// Returns whether an entry is of a known kind that is allowed at its index, and matches its checksum.
 fn is_valid_entry(entry: &Entry) -> bool {
     let known = match entry::entry_kind(&entry.payload) {
         Ok(EntryKind::NoOp | EntryKind::Command | EntryKind::Configuration | EntryKind::Span) => true,
@@ -161,7 +183,10 @@ fn is_valid_entry(entry: &Entry) -> bool {
     known && u32::try_from(entry.payload.len()).is_ok() && entry.is_intact()
 }
 
-/// A leader of release 0.3.0 that began with an empty log fills spans whatever the cluster's limits are.
+/// Returns whether an entry is small enough for this node's storage.
+///
+/// A [span](entry), an entry with several writes, may exceed the configured limit up to the size of the largest span. A
+/// leader of release 0.3.0 that began with an empty log fills spans regardless of the cluster's limits.
 fn entry_fits_limits(core: &RaftCore, Entry { payload, .. }: &Entry) -> bool {
     payload.len() <= core.config.payload_max
         || payload.len() as u64 <= entry::SPAN_FRAME_BYTES_MAX

@@ -1,7 +1,21 @@
-//! How a leader handles admin requests: it appends one configuration after another until the requested state is reached.
+//! How a leader handles an [`AdminRequest`], such as a request to add or remove a member.
 //!
-//! Requests are not stored. A repeated request gets the current progress, from this leader or the next one. The response depends
-//! only on the newest configuration and on which members have responded.
+//! A request describes a goal, which may take several configurations to reach. The leader stores no requests. Instead
+//! the client repeats its request, to this leader or the next, and each repetition takes at most one step. For example,
+//! node 3 has lost its disk and asks to join with an empty data directory. The new directory has a new *disk id*, which
+//! makes the node a new *incarnation*:
+//!
+//! 1. The leader refuses until the old incarnation of node 3 has been silent for long enough.
+//! 2. The leader removes the old incarnation by joint consensus, and answers [`AdminError::UnderWay`].
+//! 3. On a later request, the leader adds the new incarnation without a vote, and again answers `UnderWay`.
+//! 4. Once that configuration is committed, the request succeeds. The [`change`](super::change) module promotes the
+//!    member when it has caught up.
+//!
+//! At cluster version 1 the membership is *static*: the bootstrap entry lists the voters, without disk ids. The first
+//! step of a change is then to append the first *dynamic* configuration, which records them.
+//!
+//! Several functions here return the configuration to append next, or `None` if the newest configuration already meets
+//! the goal.
 
 use raftmap_storage::types::{DiskId, NodeId};
 
@@ -19,11 +33,12 @@ use crate::raft::core::RaftCore;
 use crate::raft::role::leader::{Leader, QuorumProbe};
 use crate::raft::role::progress::{FollowerProgress, ReplicationMode};
 
-/// How long a quorum check stays valid while waiting for the request to be repeated. A non-voter repeats its request every 10 s.
+/// How long the heartbeat round of a quorum check stays usable after its timeout, in milliseconds. The result is read
+/// only when the request is repeated, which a non-voter does every 10 s.
 const QUORUM_CHECK_VALID_MS: u64 = 30_000;
 
 impl Leader {
-    /// Takes the next step towards an admin request. `Ok`: the requested state is reached and committed.
+    /// Takes the next step towards an admin request. Returns `Ok` once the requested state is reached and committed.
     pub(in crate::raft) fn admin_request(
         &mut self,
         core: &mut RaftCore,
@@ -46,6 +61,7 @@ impl Leader {
             }
             AdminRequest::Lead(to) => return self.transfer_on_request(core, *to),
             AdminRequest::Revoke(key) => self.configuration_with_revoked_key(core, *key)?,
+            // The bootstrap entry cannot hold a quota.
             AdminRequest::Quota(Some(_)) if core.configuration().cluster_version.has_static_membership() => {
                 Some(self.first_dynamic_configuration(core, &[])?)
             }
@@ -53,6 +69,7 @@ impl Leader {
                 changed_configuration(core.configuration(), |next| next.quota = *bytes)
             }
         };
+
         match wanted {
             Some(next) => self.append_requested_configuration(core, next),
             None if core.committed >= core.configurations.newest().0 => Ok(()),
@@ -60,16 +77,21 @@ impl Leader {
         }
     }
 
-    /// A final error stops the joiner for good, so return it only if the configuration is committed and a quorum confirms this
-    /// leader.
+    /// Returns the final `error` for a joiner if it is certain, or else a temporary error.
+    ///
+    /// A final error stops the joiner for good. So it is returned only if the configuration is committed, and a quorum
+    /// confirms that this node still leads.
     fn confirmed_error(&mut self, core: &mut RaftCore, error: AdminError) -> AdminError {
         if !self.may_append_configuration(core) {
             return self.change_in_progress_error(core);
         }
+
         let configuration = core.configurations.newest().1.clone();
         self.confirm_quorums_respond(core, &configuration).err().unwrap_or(error)
     }
 
+    /// Tries to append `next` as the next step of a request. Always returns an error, because the request succeeds only
+    /// after the step has committed.
     fn append_requested_configuration(
         &mut self,
         core: &mut RaftCore,
@@ -79,17 +101,21 @@ impl Leader {
         if !self.may_append_configuration(core) || before.is_joint() {
             return Err(self.change_in_progress_error(core));
         }
+
+        // A change of voters goes through joint consensus, which needs both the old and the new voters to respond.
         if next.cluster_version == before.cluster_version && !next.voters().eq(before.voters()) {
             next.outgoing = before.incoming_voters();
         }
         if next.is_joint() {
             self.confirm_quorums_respond(core, &next)?;
         }
+
         match self.propose_configuration(core, &next) {
             Ok(_) | Err(ChangeError::UnderWay | ChangeError::NotLeader { .. }) => {
                 Err(self.change_in_progress_error(core))
             }
             Err(ChangeError::LeaderLeaves) => {
+                // The next leader will make the change when the request is repeated.
                 self.transfer_leadership(core, None);
                 Err(self.change_in_progress_error(core))
             }
@@ -102,11 +128,13 @@ impl Leader {
         }
     }
 
+    /// Takes the next step in transferring leadership to the voter `to`, or to any other voter if `to` is `None`.
+    /// Returns `Ok` if this node is the requested leader.
     fn transfer_on_request(&mut self, core: &mut RaftCore, to: Option<NodeId>) -> Result<(), AdminError> {
         match to {
             Some(id) if id == core.id() && !self.is_transferring_leadership() => Ok(()),
             Some(id) if !core.is_voter(id) => Err(AdminError::Refused(format!("node {id} has no vote"))),
-            // Each attempt at a transfer would block all writes.
+            // A transfer to a silent voter would fail, and each attempt would block all writes.
             Some(id) if self.peers.get(&id).is_some_and(|peer| !peer.is_recently_active()) => {
                 Err(AdminError::UnderWay { waits_for: format!("node {id} to answer") })
             }
@@ -115,6 +143,8 @@ impl Leader {
         }
     }
 
+    /// Returns the next configuration towards revoking the certificate with this `key`, or `None` if the key is already
+    /// revoked.
     fn configuration_with_revoked_key(
         &self,
         core: &RaftCore,
@@ -124,15 +154,18 @@ impl Leader {
         if configuration.cluster_version.has_static_membership() {
             return self.first_dynamic_configuration(core, &[]).map(Some);
         }
+
         if configuration.revoked.len() == BAN_LIST_MAX && !configuration.revoked.contains(&key) {
             return Err(AdminError::Refused(format!(
                 "{BAN_LIST_MAX} keys are already revoked, which is the limit: rotate the CA"
             )));
         }
+
         Ok(changed_configuration(configuration, |next| _ = next.revoked.insert(key)))
     }
 
-    /// The newest configuration with a node removed and barred from rejoining.
+    /// Returns the next configuration towards removing node `id` and barring it from rejoining, or `None` if nothing is
+    /// left to do.
     fn configuration_without(
         &self,
         core: &RaftCore,
@@ -142,6 +175,7 @@ impl Leader {
         if configuration.voters().all(|voter| voter.id == id) {
             return Err(AdminError::LastVoter);
         }
+
         if configuration.cluster_version.has_static_membership() {
             return configuration
                 .members
@@ -149,18 +183,21 @@ impl Leader {
                 .then(|| self.first_dynamic_configuration(core, &[id]))
                 .transpose();
         }
+
         if configuration.closed.len() == BAN_LIST_MAX && !configuration.closed.contains(&id) {
             return Err(AdminError::Refused(format!(
                 "{BAN_LIST_MAX} removed nodes are recorded, which is the limit: allow some that will not return"
             )));
         }
+
         Ok(changed_configuration(configuration, |next| {
             next.remove(id);
             next.closed.insert(id);
         }))
     }
 
-    /// The newest configuration with the joiner as a member.
+    /// Returns the next configuration towards making the joiner a member, or `None` if the joiner already is a member
+    /// as requested.
     fn with_joiner(
         &self,
         core: &RaftCore,
@@ -171,6 +208,7 @@ impl Leader {
         if joiner.max_protocol < configuration.cluster_version.max(Version::V2) {
             return Err(AdminError::Older { ids: vec![incarnation.id] });
         }
+
         if configuration.cluster_version.has_static_membership() {
             if joiner.origin.is_some() {
                 return if configuration.contains_incarnation(incarnation) {
@@ -179,35 +217,42 @@ impl Leader {
                     Err(AdminError::Foreign)
                 };
             }
-            // The joiner sent the request while its log was empty, and has since bootstrapped the cluster with the others. A node
-            // that stays empty sends no response that counts, and eventually times out.
+
+            // The joiner may have sent the request while its log was empty, and have since bootstrapped the cluster
+            // with the others. A node that stays empty sends no response that counts, and eventually times out.
             let answered = self.peers.get(&incarnation.id).and_then(FollowerProgress::last_heard_disk_id)
                 == Some(incarnation.disk);
             if answered && !self.is_replaceable(core, incarnation.id) {
                 return Ok(None);
             }
+
             self.check_id_is_free(core, incarnation.id)?;
             let replacing = joiner.wanted_role.member_to_replace();
             let lost: Vec<NodeId> = replacing.into_iter().chain([incarnation.id]).collect();
             return self.first_dynamic_configuration(core, &lost).map(Some);
         }
+
         match configuration.disk_of(incarnation.id) {
+            // The joiner is already a member, but its address or its wanted role may have changed.
             Some(disk) if disk == incarnation.disk => {
                 let joiner =
                     JoinRequest { wanted_role: self.checked_wanted_role(core, joiner), ..joiner.clone() };
                 Ok(changed_configuration(configuration, |next| next.update_from_join_request(&joiner)))
             }
+            // An empty data directory claims the id of a member. The old incarnation must be removed first.
             Some(_) if joiner.origin.is_none() => {
                 self.check_id_is_free(core, incarnation.id)?;
                 Ok(changed_configuration(configuration, |next| next.remove(incarnation.id)))
             }
-            // A joiner with a log is an earlier incarnation, which the current member has replaced.
+            // Either the id is unused, or the joiner has a log and so is an earlier incarnation, which is refused.
             Some(_) | None => with_new_member(configuration, joiner).map(Some),
         }
     }
 
-    /// A joiner with no member to replace may name one only if that member is unreachable: a repeated request may carry an id
-    /// that was reused after the replaced member left.
+    /// Returns the role that a joiner asks for, but without the member to replace if that request may be outdated.
+    ///
+    /// A joiner that is recorded as replacing nobody may name only an unreachable member. The member that it first
+    /// named may have left, and a new node may have reused the id.
     fn checked_wanted_role(&self, core: &RaftCore, joiner: &JoinRequest) -> JoinerWantedRole {
         let lives = |other| other == core.id() || !self.is_replaceable(core, other);
         match core.configuration().members.get(&joiner.incarnation.id).map(|member| member.role) {
@@ -220,7 +265,8 @@ impl Leader {
         }
     }
 
-    /// Whether a new incarnation may take this node id: only if the known incarnation has been unreachable for long enough.
+    /// Checks that a new incarnation may take node id `id`. It may if the id is unused, or if its current incarnation
+    /// has been silent for long enough.
     fn check_id_is_free(&self, core: &RaftCore, id: NodeId) -> Result<(), AdminError> {
         let heard = match self.peers.get(&id) {
             _ if id == core.id() => Some(core.now),
@@ -228,18 +274,24 @@ impl Leader {
             Some(_) if self.is_replaceable(core, id) => return Ok(()),
             Some(peer) => peer.heard_at(),
         };
+
+        // This leader has never heard from the member, so it cannot tell yet whether the member is running.
         let Some(heard) = heard else {
             let waits_for = format!("node {id}'s previous data directory to respond or to time out");
             return Err(AdminError::UnderWay { waits_for });
         };
+
+        // Tell the operator where the other machine is.
         let named = core.configuration().members.get(&id).and_then(|member| member.address.as_ref());
         let address = named.or_else(|| core.config.addresses.get(&id));
         let heard_ms = core.now.saturating_sub(heard).saturating_mul(core.config.tick_ms);
         Err(AdminError::Taken { address: address.map(Address::to_string).unwrap_or_default(), heard_ms })
     }
 
-    /// The first configuration with disk ids (cluster version 2 or later). Unreachable members in `lost` do not block it: if their disk id
-    /// is unknown they get [`LOST_MEMBER_PLACEHOLDER_DISK_ID`], which no data directory has.
+    /// Builds the first configuration with disk ids (cluster version 2 or later), or returns what prevents that.
+    ///
+    /// Every voter must support version 2, and its disk id must be known. Long-silent voters in `lost` are exempt. If
+    /// their disk id is unknown they get [`LOST_MEMBER_PLACEHOLDER_DISK_ID`], which no data directory has.
     pub(in crate::raft) fn first_dynamic_configuration(
         &self,
         core: &RaftCore,
@@ -255,6 +307,7 @@ impl Leader {
         if !older.is_empty() {
             return Err(AdminError::Older { ids: older });
         }
+
         let mut next = core.configuration().clone();
         next.cluster_version = self.highest_common_version(core).unwrap_or(Version::V2);
         for (id, member) in &mut next.members {
@@ -263,37 +316,46 @@ impl Leader {
             let waits_for = || format!("node {id} to be connected");
             member.disk =
                 disk.or_else(gone).ok_or_else(|| AdminError::UnderWay { waits_for: waits_for() })?;
-            // A leader that was started with only a join address has no peer addresses of its own.
+
+            // A leader that was started with only a join address has no list of peer addresses, and uses the address of
+            // the connection instead.
             let connected = || core.hellos.get(id).map(|known| known.address.into());
             member.address = core.config.addresses.get(id).cloned().or_else(connected);
         }
+
         Ok(next)
     }
 
-    /// The disk id of a voter of the bootstrap configuration: from its responses, or else from its hello.
+    /// Returns the disk id of a voter of the bootstrap configuration, if known. It comes from the voter's recent
+    /// messages, or else from its *hello* (connection handshake).
     fn initial_voter_disk_id(&self, core: &RaftCore, id: NodeId) -> Option<DiskId> {
         if id == core.id() {
             return Some(core.config.disk);
         }
+
         let peer = if self.is_replaceable(core, id) { None } else { self.peers.get(&id) };
         let answers = peer.and_then(FollowerProgress::last_heard_disk_id);
         let disk = answers.or_else(|| core.hellos.get(&id).map(|known| known.disk));
         disk.filter(|disk| *disk != WILDCARD_DISK_ID)
     }
 
-    /// Whether a member has been unreachable for so long that a new incarnation may replace it.
+    /// Returns whether a member has been silent for so long that a new incarnation may replace it.
     fn is_replaceable(&self, core: &RaftCore, id: NodeId) -> bool {
         let since = self.peers.get(&id).map_or(self.began, FollowerProgress::silent_since);
         core.now.saturating_sub(since) >= core.config.member_replacement_wait_ticks()
     }
 
-    /// Checks with a new heartbeat round that every quorum of `next` responds. A member heard recently may have died since, and a
-    /// change of voters without a quorum could be neither completed nor rolled back.
+    /// Checks with a new round of heartbeats that every quorum of `next` responds. Returns `UnderWay` while responses
+    /// may still arrive, so the caller must call again.
+    ///
+    /// Earlier responses do not suffice: a member may have died since, and a change of voters without a quorum could be
+    /// neither completed nor rolled back.
     pub(in crate::raft) fn confirm_quorums_respond(
         &mut self,
         core: &mut RaftCore,
         next: &Configuration,
     ) -> Result<(), AdminError> {
+        // Continue with the round of an earlier call, unless that round is too old.
         let overdue =
             |since| core.now.saturating_sub(since).saturating_sub(core.config.election_timeout_min().into());
         let is_fresh = |since| overdue(since).saturating_mul(core.config.tick_ms) < QUORUM_CHECK_VALID_MS;
@@ -302,31 +364,39 @@ impl Leader {
             _ => QuorumProbe { round: self.broadcast_heartbeat_round(core), sent_at: core.now },
         };
         self.probe = Some(probe);
+
         let answers = |peer: &FollowerProgress| peer.round >= probe.round && peer.is_recently_active();
         if next.is_quorum(self.value_per_voter(core, true, answers)) {
             self.probe = None;
             return Ok(());
         }
+
+        // Give the voters an election timeout to respond.
         if core.now.saturating_sub(probe.sent_at) < u64::from(core.config.election_timeout_min()) {
             return Err(AdminError::UnderWay { waits_for: "a majority to answer".into() });
         }
+
         self.probe = None;
         Err(self.no_majority_error(core, answers))
     }
 
+    /// Builds the error that lists the voters that have responded: this node, and each follower for which `answers` is
+    /// true.
     fn no_majority_error(&self, core: &RaftCore, answers: impl Fn(&FollowerProgress) -> bool) -> AdminError {
         let answers = self.value_per_voter(core, true, answers);
         let heard = core.configuration().voters().filter(|incarnation| answers(*incarnation));
         AdminError::NoMajority { heard: heard.map(|incarnation| incarnation.id).collect() }
     }
 
+    /// Builds the error that tells a client to repeat its request, and what the leader is waiting for.
     fn change_in_progress_error(&self, core: &RaftCore) -> AdminError {
         let waits_for =
             self.describe_membership_change_wait(core).unwrap_or_else(|| "the next heartbeat".into());
         AdminError::UnderWay { waits_for }
     }
 
-    /// What the membership change in progress, if any, is waiting for.
+    /// Describes what the membership change in progress is waiting for, or returns `None` if there is no such change.
+    /// The text completes the phrase "waiting for".
     pub(in crate::raft) fn describe_membership_change_wait(&self, core: &RaftCore) -> Option<String> {
         let (index, configuration) = core.configurations.newest();
         if self.is_transferring_leadership() {
@@ -346,6 +416,7 @@ impl Leader {
         }
     }
 
+    /// Describes why the joining member `id` has not been promoted to voter yet.
     fn describe_joiner_promotion_wait(&self, core: &RaftCore, id: NodeId) -> String {
         if self
             .peers
@@ -354,6 +425,7 @@ impl Leader {
         {
             return format!("node {id} to install a snapshot");
         }
+
         let is_silent = |id: &NodeId| !self.peers.get(id).is_some_and(FollowerProgress::is_recently_active);
         if is_silent(&id) {
             return format!("node {id} to answer");
@@ -361,6 +433,7 @@ impl Leader {
         if !self.is_caught_up(core, id) {
             return format!("node {id} to catch up");
         }
+
         match core.other_voters().into_iter().find(is_silent) {
             Some(silent) => format!(
                 "node {silent}, which is unreachable: start or remove it; until then another voter adds no fault tolerance"
@@ -370,22 +443,30 @@ impl Leader {
     }
 }
 
-/// The newest configuration with a joiner added that is not a member yet.
+/// Returns `configuration` with the joiner added as a new member without a vote, or the reason why the joiner is
+/// refused.
 fn with_new_member(configuration: &Configuration, joiner: &JoinRequest) -> Result<Configuration, AdminError> {
     let incarnation = joiner.incarnation;
-    // Only members, including the initial ones, ever receive a log of this cluster.
+
+    // The origin identifies the cluster that the joiner's log belongs to. It is all zeros in a log of cluster
+    // version 1.
     if joiner.origin.is_some_and(|origin| origin != configuration.origin && origin != [0; 32]) {
         return Err(AdminError::Foreign);
     }
+
     if configuration.closed.contains(&incarnation.id) {
         return Err(AdminError::Closed { id: incarnation.id });
     }
+
+    // Only members ever receive this cluster's log, so a joiner with a log is a former member.
     if joiner.origin.is_some() {
         return Err(AdminError::Retired { disk: incarnation.disk });
     }
+
     if configuration.members.len() + configuration.outgoing.len() >= MEMBERS_MAX {
         return Err(AdminError::Refused(format!("the limit is {MEMBERS_MAX} members: remove one first")));
     }
+
     let mut next = configuration.clone();
     let disk = incarnation.disk;
     let address = Some(joiner.address.clone());
@@ -394,7 +475,7 @@ fn with_new_member(configuration: &Configuration, joiner: &JoinRequest) -> Resul
     Ok(next)
 }
 
-/// Applies `change` to a copy of the configuration. `None` if the result is the same.
+/// Applies `change` to a copy of the configuration. Returns the copy, or `None` if nothing has changed.
 fn changed_configuration(
     configuration: &Configuration,
     change: impl FnOnce(&mut Configuration),
@@ -405,6 +486,7 @@ fn changed_configuration(
 }
 
 impl JoinerWantedRole {
+    /// Returns the voter that the joiner wants to replace, if any.
     fn member_to_replace(self) -> Option<NodeId> {
         match self {
             Self::Vote { replacing } => replacing,
@@ -414,9 +496,10 @@ impl JoinerWantedRole {
 }
 
 impl Configuration {
-    /// Removes a node, and clears it as the member that any joiner replaces.
+    /// Removes a member. Any joiner that was to replace this member then replaces nobody.
     pub(in crate::raft) fn remove(&mut self, id: NodeId) {
         self.members.remove(&id);
+
         for member in self.members.values_mut() {
             if member.role == (Role::Joining { replacing: Some(id) }) {
                 member.role = Role::Joining { replacing: None };
@@ -427,10 +510,13 @@ impl Configuration {
     /// Updates a member's address and role from its join request. A voter stays a voter.
     fn update_from_join_request(&mut self, joiner: &JoinRequest) {
         let id = joiner.incarnation.id;
+
+        // A joiner can replace only another current member.
         let other = joiner
             .wanted_role
             .member_to_replace()
             .filter(|other| *other != id && self.members.contains_key(other));
+
         let Some(member) = self.members.get_mut(&id) else { return };
         member.address = Some(joiner.address.clone());
         member.role = match (member.role, joiner.wanted_role) {

@@ -1,9 +1,20 @@
-//! Membership changes on the leader (thesis 4). The leader appends configurations, ends joint consensus, promotes joiners that
-//! have caught up, and transfers leadership before it is removed.
+//! Membership changes on the leader: appending configurations, and the steps that need no request (thesis 4).
 //!
-//! Only one change is in progress at a time, and none before the leader has committed an entry of its own term: until then it may
-//! lack a configuration that is in effect, or mistake an uncommitted one for committed. Every automatic step depends only on the
-//! log and the followers' responses, so the next leader continues where this one stopped.
+//! On every tick, [`Leader::advance_membership`] takes the first of these steps that is due:
+//!
+//! 1. At cluster version 1, append the first configuration that records each voter's *disk id*, the id of its data
+//!    directory.
+//! 2. End joint consensus, once the joint configuration is committed.
+//! 3. Promote the *joiners* (members that wait for a vote) that have caught up, which starts joint consensus.
+//! 4. Raise the [cluster version](super::version), once the upgrade is *final*: all members have supported the new
+//!    version for so long that no rollback is expected.
+//!
+//! If a step would remove the leader, the leader transfers leadership instead. Every step depends only on the log and
+//! the followers' responses, so the next leader continues where this leader stopped.
+//!
+//! Only one change is in progress at a time, and none starts before the leader has committed an entry of its own term.
+//! Until then the leader may lack a configuration that is in effect, or mistake an uncommitted configuration for a
+//! committed one.
 
 use raftmap_storage::types::{Index, NodeId, Position};
 
@@ -16,9 +27,9 @@ use crate::raft::quorum;
 use crate::raft::role::leader::{Leader, inflight_limits};
 use crate::raft::role::progress::FollowerProgress;
 
-/// Configurations.
+/// Changes of the cluster configuration.
 impl Leader {
-    /// Appends a configuration requested by an operator or a joiner.
+    /// Validates and appends a configuration that an operator or a joiner has requested.
     pub(in crate::raft) fn propose_configuration(
         &mut self,
         core: &mut RaftCore,
@@ -27,29 +38,36 @@ impl Leader {
         if !self.may_append_configuration(core) || core.configuration().is_joint() {
             return Err(ChangeError::UnderWay);
         }
+
         next.check_valid_successor_of(core.configuration()).map_err(ChangeError::Refused)?;
         if next.is_joint() && !self.has_responsive_quorums(core, next) {
             return Err(ChangeError::NoMajority);
         }
+
         self.append_configuration(core, next)
     }
 
+    /// Appends `next`, which takes effect at once, and returns its position. Fails if `next` removes this leader.
     fn append_configuration(
         &mut self,
         core: &mut RaftCore,
         next: &Configuration,
     ) -> Result<Position, ChangeError> {
-        // A leader must not count replicas for a configuration that excludes it. The exception is a sole voter: it cannot
-        // transfer leadership before the joint configuration, in which it still votes.
+        // A leader must not count replicas for a configuration that excludes it. The exception is a sole voter: it has
+        // nobody to transfer leadership to before the joint configuration, in which it still votes.
         let enters = next.is_joint() && core.other_voters().is_empty();
         if !enters && !next.voters().any(|voter| voter == core.incarnation()) {
             return Err(ChangeError::LeaderLeaves);
         }
+
+        // The first configuration after the bootstrap entry fixes the cluster id, as part of its origin.
         let position = if core.configuration().cluster_version.has_static_membership() {
-            // An entry of an earlier leader may carry the cluster id: the host knows it once that entry is applied.
+            // An entry of an earlier leader may already carry a cluster id. The driver knows that id only once the
+            // entry is applied.
             if core.applied < self.first {
                 return Err(ChangeError::UnderWay);
             }
+
             let origin = core
                 .cluster_id
                 .map_or_else(|| core.random.random_cluster_origin(), |id| id.concat_with_parent_id(None));
@@ -57,25 +75,32 @@ impl Leader {
         } else {
             self.append(core, next.encode()?)
         };
+
         self.sync_peers_with_configuration(core);
-        // A member that a read round was waiting for may have been removed, and nothing else would complete the round.
+
+        // A round of reads may be waiting for a member that was just removed, and nothing else would complete that
+        // round.
         self.confirm_reads(core);
         Ok(position)
     }
 
-    /// Whether a configuration may be appended: the no-op and the last configuration are committed, and no transfer is running.
+    /// Returns whether a configuration may be appended now. This term's no-op and the newest configuration must be
+    /// committed, and no leadership transfer may be in progress.
     pub(in crate::raft) fn may_append_configuration(&self, core: &RaftCore) -> bool {
         let settled = core.committed >= self.first && core.committed >= core.configurations.newest().0;
         settled && !self.is_transferring_leadership()
     }
 
-    /// Tracks progress for exactly the nodes of the newest configuration, so a new incarnation of a removed node starts afresh.
+    /// Makes `peers` track exactly the other nodes of the newest configuration. A node that is removed and added again
+    /// therefore starts without any progress.
     pub(in crate::raft) fn sync_peers_with_configuration(&mut self, core: &RaftCore) {
         let others = core.other_members();
         let voters = core.other_voters();
         self.peers.retain(|id, _| others.contains(id));
+
         for id in others {
             let has_vote = voters.contains(&id);
+            // A non-voter is sent only committed entries.
             let known = if has_vote { core.log.last().index } else { core.committed };
             let peer = self
                 .peers
@@ -90,31 +115,38 @@ impl Leader {
         if !self.may_append_configuration(core) {
             return;
         }
+
         let next = match core.configuration().cluster_version {
             Version::V1 if !self.all_ready_for_v2(core) => None,
             Version::V1 => self.first_dynamic_configuration(core, &self.overdue_initial_members(core)).ok(),
             _ => self.next_configuration(core).or_else(|| self.upgraded_configuration(core)),
         };
         let Some(next) = next else { return };
-        // Check even if this leader must transfer leadership first: the next leader would lack the quorum too.
+
+        // Check the quorums even if this leader must transfer leadership first, because the next leader would lack them
+        // too.
         if next.is_joint() && self.confirm_quorums_respond(core, &next).is_err() {
             return;
         }
+
         if matches!(self.append_configuration(core, &next), Err(ChangeError::LeaderLeaves)) {
             self.transfer_leadership(core, None);
         }
     }
 
-    /// Whether joint consensus is to be ended, or a joiner to be promoted.
+    /// Returns whether joint consensus is about to be ended, or a joiner is about to be promoted.
     pub(in crate::raft) fn is_automatic_change_due(&self, core: &RaftCore) -> bool {
         self.next_configuration(core).is_some()
     }
 
-    /// `Ok` if the newest configuration has cluster version 2 or later; otherwise the reason why not.
+    /// Checks that the newest configuration has cluster version 2 or later. The error says what the cluster is waiting
+    /// for.
     pub(in crate::raft) fn check_dynamic_membership(&self, core: &RaftCore) -> Result<(), AdminError> {
         if core.configuration().cluster_version.has_transactions() {
             return Ok(());
         }
+
+        // Report first any voter that is too old or not connected.
         self.first_dynamic_configuration(core, &[])?;
         let waits_for = match self.all_ready_for_v2(core) {
             true => "the next heartbeat",
@@ -123,8 +155,9 @@ impl Leader {
         Err(AdminError::UnderWay { waits_for: waits_for.into() })
     }
 
-    /// Whether the upgrade is final: the cluster was bootstrapped with this version, or all voters have supported it for long
-    /// enough. An unreachable voter may be in the middle of a rollback.
+    /// Returns whether the cluster may leave version 1. It may if it is new, or if all voters have supported version 2
+    /// for long enough. The voters must also be reachable, because an unreachable voter may be in the middle of a
+    /// rollback.
     fn all_ready_for_v2(&self, core: &RaftCore) -> bool {
         let is_new = self.is_first_leader() || core.bootstrapped_with.has_dynamic_membership();
         let absent = self.overdue_initial_members(core);
@@ -132,13 +165,15 @@ impl Leader {
         core.configuration().members.keys().copied().all(is_ready)
     }
 
-    /// Whether a member is reachable and supports `version`: for long enough to call its upgrade final, unless `at_once`.
+    /// Returns whether member `id` is reachable and supports `version`. Unless `at_once` is set, the member must have
+    /// supported the version for long enough that its upgrade is final.
     fn supports_version(&self, core: &RaftCore, id: NodeId, version: Version, at_once: bool) -> bool {
         let is_final =
             |since: u64| at_once || core.now.saturating_sub(since) >= core.config.upgrade_wait_ticks();
         if id == core.id() {
             return core.config.max_protocol >= version && is_final(0);
         }
+
         let heard = self.peers.get(&id).and_then(FollowerProgress::heard_at);
         heard.is_some_and(|at| core.now.saturating_sub(at) <= u64::from(core.config.election_timeout_min()))
             && core
@@ -147,8 +182,9 @@ impl Leader {
                 .is_some_and(|hellos| hellos.max_protocol >= version && is_final(hellos.since))
     }
 
-    /// The newest cluster version from 3 on that all members support for good, also those without a vote, if the cluster lacks it.
-    /// `init` must have added its members.
+    /// Returns the highest version, from 3 on, to which the cluster can be raised now. Every member, with or without a
+    /// vote, must have finally upgraded to that version. Returns `None` if there is no such version, or while `init` is
+    /// still adding the initial members.
     pub(super) fn highest_common_version(&self, core: &RaftCore) -> Option<Version> {
         let is_of_all = |version: &Version| {
             let at_once = core.bootstrapped_with >= *version;
@@ -156,6 +192,7 @@ impl Leader {
                 .members_and_leaving_voters()
                 .all(|(id, _)| self.supports_version(core, *id, *version, at_once))
         };
+
         let least = Version::V3.0.max(core.configuration().cluster_version.0.saturating_add(1));
         if core.initial_voters.is_empty() {
             (least..=Version::NEWEST.0).rev().map(Version).find(is_of_all)
@@ -164,44 +201,53 @@ impl Leader {
         }
     }
 
-    /// The newest configuration at a later cluster version, once the upgrade to it is final.
+    /// Returns the newest configuration with a higher cluster version, or `None` if no upgrade is final.
     fn upgraded_configuration(&self, core: &RaftCore) -> Option<Configuration> {
         let cluster_version = self.highest_common_version(core)?;
         Some(Configuration { cluster_version, ..Configuration::clone(core.configuration()) })
     }
 
-    /// The initial members that a new cluster no longer waits for. One that arrives in time votes at once, even if it runs 0.1.0;
-    /// one that arrives later must install a snapshot first.
+    /// Returns the initial members that have never connected, once a new cluster has stopped waiting for them.
+    ///
+    /// A member that arrives in time votes at once, even if it runs release 0.1.0. A member that arrives later must
+    /// install a snapshot first.
     fn overdue_initial_members(&self, core: &RaftCore) -> Vec<NodeId> {
         let is_over =
             self.is_first_leader() && core.now.saturating_sub(self.began) >= core.config.upgrade_wait_ticks();
         core.other_voters().into_iter().filter(|id| is_over && !core.hellos.contains_key(id)).collect()
     }
 
-    /// Whether no other leader has written to this log.
+    /// Returns whether no other leader has written to this log, so that this term's no-op directly follows the
+    /// bootstrap entry.
     fn is_first_leader(&self) -> bool {
         self.first == Index(2)
     }
 
-    /// The configuration that is due: it ends joint consensus, or promotes the joiners that have caught up.
+    /// Returns the configuration that ends joint consensus or promotes the joiners that have caught up, or `None` if
+    /// neither is due.
     fn next_configuration(&self, core: &RaftCore) -> Option<Configuration> {
         let configuration = core.configuration();
         if configuration.is_joint() {
             return Some(configuration.without_outgoing_voters());
         }
-        // The joiner that replaces this leader comes last. Otherwise, when all members are being replaced, each leader would pass
-        // the change on to the next, for ever.
+
+        // The joiner that replaces this leader is promoted last. Otherwise, when all members are being replaced, each
+        // leader would pass the change on to the next, for ever.
         let mut next = self.with_caught_up_promoted(core, |replacing| replacing != Some(core.id()));
         if next == *configuration {
             next = self.with_caught_up_promoted(core, |_| true);
         }
+
+        // The initial members of a new cluster are promoted all at once.
         if next == *configuration
             || !core.initial_voters.iter().all(|incarnation| next.has_vote(*incarnation))
         {
             return None;
         }
         next.outgoing = configuration.incoming_voters();
-        // A fourth voter beside a dead third makes the next failure fatal.
+
+        // While a voter is down, promote only if more failures are tolerated afterwards. A fourth voter beside a dead
+        // third would raise the quorum to three, and the next failure would be fatal.
         let is_safer = self.failures_tolerated(core, &next) > self.failures_tolerated(core, configuration);
         let all_heard = core
             .other_voters()
@@ -210,7 +256,8 @@ impl Leader {
         ((all_heard || is_safer) && self.has_responsive_quorums(core, &next)).then_some(next)
     }
 
-    /// The newest configuration with the caught-up joiners promoted. `may` selects joiners by the member that they replace.
+    /// Returns the newest configuration with the caught-up joiners promoted, and the voters that they replace removed.
+    /// The predicate selects joiners by the member that they replace.
     fn with_caught_up_promoted(
         &self,
         core: &RaftCore,
@@ -218,22 +265,26 @@ impl Leader {
     ) -> Configuration {
         let configuration = core.configuration();
         let mut next = configuration.clone();
+
         for (id, member) in &configuration.members {
             let Role::Joining { replacing } = member.role else { continue };
-            // Skip a joiner that another joiner has just replaced: otherwise two joiners could remove each other.
+
+            // Skip a joiner that another joiner has just replaced, or two joiners could remove each other.
             if !next.members.contains_key(id) || !may(replacing) || !self.is_caught_up(core, *id) {
                 continue;
             }
+
             next.members.entry(*id).and_modify(|member| member.role = Role::Voter);
             if let Some(gone) = replacing {
                 next.remove(gone);
             }
         }
+
         next
     }
 
-    /// Whether a member has caught up enough to vote: it has the newest configuration, and the commit index of the last quorum
-    /// check.
+    /// Returns whether member `id` has caught up enough to vote. It must be active, and hold both the newest
+    /// configuration and everything that was committed at the last quorum check.
     pub(in crate::raft) fn is_caught_up(&self, core: &RaftCore, id: NodeId) -> bool {
         let enough = self.commit_at_quorum_check.max(core.configurations.newest().0);
         self.peers
@@ -241,12 +292,14 @@ impl Leader {
             .is_some_and(|peer| peer.is_recently_active() && peer.index_counted_for_commit() >= enough)
     }
 
-    /// Whether every quorum of this configuration responded recently. Otherwise it could be neither completed nor rolled back.
+    /// Returns whether every quorum of `configuration` has responded recently. Without that, a change to it could be
+    /// neither completed nor rolled back.
     fn has_responsive_quorums(&self, core: &RaftCore, configuration: &Configuration) -> bool {
         configuration.is_quorum(self.value_per_voter(core, true, FollowerProgress::is_recently_active))
     }
 
-    /// How many more of the configuration's incoming voters may fail.
+    /// Returns how many more of the configuration's incoming voters may fail before the active voters are no longer a
+    /// majority.
     fn failures_tolerated(&self, core: &RaftCore, configuration: &Configuration) -> usize {
         let voters: Vec<Incarnation> = configuration.voters().collect();
         let heard = self.value_per_voter(core, true, FollowerProgress::is_recently_active);
@@ -255,8 +308,10 @@ impl Leader {
     }
 }
 
-/// Checks the invariants on uncommitted configurations.
+/// Panics if a leader breaks [invariant](crate::raft#invariants) 10 or 12. `first` is the index of the leader's no-op.
 pub(in crate::raft) fn check_membership_invariants(core: &RaftCore, first: Index) {
+    // Until its no-op commits, a leader may have inherited any number of configurations that it does not know to be
+    // committed.
     let mut uncommitted = core.configurations.iter().filter(|(index, _)| *index > core.committed);
     let newest = uncommitted.next_back();
     assert!(
@@ -264,5 +319,6 @@ pub(in crate::raft) fn check_membership_invariants(core: &RaftCore, first: Index
         "10: a configuration from before our no-op"
     );
     assert!(uncommitted.next().is_none() || core.committed < first, "10: two configurations are under way");
+
     assert!(core.is_self_voter(), "12: a leader without a vote");
 }

@@ -1,5 +1,9 @@
-//! The configurations of one log, by entry index. The newest is in effect, committed or not. If its entry is truncated, the
-//! previous one takes effect again.
+//! The sequence of cluster configurations in one node's log.
+//!
+//! A configuration takes effect as soon as its entry is appended, even before the entry commits (thesis 4.1). If a new
+//! leader overwrites that entry, the previous configuration must take effect again. A snapshot also needs the
+//! configuration as of its own index. So a node keeps every configuration since the start of its log, and the Raft core
+//! mirrors each append, truncation and compaction of the log here.
 
 use std::sync::Arc;
 
@@ -7,61 +11,64 @@ use raftmap_storage::types::Index;
 
 use super::configuration::Configuration;
 
-/// The configuration at the log's beginning, and those in its entries.
+/// The configuration at the start of a log and the configurations in its entries, each with its log index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigurationHistory {
-    /// In effect at the start of the log. It is committed, so it is never truncated.
+    /// The configuration in effect at the start of the log. It is committed, so it is never truncated.
     first: (Index, Arc<Configuration>),
-    /// The later configurations, in order.
+    /// The later configurations, in log order.
     later: Vec<(Index, Arc<Configuration>)>,
 }
 
 impl ConfigurationHistory {
-    /// The history of a log that starts after `base`, with `configuration` in effect there.
+    /// Creates the history of a log that starts after `base`, with `configuration` in effect there.
     pub fn new(base: Index, configuration: Arc<Configuration>) -> Self {
         Self { first: (base, configuration), later: Vec::new() }
     }
 
-    /// The configuration in effect, and the index of its entry.
+    /// Returns the configuration that is in effect, with the index of its entry.
     pub fn newest(&self) -> (Index, &Arc<Configuration>) {
         let (index, configuration) = self.later.last().unwrap_or(&self.first);
         (*index, configuration)
     }
 
-    /// The configuration in force at `index`; `None` before the log's beginning.
+    /// Returns the configuration that was in effect at `index`, or `None` if `index` precedes the oldest known
+    /// configuration.
     pub fn at(&self, index: Index) -> Option<&Arc<Configuration>> {
         self.iter().rev().find(|(at, _)| *at <= index).map(|(_, configuration)| configuration)
     }
 
-    /// The newest configuration that cannot be rolled back, given the commit index. Every configuration but the last qualifies: a
-    /// leader appends one only after its predecessor is committed.
+    /// Returns the newest configuration that cannot be rolled back, given the commit index.
+    ///
+    /// Every configuration but the last qualifies even above the commit index, because a leader appends a configuration
+    /// only after its predecessor is committed.
     pub fn newest_irrevocable(&self, committed: Index) -> &Arc<Configuration> {
         &self.newest_irrevocable_with_index(committed).1
     }
 
-    /// Like [`Self::newest_irrevocable`], with the index of its entry.
+    /// Returns the same configuration as [`Self::newest_irrevocable`], with the index of its entry.
     pub fn newest_irrevocable_with_index(&self, committed: Index) -> &(Index, Arc<Configuration>) {
         let through = committed.max(self.newest().0.prev());
         self.later.iter().rfind(|(at, _)| *at <= through).unwrap_or(&self.first)
     }
 
-    /// All configurations, in order.
+    /// Returns all configurations with their indexes, oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &(Index, Arc<Configuration>)> {
         [&self.first].into_iter().chain(&self.later)
     }
 
-    /// Records an appended configuration entry.
+    /// Records a configuration whose entry was appended at `index`.
     pub fn append(&mut self, index: Index, configuration: Arc<Configuration>) {
         assert!(index > self.newest().0, "configuration at {index} after one at {}", self.newest().0);
         self.later.push((index, configuration));
     }
 
-    /// Drops the configurations above `last`.
+    /// Drops the configurations above `last`, after the log was truncated to that index.
     pub fn truncate(&mut self, last: Index) {
         self.later.retain(|(index, _)| *index <= last);
     }
 
-    /// Drops the configurations up to `snapshot`, except the one in effect there.
+    /// Drops the configurations up to index `snapshot`, except the configuration that is in effect there.
     pub fn compact(&mut self, snapshot: Index) {
         let gone = self.later.partition_point(|(index, _)| *index <= snapshot);
         if let Some(first) = self.later.drain(..gone).next_back() {
@@ -69,7 +76,8 @@ impl ConfigurationHistory {
         }
     }
 
-    /// Installs the configuration of a leader's snapshot at `snapshot`, and keeps the configurations after it.
+    /// Installs the configuration of a leader's snapshot at index `snapshot`, and keeps the configurations after that
+    /// index.
     pub fn install(&mut self, snapshot: Index, configuration: Arc<Configuration>) {
         self.later.retain(|(index, _)| *index > snapshot);
         self.first = (snapshot, configuration);
@@ -80,7 +88,8 @@ impl ConfigurationHistory {
         *self = Self::new(snapshot, configuration);
     }
 
-    /// Panics if a configuration is not a valid successor of the previous one, or lies after the end of the log.
+    /// Panics if a configuration is not a valid successor of its predecessor, or lies after `last`, the end of the log.
+    /// This is [invariant](crate::raft#invariants) 9.
     pub(in crate::raft) fn check_invariants(&self, last: Index) {
         let mut before = &self.first.1;
         for (index, configuration) in &self.later {

@@ -1,4 +1,11 @@
-//! Cluster configurations, and how a leader changes them by joint consensus.
+//! Who belongs to the cluster, and how a leader changes that by joint consensus (thesis 4).
+//!
+//! - [`configuration`] defines the replicated list of members and its quorums.
+//! - [`history`] tracks the configurations in one node's log.
+//! - [`request`] defines the requests that operators and joining nodes send to the leader.
+//! - `admit` turns such a request into the next configuration.
+//! - `change` appends configurations, and takes the steps that follow by themselves.
+//! - `version` defines the cluster version, which says what features all members understand.
 
 pub(super) mod admit;
 pub(super) mod change;

@@ -1,7 +1,10 @@
 //! Admin requests, which operators and joining nodes send to the leader, and their errors.
 //!
-//! A request describes a desired state, not a step towards it. It is idempotent: it may be repeated, also to the next leader, and
-//! succeeds once that state is reached and committed.
+//! A request describes a desired state, such as "node 3 is not a member", which may take the leader several steps to
+//! reach. Requests are idempotent. The sender repeats its request, to the same leader or the next, as long as the
+//! answer is [`AdminError::UnderWay`]. The request succeeds once the state is reached and committed.
+//!
+//! These types travel over the network. The leader handles them in `Raft::admin_request`.
 
 use raftmap_storage::types::{DiskId, NodeId};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -9,72 +12,76 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::configuration::{Address, Incarnation};
 use crate::raft::Version;
 
-/// What [`AdminError::UnderWay`] waits for during a leadership transfer. Clients recognize this text from every release.
+/// The text of [`AdminError::UnderWay`] during a leadership transfer. It must not change, because clients of every
+/// release recognize it.
 pub(super) const WAITING_FOR_TRANSFER_TEXT: &str = "the leadership transfer";
-/// As [`WAITING_FOR_TRANSFER_TEXT`], for the start of the text while an entry is not committed.
+/// The start of the text of [`AdminError::UnderWay`] while an entry is not committed. Clients recognize this text too.
 pub(super) const WAITING_FOR_COMMIT_TEXT: &str = "a quorum to commit entry";
 
 /// A desired state of the cluster's membership or settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdminRequest {
-    /// An incarnation that is not in the configuration becomes a member.
+    /// A node becomes a member, or a member updates its address or role.
     Join(JoinRequest),
     /// The node is removed, and can rejoin only after [`AdminRequest::Allow`].
     Remove(NodeId),
     /// The node may join again after it was removed.
     Allow(NodeId),
-    /// Leadership is transferred to this node; `None`: to any other node.
+    /// Leadership is transferred to the given node, or to any other voter if no node is given.
     Lead(Option<NodeId>),
-    /// The key of a certificate is revoked.
+    /// The certificate with this key is revoked.
     Revoke([u8; 32]),
-    /// The map has this quota in bytes; `None`: the automatic quota, derived from the voters' disks or memory.
+    /// The map has this quota, in bytes. `None` selects the automatic quota, which is derived from the voters' disks or
+    /// memory.
     Quota(Option<u64>),
 }
 
-/// A node that requests membership.
+/// A request by a node, the *joiner*, to become a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// Its node id and disk id.
+    /// The joiner's node id, and the id of its data directory.
     pub incarnation: Incarnation,
-    /// The newest protocol version that it supports.
+    /// The newest protocol version that the joiner supports.
     pub max_protocol: Version,
-    /// The address that it advertises.
+    /// The address at which the other members can reach the joiner.
     pub address: Address,
-    /// The role that it requests.
+    /// The role that the joiner requests.
     pub wanted_role: JoinerWantedRole,
-    /// The origin in the newest configuration of its log. `None`: the log is empty.
+    /// The origin in the joiner's newest configuration, which identifies the cluster that its log belongs to. `None` if
+    /// the log is empty.
     pub origin: Option<[u8; 32]>,
 }
 
 /// The role that a joiner requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinerWantedRole {
-    /// A voter, once it has caught up.
+    /// The joiner becomes a voter once it has caught up.
     Vote {
         /// The voter that is removed when the joiner is promoted.
         replacing: Option<NodeId>,
     },
-    /// A learner: it replicates the log and has no vote.
+    /// The joiner becomes a learner, which replicates the log and has no vote.
     Copy,
 }
 
 /// Why an admin request has not succeeded, or not yet. Each variant says what to do next.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum AdminError {
-    /// Ask the leader.
+    /// This node does not lead. Send the request to the leader.
     #[error("not the leader")]
     NotLeader {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,
     },
-    /// The change is in progress, or another change comes first: repeat the request.
+    /// The change is in progress, or another change comes first. Repeat the request.
     #[error("not final yet: waiting for {waits_for}")]
     UnderWay {
-        /// What has to happen first, as text.
+        /// A description of what has to happen first.
         #[serde(deserialize_with = "deserialize_bounded_text")]
         waits_for: String,
     },
-    /// The change could be neither completed nor rolled back: start the voters that are down, or remove or replace lost ones.
+    /// Too few voters respond, so the change could be neither completed nor rolled back. Start the voters that are
+    /// down, or remove or replace lost voters.
     #[error(
         "no quorum: the change needs a majority of both the old and the new voters, and only {} responded: start the voters \
          that are down, or remove lost ones",
@@ -84,16 +91,16 @@ pub enum AdminError {
         /// The voters that responded.
         heard: Vec<NodeId>,
     },
-    /// The change would leave no voter.
+    /// The change would leave no voter. Add another voter first.
     #[error("the last voter cannot be removed: add another voter first")]
     LastVoter,
-    /// Some members run an old version: upgrade them first.
+    /// Some nodes run a version that is too old for the change. Upgrade them first.
     #[error("this change needs a newer version on every member: upgrade {} first", describe_nodes(ids))]
     Older {
-        /// The members that do not support membership changes.
+        /// The nodes that must be upgraded.
         ids: Vec<NodeId>,
     },
-    /// Two machines use one node id: stop the wrong one.
+    /// Two machines use the same node id. Stop the wrong machine.
     #[error(
         "this node id is in use with another data directory, at {address}, heard {heard_ms} ms ago: if that node still runs, \
          stop one of the two machines"
@@ -102,10 +109,11 @@ pub enum AdminError {
         /// The address of the other machine.
         #[serde(deserialize_with = "deserialize_bounded_text")]
         address: String,
-        /// How long ago it was heard.
+        /// The milliseconds since the leader last heard from the other machine.
         heard_ms: u64,
     },
-    /// This incarnation was replaced: use a new data directory to reuse the machine.
+    /// The joiner's data directory belongs to a member that has been replaced. Use a new data directory to reuse the
+    /// machine.
     #[error(
         "this member (disk id {disk}) was replaced by another: to rejoin from this machine, use a new data directory"
     )]
@@ -116,24 +124,24 @@ pub enum AdminError {
     /// An operator removed the node, and must allow it before it can rejoin.
     #[error("node {id} was removed by an operator: to let it rejoin, use `Clerk::allow_member` for {id}")]
     Closed {
-        /// The node.
+        /// The id of the removed node.
         id: NodeId,
     },
-    /// The data directory has another cluster's log: either the directory or the addresses are wrong.
+    /// The joiner's data directory has another cluster's log, so either the directory or the addresses are wrong.
     #[error("this data directory belongs to another cluster: check its path and the peer addresses")]
     Foreign,
-    /// The request can never succeed in this form.
+    /// The request can never succeed in this form. Holds the reason.
     #[error("{0}")]
     Refused(#[serde(deserialize_with = "deserialize_bounded_text")] String),
 }
 
 impl AdminError {
-    /// Whether the leader may have taken a step towards the request that a later refusal does not undo.
+    /// Returns whether the leader may have taken a step towards the request, which a later refusal would not undo.
     pub fn may_have_taken_effect(&self) -> bool {
         matches!(self, Self::UnderWay { waits_for } if waits_for == WAITING_FOR_TRANSFER_TEXT || waits_for.starts_with(WAITING_FOR_COMMIT_TEXT))
     }
 
-    /// Whether a joiner should stop retrying, because an operator has to act.
+    /// Returns whether a joiner should stop retrying, because an operator has to act.
     pub fn is_final(&self) -> bool {
         match self {
             Self::Retired { .. } | Self::Closed { .. } | Self::Foreign => true,
@@ -148,12 +156,13 @@ impl AdminError {
     }
 }
 
-/// Borrows the string, then copies it, so that a forged length cannot cause an allocation.
+/// Deserializes a string by borrowing it from the input and then copying it, so that a forged length cannot cause a
+/// large allocation.
 fn deserialize_bounded_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     <&'de str>::deserialize(deserializer).map(str::to_owned)
 }
 
-/// `node 1`, `nodes 1, 2`.
+/// Formats node ids for a message, for example as `node 1` or `nodes 1, 2`.
 fn describe_nodes(ids: &[NodeId]) -> String {
     let listed = ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
     match ids {

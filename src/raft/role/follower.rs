@@ -1,4 +1,15 @@
-//! The follower role: replicates the leader's log until the election timeout fires (Raft paper 5.2, 5.3, 7).
+//! The follower role: replicates the leader's log until the election timer fires (Raft paper 5.2, 5.3 and 7).
+//!
+//! A follower handles an append in these steps:
+//!
+//! 1. It checks that its log contains the entry before the new entries. If not, it rejects the append, and the leader
+//!    retries from an earlier index.
+//! 2. It skips the entries that it already has, truncates its log at the first conflict, and appends the rest.
+//! 3. It acknowledges the entries once they are durable.
+//!
+//! There are three additions to the paper. A follower whose log or disk is full accepts only part of an append, and
+//! tells the leader when it has space again. A follower with an empty log accepts only a snapshot. And a follower whose
+//! committed entries contradict the leader's log reports that, so that the node stops instead of losing them.
 
 use std::sync::Arc;
 
@@ -11,65 +22,76 @@ use crate::raft::message::{Append, AppendOutcome, MessageBody};
 use crate::raft::ready::LeaderLacksEntries;
 use crate::raft::timer::ElectionTimer;
 
+/// The state that a node keeps while it follows, for a single term.
 #[derive(Debug)]
 pub(in crate::raft) struct Follower {
-    /// The leader of our term, once heard.
+    /// The leader of the current term, once this node has heard from it.
     pub(in crate::raft) leader: Option<NodeId>,
+    /// The election timer, which restarts whenever the leader is heard.
     timer: ElectionTimer,
-    /// The timer has run out since a leader was heard.
+    /// Whether the timer has fired since a leader was last heard.
     pub(in crate::raft) timed_out: bool,
-    /// Our log is known to equal the leader's up to here.
+    /// The highest index up to which this log is known to equal the leader's.
     verified: Index,
-    /// Entries were skipped for lack of space, and the leader waits to be told that there is room again.
+    /// Whether entries were skipped for lack of space, so that the leader is waiting to hear that there is space again.
     has_skipped_entries: bool,
 }
 
 impl Follower {
+    /// Creates a follower in the core's current term.
     pub(in crate::raft) fn new(core: &RaftCore, leader: Option<NodeId>, timer: ElectionTimer) -> Self {
-        // A term has one leader, so a log that ends in it equals that leader's up to there (Log Matching).
+        // A term has one leader, so a log whose last entry is of this term equals that leader's log up to there (Log
+        // Matching).
         let last = core.log.last();
         let verified = if last.term == core.term() { last.index } else { core.committed };
         Self { leader, timer, timed_out: false, verified, has_skipped_entries: false }
     }
 
+    /// Consumes the follower and returns its timer, so that the timer can keep running in a new term.
     pub(in crate::raft) fn into_timer(self) -> ElectionTimer {
         self.timer
     }
 
+    /// Restarts the election timer with a new random timeout.
     pub(in crate::raft) fn restart_timer(&mut self, core: &mut RaftCore) {
         self.timer = core.new_timer(self.leader);
     }
 
+    /// Advances the election timer by one tick, and starts a campaign if the timer fires and this node may campaign.
     pub(in crate::raft) fn tick(&mut self, core: &mut RaftCore) -> RoleTransition {
         if !self.timer.tick() {
             return RoleTransition::Stay;
         }
         self.restart_timer(core);
-        // A node that needs a snapshot could serve nothing, so the others go first. It may still be the only one that can win.
+
+        // A node with a damaged map could serve nothing as leader, so it lets its first timeout pass. It campaigns at
+        // the second, because it may be the only node that can win.
         let has_waited = std::mem::replace(&mut self.timed_out, true) || !core.needs_snapshot;
         if !core.may_campaign() || !has_waited {
             return RoleTransition::Stay;
         }
+
         RoleTransition::PreCampaign
     }
 
-    /// Ticks until the election timeout fires.
+    /// Returns the ticks until the election timer fires.
     pub(in crate::raft) fn ticks_until_due(&self) -> u32 {
         self.timer.remaining_ticks()
     }
 
-    /// Campaigns for a leadership transfer, but only at the request of our own leader: any other would be disruptive (thesis
-    /// 3.10).
+    /// Handles a request to take over leadership (thesis 3.10). Only the current leader's request counts, because an
+    /// election on any other node's request would be disruptive.
     pub(in crate::raft) fn on_timeout_now(&self, core: &RaftCore, from: NodeId) -> RoleTransition {
         let is_able = core.may_campaign() && !core.needs_snapshot;
         if self.leader == Some(from) && is_able { RoleTransition::TakeOver } else { RoleTransition::Stay }
     }
 
-    /// Whether the leader was heard so recently that vote requests are refused (thesis 4.2.3).
+    /// Returns whether the leader was heard so recently that vote requests are refused (thesis 4.2.3).
     pub(in crate::raft) fn has_recent_leader(&self, core: &RaftCore) -> bool {
         self.leader.is_some() && !self.timed_out && self.timer.elapsed() < core.config.election_timeout_min()
     }
 
+    /// Handles a heartbeat: advances the commit index to `commit` as far as is safe, and confirms the leader's `round`.
     pub(in crate::raft) fn on_heartbeat(
         &mut self,
         core: &mut RaftCore,
@@ -81,20 +103,25 @@ impl Follower {
         if !core.is_bootstrapped() {
             return core.send(from, MessageBody::AppendReply(AppendOutcome::EMPTY_LOG_REJECTION));
         }
-        // Commit only up to `verified`: after it, a damaged disk may have left entries that differ from the leader's.
+
+        // Commit only up to `verified`. Beyond that index, a damaged disk may have left entries that differ from the
+        // leader's.
         if commit > self.verified {
             sometimes!("a follower was told of a commit beyond what it had verified");
         }
         core.commit(commit.min(self.verified));
+
         let stuck = core.is_disk_sync_stuck();
         core.send(from, MessageBody::HeartbeatReply { round, stuck });
     }
 
+    /// Handles an append from the leader, and responds once the result is durable.
     pub(in crate::raft) fn on_append(&mut self, core: &mut RaftCore, from: NodeId, append: Append) {
         self.restart_timer(core);
         if !core.is_bootstrapped() {
             return core.send(from, MessageBody::AppendReply(AppendOutcome::EMPTY_LOG_REJECTION));
         }
+
         let commit = append.commit;
         core.leader_commit = core.leader_commit.max(commit);
         if core.disk.has_pending_log_reset() {
@@ -102,6 +129,7 @@ impl Follower {
             // The batch that resets the log cannot carry entries after the snapshot. The leader will resend them.
             return;
         }
+
         let outcome = match try_append(core, append) {
             Ok(outcome) => outcome,
             Err(shown) => {
@@ -111,6 +139,7 @@ impl Follower {
                 return;
             }
         };
+
         match outcome {
             AppendOutcome::Accepted { matched, full } => {
                 self.has_skipped_entries = full;
@@ -121,10 +150,12 @@ impl Follower {
             }
             AppendOutcome::Rejected { .. } => {}
         }
+
         core.send_after_sync(from, MessageBody::AppendReply(outcome));
     }
 
-    /// After skipping entries, tells the leader that there is room again, without waiting for its next heartbeat.
+    /// Tells the leader that there is space again, if entries were skipped. The leader can then resume without waiting
+    /// for its next heartbeat.
     pub(in crate::raft) fn report_new_room(&mut self, core: &mut RaftCore) {
         let Some(leader) = self.leader else {
             return;
@@ -132,6 +163,7 @@ impl Follower {
         if !self.has_skipped_entries || !core.has_room_for_entries() {
             return;
         }
+
         sometimes!("a follower said that it has room again");
         self.has_skipped_entries = false;
         core.send_after_sync(
@@ -140,7 +172,7 @@ impl Follower {
         );
     }
 
-    /// The file of `snapshot` has arrived from the leader and is durable under its name (Raft paper 7).
+    /// Handles a snapshot from the leader, whose file is already durable under its final name (Raft paper 7).
     pub(in crate::raft) fn on_install_snapshot(
         &mut self,
         core: &mut RaftCore,
@@ -149,7 +181,8 @@ impl Follower {
         configuration: Arc<Configuration>,
     ) {
         self.restart_timer(core);
-        // A snapshot is committed, and terms never decrease within one history.
+
+        // A snapshot holds only committed entries, so it must agree with the entries that are committed here.
         let committed = core.committed_position();
         let shown = snapshot.position;
         let repairs = core.needs_snapshot && core.applied < shown.index && shown.index <= committed.index;
@@ -158,6 +191,7 @@ impl Follower {
             core.ready.contradiction = Some(LeaderLacksEntries { leader: from, committed, shown });
             return;
         }
+
         if repairs {
             sometimes!("a snapshot was installed below the commit index");
         }
@@ -165,7 +199,9 @@ impl Follower {
             core.install(snapshot, configuration);
             self.verified = self.verified.max(snapshot.position.index);
         }
-        // Committed entries are identical on all nodes, so this also holds for a snapshot that came too late to be installed.
+
+        // Committed entries are identical on all nodes, so the commit index can be acknowledged even if the snapshot
+        // came too late to be installed.
         let matched = core.committed;
         core.send_after_sync(
             from,
@@ -174,21 +210,25 @@ impl Follower {
     }
 }
 
-/// Appends the entries that are new here.
+/// Appends the entries that this log lacks, and returns the response for the leader.
 ///
 /// # Errors
-/// The position at which the append contradicts a committed entry. No legitimate leader of this log sends such an append.
+/// Returns the position at which the append contradicts a committed entry. No legitimate leader of this log sends such
+/// an append.
 fn try_append(core: &mut RaftCore, append: Append) -> Result<AppendOutcome, Position> {
     let Append { number, prev, commit, entries } = append;
-    // Committed entries are in every leader's log (Leader Completeness), including those that we have compacted.
+
+    // Committed entries are in every leader's log (Leader Completeness), so they match even if they are compacted here.
     check_committed_match(core, prev)?;
     if prev.index > core.committed && !core.log.holds(prev) {
         return Ok(reject_append(core, number, prev.index));
     }
+
     let mut matched = prev.index;
     for entry in entries {
         let position = entry.position;
         check_committed_match(core, position)?;
+
         let known = position.index <= core.committed || core.log.holds(position);
         if !known {
             if core.log.last().index > matched {
@@ -197,6 +237,7 @@ fn try_append(core: &mut RaftCore, append: Append) -> Result<AppendOutcome, Posi
                     core.log.position_at(matched).filter(|_| matched >= core.committed).ok_or(position)?;
                 core.truncate(last);
             }
+
             if !core.try_reserve_entry(&entry, commit.min(matched)) {
                 sometimes!("a follower with a full log skipped entries");
                 return Ok(AppendOutcome::Accepted { matched, full: true });
@@ -205,23 +246,26 @@ fn try_append(core: &mut RaftCore, append: Append) -> Result<AppendOutcome, Posi
         }
         matched = position.index;
     }
+
     // An append that ends below the commit index adds nothing, but committed entries match in any case.
     Ok(AppendOutcome::Accepted { matched, full: false })
 }
 
-/// Fails if a different entry is committed at this index. Below the start of the log only the term can show that: terms never
-/// decrease, so no term there is above the term at the commit index.
+/// Checks that the leader's entry at `position` does not contradict an entry that is committed here. Returns `position`
+/// as the error if it does.
 fn check_committed_match(core: &RaftCore, position: Position) -> Result<(), Position> {
     let committed = core.committed_position();
     let agrees = match core.log.term_at(position.index) {
         _ if position.index > committed.index => true,
         Some(term) => term == position.term,
+        // The entry has been compacted. Terms never decrease, so its term was at most the term at the commit index.
         None => position.term <= committed.term,
     };
     if agrees { Ok(()) } else { Err(position) }
 }
 
-/// Rejects the append after `prev`, with the hint that lets the leader skip a whole term (Raft paper 5.3, last paragraph).
+/// Builds the rejection of append `number`, whose preceding entry at index `prev` does not match. The rejection lets
+/// the leader skip a whole conflicting term (Raft paper 5.3, last paragraph).
 fn reject_append(core: &RaftCore, number: u64, prev: Index) -> AppendOutcome {
     let conflict = core.log.term_at(prev).and_then(|term| {
         let first = core.log.first_of_term(prev)?;

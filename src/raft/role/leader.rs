@@ -1,4 +1,17 @@
-//! The leader role: appends, replicates and commits entries, and confirms its leadership for reads (Raft paper 5.3; thesis 6.4).
+//! The leader role: appends entries, replicates them to followers, and decides when they are committed.
+//!
+//! A write takes these steps (Raft paper 5.3):
+//!
+//! 1. [`Leader::propose`] appends an entry to the leader's own log. Nothing is sent yet.
+//! 2. [`Leader::prepare_messages`] sends each follower the entries that it lacks, or requests a snapshot for the
+//!    follower if those entries have been compacted.
+//! 3. [`Leader::on_append_reply`] records the response in the follower's [`FollowerProgress`]. After a rejection,
+//!    the leader backs up until it finds the point where the two logs match.
+//! 4. [`Leader::advance_commit`] commits the entry once it is durable on a quorum.
+//!
+//! A leader may have been replaced without knowing it, so it uses heartbeats to check that it still leads. A read
+//! waits until a quorum has answered a round of heartbeats that was sent after the read arrived (ReadIndex, thesis
+//! 6.4). A leader that hears from no quorum for an election timeout steps down (CheckQuorum, thesis 6.2).
 
 use std::collections::BTreeMap;
 
@@ -17,38 +30,47 @@ use crate::raft::message::{Append, AppendOutcome, MessageBody};
 use crate::raft::ready::{FollowerLogRegression, ReadId};
 use crate::raft::{EvictedEntries, EvictedReadError, ProposeError, ReadIndexError, RoleTransition};
 
-/// The heartbeat round that a quorum must answer before a change of voters starts.
+/// A round of heartbeats that a quorum must answer before a change of voters starts.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct QuorumProbe {
+    /// The round number that the responses must carry.
     pub(in crate::raft) round: u64,
-    /// The tick at which it was sent.
+    /// The tick at which the heartbeats were sent.
     pub(in crate::raft) sent_at: u64,
 }
 
+/// The state that a node keeps while it leads, for a single term.
 #[derive(Debug)]
 pub(in crate::raft) struct Leader {
-    /// The progress of every other node in the newest configuration.
+    /// The replication progress of every other node in the newest configuration.
     pub(in crate::raft) peers: BTreeMap<NodeId, FollowerProgress>,
+    /// The reads that wait for a quorum to confirm this node's leadership.
     reads: UnconfirmedReads,
-    /// The index of this term's no-op. Once it commits, the leader has "committed in its term".
+    /// The index of the no-op that began this term. Once the no-op commits, the commit index is up to date.
     pub(in crate::raft) first: Index,
-    /// Payload bytes above the commit index.
+    /// The total payload size of the entries above the commit index.
     uncommitted_bytes: u64,
+    /// The ticks since the last periodic heartbeat.
     heartbeat_elapsed: u32,
+    /// The ticks since the last quorum check.
     quorum_elapsed: u32,
-    /// The commit index at the last tick.
+    /// The commit index that heartbeats could carry at the last tick.
     commit_at_last_tick: Index,
     /// The commit index at the last quorum check.
     pub(in crate::raft) commit_at_quorum_check: Index,
     /// The tick at which this node became leader.
     pub(in crate::raft) began: u64,
+    /// The heartbeat round that was sent for a change of voters, if any.
     pub(in crate::raft) probe: Option<QuorumProbe>,
+    /// The leadership transfer in progress, if any.
     transfer: Option<LeadershipTransfer>,
 }
 
 impl Leader {
-    /// Starts the term with a no-op, which lets entries of earlier terms commit (thesis 3.6.2) and gives reads a valid commit
-    /// index (thesis 6.4). The no-op is exempt from every limit: otherwise a full log could never commit and be compacted.
+    /// Starts a term as leader by appending a no-op.
+    ///
+    /// The no-op lets entries of earlier terms commit (thesis 3.6.2) and gives reads a valid commit index (thesis
+    /// 6.4). It is exempt from every limit, because otherwise a full log could never commit and be compacted.
     pub(in crate::raft) fn new(core: &mut RaftCore) -> Self {
         let last = core.log.last().index;
         let mut leader = Self {
@@ -71,6 +93,8 @@ impl Leader {
         leader
     }
 
+    /// Appends an entry to the leader's log without checking any limit, and returns its position. An entry with
+    /// several writes spans several indexes, and its position is the last of them.
     pub(in crate::raft) fn append(&mut self, core: &mut RaftCore, payload: Bytes) -> Position {
         let position = Position {
             index: Index(core.log.last().index.0 + entry::log_indexes_spanned(&payload)),
@@ -81,6 +105,8 @@ impl Leader {
         position
     }
 
+    /// Appends a command or a span of writes, unless a limit or a leadership transfer forbids it. `bound_reached`
+    /// is the log's size limit, if the log has reached that limit and this entry is not exempt.
     pub(in crate::raft) fn propose(
         &mut self,
         core: &mut RaftCore,
@@ -119,7 +145,8 @@ impl Leader {
         self.uncommitted_bytes.max(core.disk.in_flight_bytes())
     }
 
-    /// See [`Raft::span_room`](crate::raft::Raft::span_room).
+    /// Returns the payload size of the largest span that can be proposed now, or 0 if spans are refused. See
+    /// [`Raft::span_room`](crate::raft::Raft::span_room).
     pub(in crate::raft) fn span_room(&self, core: &RaftCore) -> u64 {
         if self.is_transferring_leadership() || !allows_multi_write_spans(core) {
             return 0;
@@ -128,6 +155,7 @@ impl Leader {
             .min(core.config.uncommitted_bytes_max.saturating_sub(self.uncommitted_or_unsynced_bytes(core)))
     }
 
+    /// Queues a linearizable read. The next round of heartbeats for reads confirms it.
     pub(in crate::raft) fn read_index(&mut self, core: &mut RaftCore) -> Result<ReadId, ReadIndexError> {
         // Until our no-op commits, the commit index may lag what earlier leaders have acknowledged (thesis 6.4).
         if core.committed < self.first {
@@ -142,6 +170,7 @@ impl Leader {
         Ok(id)
     }
 
+    /// Advances the leader's timers by one tick, and returns whether the node stays leader or steps down.
     pub(in crate::raft) fn tick(&mut self, core: &mut RaftCore) -> RoleTransition {
         // A leader whose disk hangs cannot count its own replica, or cannot apply entries, so it steps down.
         if core.is_disk_stuck() {
@@ -185,7 +214,8 @@ impl Leader {
         RoleTransition::Stay
     }
 
-    /// Ticks until the next tick that has an effect. If all is committed and the followers know it, that is the next heartbeat.
+    /// Returns the number of ticks until the leader next needs to act. An idle leader, whose followers hold the
+    /// whole log and know that it is committed, can wait for the next heartbeat.
     pub(in crate::raft) fn ticks_until_due(&self, core: &RaftCore) -> u32 {
         let last = core.log.last().index;
         let is_told = |peer: &FollowerProgress| {
@@ -197,7 +227,8 @@ impl Leader {
         core.config.heartbeat_ticks.saturating_sub(self.heartbeat_elapsed)
     }
 
-    /// Maps each voter to the value to count: `own` for this node, and `value_of` its progress for the others.
+    /// Returns a function that gives each voter's value in a quorum calculation: `own` for this node, `value_of`
+    /// its progress for a follower, and the default value for an unknown node.
     pub(in crate::raft) fn value_per_voter<T: Copy + Default>(
         &self,
         core: &RaftCore,
@@ -225,13 +256,14 @@ impl Leader {
         heard
     }
 
-    /// Keeps the entries that followers will need after the snapshot that they are being sent. Otherwise, under enough write
-    /// load, a follower would need one snapshot after another. On a full disk the entries are not kept.
+    /// Tells the log to keep the entries that responsive followers still need, unless the disk is full. Under heavy
+    /// writes, a follower that is receiving a snapshot would otherwise need one snapshot after another.
     fn retain_trailing_log(&self, core: &mut RaftCore) {
         let awaited = self.peers.values().filter_map(FollowerProgress::first_needed_index).min();
         core.log.set_retained_from(if core.no_space { None } else { awaited });
     }
 
+    /// Requests another snapshot for each active follower whose transfer has failed and whose backoff has passed.
     fn retry_snapshots(&mut self, core: &mut RaftCore) {
         let now = core.now;
         let rest = core.config.election_timeout_min();
@@ -242,6 +274,7 @@ impl Leader {
         }
     }
 
+    /// Sends a heartbeat with the current round number to each follower that `is_recipient` selects.
     fn send_heartbeats(&mut self, core: &mut RaftCore, which: impl Fn(&FollowerProgress) -> bool) {
         let round = self.reads.round();
         for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| which(peer)) {
@@ -251,6 +284,7 @@ impl Leader {
         }
     }
 
+    /// Handles a follower's response to the heartbeats of `round`. `stuck` is set if the follower's disk hangs.
     pub(in crate::raft) fn on_heartbeat_reply(
         &mut self,
         core: &mut RaftCore,
@@ -291,7 +325,8 @@ impl Leader {
         round
     }
 
-    /// Starts a leadership transfer `to` one voter, or to any. Returns `false` if there is no other voter.
+    /// Starts a leadership transfer to the voter `to`, or to any voter if `to` is `None`. A transfer that is already
+    /// in progress continues unchanged. Returns `false` if no transfer can start because there is no other voter.
     pub(in crate::raft) fn transfer_leadership(&mut self, core: &mut RaftCore, to: Option<NodeId>) -> bool {
         if self.transfer.is_none() && !core.other_voters().is_empty() {
             self.transfer = Some(LeadershipTransfer::new(core.now, to));
@@ -304,7 +339,8 @@ impl Leader {
         self.transfer.is_some()
     }
 
-    /// During a leadership transfer, once all entries are committed, sends `TimeoutNow` to a voter that has the whole log.
+    /// Advances a leadership transfer: once all entries are committed, sends `TimeoutNow` to a voter that holds the
+    /// whole log, which makes that voter start an election (thesis 3.10).
     pub(in crate::raft) fn maybe_send_timeout_now(&mut self, core: &mut RaftCore) {
         let last = core.log.last().index;
         // A leader that needs a snapshot can send none, and the quorum may need one before it takes another entry.
@@ -333,6 +369,7 @@ impl Leader {
         }
     }
 
+    /// Releases the reads of the running heartbeat round, if a quorum has answered that round or a later round.
     pub(in crate::raft) fn confirm_reads(&mut self, core: &mut RaftCore) {
         if !self.reads.is_round_in_flight() {
             return;
@@ -345,6 +382,8 @@ impl Leader {
         core.ready.reads.extend(self.reads.confirm(confirmed));
     }
 
+    /// Handles a follower's response to an append. An acceptance may advance the commit index, and a rejection
+    /// makes the leader retry from an earlier index.
     pub(in crate::raft) fn on_append_reply(
         &mut self,
         core: &mut RaftCore,
@@ -387,7 +426,8 @@ impl Leader {
         }
     }
 
-    /// Resets the progress of a member that has connected: it may have restarted, so it must show again what it holds.
+    /// Resets the progress of a member that has just connected. The member may have restarted, so it must show
+    /// again which entries it holds.
     pub(in crate::raft) fn reset_progress(&mut self, core: &RaftCore, incarnation: Incarnation) {
         if !core.configuration().contains_incarnation(incarnation) {
             return;
@@ -397,15 +437,15 @@ impl Leader {
         peer.on_startup_check_request(incarnation.disk, core.now);
     }
 
-    /// The index that each follower has acknowledged since its `GreetingRequest`, even if the follower is now suspected of data loss.
+    /// Returns the index that each follower has acknowledged since its `GreetingRequest`, even if the follower is
+    /// now suspected of data loss. Followers that have not responded are left out.
     pub(in crate::raft) fn acknowledged_indexes(&self) -> impl Iterator<Item = (Incarnation, Index)> {
         self.peers.iter().filter_map(|(id, peer)| {
             Some((Incarnation { id: *id, disk: peer.responding_disk_id()? }, peer.matched()))
         })
     }
 
-    /// Sends a snapshot to a member with an empty log. Not while the newest configuration is uncommitted, or the node could end
-    /// up with a log but no membership; and not at cluster version 1, where the log's node id could refer to another incarnation.
+    /// Requests a snapshot for a member that reports an empty log.
     fn seed_empty_member(&mut self, core: &mut RaftCore, incarnation: Incarnation) {
         let (index, configuration) = core.configurations.newest();
         if configuration.cluster_version.has_static_membership() || core.committed < index {
@@ -423,7 +463,8 @@ impl Leader {
         }
     }
 
-    /// Commits what is durable on a quorum. This node counts only up to its own durable index.
+    /// Advances the commit index to the highest index that is durable on a quorum. The leader's own copy counts
+    /// only as far as it has been synced.
     pub(in crate::raft) fn advance_commit(&mut self, core: &mut RaftCore) {
         let index = core.configuration().quorum_value(self.value_per_voter(
             core,
@@ -444,8 +485,7 @@ impl Leader {
         core.commit(index);
     }
 
-    /// Records the result of a snapshot transfer. The result for a removed incarnation is ignored: it says nothing about the next
-    /// one.
+    /// Records the result of sending a snapshot to a follower.
     pub(in crate::raft) fn on_snapshot_transfer_result(
         &mut self,
         core: &RaftCore,
@@ -463,13 +503,14 @@ impl Leader {
         }
     }
 
-    /// Whether `prepare_messages` has something to send.
+    /// Returns whether [`Self::prepare_messages`] has anything to send.
     pub(in crate::raft) fn has_work(&self, core: &RaftCore) -> bool {
         self.reads.can_begin()
             || self.peers.values().any(|peer| peer.may_send(last_sendable_index(core, peer)))
     }
 
-    /// Builds appends and heartbeats, as late as possible: entries that arrived in between share a message.
+    /// Builds the appends that are due, and the heartbeats for waiting reads. Messages are built as late as
+    /// possible, so that the entries proposed in the meantime share a message.
     pub(in crate::raft) fn prepare_messages(
         &mut self,
         core: &mut RaftCore,
@@ -489,14 +530,14 @@ impl Leader {
         Ok(())
     }
 
-    /// Resumes sending to the followers that were waiting for evicted entries to be read back.
+    /// Resumes sending to the followers that were waiting for evicted entries to be read back from disk.
     pub(in crate::raft) fn on_evicted_read(&mut self) {
         for peer in self.peers.values_mut() {
             peer.awaits_evicted = false;
         }
     }
 
-    /// Every read that was not confirmed.
+    /// Consumes a leader that steps down, and returns the reads that it has not confirmed.
     pub(in crate::raft) fn abandon_reads(self) -> impl Iterator<Item = ReadId> {
         self.reads.abandon()
     }
@@ -531,7 +572,7 @@ impl Leader {
     }
 }
 
-/// The limits on the appends in flight to one follower.
+/// Returns the limits on the unacknowledged appends to one follower.
 pub(in crate::raft) fn inflight_limits(core: &RaftCore) -> EntryBatchLimits {
     EntryBatchLimits {
         count_max: core.config.inflight_appends_max,
@@ -539,16 +580,17 @@ pub(in crate::raft) fn inflight_limits(core: &RaftCore) -> EntryBatchLimits {
     }
 }
 
-/// Whether every member can read spans, by a configuration that cannot be rolled back.
+/// Returns whether every member can read spans, according to a configuration that cannot be rolled back.
 fn allows_multi_write_spans(core: &RaftCore) -> bool {
     core.configurations.newest_irrevocable(core.committed).cluster_version.has_multi_write_spans()
 }
 
-/// The last entry that a follower may be sent.
+/// Returns the index of the last entry that may be sent to a follower. A non-voter gets only committed entries.
 fn last_sendable_index(core: &RaftCore, peer: &FollowerProgress) -> Index {
     if peer.has_vote { core.log.last().index } else { core.committed }
 }
 
+/// Asks the driver to send a snapshot to a follower, and keeps the entries that the follower will need afterwards.
 fn request_snapshot(core: &mut RaftCore, to: NodeId, peer: &mut FollowerProgress) {
     peer.on_snapshot_requested(core.log.snapshot_index());
     core.log.lower_retained_from(peer.next());
@@ -556,7 +598,8 @@ fn request_snapshot(core: &mut RaftCore, to: NodeId, peer: &mut FollowerProgress
     core.ready.snapshots_wanted.push(Incarnation { id: to, disk });
 }
 
-/// Sends the next append. Returns `false` if the peer needs a snapshot instead, or its entries are being read from disk.
+/// Sends the next append to a follower. Returns `false` without sending if the follower needs a snapshot instead,
+/// or if the entries must first be read back from disk.
 fn send_append(
     core: &mut RaftCore,
     to: NodeId,
@@ -595,8 +638,10 @@ fn send_append(
     Ok(true)
 }
 
-/// The next index to try after a rejection: after the follower's last entry, or before the whole conflicting term (Raft paper
-/// 5.3, last paragraph).
+/// Returns the index to send next after a follower has rejected an append (Raft paper 5.3, last paragraph).
+///
+/// `last` is the follower's last index. If the follower holds a conflicting entry, `conflict` gives the term of
+/// that entry and the follower's first index in that term.
 fn next_index_after_rejection(core: &RaftCore, last: Index, conflict: Option<Position>) -> Index {
     let Some(conflict) = conflict else { return last.next() };
     let ours = core.log.last_index_up_to_term(conflict.term);

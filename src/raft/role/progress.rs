@@ -1,8 +1,20 @@
-//! A leader's replication progress and flow control for one follower (thesis 10.2.1; Raft paper 5.3).
+//! What a leader knows about one follower's log, and what it may send that follower next (thesis 10.2.1; Raft paper
+//! 5.3).
 //!
-//! A follower is probed with one append at a time until one matches. Then appends are pipelined within a window. If the entries
-//! that it needs are compacted, it waits for a snapshot. Any response may be stale, so each is first checked against the current
-//! state.
+//! The leader keeps a [`FollowerProgress`] for each follower, in one of three [modes](ReplicationMode):
+//!
+//! 1. **Probe.** The leader does not know where the two logs match. It sends one append at a time, and backs up after
+//!    each rejection.
+//! 2. **Replicate.** An append was accepted. The leader pipelines further appends, up to a *window* of unacknowledged
+//!    appends. A rejection leads back to probing.
+//! 3. **Snapshot.** The entries that the follower needs have been compacted. The leader waits while its *driver*, the
+//!    code that performs the I/O, sends a snapshot.
+//!
+//! Messages may be lost or reordered. So every response is first checked against the current state, and an append that
+//! stays unanswered for a heartbeat interval is followed up when the follower next answers a heartbeat.
+//!
+//! Raft assumes that a follower never loses an entry that it has acknowledged, but a faulty disk can. [`AckTrust`]
+//! tracks the evidence for such a loss, and keeps the follower out of quorums until it has recovered.
 
 use std::collections::VecDeque;
 
@@ -14,56 +26,61 @@ use crate::raft::log::EntryBatchLimits;
 /// The backoff after a failed snapshot transfer doubles at most this many times.
 const SNAPSHOT_RETRY_BACKOFF_DOUBLINGS_MAX: u32 = 3;
 
-/// Quorum checks, one per election timeout, after which entries are no longer kept for an unresponsive follower.
+/// The number of quorum checks, one per election timeout, after which the leader stops keeping entries for a silent
+/// follower.
 const SILENT_RETENTION_CHECKS_MAX: u32 = 4;
 
-/// The replication mode for a follower.
+/// The way in which the leader currently replicates to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::raft) enum ReplicationMode {
-    /// The point where the logs match is unknown: send one append, then wait.
+    /// The point where the logs match is unknown, so the leader sends one append and then waits.
     Probe {
-        /// A probe is in flight.
+        /// Whether the leader is waiting before it sends another append.
         waiting: bool,
     },
-    /// The logs match up to what was sent: pipeline appends.
+    /// The logs match, so the leader pipelines appends.
     Replicate,
-    /// The next entry has been compacted.
+    /// The follower's next entry has been compacted, so the follower needs a snapshot.
     Snapshot(SnapshotTransferState),
 }
 
 /// The state of a snapshot transfer to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::raft) enum SnapshotTransferState {
-    /// The host was asked to send a snapshot, and will report the result.
+    /// The driver was asked to send a snapshot, and will report the result.
     Asked,
-    /// The snapshot was sent completely; the follower has yet to acknowledge it.
+    /// The snapshot was sent completely, but the follower has not acknowledged it yet.
     Sent {
-        /// The tick of the report.
+        /// The tick at which the driver reported the success.
         at: u64,
     },
     /// The transfer failed.
     Failed {
-        /// The tick of the report.
+        /// The tick at which the driver reported the failure.
         at: u64,
     },
 }
 
-/// Whether a follower's acknowledgements are trusted.
+/// Whether a follower's acknowledgements count towards a quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AckTrust {
+    /// There is no sign that the follower has lost entries.
     Trusted,
-    /// One response showed less than was acknowledged. It may be stale, and so may the next ones, so the follower is probed
-    /// again, and only the response to that probe is trusted.
+    /// A response showed fewer entries than the follower had acknowledged. That response may merely be stale, so the
+    /// leader probes again, and believes only the response to the new probe.
     Doubted {
-        /// The number of the newest append sent by then.
+        /// The number of the newest append that had been sent when the doubt arose.
         asked: u64,
     },
-    /// The probe confirmed that the follower's disk lost acknowledged entries (thesis 3.8). The follower counts again once it
-    /// holds `acknowledged`. A further loss before then is confirmed in the same way.
+    /// A probe confirmed that the follower's disk has lost acknowledged entries (thesis 3.8). The follower counts again
+    /// once it holds `acknowledged`. A further loss before then is confirmed in the same way.
     Regressed {
+        /// The index that the follower had acknowledged before the loss.
         acknowledged: Index,
-        /// The newest append sent when the loss was last seen: only responses to later appends count.
+        /// The number of the newest append that had been sent when a loss was last seen. Only responses to later
+        /// appends count as evidence.
         asked: u64,
+        /// Whether there is an unconfirmed sign of a further loss.
         doubted: bool,
     },
 }
@@ -71,66 +88,74 @@ enum AckTrust {
 /// The leader's interpretation of a rejected append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::raft) enum AppendRejectionEffect {
-    /// A stale response.
+    /// The rejection is stale, and was ignored.
     Late,
-    /// Try further back.
+    /// The leader probes the follower again, usually at an earlier index.
     BackUp,
     /// The follower holds less than it once acknowledged.
     Regressed {
-        /// What it acknowledged.
+        /// The index that the follower had acknowledged.
         acknowledged: Index,
-        /// What it shows.
+        /// The highest index at which the follower's log may still match.
         shown: Index,
     },
 }
 
+/// The leader's record of one follower, for a single term.
 #[derive(Debug)]
 pub(in crate::raft) struct FollowerProgress {
-    /// The disk id that was heard last, and the tick.
+    /// The id of the data directory from which the follower was last heard, and the tick at which it was heard.
     heard: Option<(DiskId, u64)>,
     /// The tick at which tracking started.
     began: u64,
-    /// The follower has sent a response, not only a `GreetingRequest`.
+    /// Whether the follower has answered an append or a heartbeat, as opposed to only having connected.
     has_responded: bool,
-    /// Appends sent in this term.
+    /// The number of appends sent in this term, which is also the number of the newest append.
     appends: u64,
-    /// Highest index known to be durable on the follower. Within a term only a regression lowers it.
+    /// The highest index known to be durable on the follower. Within a term, only a confirmed loss or a reset lowers
+    /// it.
     matched: Index,
-    /// First index to send next: `matched < next`.
+    /// The first index to send next. `matched < next`.
     next: Index,
-    /// Highest index in any append or snapshot of this term: the follower cannot acknowledge more.
+    /// The highest index in any append or snapshot of this term. The follower cannot acknowledge more.
     sent: Index,
+    /// The current replication mode.
     sending: ReplicationMode,
-    /// Consecutive failed snapshot transfers.
+    /// The number of consecutive failed snapshot transfers.
     failed_transfers: u32,
     ack_trust: AckTrust,
+    /// The window of unacknowledged appends, used while pipelining.
     inflight: InflightAppends,
-    /// Non-voters are sent only committed entries: with more, they might refuse their vote to every candidate that could win.
+    /// Whether the follower is a voter. A non-voter is sent only committed entries: with more, it might later refuse
+    /// its vote to every candidate that could win.
     pub(in crate::raft) has_vote: bool,
-    /// Its next entries are being read from the disk.
+    /// Whether the follower's next entries are being read back from the leader's disk.
     pub(in crate::raft) awaits_evicted: bool,
-    /// Heard since the last quorum check.
+    /// Whether the follower has responded since the last quorum check.
     pub(in crate::raft) recent_active: bool,
-    /// Quorum checks since the follower was last heard.
+    /// The number of consecutive quorum checks at which the follower had not responded.
     silent_checks: u32,
-    /// The newest read round that the follower has confirmed.
+    /// The newest round of heartbeats that the follower has answered.
     pub(in crate::raft) round: u64,
-    /// The follower's latest heartbeat response reported a stuck disk.
+    /// Whether the follower's latest heartbeat response reported a stuck disk.
     pub(in crate::raft) stuck: bool,
-    /// The follower has connected since it last acknowledged `matched`. It may have restarted with a shorter log, which neither a
-    /// version 1 configuration nor a heartbeat response would reveal.
+    /// Whether the follower has connected anew since it last acknowledged `matched`. It may have restarted with a
+    /// shorter log, which neither a version 1 configuration nor a heartbeat response would reveal.
     pub(in crate::raft) reconnected: bool,
-    /// The commit index that the follower was last told and can act on.
+    /// The highest commit index that the follower was sent and can act on.
     commit_sent: Index,
-    /// An append response arrived since the last heartbeat.
+    /// Whether a response to an append has arrived in the current heartbeat interval.
     answered: bool,
-    /// An expected response did not arrive within a heartbeat interval: resend when the follower is next heard.
+    /// Whether an expected response did not arrive in the last heartbeat interval. The leader then sends again when the
+    /// follower is next heard.
     overdue: bool,
-    /// Send an append now, even an empty one, to learn the follower's position.
+    /// Whether to send an append now, even an empty append, to learn the follower's position.
     must_probe: bool,
 }
 
 impl FollowerProgress {
+    /// Creates the progress of a follower about which nothing is known. The first probe asks whether the follower's log
+    /// reaches `last`. The limits bound the window of unacknowledged appends.
     pub(in crate::raft) fn new(
         last: Index,
         EntryBatchLimits { count_max, bytes_max }: EntryBatchLimits,
@@ -162,51 +187,56 @@ impl FollowerProgress {
         }
     }
 
-    /// Resets the progress. Append numbers continue, so that a late rejection is not mistaken for the response to a new append.
+    /// Forgets everything that is known about the follower. Append numbers continue, so that a late rejection is not
+    /// mistaken for the response to a new append.
     pub(in crate::raft) fn reset_progress(&mut self, last: Index, window: EntryBatchLimits, now: u64) {
         *self = Self { appends: self.appends, has_vote: self.has_vote, ..Self::new(last, window, now) };
     }
 
-    /// Records a response from the incarnation with this disk id.
+    /// Records a response from the follower, whose data directory has the id `disk`.
     pub(in crate::raft) fn on_response(&mut self, disk: DiskId, now: u64) {
         self.on_startup_check_request(disk, now);
         self.has_responded = true;
     }
 
-    /// Records a `GreetingRequest` from the incarnation with this disk id.
+    /// Records that the follower has connected and sent a `GreetingRequest`. That shows that it is alive, but is not
+    /// yet a response to this leader.
     pub(in crate::raft) fn on_startup_check_request(&mut self, disk: DiskId, now: u64) {
         self.heard = Some((disk, now));
     }
 
-    /// The follower's disk id, if it has sent a response.
+    /// Returns the id of the follower's data directory, if the follower has sent a response.
     pub(in crate::raft) fn responding_disk_id(&self) -> Option<DiskId> {
         if self.has_responded { self.last_heard_disk_id() } else { None }
     }
 
-    /// The disk id that was heard last.
+    /// Returns the id of the data directory from which the follower was last heard.
     pub(in crate::raft) fn last_heard_disk_id(&self) -> Option<DiskId> {
         self.heard.map(|(disk, _)| disk)
     }
 
-    /// The tick at which the member was heard last; `None`: never in this term.
+    /// Returns the tick at which the follower was last heard, or `None` if it has not been heard in this term.
     pub(in crate::raft) fn heard_at(&self) -> Option<u64> {
         self.heard.map(|(_, at)| at)
     }
 
-    /// The tick at which the member was heard last, or could first have been.
+    /// Returns the tick at which the follower was last heard, or else the tick at which tracking started.
     pub(in crate::raft) fn silent_since(&self) -> u64 {
         self.heard_at().unwrap_or(self.began)
     }
 
+    /// Returns the highest index known to be durable on the follower.
     pub(in crate::raft) fn matched(&self) -> Index {
         self.matched
     }
 
+    /// Returns the first index to send next.
     pub(in crate::raft) fn next(&self) -> Index {
         self.next
     }
 
-    /// Moves the next index back to `first`, where its entry begins. `matched` is the end of an entry, and so stays below it.
+    /// Moves the next index back to `first`, the start of the entry that contains it. An entry can span several
+    /// indexes, but `matched` is always the end of an entry, and so stays below `first`.
     pub(in crate::raft) fn rewind_next_to(&mut self, first: Index) {
         if first < self.next {
             sometimes!("a follower's next index went back to the start of a span");
@@ -218,7 +248,7 @@ impl FollowerProgress {
         self.sending
     }
 
-    /// The index that counts towards a commit: 0 while data loss is suspected or confirmed.
+    /// Returns the index that counts towards a commit. This is 0 while data loss is suspected or confirmed.
     pub(in crate::raft) fn index_counted_for_commit(&self) -> Index {
         match self.ack_trust {
             AckTrust::Trusted => self.matched,
@@ -226,7 +256,8 @@ impl FollowerProgress {
         }
     }
 
-    /// The newest read round that counts.
+    /// Returns the round of heartbeats that counts towards confirming reads. This is 0 while data loss is suspected or
+    /// confirmed.
     pub(in crate::raft) fn round_counted_for_reads(&self) -> u64 {
         match self.ack_trust {
             AckTrust::Trusted => self.round,
@@ -234,22 +265,24 @@ impl FollowerProgress {
         }
     }
 
-    /// Whether the follower has responded from this disk, and its answer to a read round would count.
+    /// Returns whether the follower has responded from the data directory `disk`, and is trusted to confirm reads.
     pub(in crate::raft) fn counts_for_reads(&self, disk: DiskId) -> bool {
         self.ack_trust == AckTrust::Trusted && self.responding_disk_id() == Some(disk)
     }
 
-    /// Whether the follower has answered `round` with a working disk, and holds the log up to `index`.
+    /// Returns whether the follower has answered `round` with a working disk, and is known to hold the log up to
+    /// `index`.
     pub(in crate::raft) fn has_confirmed(&self, round: u64, index: Index) -> bool {
         self.round >= round && !self.stuck && !self.reconnected && self.index_counted_for_commit() >= index
     }
 
-    /// Schedules an append, even an empty one, to a follower that has reconnected: the response shows what it holds.
+    /// Schedules an append, even an empty append, if the follower has reconnected. The response shows which entries the
+    /// follower still holds.
     pub(in crate::raft) fn schedule_append_if_reconnected(&mut self) {
         self.must_probe |= self.reconnected && self.sending == ReplicationMode::Replicate;
     }
 
-    /// Whether an append may be sent now, given that the log ends at `last`.
+    /// Returns whether an append may be sent now, given that `last` is the last index that the follower may be sent.
     pub(in crate::raft) fn may_send(&self, last: Index) -> bool {
         match self.sending {
             ReplicationMode::Probe { waiting } => !waiting && !self.awaits_evicted,
@@ -258,38 +291,45 @@ impl FollowerProgress {
         }
     }
 
-    /// Whether the next append must be empty: the window is full, or the entries for it are being read.
+    /// Returns whether the next append must be empty, because the window is full or the entries are being read back
+    /// from disk.
     pub(in crate::raft) fn is_window_closed(&self) -> bool {
         self.sending == ReplicationMode::Replicate && (self.inflight.is_full() || self.awaits_evicted)
     }
 
-    /// Records an append up to `through`, with `bytes` of payload and the commit index `commit`. Returns its number.
+    /// Records an append that ends at index `through`, with `bytes` of payload and the commit index `commit`. Returns
+    /// the append's number.
     pub(in crate::raft) fn record_sent_append(&mut self, through: Index, bytes: usize, commit: Index) -> u64 {
         self.appends += 1;
         self.sent = self.sent.max(through);
         self.commit_sent = self.commit_sent.max(commit.min(through));
         self.must_probe = false;
+
         match &mut self.sending {
             ReplicationMode::Probe { waiting } => *waiting = true,
+            // When pipelining, assume that the append arrives, and continue after it.
             ReplicationMode::Replicate if through >= self.next => {
                 self.next = through.next();
                 self.inflight.push(through, bytes);
             }
             ReplicationMode::Replicate | ReplicationMode::Snapshot(_) => {}
         }
+
         self.appends
     }
 
-    /// Whether this follower could act on a commit that it was not told of yet.
+    /// Returns whether a heartbeat with the commit index `committed` would tell the follower anything new.
     pub(in crate::raft) fn lacks_commit_index(&self, committed: Index) -> bool {
         self.commit_sent < self.heartbeat_commit(committed)
     }
 
-    /// The commit index for a heartbeat: never more than the follower is known to hold (Raft paper, Figure 2).
+    /// Returns the commit index to put in a heartbeat. It never exceeds what the follower is known to hold (Raft paper,
+    /// Figure 2).
     pub(in crate::raft) fn heartbeat_commit(&self, committed: Index) -> Index {
         committed.min(self.matched)
     }
 
+    /// Records that a heartbeat with the commit index `commit` was sent.
     pub(in crate::raft) fn heartbeat_sent(&mut self, commit: Index) {
         self.commit_sent = self.commit_sent.max(commit);
     }
@@ -304,12 +344,13 @@ impl FollowerProgress {
         self.answered = false;
     }
 
-    /// The follower was heard, so overdue appends may be resent. If a snapshot was sent more than `timeout` ticks ago and never
-    /// acknowledged, the follower is probed.
+    /// Follows up on an overdue response, after a heartbeat response has shown that the follower is reachable. A
+    /// snapshot counts as overdue once it was sent more than `timeout` ticks ago.
     pub(in crate::raft) fn on_heard_from_follower(&mut self, now: u64, timeout: u32) {
         if !std::mem::take(&mut self.overdue) {
             return;
         }
+
         match &mut self.sending {
             ReplicationMode::Probe { waiting } => *waiting = false,
             ReplicationMode::Replicate => self.must_probe = true,
@@ -327,6 +368,7 @@ impl FollowerProgress {
         }
     }
 
+    /// Switches to probing at index `next`, or just above `matched` if that is higher.
     fn become_probe(&mut self, next: Index) {
         self.inflight.clear();
         self.must_probe = false;
@@ -334,8 +376,11 @@ impl FollowerProgress {
         self.sending = ReplicationMode::Probe { waiting: false };
     }
 
-    /// Records that the follower holds everything up to `matched`. Returns `false` if that is more than was ever sent. `base` is
-    /// the entry before the first one that can be sent.
+    /// Records that the follower holds every entry up to `matched`. Returns `false` and changes nothing if that is more
+    /// than the follower was ever sent.
+    ///
+    /// `full` says that the follower had no space for further entries. `base` is the index just before the first entry
+    /// that the leader can still send.
     pub(in crate::raft) fn on_accepted(
         &mut self,
         matched: Index,
@@ -343,7 +388,7 @@ impl FollowerProgress {
         base: Index,
         committed: Index,
     ) -> bool {
-        // The acknowledgement of a snapshot may arrive before the host reports that the snapshot was sent.
+        // The acknowledgement of a snapshot may arrive before the driver reports that the snapshot was sent.
         let sent = match self.sending {
             ReplicationMode::Snapshot(_) => self.sent.max(committed),
             ReplicationMode::Probe { .. } | ReplicationMode::Replicate => self.sent,
@@ -351,18 +396,22 @@ impl FollowerProgress {
         if matched > sent {
             return false;
         }
+
         self.sent = self.sent.max(matched);
         self.recent_active = true;
         self.answered = true;
         if matched < self.matched {
             return true; // superseded by a later response
         }
-        // These entries are durable on the follower. A follower that lost entries has recovered once it holds as many as before.
+
+        // These entries are durable on the follower.
         let advanced = matched > self.matched;
         self.matched = matched;
         self.next = self.next.max(matched.next());
         self.inflight.acknowledge(matched);
         self.reconnected = false;
+
+        // A follower that lost entries has recovered once it holds as many as before.
         self.ack_trust = match self.ack_trust {
             AckTrust::Trusted | AckTrust::Doubted { .. } => AckTrust::Trusted,
             AckTrust::Regressed { acknowledged, .. } if matched >= acknowledged => AckTrust::Trusted,
@@ -370,24 +419,29 @@ impl FollowerProgress {
                 AckTrust::Regressed { acknowledged, asked, doubted: false }
             }
         };
-        // The logs share an entry, so pipeline from there.
+
+        // The logs share an entry, so pipeline from there if the following entries are still in the log.
         match self.sending {
             ReplicationMode::Probe { .. } => self.become_replicate(),
             ReplicationMode::Snapshot(_) if matched >= base => self.become_replicate(),
-            // Installed, but the log has moved on meanwhile: it needs the next one.
+            // The follower installed the snapshot, but the log has been compacted further. Probing requests another
+            // snapshot.
             ReplicationMode::Snapshot(SnapshotTransferState::Sent { .. }) if advanced => {
                 self.become_probe(matched.next())
             }
             ReplicationMode::Replicate | ReplicationMode::Snapshot(_) => {}
         }
+
         if full && self.sending == ReplicationMode::Replicate {
             self.become_probe(matched.next());
-            // Pause until the follower reports that it has room again, or a heartbeat interval has passed.
+            // Pause until the follower reports that it has space again, or a heartbeat interval has passed.
             self.sending = ReplicationMode::Probe { waiting: true };
         }
+
         true
     }
 
+    /// Switches to pipelining the entries after `matched`.
     fn become_replicate(&mut self) {
         self.inflight.clear();
         self.overdue = false;
@@ -395,7 +449,10 @@ impl FollowerProgress {
         self.sending = ReplicationMode::Replicate;
     }
 
-    /// Handles a rejection: the follower has no matching entry at `prev`. `hint` is the first index worth sending next.
+    /// Handles the rejection of append `number`, for which the follower had no matching entry at `prev`.
+    ///
+    /// `last` and `conflict` describe the follower's log, as in `AppendOutcome::Rejected`. `hint` is the index that the
+    /// leader has derived from them as worth sending next.
     pub(in crate::raft) fn on_rejected(
         &mut self,
         number: u64,
@@ -406,8 +463,9 @@ impl FollowerProgress {
     ) -> AppendRejectionEffect {
         self.recent_active = true;
         self.answered = true;
-        // Detect stale responses. While probing, only the latest probe counts. Otherwise every append sent since `matched` was
-        // acknowledged has its `prev` at or above `matched`.
+
+        // Ignore a stale response. While probing, only the latest probe counts. While pipelining, every append that was
+        // sent since `matched` was acknowledged has its `prev` at or above `matched`.
         let probed = match self.sending {
             ReplicationMode::Probe { .. } => prev == self.next.prev(),
             ReplicationMode::Replicate => prev >= self.matched && prev <= self.sent,
@@ -416,18 +474,23 @@ impl FollowerProgress {
         if !probed || number > self.appends {
             return AppendRejectionEffect::Late;
         }
+
         let shown = conflict.map_or(last, |conflict| conflict.index.prev()).min(last);
-        // The follower acknowledged `matched` and now shows less: data loss, unless this response is stale.
+        // If the follower lacks the entry at `matched`, it has lost data, unless this response is stale after all.
         if self.matched > Index(0) && (last < self.matched || prev == self.matched) {
             return self.on_acknowledged_entries_missing(number, shown.min(self.matched.prev()));
         }
-        // Each round goes back by one at least, so that no sequence of hints can loop.
+
+        // Go back by at least one index, so that no sequence of hints can loop.
         self.become_probe(hint.min(prev));
         AppendRejectionEffect::BackUp
     }
 
-    /// Data loss is confirmed when an append sent after its first sign is rejected too: the follower had acknowledged `matched`
-    /// before that append was sent.
+    /// Handles the rejection of append `number`, which shows that the follower matches only up to `shown` although it
+    /// has acknowledged more.
+    ///
+    /// The first such rejection only raises a doubt, because it may predate the acknowledgement. The loss is confirmed
+    /// when an append that was sent after the doubt arose is rejected too.
     fn on_acknowledged_entries_missing(&mut self, number: u64, shown: Index) -> AppendRejectionEffect {
         let asked = self.appends;
         let acknowledged = match self.ack_trust {
@@ -441,6 +504,8 @@ impl FollowerProgress {
             }
             AckTrust::Regressed { acknowledged, doubted: true, .. } => acknowledged,
         };
+
+        // The loss is confirmed. Replicate again from what the follower still has.
         self.ack_trust = AckTrust::Regressed { acknowledged, asked, doubted: false };
         self.matched = Index(0);
         self.sent = shown;
@@ -457,23 +522,26 @@ impl FollowerProgress {
         AppendRejectionEffect::BackUp
     }
 
-    /// Records a quorum check.
+    /// Records a quorum check, which the leader makes once per election timeout. The follower must respond again to
+    /// count at the next check.
     pub(in crate::raft) fn on_quorum_check(&mut self) {
         self.silent_checks = if self.recent_active { 0 } else { self.silent_checks.saturating_add(1) };
         self.recent_active = false;
     }
 
-    /// The member reports an empty log. That does not count as a voter's activity, but the entries after its snapshot are kept.
+    /// Records that the member has reported an empty log. That does not count as a voter's activity, but it makes the
+    /// leader keep the entries that will follow the member's snapshot.
     pub(in crate::raft) fn on_empty_log(&mut self) {
         self.silent_checks = self.silent_checks.min(1);
     }
 
-    /// Whether the follower was heard in the current or the previous quorum check interval.
+    /// Returns whether the follower has responded in the current or the previous interval between quorum checks.
     pub(in crate::raft) fn is_recently_active(&self) -> bool {
         self.recent_active || self.silent_checks == 0
     }
 
-    /// The first entry that the follower still needs; `None` if it has been unresponsive for too long.
+    /// Returns the first index that the follower still needs, or `None` if the follower has been silent for too long to
+    /// keep entries for it.
     pub(in crate::raft) fn first_needed_index(&self) -> Option<Index> {
         let first = match self.sending {
             ReplicationMode::Snapshot(_) => self.next,
@@ -482,23 +550,26 @@ impl FollowerProgress {
         (self.silent_checks < SILENT_RETENTION_CHECKS_MAX).then_some(first)
     }
 
-    /// Records that the host is being asked to send a snapshot, which covers at least the entries up to `snapshot`.
+    /// Records that the driver is being asked to send a snapshot, which covers at least the entries up to `snapshot`.
     pub(in crate::raft) fn on_snapshot_requested(&mut self, snapshot: Index) {
         self.next = snapshot.max(self.matched).next();
         self.inflight.clear();
         self.sending = ReplicationMode::Snapshot(SnapshotTransferState::Asked);
     }
 
-    /// Records a snapshot that the host sends beside the appends. The follower may acknowledge it.
+    /// Records that the driver is sending the snapshot at index `snapshot` in parallel with the appends, so that the
+    /// follower may acknowledge that index.
     pub(in crate::raft) fn on_unrequested_snapshot_sent(&mut self, snapshot: Index) {
         self.sent = self.sent.max(snapshot);
     }
 
-    /// Records the result of a snapshot transfer. Ignored if none was requested.
+    /// Records the result of a snapshot transfer: the index of the snapshot that was sent, or a failure. Ignored unless
+    /// the follower is waiting for a snapshot.
     pub(in crate::raft) fn on_snapshot_result(&mut self, result: Result<Index, ()>, now: u64) {
         if !matches!(self.sending, ReplicationMode::Snapshot(_)) {
             return;
         }
+
         self.failed_transfers = if result.is_ok() { 0 } else { self.failed_transfers.saturating_add(1) };
         self.sending = match result {
             Ok(index) => {
@@ -510,7 +581,8 @@ impl FollowerProgress {
         };
     }
 
-    /// Whether a snapshot is being sent, or was sent within the last `timeout` ticks and is not yet acknowledged.
+    /// Returns whether a snapshot is being sent, or was sent within the last `timeout` ticks and is not yet
+    /// acknowledged.
     pub(in crate::raft) fn awaits_snapshot(&self, now: u64, timeout: u32) -> bool {
         match self.sending {
             ReplicationMode::Snapshot(SnapshotTransferState::Asked) => true,
@@ -523,8 +595,8 @@ impl FollowerProgress {
         }
     }
 
-    /// Whether to retry a failed transfer: the backoff of `ticks`, doubled for each further failure, has passed, and the follower
-    /// is active. Each attempt may send the whole file.
+    /// Returns whether to retry a failed snapshot transfer. Each attempt may send the whole file, so the follower must
+    /// be active, and a backoff that starts at `ticks` must have passed.
     pub(in crate::raft) fn should_retry_snapshot(&self, now: u64, ticks: u32) -> bool {
         match self.sending {
             ReplicationMode::Snapshot(SnapshotTransferState::Failed { at }) => {
@@ -536,10 +608,10 @@ impl FollowerProgress {
         }
     }
 
-    /// Whether to send a snapshot now to a member that reports an empty log: no transfer is in progress, and the member has
-    /// acknowledged nothing, so its report does not predate an installed snapshot.
+    /// Returns whether to send a snapshot now to a member that reports an empty log. No transfer may be in progress.
     pub(in crate::raft) fn needs_initial_snapshot(&self, now: u64, config: &RaftConfig) -> bool {
         match self.sending {
+            // If the member has acknowledged anything, its report predates a snapshot that it has since installed.
             ReplicationMode::Probe { .. } | ReplicationMode::Replicate => self.matched == Index(0),
             ReplicationMode::Snapshot(SnapshotTransferState::Asked) => false,
             ReplicationMode::Snapshot(SnapshotTransferState::Sent { at }) => {
@@ -551,14 +623,15 @@ impl FollowerProgress {
         }
     }
 
-    /// Whether the backoff after a failed transfer has passed. It doubles with each further failure.
+    /// Returns whether the backoff after a failed transfer has passed. The backoff starts at `ticks`, and doubles with
+    /// each further failure.
     fn is_snapshot_retry_due(&self, since: u64, ticks: u32) -> bool {
         since
             >= u64::from(ticks)
                 << self.failed_transfers.saturating_sub(1).min(SNAPSHOT_RETRY_BACKOFF_DOUBLINGS_MAX)
     }
 
-    /// Panics when the fields contradict each other.
+    /// Panics if the fields contradict each other, or reach beyond `last`, the end of the leader's log.
     pub(in crate::raft) fn check_invariants(&self, last: Index) {
         assert!(self.matched < self.next, "matched {} >= next {}", self.matched, self.next);
         assert!(self.matched <= self.sent, "matched {} > sent {}", self.matched, self.sent);
@@ -567,13 +640,16 @@ impl FollowerProgress {
     }
 }
 
-/// The unacknowledged appends, limited by count and by bytes.
+/// The window of unacknowledged appends to one follower, limited by count and by bytes.
 #[derive(Debug)]
 struct InflightAppends {
+    /// The number of appends at which the window is full.
     count_max: usize,
+    /// The payload size at which the window is full. The newest append may exceed it.
     bytes_max: usize,
+    /// The total payload size of `appends`.
     bytes: usize,
-    /// The last index and the payload bytes of each, in order.
+    /// The last index and the payload size of each append, oldest first.
     appends: VecDeque<(Index, usize)>,
 }
 
@@ -582,11 +658,13 @@ impl InflightAppends {
         self.appends.len() >= self.count_max || self.bytes >= self.bytes_max
     }
 
+    /// Adds an append that ends at index `through`, with `bytes` of payload.
     fn push(&mut self, through: Index, bytes: usize) {
         self.bytes += bytes;
         self.appends.push_back((through, bytes));
     }
 
+    /// Removes the appends that end at or below `matched`.
     fn acknowledge(&mut self, matched: Index) {
         while let Some((_, bytes)) = self.appends.front().filter(|(through, _)| *through <= matched) {
             self.bytes -= bytes;
@@ -599,8 +677,11 @@ impl InflightAppends {
         self.bytes = 0;
     }
 
+    /// Panics if the window exceeds its limits, or if its byte count or order is wrong.
     fn check_invariants(&self) {
         assert!(self.appends.len() <= self.count_max, "window of {}: {:?}", self.count_max, self.appends);
+
+        // Only the newest append may take the window beyond its byte limit.
         let before = self.appends.back().map_or(0, |(_, bytes)| self.bytes - bytes);
         assert!(
             before < self.bytes_max || before == 0,
@@ -608,6 +689,7 @@ impl InflightAppends {
             self.bytes_max,
             self.appends
         );
+
         assert_eq!(self.bytes, self.appends.iter().map(|(_, bytes)| bytes).sum::<usize>(), "window bytes");
         assert!(self.appends.iter().is_sorted(), "window out of order: {:?}", self.appends);
     }

@@ -1,63 +1,79 @@
 //! Linearizable reads that wait for a quorum to confirm the leader (ReadIndex, thesis 6.4).
 //!
-//! One round of heartbeats confirms every read that had arrived when the round began. Reads that arrive while it runs go into the
-//! next round. Rounds count from 1 within a leader's term. A response carries the newest round that its sender has seen, and
-//! confirms that round and all earlier ones.
+//! A leader may have been replaced without knowing it, and its map would then be stale. So before a read is answered, a
+//! quorum must respond to heartbeats that were sent after the read arrived.
+//!
+//! Reads share these heartbeats in *rounds*, which are numbered from 1 within a leader's term:
+//!
+//! 1. A new read waits for the next round to begin.
+//! 2. A round begins for all waiting reads, once no other round of reads is running. It notes the current commit index.
+//! 3. Each response carries the round of the heartbeat that it answers, and confirms that round and all earlier rounds.
+//! 4. When a quorum has confirmed the round, its reads may be answered as soon as the noted index is applied.
 
 use raftmap_storage::types::Index;
 
 use crate::raft::ready::ReadId;
 
-/// Limit on pending reads. Further callers are told to retry.
+/// The maximum number of unconfirmed reads. Further callers are told to retry.
 pub(in crate::raft) const PENDING_READS_MAX: usize = 65_536;
 
+/// The reads that a leader has accepted and a quorum has not confirmed yet.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct UnconfirmedReads {
-    /// Reads that arrived after the current round began.
+    /// The reads that wait for the next round to begin.
     waiting: Vec<ReadId>,
-    /// The newest round, running or done; 0 before the first.
+    /// The number of the newest round, running or finished, or 0 before the first round.
     round: u64,
+    /// The round of reads that is waiting for responses, if any.
     running: Option<RunningReadRound>,
 }
 
+/// A round of heartbeats in flight, with the reads that it will confirm.
 #[derive(Debug)]
 struct RunningReadRound {
-    /// The round that began for these reads; at most `UnconfirmedReads::round`.
+    /// The number of this round. It is at most `UnconfirmedReads::round`.
     round: u64,
-    /// The commit index when the round began: at or above the one when each of its reads arrived.
+    /// The commit index when the round began. It covers every write that was acknowledged before any of these reads
+    /// arrived.
     index: Index,
     ids: Vec<ReadId>,
 }
 
 impl UnconfirmedReads {
+    /// Returns the number of reads that are waiting or in the running round.
     pub(in crate::raft) fn len(&self) -> usize {
         self.waiting.len() + self.running.as_ref().map_or(0, |running| running.ids.len())
     }
 
+    /// Queues a read for the next round.
     pub(in crate::raft) fn add(&mut self, id: ReadId) {
         self.waiting.push(id);
     }
 
-    /// The newest round, for every heartbeat to carry.
+    /// Returns the number of the newest round, which every heartbeat carries.
     pub(in crate::raft) fn round(&self) -> u64 {
         self.round
     }
 
-    /// Begins a round that no read waits for. Its heartbeats must be built after this call. It does not delay a running round.
+    /// Begins a round without reads and returns its number, for a caller that wants fresh responses. Its heartbeats
+    /// must be built after this call. It does not delay a running round of reads.
     pub(in crate::raft) fn begin_empty_round(&mut self) -> u64 {
         self.round += 1;
         self.round
     }
 
+    /// Returns whether reads are waiting, and no other round of reads is running.
     pub(in crate::raft) fn can_begin(&self) -> bool {
         self.running.is_none() && !self.waiting.is_empty()
     }
 
-    /// Begins a round if possible. Its heartbeats must be built after this call.
+    /// Begins a round for the waiting reads if possible, and returns whether a round began. Its heartbeats must be
+    /// built after this call.
     pub(in crate::raft) fn try_begin_round(&mut self, committed: Index) -> bool {
         if !self.can_begin() {
             return false;
         }
+
         self.round += 1;
         self.running = Some(RunningReadRound {
             round: self.round,
@@ -67,12 +83,14 @@ impl UnconfirmedReads {
         true
     }
 
-    /// A quorum has confirmed every round up to `round`. Returns the confirmed reads, each with its read index.
+    /// Records that a quorum has confirmed every round up to `round`. Returns the reads that this confirms, each with
+    /// the index that must be applied before the read is answered.
     pub(in crate::raft) fn confirm(&mut self, round: u64) -> Vec<(ReadId, Index)> {
         let Some(running) = self.running.take_if(|running| running.round <= round) else { return Vec::new() };
         running.ids.into_iter().map(|id| (id, running.index)).collect()
     }
 
+    /// Returns whether a round of reads is waiting for responses.
     pub(in crate::raft) fn is_round_in_flight(&self) -> bool {
         self.running.is_some()
     }

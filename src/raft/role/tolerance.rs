@@ -1,13 +1,16 @@
-//! How many more voters may fail: the leader counts them with a round of heartbeats.
+//! Counts how many more voters may fail before the cluster loses its quorum.
 //!
-//! An operator who reads "one voter may fail" may destroy a disk next, so responses from before the check are no evidence. A
-//! voter counts only if it
+//! An operator who reads "one voter may fail" may destroy a disk next, so the answer must not rest on old responses.
+//! The leader therefore sends a new round of heartbeats ([`Raft::start_voter_liveness_check`]), and its caller polls
+//! for the result ([`Raft::tolerance`]). A voter counts only if it
 //!
-//! - has answered a heartbeat that was sent after the check began, with the disk id that the configuration records,
-//! - has not reported a stuck disk in its latest answer, nor a damaged table, and
-//! - has acknowledged everything that was committed when the check began, and the newest configuration.
+//! - has answered a heartbeat that was sent after the check began, from the data directory that the configuration
+//!   records,
+//! - has a working disk according to its latest answer, and is not known to have a damaged map, and
+//! - has acknowledged the newest configuration, and everything that was committed when the check began.
 //!
-//! The leader counts itself by its own disk. A deposed leader gets no such answers from a quorum, and counts 0.
+//! For example, if four of five voters count, one more may fail. The leader counts itself if its own disk works and has
+//! those entries. A deposed leader gets no such answers from a quorum, and so reports 0.
 
 use raftmap_storage::types::{Index, NodeId, Term};
 
@@ -17,16 +20,17 @@ use crate::raft::core::RaftCore;
 use crate::raft::membership::configuration::Incarnation;
 use crate::raft::{Raft, RaftRole, quorum};
 
-/// The longest wait for a voter. Released clients leave a server that has been silent for 300 ms, and would then
-/// never get the leader's answer; the difference is for their round trip.
+/// The longest wait for a voter's answer, in milliseconds. Released clients give up on a server that has been silent
+/// for 300 ms, and the difference allows for their round trip.
 const FAULT_TOLERANCE_REPORT_TIMEOUT_MS: u64 = 200;
 
-/// One count of the voters, begun by [`Raft::start_voter_liveness_check`]. The host keeps it; the leader stores nothing for it.
+/// A count of the voters in progress, begun by [`Raft::start_voter_liveness_check`]. The caller keeps this value, and
+/// the leader stores nothing for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VoterLivenessCheck {
-    /// The leader's term: rounds are numbered within it.
+    /// The leader's term, within which rounds are numbered.
     term: Term,
-    /// Heartbeats of this round and of later ones were sent after the check began.
+    /// The first round of heartbeats that was sent after the check began.
     round: u64,
     /// Everything that was committed when the check began is at or below this index.
     committed: Index,
@@ -34,7 +38,7 @@ pub struct VoterLivenessCheck {
     began: u64,
 }
 
-/// The state of a [`VoterLivenessCheck`].
+/// The result of a [`VoterLivenessCheck`] so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ToleratedVoterFailures {
     /// A voter may still answer or catch up, and the timeout has not passed.
@@ -46,14 +50,18 @@ pub enum ToleratedVoterFailures {
 }
 
 impl Raft {
-    /// Sends a round of heartbeats to count the voters. `None` unless this node leads.
+    /// Sends a round of heartbeats to count the voters. Returns `None` if this node does not lead.
     pub fn start_voter_liveness_check(&mut self) -> Option<VoterLivenessCheck> {
         let RaftRole::Leader(leader) = &mut self.role else { return None };
         let core = &mut self.core;
+
+        // A follower that has reconnected may have lost entries, which only its response to an append shows.
         for peer in leader.peers.values_mut() {
             peer.schedule_append_if_reconnected();
         }
-        // A new leader's commit index may be behind its predecessor's, which is below the no-op (thesis 6.4).
+
+        // A new leader's commit index may lag its predecessor's, but everything that was committed lies below the new
+        // leader's no-op (thesis 6.4).
         let committed = core.committed.max(leader.first);
         Some(VoterLivenessCheck {
             term: core.term(),
@@ -63,17 +71,17 @@ impl Raft {
         })
     }
 
-    /// Whether no tick has passed since `check` began.
+    /// Returns whether no tick has passed since `check` began.
     pub fn is_check_from_this_tick(&self, check: &VoterLivenessCheck) -> bool {
         check.began == self.core.now
     }
 
-    /// The result of `check`. Ask again after further inputs while it is pending.
+    /// Returns the result of `check`. While the result is pending, ask again after further inputs.
     pub fn tolerance(&self, check: &VoterLivenessCheck) -> ToleratedVoterFailures {
         self.tolerance_without(check, &[])
     }
 
-    /// As [`tolerance`](Self::tolerance), if the `damaged` members count as failed.
+    /// Returns the result of `check` like [`tolerance`](Self::tolerance), but counts the `damaged` members as failed.
     pub fn tolerance_without(
         &self,
         check: &VoterLivenessCheck,
@@ -92,6 +100,7 @@ impl Raft {
 }
 
 impl Leader {
+    /// Evaluates `check` against the responses so far, counting the `damaged` members as failed.
     fn tolerance(
         &self,
         core: &RaftCore,
@@ -99,6 +108,7 @@ impl Leader {
         damaged: &[NodeId],
     ) -> ToleratedVoterFailures {
         let (configured_at, configuration) = core.configurations.newest();
+
         // A voter that lacks the newest configuration would need the quorum of an older one to elect a leader.
         let required = check.committed.max(configured_at);
         let counts = |voter: &Incarnation| match self.peers.get(&voter.id) {
@@ -112,6 +122,7 @@ impl Leader {
                 voter.id == core.id() && !core.is_disk_sync_stuck() && core.disk.durable_index() >= required
             }
         };
+
         // A voter that is down or needs a snapshot would delay every answer by the whole timeout.
         let is_expected = |peer: &FollowerProgress| {
             peer.is_recently_active() && !matches!(peer.replication_mode(), ReplicationMode::Snapshot(_))
@@ -124,6 +135,7 @@ impl Leader {
         {
             return ToleratedVoterFailures::Pending;
         }
+
         let counts = |voter: &Incarnation| counts(voter) && !damaged.contains(&voter.id);
         let incoming = spare_voters(configuration.voters(), counts);
         ToleratedVoterFailures::Voters(if configuration.is_joint() {
@@ -134,7 +146,7 @@ impl Leader {
     }
 }
 
-/// How many of the voters that count are not needed for a quorum of `voters`.
+/// Returns by how many the voters for which `counts` is true exceed a majority of `voters`, or 0 if they are too few.
 fn spare_voters(voters: impl Iterator<Item = Incarnation>, counts: impl Fn(&Incarnation) -> bool) -> usize {
     let (all, counted) =
         voters.fold((0, 0), |(all, counted), voter| (all + 1, counted + usize::from(counts(&voter))));

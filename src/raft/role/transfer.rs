@@ -1,10 +1,17 @@
 //! Leadership transfer: the leader picks its successor, so that the cluster need not wait for an election timeout (thesis 3.10).
 //!
-//! The leader refuses proposals, waits until all entries are committed, and then sends `TimeoutNow` to a responsive member that
-//! has the whole log. It keeps leading until another node is elected. A member that does not campaign within a heartbeat interval
-//! may run a version without `TimeoutNow`, so the leader tries another. When all have been tried, the leader gives up.
+//! 1. The leader refuses proposals, and sends heartbeats to learn which voters are alive.
+//! 2. Once all entries are committed, it sends `TimeoutNow` to a live voter that holds the whole log. That voter starts
+//!    an election at once.
+//! 3. A voter that does not campaign within a heartbeat interval may run a release without `TimeoutNow`, so the leader
+//!    asks the next voter.
+//! 4. The leader keeps leading until a new term begins. If it has asked every voter in vain, or an election timeout has
+//!    passed, it gives up and accepts proposals again.
 //!
-//! A voter that does not keep leadership would only cause a second election, so it is asked last.
+//! A voter can *decline leadership*, which means that it transfers leadership whenever it is elected. Such a voter
+//! would only cause a second election, so it is asked last.
+//!
+//! This module keeps track of whom to ask, and when. The `leader` module sends the messages.
 
 use std::collections::BTreeSet;
 
@@ -12,50 +19,58 @@ use raftmap_storage::types::NodeId;
 
 use crate::raft::config::RaftConfig;
 
+/// A leadership transfer in progress.
 #[derive(Debug)]
 pub(in crate::raft) struct LeadershipTransfer {
-    /// The tick at which it began.
+    /// The tick at which the transfer began.
     began: u64,
-    /// The target; `None`: any eligible member.
+    /// The requested successor, or `None` if any eligible voter will do.
     to: Option<NodeId>,
-    /// Voters that have responded since the transfer began. A member with a complete log may be down by now.
+    /// The possible successors that have responded since the transfer began. Earlier responses do not count, because a
+    /// voter may have gone down since.
     alive: BTreeSet<NodeId>,
-    /// Members that were asked to campaign.
+    /// The voters that were asked to campaign.
     asked: BTreeSet<NodeId>,
-    /// The tick at which the latest of them was asked.
+    /// The tick at which a voter was last asked.
     asked_at: u64,
 }
 
 impl LeadershipTransfer {
+    /// Starts a transfer at tick `now` to the voter `to`, or to any voter if `to` is `None`.
     pub(in crate::raft) fn new(now: u64, to: Option<NodeId>) -> Self {
         Self { began: now, to, alive: BTreeSet::new(), asked: BTreeSet::new(), asked_at: 0 }
     }
 
-    /// Whether to give up: every responsive member was asked and had time to campaign, or an election timeout has passed.
+    /// Returns whether to give up, because every live voter was asked and has had time to campaign, or because an
+    /// election timeout has passed.
     pub(in crate::raft) fn should_give_up(&self, now: u64, config: &RaftConfig) -> bool {
         let heartbeat = u64::from(config.heartbeat_ticks);
         let lasted = now.saturating_sub(self.began);
-        // A member whose first response was lost gets the next heartbeat to respond to.
+
+        // Wait for a second heartbeat, in case a voter's first response was lost.
         let all_asked =
             lasted >= 2 * heartbeat && !self.asked.is_empty() && self.alive.is_subset(&self.asked);
         let had_time = now.saturating_sub(self.asked_at) >= heartbeat;
+
         (all_asked && had_time) || lasted >= u64::from(config.election_timeout_min())
     }
 
+    /// Records that a voter is alive. If the transfer has a requested successor, other voters are ignored.
     pub(in crate::raft) fn on_voter_response(&mut self, member: NodeId) {
         if self.to.is_none_or(|to| to == member) {
             self.alive.insert(member);
         }
     }
 
-    /// Whether this member still has precedence over voters that do not keep leadership. It has two heartbeat intervals to respond
-    /// and catch up.
+    /// Returns whether `member` still has precedence over the voters that decline leadership. It has two heartbeat
+    /// intervals to respond and catch up.
     pub(in crate::raft) fn is_still_preferred(&self, member: NodeId, now: u64, config: &RaftConfig) -> bool {
         let is_early = now.saturating_sub(self.began) < 2 * u64::from(config.heartbeat_ticks);
         is_early && self.to.is_none() && !self.asked.contains(&member)
     }
 
-    /// The next member to ask, among those that are able to take over. `None` until the member asked last has had `timeout` ticks.
+    /// Chooses the next voter to ask among those that can take over, and records it as asked. Returns `None` if there
+    /// is no such voter, or if the previous voter has not had `timeout` ticks yet.
     pub(in crate::raft) fn next_transfer_target(
         &mut self,
         now: u64,
@@ -66,8 +81,11 @@ impl LeadershipTransfer {
         if !self.asked.is_empty() && now.saturating_sub(self.asked_at) < u64::from(timeout) {
             return None;
         }
+
+        // `false` sorts first, so a voter that declines leadership is the last choice.
         let able = self.alive.difference(&self.asked).copied().filter(|member| is_able(*member));
         let next = able.min_by_key(|member| has_no_lead(*member))?;
+
         self.asked.insert(next);
         self.asked_at = now;
         Some(next)

@@ -1,6 +1,18 @@
-//! Greetings detect stale data directories. Whenever two members connect, each sends the other a `GreetingRequest`, and gets a `Greeting`
-//! with what the peer remembers of the caller's data directory. A node that has less than the peer remembers runs from a stale
-//! copy or has lost data, and stops participating.
+//! The exchange of greetings, by which a node finds out whether its data directory is stale.
+//!
+//! Raft assumes that a node never forgets a vote or an acknowledged entry. A directory that was restored from an old
+//! copy breaks that assumption, and only the node's peers can notice. So whenever two members connect:
+//!
+//! 1. Each sends the other a `GreetingRequest` ([`Raft::on_peer_connected`]), and ignores the peer's other messages
+//!    until it has the answer.
+//! 2. The peer answers with a [`Greeting`], which says what it [remembers](super::remembered) of the requester's
+//!    directory ([`Raft::send_greeting`]).
+//! 3. The requester compares that with what it has ([`Raft::on_startup_check_reply`]). If it has less, it tells the
+//!    surrounding code to stop the node.
+//!
+//! After a restart, a node also waits for the greetings of all voters before it takes part in Raft. That is the
+//! *startup check*, whose rules are in [`wait`](super::wait). A *run* is one process of a node, from its start to its
+//! exit. An [`Incarnation`] is a node id together with the id of one data directory.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,25 +37,27 @@ pub struct Greeting {
     pub last: Position,
     /// The incoming and outgoing voters in the sender's newest configuration.
     pub voters: Vec<Incarnation>,
-    /// What the sender remembers of the caller's data directory. Set only if the cluster version allows rebuilding it.
+    /// What the sender remembers of the requester's data directory. Set only if the cluster version allows a stale
+    /// directory to be rebuilt.
     pub known: Option<RememberedPeerProgress>,
 }
 
-/// A core's state for receiving and sending greetings.
+/// A node's state for sending and receiving greetings.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct StartupCheckState {
     /// This run's startup check, for as long as it restricts the node.
     startup_check: Option<StartupCheck>,
-    /// In terms up to this one, the node may have cast a vote that its data directory has lost.
+    /// The highest term in which this node may have cast a vote that its data directory has lost.
     lost_votes_through: Term,
-    /// Peers that were sent a `GreetingRequest` and have not responded yet; a subset of the peers met.
+    /// The peers that were sent a `GreetingRequest` and have not responded yet.
     called: BTreeSet<NodeId>,
     /// What this node remembers of its peers' data directories.
     pub(in crate::raft) others: RememberedPeers,
 }
 
 impl RaftCore {
-    /// Skips the check if this node is limited to protocol 1, which has no greetings, has an empty log, or is the only voter.
+    /// Starts the startup check. The check is skipped if this node is limited to protocol 1, which has no greetings, if
+    /// its log is empty, or if there is no other voter.
     pub(in crate::raft) fn begin_startup_check(&mut self) {
         let asks = self.config.max_protocol.has_dynamic_membership()
             && self.is_bootstrapped()
@@ -51,22 +65,25 @@ impl RaftCore {
         self.greetings.startup_check = asks.then(|| StartupCheck::new(self.config.startup_check_timeout()));
     }
 
-    /// Whether the startup check is still waiting for greetings. Until it ends, the node ignores all other Raft messages.
+    /// Returns whether the startup check is still waiting for greetings. Until it ends, the node ignores all other Raft
+    /// messages.
     pub(in crate::raft) fn is_in_startup_check(&self) -> bool {
         self.greetings.startup_check.as_ref().is_some_and(|call| call.is_open)
     }
 
-    /// Whether a log that ends in `last` has every entry that this node may have lost.
+    /// Returns whether a log that ends in `last` has every entry that this node may have lost. Always true once the
+    /// startup check no longer restricts the node.
     pub(in crate::raft) fn covers_longest_log(&self, last: Position) -> bool {
         self.greetings.startup_check.as_ref().is_none_or(|call| call.covers_longest_log(last))
     }
 
-    /// Whether this node can be sure of how it voted in its current term.
+    /// Returns whether this node can be sure of how it voted in its current term.
     pub(in crate::raft) fn is_vote_certain(&self) -> bool {
         self.term() > self.greetings.lost_votes_through
     }
 
-    /// Lifts the startup check's restriction once this log matches the leader's up to `commit`, an entry of the current term.
+    /// Lifts the startup check's restriction on votes if this log, which matches the leader's up to `matched`, holds
+    /// every committed entry. The leader's `commit` index shows that only if it points to an entry of the current term.
     pub(in crate::raft) fn maybe_lift_vote_restriction(&mut self, matched: Index, commit: Index) {
         if self.greetings.startup_check.is_some()
             && commit <= matched
@@ -76,7 +93,8 @@ impl RaftCore {
         }
     }
 
-    /// The commit index to put in heartbeats. Followers remember it as held by this node, so it must be durable here.
+    /// Returns the commit index to put in heartbeats. Followers remember that index as held by this node, so it is
+    /// capped at what is durable here.
     pub(in crate::raft) fn durable_commit_index(&self, committed: Index) -> Index {
         if self.config.max_protocol.has_dynamic_membership() {
             committed.min(self.disk.durable_index())
@@ -85,14 +103,16 @@ impl RaftCore {
         }
     }
 
-    /// Remembers the commit index of a leader's heartbeat. Not at cluster version 1, where it may not be durable on the leader.
+    /// Remembers that `leader` holds the log up to `commit`, the commit index in its heartbeat. Does nothing at cluster
+    /// version 1, where that index may not be durable on the leader.
     pub(in crate::raft) fn remember_leader_log(&mut self, leader: Incarnation, commit: Index) {
         if self.configurations.newest_irrevocable(self.committed).cluster_version.has_dynamic_membership() {
             self.states_with_record(leader).record_peer_leader_commit(leader, commit);
         }
     }
 
-    /// Adds a record for `incarnation` if there is none: a node whose log was empty when it connected never sent a `GreetingRequest`.
+    /// Returns the remembered peers, after adding a record for `incarnation` if there is none. A record can be missing
+    /// because a node whose log was empty when it connected never sent a `GreetingRequest`.
     fn states_with_record(&mut self, incarnation: Incarnation) -> &mut RememberedPeers {
         let others = &mut self.greetings.others;
         let configuration = self.configurations.newest().1;
@@ -104,43 +124,50 @@ impl RaftCore {
         others
     }
 
-    /// Whether a peer's greeting is outstanding. Its other messages are ignored until the greeting arrives.
+    /// Returns whether a peer's greeting is outstanding. The peer's other messages are ignored until the greeting
+    /// arrives.
     pub(in crate::raft) fn awaits_startup_check_reply(&self, from: NodeId) -> bool {
         self.greetings.called.contains(&from)
     }
 
+    /// Sends a `GreetingRequest` to a peer, and records that its greeting is outstanding.
     fn send_startup_check_request(&mut self, other: NodeId) {
         self.greetings.called.insert(other);
         self.send(other, MessageBody::GreetingRequest { start: self.config.start });
     }
 
-    /// Whether a node's protocol version supports greetings.
+    /// Returns whether a node's protocol version supports greetings. A node that has not connected yet is assumed to
+    /// support them.
     fn supports_greetings(&self, id: NodeId) -> bool {
         self.hellos.get(&id).is_none_or(|hellos| hellos.max_protocol.has_dynamic_membership())
     }
 }
 
 impl Raft {
-    /// Records a hello from `incarnation`, which is connected from `address` and supports protocol versions up to `max_protocol`.
-    /// No configuration has disk ids until all voters support version 2.
+    /// Records that `incarnation` has connected from `address`, and supports protocol versions up to `max_protocol`.
+    /// Asks the peer for its greeting.
     ///
-    /// No [`MessageBody::GreetingRequest`] of an earlier connection may be stepped after this. On a full disk the boot counter cannot be
-    /// raised, so a dead process's call would be mistaken for a clone's, and the running member would be rebuilt needlessly.
+    /// After this call, the caller must not pass in a [`MessageBody::GreetingRequest`] from an earlier connection. On a
+    /// full disk a node cannot raise its count of starts, so the request of a dead process would be mistaken for that
+    /// of a running copy, and the live member would be rebuilt needlessly.
     pub fn on_peer_connected(
         &mut self,
         incarnation: Incarnation,
         max_protocol: Version,
         address: SocketAddr,
     ) {
+        // Save what the peer acknowledged on its old connection. It may have restarted with less.
         self.remember_progress();
         if let RaftRole::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&incarnation.id)
         {
             peer.reconnected = true;
         }
+
         let core = &mut self.core;
         core.record_hello(incarnation, max_protocol, address);
         core.greetings.others.on_connected(incarnation);
+
         if core.config.max_protocol.has_dynamic_membership()
             && core.is_bootstrapped()
             && core.hellos.contains_key(&incarnation.id)
@@ -150,14 +177,16 @@ impl Raft {
         }
     }
 
-    /// Whether the startup check is still waiting for voters' greetings.
+    /// Returns whether the startup check is still waiting for voters' greetings.
     pub fn is_in_startup_check(&self) -> bool {
         self.core.is_in_startup_check()
     }
 
-    /// Responds to a `GreetingRequest` from the run `start` of `from`.
+    /// Responds to a `GreetingRequest` that the run `start` of the peer `from` has sent.
     pub(in crate::raft) fn send_greeting(&mut self, from: Incarnation, start: NodeRunId) {
         self.remember_progress();
+
+        // At cluster version 1 a stale directory cannot be rebuilt, so the peer is told nothing about it.
         let core = &mut self.core;
         let can_be_filled =
             core.configurations.newest_irrevocable(core.committed).cluster_version.has_dynamic_membership();
@@ -165,26 +194,33 @@ impl Raft {
             if can_be_filled { core.greetings.others.remembered_progress_for_run(from, start) } else { None };
         let configuration = core.configurations.newest().1;
         core.greetings.others.on_startup_check_request(from, start, |id| configuration.disk_of(id).is_some());
+
         let voters = configuration.voters().chain(configuration.outgoing()).collect();
         let greeting = Greeting { to: start, last: core.log.last(), voters, known };
         core.send(from.id, MessageBody::Greeting(Box::new(greeting)));
-        // At cluster version 1 the leader keeps the progress, because nothing else would detect a follower's data loss.
+
+        // The peer must show again what it holds. At cluster version 1 the leader keeps the progress instead, because
+        // nothing else would detect a follower's data loss.
         if can_be_filled && let RaftRole::Leader(leader) = &mut self.role {
             leader.reset_progress(core, from);
         }
     }
 
-    /// Copies the followers' progress into the memories, which outlast this leader's term.
+    /// Copies a leader's knowledge of its followers into the remembered peers, which outlast its term. Does nothing in
+    /// other roles.
     pub(in crate::raft) fn remember_progress(&mut self) {
         let RaftRole::Leader(leader) = &self.role else { return };
         let term = self.core.term();
         let committed = self.core.committed;
+
+        // Remember only committed entries, because a later leader may rightly overwrite the others.
         for (incarnation, held) in leader.acknowledged_indexes() {
             self.core.states_with_record(incarnation).on_response(incarnation, term, held.min(committed));
         }
     }
 
-    /// Handles the response to our `GreetingRequest`.
+    /// Handles the greeting that the peer `by`, which is in `term`, has sent in response to this node's
+    /// `GreetingRequest`.
     pub(in crate::raft) fn on_startup_check_reply(
         &mut self,
         by: Incarnation,
@@ -196,6 +232,8 @@ impl Raft {
             return; // addressed to another run of this node
         }
         core.greetings.called.remove(&by.id);
+
+        // Compare what the peer remembers with what this node's data directory has.
         let shown =
             ReportedDirectoryState { term: core.term(), vote: core.hard_state.vote, last: core.log.last() };
         if let Some(loss) = greeting.known.and_then(|known| known.find_loss(by.id, shown)) {
@@ -203,13 +241,14 @@ impl Raft {
             core.ready.forgot = Some(StaleDirectoryReport { by: by.id, loss });
             return;
         }
+
         if let Some(call) = &mut core.greetings.startup_check {
             call.on_greeting(by, term, greeting.last, &greeting.voters);
         }
         self.maybe_end_startup_wait();
     }
 
-    /// Repeats unanswered calls and expires the startup check. Called once per tick.
+    /// Repeats unanswered greeting requests, and handles the timeouts of the startup check. Called once per tick.
     pub(in crate::raft) fn tick_startup_check(&mut self) {
         let core = &mut self.core;
         if core.now.is_multiple_of(u64::from(core.config.heartbeat_ticks)) {
@@ -217,7 +256,10 @@ impl Raft {
                 core.send_startup_check_request(other);
             }
         }
+
         self.maybe_end_startup_wait();
+
+        // After the wait, the restriction on votes expires once the node has been without a leader for too long.
         let is_led = self.soft_state().leader.is_some();
         let core = &mut self.core;
         let now = core.now;
@@ -231,7 +273,8 @@ impl Raft {
         }
     }
 
-    /// Ends the wait if every voter has sent its greeting or the timeout has passed. The node then takes part in Raft.
+    /// Ends the wait if every voter has sent its greeting, or if the timeout has passed. The node then takes part in
+    /// Raft.
     fn maybe_end_startup_wait(&mut self) {
         let core = &mut self.core;
         let Some(call) = core.greetings.startup_check.as_ref().filter(|call| call.is_open) else { return };
@@ -242,12 +285,15 @@ impl Raft {
         {
             return;
         }
+
         let highest = call.term;
         let until = core.now + core.config.vote_restriction_timeout();
         if let Some(call) = &mut core.greetings.startup_check {
             call.is_open = false;
             call.until = until;
         }
+
+        // This node may have voted in any term that a peer has reached.
         core.greetings.lost_votes_through = highest;
         if highest > core.term() {
             self.apply_role_transition(RoleTransition::Follow { term: highest, leader: None });

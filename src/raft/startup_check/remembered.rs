@@ -1,6 +1,15 @@
-//! What a running node remembers of its peers' data directories, to tell each peer when it restarts.
+//! What a running node remembers of its peers' data directories, so that it can tell a restarted peer that its
+//! directory is stale.
 //!
-//! The peer had made all of it durable before reporting it, and none of it is ever undone, so an intact directory still has it.
+//! A node remembers a peer's term, its vote for this node, and the committed entries that it holds. The peer made all
+//! of that durable before reporting it, and none of it is ever undone, so an intact directory still has it. For
+//! example, a peer that acknowledged committed entry 90 and restarts with a log that ends at 80 has lost data.
+//!
+//! A node also remembers which *run* (one process, from start to exit) of the peer last took part in Raft. That reveals
+//! two processes that run from a directory and its copy.
+//!
+//! The records exist only in memory, and each belongs to an [`Incarnation`]: a node id together with the id of one data
+//! directory. They reach the peer in a [greeting](super::greeting).
 
 use std::collections::BTreeMap;
 
@@ -9,32 +18,33 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::membership::configuration::{Incarnation, MEMBERS_MAX};
 
-/// Identifies one run of a node from its data directory.
+/// Identifies one run of a node: a single process that was started from the node's data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRunId {
     /// The boot counter: how many times the node has been started from this directory.
     pub count: u64,
-    /// Drawn at random, because a copy of the directory has the same boot counter.
+    /// A random number, which tells apart runs from a directory and from its copy, whose boot counters may be equal.
     pub mark: u16,
 }
 
 /// What a node remembers of a peer's data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RememberedPeerProgress {
-    /// A later run than the caller has taken part in the cluster.
+    /// Whether the run that asks has been superseded: a later run from the same directory, or from a copy, has taken
+    /// part in the cluster.
     pub followed: bool,
     /// The highest term in which the peer responded.
     pub term: Term,
     /// The latest term in which the peer voted for the remembering node.
     pub voted: Term,
-    /// The highest committed index that the peer acknowledged, or announced as leader.
+    /// The highest committed index that the peer has acknowledged, or announced as leader.
     pub held: Index,
 }
 
-/// What a data directory lacks although a peer remembers it. The directory is a stale copy, or has lost data.
+/// State that a data directory lacks although a peer remembers it. The directory is a stale copy, or has lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DetectedDataLoss {
-    /// Two processes run from a directory and its copy. The later one stays.
+    /// Two processes run from a directory and its copy. The other process is the later one, and keeps running.
     #[error("another process has since taken part in the cluster from a copy of this data directory")]
     Followed,
     /// Committed entries are missing.
@@ -42,7 +52,7 @@ pub enum DetectedDataLoss {
     Entries {
         /// The highest index that the node acknowledged.
         held: Index,
-        /// The last index of its log.
+        /// The last index of the node's log.
         last: Index,
     },
     /// A term is missing, with any vote in it.
@@ -50,28 +60,31 @@ pub enum DetectedDataLoss {
     Term {
         /// The term in which the node responded.
         had: Term,
-        /// The term in its data directory.
+        /// The term in the node's data directory.
         has: Term,
     },
     /// A vote is missing.
     #[error("the node had voted in term {term}, but has no record of that vote")]
     Vote {
-        /// The term.
+        /// The term in which the node had voted.
         term: Term,
     },
 }
 
-/// The state that a data directory actually has.
+/// The state that a node's data directory actually has, for comparison with what a peer remembers.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct ReportedDirectoryState {
+    /// The node's current term.
     pub(in crate::raft) term: Term,
     /// The vote cast in that term.
     pub(in crate::raft) vote: Option<NodeId>,
+    /// The last entry of the node's log.
     pub(in crate::raft) last: Position,
 }
 
 impl RememberedPeerProgress {
-    /// What `shown` lacks of what node `by` remembers.
+    /// Compares these memories of node `by` with the directory's actual state, `shown`. Returns the first loss found,
+    /// or `None` if the directory has everything.
     pub(in crate::raft) fn find_loss(
         &self,
         by: NodeId,
@@ -92,24 +105,28 @@ impl RememberedPeerProgress {
     }
 }
 
-/// What this node remembers of each peer's data directory.
+/// What this node remembers of each peer's data directory, by node id.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct RememberedPeers(BTreeMap<NodeId, RememberedPeer>);
 
+/// The record of one peer's data directory, and of the runs that were started from it.
 #[derive(Debug)]
 struct RememberedPeer {
+    /// The id of the data directory.
     disk: DiskId,
-    /// The run that sent a `GreetingRequest` on the newest connection.
+    /// The run that sent a `GreetingRequest` on the newest connection, if any has.
     calls: Option<NodeRunId>,
-    /// The peer's latest process that went past its startup check and took part in Raft.
+    /// The peer's latest run that passed its startup check and took part in Raft.
     took_part: Option<NodeRunId>,
-    /// The process that did so before that one.
+    /// The run that took part before the latest run did.
     before: Option<NodeRunId>,
+    /// The highest term, vote and index that the peer has reported from this directory.
     known: RememberedPeerProgress,
 }
 
 impl RememberedPeers {
-    /// Records a `GreetingRequest`. When the table is full, only the nodes for which `is_member` is true are kept.
+    /// Records a `GreetingRequest` from the run `start` of a peer. If the table is full, the nodes for which
+    /// `is_member` is false are forgotten first.
     pub(in crate::raft) fn on_startup_check_request(
         &mut self,
         from: Incarnation,
@@ -119,6 +136,8 @@ impl RememberedPeers {
         if self.0.len() >= MEMBERS_MAX && !self.0.contains_key(&from.id) {
             self.0.retain(|id, _| is_member(*id));
         }
+
+        // A new data directory starts with an empty record.
         let new = || RememberedPeer {
             disk: from.disk,
             calls: None,
@@ -130,11 +149,12 @@ impl RememberedPeers {
         if hellos.disk != from.disk {
             *hellos = new();
         }
+
         hellos.calls = Some(start);
     }
 
-    /// Records a new connection, perhaps from another process. Its responses may arrive before its `GreetingRequest`, and must not be
-    /// attributed to a copy that called earlier.
+    /// Records a new connection, which may come from another process. That process's responses may arrive before its
+    /// `GreetingRequest`, and must not be attributed to the run on the previous connection.
     pub(in crate::raft) fn on_connected(&mut self, incarnation: Incarnation) {
         if let Some(hellos) = self.0.get_mut(&incarnation.id).filter(|hellos| hellos.disk == incarnation.disk)
         {
@@ -142,7 +162,7 @@ impl RememberedPeers {
         }
     }
 
-    /// Whether there is a record of this incarnation.
+    /// Returns whether there is a record of this incarnation.
     pub(in crate::raft) fn has_record_of(&self, incarnation: Incarnation) -> bool {
         self.0.get(&incarnation.id).is_some_and(|hellos| hellos.disk == incarnation.disk)
     }
@@ -170,27 +190,34 @@ impl RememberedPeers {
         }
     }
 
+    /// Raises the peer's record to the values in `update`, and notes that the connected run has taken part in Raft.
+    /// Does nothing if there is no record of this incarnation.
     fn merge_remembered_progress(&mut self, from: Incarnation, update: RememberedPeerProgress) {
         let Some(hellos) = self.0.get_mut(&from.id).filter(|hellos| hellos.disk == from.disk) else { return };
+
+        // The connected run becomes the latest run, unless a run with a higher boot counter has already taken part.
         if let Some(calls) = hellos.calls
             && hellos.took_part.is_none_or(|last| last != calls && last.count <= calls.count)
         {
             hellos.before = hellos.took_part.replace(calls);
         }
+
         let known = &mut hellos.known;
         known.term = known.term.max(update.term);
         known.voted = known.voted.max(update.voted);
         known.held = known.held.max(update.held);
     }
 
-    /// What to tell the run `start` of this incarnation.
+    /// Returns what to tell the run `start` of this incarnation, or `None` if there is no record of the incarnation.
     pub(in crate::raft) fn remembered_progress_for_run(
         &self,
         incarnation: Incarnation,
         start: NodeRunId,
     ) -> Option<RememberedPeerProgress> {
         let hellos = self.0.get(&incarnation.id).filter(|hellos| hellos.disk == incarnation.disk)?;
-        // With equal boot counters, a run that returns after another has taken part shows that there are two processes.
+
+        // Boot counters may be equal. A run that returns after another run has taken part then shows that there are two
+        // processes.
         let is_back = hellos.before == Some(start) && hellos.took_part != Some(start);
         let followed = is_back || hellos.took_part.is_some_and(|last| last.count > start.count);
         Some(RememberedPeerProgress { followed, ..hellos.known })

@@ -1,12 +1,18 @@
-//! The restrictions on a restarted node. Its data directory may have lost data or be a stale copy, which only its peers can tell.
+//! The restrictions on a restarted node, whose data directory may have lost data or be a stale copy.
 //!
-//! 1. Until every voter has greeted it, the node does not vote, campaign or respond to a leader. It waits for a voter that is
-//!    down no longer than [`Config::startup_check_timeout`](crate::raft::config::RaftConfig::startup_check_timeout).
-//! 2. The node adopts the highest term of any greeting, and casts no vote in that term: it may have voted already.
-//! 3. The node neither votes nor campaigns for a log that is less up to date than the longest log in any greeting, until it holds
-//!    all that a leader has committed in that leader's term: the entries that it lost may survive on that one voter alone. That
-//!    voter may have died since, so without a leader this restriction expires after
-//!    [`Config::vote_restriction_timeout`](crate::raft::config::RaftConfig::vote_restriction_timeout).
+//! Only the node's peers can tell, and each does so in a [greeting](super::greeting). A peer may have restarted too and
+//! remember nothing, so the node also takes these precautions:
+//!
+//! 1. Until every voter has greeted it, the node does not vote, campaign or respond to a leader. It waits for a voter
+//!    that is down no longer than `RaftConfig::startup_check_timeout`.
+//! 2. The node adopts the highest term of any greeting. It casts no vote in that term, because it may have voted
+//!    already.
+//! 3. The node does not vote or campaign for a log that is behind the *longest log*, the most up-to-date log in any
+//!    greeting. The entries that the node has lost may survive only in that log.
+//!
+//! The third restriction ends once the node holds everything that a leader has committed in its own term. The voter
+//! with the longest log may have died, so without a leader the restriction also expires, after
+//! `RaftConfig::vote_restriction_timeout`.
 
 use std::collections::BTreeSet;
 
@@ -19,19 +25,21 @@ use crate::raft::membership::configuration::{Configuration, Incarnation, WILDCAR
 pub(in crate::raft) struct StartupCheck {
     /// The peers whose greetings have arrived.
     greeted: BTreeSet<Incarnation>,
-    /// The voters in those peers' configurations: ours may be outdated.
+    /// The voters in those peers' configurations. This node's own configuration may be outdated.
     voters: BTreeSet<Incarnation>,
-    /// The highest term of a greeting.
+    /// The highest term of any greeting.
     pub(in crate::raft) term: Term,
-    /// The last entry of the longest log.
+    /// The last entry of the most up-to-date log in any greeting.
     longest: Position,
     /// Whether the check is still waiting for voters.
     pub(in crate::raft) is_open: bool,
-    /// The tick at which the wait ends or, after that, the result expires.
+    /// While the check is waiting, the tick at which the wait ends. Afterwards, the tick at which the restriction on
+    /// votes expires.
     pub(in crate::raft) until: u64,
 }
 
 impl StartupCheck {
+    /// Starts a check that waits for greetings until tick `until` at the latest.
     pub(in crate::raft) fn new(until: u64) -> Self {
         Self {
             greeted: BTreeSet::new(),
@@ -43,7 +51,8 @@ impl StartupCheck {
         }
     }
 
-    /// Records a greeting from a node in `term`, whose log ends in `last` and whose newest configuration has `voters`.
+    /// Records a greeting from the peer `by`, which is in `term`, whose log ends in `last`, and whose newest
+    /// configuration has `voters`.
     pub(in crate::raft) fn on_greeting(
         &mut self,
         by: Incarnation,
@@ -59,8 +68,8 @@ impl StartupCheck {
         }
     }
 
-    /// Whether a greeting is outstanding from a voter of our newest configuration or a peer's. `greets`: whether a node supports
-    /// greetings.
+    /// Returns whether a greeting is still missing from any voter of `configuration`, or of a peer's configuration.
+    /// `own` is this node, and `greets` says whether a node supports greetings.
     pub(in crate::raft) fn has_outstanding_greeting(
         &self,
         own: Incarnation,
@@ -77,13 +86,13 @@ impl StartupCheck {
             .any(|voter| !self.greeted.iter().any(|incarnation| is(voter, incarnation)))
     }
 
-    /// Whether a log that ends in `last` is at least as up to date as the longest one.
+    /// Returns whether a log that ends in `last` is at least as up to date as every log in the greetings.
     pub(in crate::raft) fn covers_longest_log(&self, last: Position) -> bool {
         log_rank(last) >= log_rank(self.longest)
     }
 }
 
-/// The key by which elections compare logs (Raft paper 5.4.1).
+/// Returns the key by which elections compare logs: the last entry's term, then its index (Raft paper 5.4.1).
 fn log_rank(last: Position) -> (Term, Index) {
     (last.term, last.index)
 }

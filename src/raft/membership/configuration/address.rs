@@ -1,4 +1,7 @@
-//! The network address of a node, in text form.
+//! The address at which a member can be reached, as the cluster configuration stores it.
+//!
+//! An address stays in text form, because it may contain a host name. Parsing checks only the syntax, and never
+//! resolves the name.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -8,9 +11,11 @@ use raftmap_process::error::{apply, debug_with_message};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
+/// The maximum length of an address, in bytes. A configuration encodes the length in a single byte.
 const ADDRESS_BYTES_MAX: usize = 255;
 
-/// `host:port` or `ip:port`. A host name is resolved before each dial, because it may move to another machine.
+/// A network address of the form `host:port` or `ip:port`. A host name is resolved before each connection attempt,
+/// because the name may move to another machine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(transparent)]
 pub struct Address(String);
@@ -20,7 +25,7 @@ pub struct Address(String);
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AddressError {
-    /// The text is too long; holds its length in bytes.
+    /// The text is too long. Holds its length in bytes.
     #[error("an address of {0} bytes: at most {ADDRESS_BYTES_MAX} are supported")]
     Long(usize),
     /// The host is missing or invalid.
@@ -32,12 +37,13 @@ pub enum AddressError {
 }
 
 impl Address {
-    /// The address as it was written.
+    /// Returns the address as it was written.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Parses an address that a member wrote. Also accepts listen addresses that cannot be dialed, such as port 0.
+    /// Parses an address that a member has stored or sent. Unlike `from_str`, this also accepts listen addresses that
+    /// cannot be dialed, such as those with port 0.
     pub(crate) fn parse_stored(text: &str) -> Result<Self, AddressError> {
         match text.parse::<SocketAddr>() {
             Ok(_) => Ok(Self(text.into())),
@@ -45,17 +51,18 @@ impl Address {
         }
     }
 
-    /// The socket address, unless the host is a name.
+    /// Returns the socket address, or `None` if the host is a name.
     pub fn socket(&self) -> Option<SocketAddr> {
         self.0.parse().ok()
     }
 
-    /// The port after the last colon, which parsing has checked.
+    /// Returns the port, which parsing has already validated.
     pub(crate) fn port(&self) -> u16 {
         self.0.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or_default()
     }
 
-    /// Whether the address leads each machine to itself.
+    /// Returns whether the host is a loopback address or `localhost`, which other machines cannot use to reach the
+    /// node.
     pub(crate) fn is_loopback(&self) -> bool {
         let is_localhost = || self.0.rsplit_once(':').is_some_and(|(host, _)| host == "localhost");
         self.socket().map_or_else(is_localhost, |socket| socket.ip().to_canonical().is_loopback())
@@ -77,6 +84,8 @@ impl FromStr for Address {
             return Err(AddressError::Long(text.len()));
         }
         let (host, port) = text.rsplit_once(':').ok_or(AddressError::Port)?;
+
+        // A host that contains a colon must be an IPv6 address in brackets.
         let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
         let is_host = match host.contains(':') {
             true => text.parse::<SocketAddr>().is_ok(),
@@ -85,6 +94,8 @@ impl FromStr for Address {
         if !is_host {
             return Err(AddressError::Host);
         }
+
+        // Check the digits separately, because `parse` also accepts a leading plus sign.
         let is_port =
             port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|port| port > 0);
         if is_port { Ok(Self(text.into())) } else { Err(AddressError::Port) }

@@ -1,20 +1,24 @@
-//! The encoding of a configuration, in log entries and snapshots. Integers are little-endian; ids and keys are ascending.
+//! The binary encoding of a cluster [`Configuration`], as log entries and snapshots store it.
 //!
-//! | part                                   | bytes                                                       |
-//! |----------------------------------------|-------------------------------------------------------------|
-//! | kind, format version                   | 3; 1, or 2 if there is a quota                              |
-//! | cluster version, restore epoch, origin | 2, 4, 32                                                    |
-//! | members                                | count (2); the fields below for each                        |
-//! | … id, role                             | 8, 1 (1 voter, 2 learner, 3 joining)                        |
-//! | … member to replace, disk id           | 8 (0: none), 16                                             |
-//! | … address                              | its length (1), its text                                    |
-//! | outgoing voters                        | count (2); for each its id (8), and if it is not a member:  |
-//! | … disk id, address                     | 16; its length (1), its text                                |
-//! | closed ids                             | count (2); 8 each                                           |
-//! | revoked keys                           | count (2); 32 each                                          |
-//! | quota                                  | 8, only in format version 2                                 |
+//! The encoding is canonical: equal configurations have equal bytes, and the decoder accepts only what the encoder
+//! writes. Both directions also validate the configuration, so an invalid configuration can neither enter a log nor be
+//! read from one.
 //!
-//! Nothing follows. Equal configurations have equal bytes.
+//! The fields appear in the order below, with nothing after them. Integers are little-endian, and every list is sorted
+//! by id or key.
+//!
+//! | part                          | fields, with their sizes in bytes                                      |
+//! |-------------------------------|------------------------------------------------------------------------|
+//! | header                        | entry kind (1), format version (1)                                     |
+//! | cluster                       | cluster version (2), restore epoch (4), origin (32)                    |
+//! | members                       | count (2), then for each: id (8), role (1), id to replace (8), record  |
+//! | outgoing voters               | count (2), then for each: id (8), and a record unless it is a member   |
+//! | ids of removed nodes          | count (2), then 8 each                                                 |
+//! | keys of revoked certificates  | count (2), then 32 each                                                |
+//! | quota                         | 8, only in format version 2                                            |
+//!
+//! A *record* consists of the id of the node's data directory (16), the length of its address (1), and the address as
+//! text. The id to replace is 0 unless a joining member replaces a voter.
 
 use std::collections::BTreeMap;
 
@@ -25,11 +29,14 @@ use super::{Address, BAN_LIST_MAX, Configuration, MEMBERS_MAX, Member, Role, WIL
 use crate::raft::Version;
 use crate::raft::entry::CONFIGURATION;
 
+/// The format version of a configuration without a quota, which releases that know no quota can read too.
 const FORMAT_VERSION_WITHOUT_QUOTA: u8 = 1;
+/// The newest format version, which adds the quota. It is written only if a quota is set.
 const CONFIGURATION_FORMAT_VERSION: u8 = 2;
-/// Bytes of the largest configuration, with room to spare.
+/// An upper bound on the size of an encoded configuration, in bytes.
 pub const CONFIGURATION_BYTES_MAX: usize = 32 * 1024;
 
+// The byte that encodes each role.
 const VOTER_ROLE_TAG: u8 = 1;
 const LEARNER_ROLE_TAG: u8 = 2;
 const JOINING_ROLE_TAG: u8 = 3;
@@ -37,12 +44,12 @@ const JOINING_ROLE_TAG: u8 = 3;
 /// Why a configuration cannot be decoded or encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigurationError {
-    /// A later version wrote it.
+    /// The configuration has an unknown format version, so a later release has written it.
     #[error(
         "the cluster configuration has format {0}, and this node reads format {CONFIGURATION_FORMAT_VERSION}: upgrade this node"
     )]
     Version(u8),
-    /// The configuration is invalid in every version.
+    /// The configuration is invalid in every version. Holds the rule that it breaks.
     #[error("the encoded cluster configuration is malformed: {0}")]
     Malformed(&'static str),
 }
@@ -56,6 +63,7 @@ impl Configuration {
     /// If the configuration is invalid.
     pub fn encode(&self) -> Result<Bytes, ConfigurationError> {
         self.check()?;
+
         let mut bytes = BytesMut::new();
         bytes.put_slice(&[
             CONFIGURATION,
@@ -64,6 +72,7 @@ impl Configuration {
         bytes.put_u16_le(self.cluster_version.to_u16());
         bytes.put_u32_le(self.era);
         bytes.put_slice(&self.origin);
+
         put_count(&mut bytes, self.members.len());
         for (id, member) in &self.members {
             let (role, replacing) = match member.role {
@@ -76,6 +85,8 @@ impl Configuration {
             bytes.put_u64_le(replacing.map_or(0, |id| id.0));
             encode_member_record(&mut bytes, member);
         }
+
+        // An outgoing voter that is still a member already has its record above.
         put_count(&mut bytes, self.outgoing.len());
         for (id, voter) in &self.outgoing {
             bytes.put_u64_le(id.0);
@@ -83,21 +94,25 @@ impl Configuration {
                 encode_member_record(&mut bytes, voter);
             }
         }
+
         put_count(&mut bytes, self.closed.len());
         for id in self.closed.iter() {
             bytes.put_u64_le(id.0);
         }
+
         put_count(&mut bytes, self.revoked.len());
         for key in self.revoked.iter() {
             bytes.put_slice(key);
         }
+
         if let Some(quota) = &self.quota {
             bytes.put_u64_le(*quota);
         }
+
         Ok(bytes.freeze())
     }
 
-    /// Decodes a payload.
+    /// Decodes the payload of a configuration entry.
     ///
     /// # Errors
     /// When the bytes are not exactly what [`Self::encode`] writes.
@@ -106,10 +121,12 @@ impl Configuration {
         if input.array()? != [CONFIGURATION] {
             return Err(Malformed("another kind of entry"));
         }
+
         let [version] = input.array()?;
         if !(FORMAT_VERSION_WITHOUT_QUOTA..=CONFIGURATION_FORMAT_VERSION).contains(&version) {
             return Err(ConfigurationError::Version(version));
         }
+
         let cluster_version = Version(u16::from_le_bytes(input.array()?).into());
         let era = u32::from_le_bytes(input.array()?);
         let origin = input.array()?;
@@ -133,6 +150,7 @@ impl Configuration {
                 .then(|| input.array().map(u64::from_le_bytes))
                 .transpose()?,
         };
+
         if !input.0.is_empty() {
             return Err(Malformed("bytes after its end"));
         }
@@ -147,6 +165,8 @@ impl Configuration {
         let is_unchanged = |(id, voter): (&NodeId, &Member)| {
             voter.role == Role::Voter && self.members.get(id).is_none_or(|member| member == voter)
         };
+
+        // Each rule is a condition that must hold, and the message for when it does not.
         let rules = [
             (self.cluster_version.has_dynamic_membership(), "cluster version 1 has only a bootstrap entry"),
             (named().count() <= MEMBERS_MAX, "more nodes than can be members"),
@@ -161,6 +181,7 @@ impl Configuration {
             (self.outgoing.iter().all(is_unchanged), "an outgoing voter differs from its member entry"),
             (self.closed.iter().all(|id| !self.members.contains_key(id)), "a removed node that is a member"),
         ];
+
         match rules.into_iter().find(|(holds, _)| !holds) {
             Some((_, broken)) => Err(Malformed(broken)),
             None => Ok(()),
@@ -168,8 +189,9 @@ impl Configuration {
     }
 }
 
+/// Writes the length of a list.
 fn put_count(bytes: &mut BytesMut, count: usize) {
-    bytes.put_u16_le(count as u16); // at most BARRED_MAX
+    bytes.put_u16_le(count as u16); // at most BAN_LIST_MAX
 }
 
 /// Writes a member's disk id and address.
@@ -180,10 +202,11 @@ fn encode_member_record(bytes: &mut BytesMut, member: &Member) {
     bytes.put_slice(address.as_bytes());
 }
 
-/// The bytes not yet decoded.
+/// A cursor over an encoded configuration, which holds the bytes that have not been decoded yet.
 struct ConfigurationDecoder<'a>(&'a [u8]);
 
 impl ConfigurationDecoder<'_> {
+    /// Consumes the next `N` bytes as an array.
     fn array<const N: usize>(&mut self) -> Result<[u8; N], ConfigurationError> {
         let (taken, rest) = self.0.split_first_chunk().ok_or(Malformed("it ends early"))?;
         self.0 = rest;
@@ -194,6 +217,7 @@ impl ConfigurationDecoder<'_> {
         Ok(NodeId(u64::from_le_bytes(self.array()?)))
     }
 
+    /// Reads the fields that follow a member's id: its role, the id that it replaces, and its record.
     fn read_member(&mut self) -> Result<Member, ConfigurationError> {
         let [role] = self.array()?;
         let replacing = Some(self.read_node_id()?).filter(|id| *id != NodeId(0));
@@ -203,9 +227,11 @@ impl ConfigurationDecoder<'_> {
             (JOINING_ROLE_TAG, replacing) => Role::Joining { replacing },
             _ => return Err(Malformed("an unknown role")),
         };
+
         self.read_member_record(role)
     }
 
+    /// Reads an outgoing voter. A voter that is also in `members` is encoded by its id alone.
     fn read_outgoing_voter(
         &mut self,
         members: &BTreeMap<NodeId, Member>,
@@ -217,15 +243,17 @@ impl ConfigurationDecoder<'_> {
     /// Reads the disk id and address of a member with this role.
     fn read_member_record(&mut self, role: Role) -> Result<Member, ConfigurationError> {
         let disk = DiskId(self.array()?);
+
         let [length] = self.array()?;
         let (address, rest) =
             self.0.split_at_checked(usize::from(length)).ok_or(Malformed("it ends early"))?;
         self.0 = rest;
+
         let address = std::str::from_utf8(address).ok().and_then(|text| Address::parse_stored(text).ok());
         Ok(Member { disk, role, address: Some(address.ok_or(Malformed("no address"))?) })
     }
 
-    /// Reads a two-byte count, then that many pairs with ascending keys.
+    /// Reads a two-byte count of at most `count_max`, and then that many pairs with `read`. The keys must ascend.
     fn read_sorted_map<K: Ord, V>(
         &mut self,
         count_max: usize,
@@ -235,6 +263,7 @@ impl ConfigurationDecoder<'_> {
         if count > count_max {
             return Err(Malformed("a list is too long"));
         }
+
         let mut pairs = BTreeMap::new();
         for _ in 0..count {
             let (key, value) = read(self)?;
@@ -243,6 +272,7 @@ impl ConfigurationDecoder<'_> {
             }
             pairs.insert(key, value);
         }
+
         Ok(pairs)
     }
 }

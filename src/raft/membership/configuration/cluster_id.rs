@@ -1,4 +1,10 @@
 //! The cluster id, which distinguishes one history of writes from every other.
+//!
+//! Two clusters can have logs with the same indexes and terms but different entries, for example after a backup was
+//! restored. Members compare cluster ids so that such logs are never mixed.
+//!
+//! A [`Configuration`] stores the id in its 32-byte *origin*. The first half of the origin is the cluster id. The
+//! second half is the id of the *parent*, the cluster from which this cluster was restored, or zeros if there is none.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,10 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use super::Configuration;
 
-/// The cluster id. It is drawn at random and committed before the cluster accepts its first write; a restored
-/// cluster gets a new one. Versions and fencing tokens compare only within one id.
+/// The cluster id. It is drawn at random and committed before the cluster accepts its first write, and a restored
+/// cluster gets a new id. Versions and fencing tokens are comparable only within one cluster id.
 ///
-/// It is written as 32 hexadecimal digits. `Clerk::cluster_id` shows it.
+/// The id is written as 32 hexadecimal digits. `Clerk::cluster_id` returns it.
 ///
 /// ```
 /// let id: raftmap::cluster::ClusterUuid = "000102030405060708090a0b0c0d0e0f".parse()?;
@@ -22,7 +28,7 @@ use super::Configuration;
 #[doc(alias = "cluster id")]
 pub struct ClusterUuid([u8; 16]);
 
-/// The text is not a [`ClusterUuid`].
+/// The error for a text that is not a valid [`ClusterUuid`].
 #[apply(debug_with_message)]
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -30,22 +36,23 @@ pub struct ClusterUuid([u8; 16]);
 pub struct ClusterUuidError;
 
 impl ClusterUuid {
-    /// The id with these bytes.
+    /// Creates an id from its bytes.
     pub const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(bytes)
     }
 
-    /// The id's bytes.
+    /// Returns the id's bytes.
     pub const fn to_bytes(self) -> [u8; 16] {
         self.0
     }
 
-    /// The first half of an origin.
+    /// Extracts the cluster id from a configuration's origin, of which it is the first half.
     pub(crate) fn from_origin(origin: &[u8; 32]) -> Self {
         Self(std::array::from_fn(|at| origin[at]))
     }
 
-    /// The origin of a cluster with this id: the id, then the id of the cluster it was restored from, or zeros.
+    /// Builds the origin of a cluster with this id: the id, followed by the id of the `parent` cluster from which it
+    /// was restored, or by zeros.
     pub(crate) fn concat_with_parent_id(self, parent: Option<Self>) -> [u8; 32] {
         let mut origin = [0; 32];
         origin[..16].copy_from_slice(&self.0);
@@ -70,29 +77,34 @@ impl FromStr for ClusterUuid {
     type Err = ClusterUuidError;
 
     fn from_str(text: &str) -> Result<Self, ClusterUuidError> {
+        // Check the digits separately, because `from_str_radix` also accepts a leading plus sign.
         if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(ClusterUuidError);
         }
+
         u128::from_str_radix(text, 16).map(|id| Self(id.to_be_bytes())).map_err(|_| ClusterUuidError)
     }
 }
 
 impl Configuration {
-    /// The cluster id in this configuration. `None` at cluster version 1, where the id is in a log entry.
+    /// Returns the cluster id, or `None` at cluster version 1, where a separate log entry holds the id.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
         (self.cluster_version.has_dynamic_membership()).then(|| ClusterUuid::from_origin(&self.origin))
     }
 
-    /// The id of the cluster from which this one was restored. Version 0.2.0 wrote random bytes there, which match no cluster.
+    /// Returns the id of the cluster from which this cluster was restored, if any. Release 0.2.0 wrote random bytes in
+    /// place of that id, which match no cluster.
     pub fn restored_from_cluster_id(&self) -> Option<ClusterUuid> {
         if self.era > 0 { self.second_half_of_origin() } else { None }
     }
 
-    /// Whether a leader drew the origin at random, unaware of the id from cluster version 1, as release 0.2.0 does.
+    /// Returns whether a leader drew the whole origin at random, ignoring any id that the cluster had at version 1.
+    /// Release 0.2.0 does that, which shows as a parent id in a cluster that was never restored.
     pub fn origin_ignores_v1_id(&self) -> bool {
         self.era == 0 && self.second_half_of_origin().is_some()
     }
 
+    /// Returns the part of the origin that holds the parent's id, or `None` if that part is all zeros.
     fn second_half_of_origin(&self) -> Option<ClusterUuid> {
         Some(ClusterUuid(std::array::from_fn(|at| self.origin[16 + at]))).filter(|half| half.0 != [0; 16])
     }

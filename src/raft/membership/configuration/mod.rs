@@ -1,8 +1,21 @@
-//! The cluster configuration: which members vote, which only replicate the log, and each node's address (thesis 4).
+//! The cluster configuration: which members vote, which only replicate the log, and where each can be reached (thesis
+//! 4).
 //!
-//! A vote belongs to an [`Incarnation`], a node id plus a disk id: a node with a new data directory has promised nothing, and has
-//! none of what the old directory acknowledged. Voters change by joint consensus (thesis 4.3), in two steps: in between, a quorum
-//! needs a majority of both the old and the new voters. A configuration takes effect when it is appended, committed or not.
+//! Configurations are log entries, and a configuration takes effect when it is appended, committed or not. This module
+//! defines the quorums of a configuration, and which configuration may follow which.
+//!
+//! A vote belongs to an [`Incarnation`]: a node id together with the *disk id* of one data directory. A node with a new
+//! data directory has forgotten its votes and entries, so it counts as a different member.
+//!
+//! Voters change by joint consensus (thesis 4.3). For example, to replace node 3 by node 4, the leader appends:
+//!
+//! | configuration | incoming voters | outgoing voters | a quorum needs                        |
+//! |---------------|-----------------|-----------------|---------------------------------------|
+//! | (before)      | 1, 2, 3         |                 | two of 1, 2, 3                        |
+//! | joint         | 1, 2, 4         | 1, 2, 3         | two of 1, 2, 4, and two of 1, 2, 3    |
+//! | final         | 1, 2, 4         |                 | two of 1, 2, 4                        |
+//!
+//! In the joint configuration node 3 is a *leaving* voter: it is no longer a member, but its vote still counts.
 
 mod address;
 mod bytes;
@@ -21,22 +34,22 @@ pub use self::address::{Address, AddressError};
 pub use self::bytes::{CONFIGURATION_BYTES_MAX, ConfigurationError};
 pub use self::cluster_id::{ClusterUuid, ClusterUuidError};
 
-/// Maximum number of nodes in a configuration, including the outgoing voters.
+/// The maximum number of nodes in a configuration, including the outgoing voters.
 pub const MEMBERS_MAX: usize = VOTERS_MAX;
-/// Maximum number of closed ids, and of revoked keys, in a configuration.
+/// The maximum number of removed node ids, and of revoked keys, that a configuration records.
 pub const BAN_LIST_MAX: usize = 256;
 
-/// A wildcard that matches any disk id. Only in configurations of [`Version::V1`].
+/// A wildcard that matches any disk id. It occurs only in configurations of [`Version::V1`], which record no disk ids.
 pub const WILDCARD_DISK_ID: DiskId = DiskId([0; 16]);
 /// The disk id of a member that was lost before its real id was recorded. No data directory has this id.
 pub const LOST_MEMBER_PLACEHOLDER_DISK_ID: DiskId = DiskId([0xFF; 16]);
 
-/// A node id with the id of one data directory. Votes belong to incarnations.
+/// A node id together with the id of one data directory. Votes and acknowledgements belong to incarnations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Incarnation {
-    /// The node.
+    /// The node id.
     pub id: NodeId,
-    /// The id of its data directory.
+    /// The random id of the node's data directory.
     pub disk: DiskId,
 }
 
@@ -48,17 +61,19 @@ pub struct Configuration {
     /// The restore epoch: how many times the cluster was restored from a copy.
     #[doc(alias("epoch"))]
     pub era: u32,
-    /// The history id, drawn at random for each restore epoch. Logs with different origins are unrelated.
+    /// The cluster id, followed by the id of the cluster from which this cluster was restored, if any. Logs with
+    /// different origins are unrelated.
     pub origin: [u8; 32],
     /// The nodes that replicate the log.
     pub members: BTreeMap<NodeId, Member>,
-    /// The old voters during joint consensus; otherwise empty.
+    /// The old voters during joint consensus. Empty at all other times.
     pub outgoing: BTreeMap<NodeId, Member>,
-    /// Nodes that an operator removed. They cannot rejoin until an operator allows it.
+    /// The ids of the nodes that an operator has removed. They cannot rejoin until an operator allows it.
     pub closed: BTreeSet<NodeId>,
     /// The keys of revoked certificates.
     pub revoked: BTreeSet<[u8; 32]>,
-    /// The quota of the map in bytes, if an operator has set one. Version 0.2.0 cannot read a configuration that has it.
+    /// The quota of the map in bytes, if an operator has set one. Release 0.2.0 cannot read a configuration with a
+    /// quota.
     pub quota: Option<u64>,
 }
 
@@ -67,9 +82,9 @@ pub struct Configuration {
 pub struct Member {
     /// The id of the member's data directory.
     pub disk: DiskId,
-    /// Whether it votes.
+    /// Whether the member votes, or will vote once it has caught up.
     pub role: Role,
-    /// Its address; `None` only in configurations of [`Version::V1`].
+    /// The member's address. `None` only in configurations of [`Version::V1`].
     pub address: Option<Address>,
 }
 
@@ -94,13 +109,13 @@ pub enum VoteTally {
     Won,
     /// The outstanding responses can no longer form a quorum.
     Lost,
-    /// Undecided.
+    /// The election is still undecided.
     Open,
 }
 
-/// Quorums.
+/// Voters and their quorums.
 impl Configuration {
-    /// The configuration of a log whose bootstrap entry names these voters.
+    /// Returns the configuration of a log whose bootstrap entry names these voters. It has no disk ids or addresses.
     pub fn from_bootstrap_voters(voters: &BTreeSet<NodeId>) -> Self {
         let member = Member { disk: WILDCARD_DISK_ID, role: Role::Voter, address: None };
         Self {
@@ -115,59 +130,63 @@ impl Configuration {
         }
     }
 
-    /// The incoming voters, in the form that snapshots of [`Version::V1`] store.
+    /// Returns the ids of the incoming voters, in the form that snapshots of [`Version::V1`] store.
     pub fn membership(&self) -> StaticMembership {
         StaticMembership { voters: self.voter_ids() }
     }
 
-    /// The incoming voters, ordered by id. Outside joint consensus these are all the voters.
+    /// Returns the incoming voters, ordered by id. Outside joint consensus these are all the voters.
     pub fn voters(&self) -> impl Iterator<Item = Incarnation> {
         let voters = self.members.iter().filter(|(_, member)| member.role == Role::Voter);
         voters.map(|(id, member)| Incarnation { id: *id, disk: member.disk })
     }
 
-    /// The old voters during joint consensus.
+    /// Returns the old voters during joint consensus, and nothing at other times.
     pub fn outgoing(&self) -> impl Iterator<Item = Incarnation> {
         self.outgoing.iter().map(|(id, member)| Incarnation { id: *id, disk: member.disk })
     }
 
-    /// The incoming voters, in the form that a following joint configuration stores as `outgoing`.
+    /// Returns the incoming voters, in the form that a following joint configuration stores as `outgoing`.
     pub fn incoming_voters(&self) -> BTreeMap<NodeId, Member> {
         let voters = self.members.iter().filter(|(_, member)| member.role == Role::Voter);
         voters.map(|(id, member)| (*id, member.clone())).collect()
     }
 
-    /// The outgoing voters that are no longer members.
+    /// Returns the outgoing voters that are no longer members.
     pub fn leaving(&self) -> impl Iterator<Item = (&NodeId, &Member)> {
         self.outgoing.iter().filter(|(id, _)| !self.members.contains_key(id))
     }
 
-    /// The members, plus the leaving voters, whose votes are needed until joint consensus ends.
+    /// Returns the members, followed by the leaving voters, whose votes are needed until joint consensus ends.
     pub fn members_and_leaving_voters(&self) -> impl Iterator<Item = (&NodeId, &Member)> {
         self.members.iter().chain(self.leaving())
     }
 
-    /// Whether this is a joint configuration.
+    /// Returns whether this is a joint configuration.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// The highest value that a majority of the voters has reached; in joint consensus, a majority of the outgoing voters too.
+    /// Returns the highest value that a majority of the voters has reached. In joint consensus, a majority of the
+    /// outgoing voters must have reached the value too.
     pub fn quorum_value<T: Ord + Copy + Default>(&self, value_of: impl Fn(Incarnation) -> T) -> T {
         let entering = quorum::majority_value(self.voters().map(&value_of).collect());
         if !self.is_joint() {
             return entering;
         }
+
         entering.min(quorum::majority_value(self.outgoing().map(value_of).collect()))
     }
 
-    /// Whether `says` is true of a majority of the voters; in joint consensus, of a majority of the outgoing voters too.
+    /// Returns whether the predicate holds for a majority of the voters. In joint consensus, it must hold for a
+    /// majority of the outgoing voters too.
     pub fn is_quorum(&self, says: impl Fn(Incarnation) -> bool) -> bool {
         quorum::has_majority(self.voters().map(&says))
             && (!self.is_joint() || quorum::has_majority(self.outgoing().map(says)))
     }
 
-    /// The state of an election. `vote_of` gives each voter's response, or `None` if it has not responded.
+    /// Returns the state of an election. `vote_of` says whether a voter has granted its vote, or returns `None` if the
+    /// voter has not responded.
     pub fn tally(&self, vote_of: impl Fn(Incarnation) -> Option<bool>) -> VoteTally {
         if self.is_quorum(|incarnation| vote_of(incarnation) == Some(true)) {
             VoteTally::Won
@@ -181,29 +200,29 @@ impl Configuration {
 
 /// Lookups and valid transitions.
 impl Configuration {
-    /// The disk id that this configuration records for a node.
+    /// Returns the disk id that this configuration records for a member or a leaving voter.
     pub fn disk_of(&self, id: NodeId) -> Option<DiskId> {
         self.member(id).map(|member| member.disk)
     }
 
-    /// A member, or a leaving voter.
+    /// Returns the record of node `id`, if that node is a member or a leaving voter.
     pub fn member(&self, id: NodeId) -> Option<&Member> {
         self.members.get(&id).or_else(|| self.outgoing.get(&id))
     }
 
-    /// Whether this incarnation is in the configuration, in any role.
+    /// Returns whether `incarnation` is in the configuration, in any role.
     pub fn contains_incarnation(&self, incarnation: Incarnation) -> bool {
         self.disk_of(incarnation.id).is_some_and(|disk| disk == incarnation.disk || disk == WILDCARD_DISK_ID)
     }
 
-    /// Whether this incarnation is an incoming or outgoing voter.
+    /// Returns whether `incarnation` is an incoming or outgoing voter.
     pub fn has_vote(&self, incarnation: Incarnation) -> bool {
         let votes = |id| self.members.get(&id).is_some_and(|member| member.role == Role::Voter);
         self.contains_incarnation(incarnation)
             && (votes(incarnation.id) || self.outgoing.contains_key(&incarnation.id))
     }
 
-    /// The configuration that ends joint consensus: this one without the outgoing voters.
+    /// Returns a copy without the outgoing voters, which is the configuration that ends joint consensus.
     pub fn without_outgoing_voters(&self) -> Self {
         Self { outgoing: BTreeMap::new(), ..self.clone() }
     }
@@ -211,7 +230,7 @@ impl Configuration {
     /// Checks that a leader may append this configuration after `before`, once `before` is committed.
     ///
     /// # Errors
-    /// The rule that it breaks.
+    /// Returns a description of the rule that the change breaks.
     pub fn check_valid_successor_of(&self, before: &Self) -> Result<(), &'static str> {
         if before.is_joint() {
             let leaves = *self == before.without_outgoing_voters();
@@ -221,11 +240,13 @@ impl Configuration {
                 Err("the outgoing voters must leave first, and nothing else change")
             };
         }
+
         self.check_may_follow(before)?;
         self.check_disk_ids_unchanged(before)?;
         self.check_voters_change_jointly(before)
     }
 
+    /// Checks that this configuration belongs to the same cluster as `before`, and does not lower the cluster version.
     fn check_may_follow(&self, before: &Self) -> Result<(), &'static str> {
         let is_first = before.cluster_version.has_static_membership(); // `self` is the first with an origin
         if self.cluster_version < before.cluster_version {
@@ -237,7 +258,8 @@ impl Configuration {
         }
     }
 
-    /// A node must not change its disk id in one step: late responses from the old incarnation would count for the new one.
+    /// Checks that no member changes its disk id in one step. Late responses from the old incarnation would otherwise
+    /// count for the new incarnation.
     fn check_disk_ids_unchanged(&self, before: &Self) -> Result<(), &'static str> {
         let stays = |(id, member): (&NodeId, &Member)| {
             before.disk_of(*id).is_none_or(|disk| disk == member.disk || disk == WILDCARD_DISK_ID)
@@ -249,31 +271,40 @@ impl Configuration {
         }
     }
 
+    /// Checks that this configuration either keeps the voters of `before`, or is a valid joint configuration that
+    /// changes them.
     fn check_voters_change_jointly(&self, before: &Self) -> Result<(), &'static str> {
         let now = self.voter_ids();
         let then = before.voter_ids();
+
         if now.is_empty() {
             return Err("the last voter cannot leave");
         }
         if now == then {
             return if self.is_joint() { Err("joint, but no voter changes") } else { Ok(()) };
         }
+
         if self.cluster_version != before.cluster_version {
             return Err("version and voters cannot change together");
         }
         if self.outgoing != before.incoming_voters() {
             return Err("voters change only by joint consensus");
         }
+
         // A demoted voter may hold entries that never committed, and would later refuse its vote to every candidate without them.
         if then.iter().any(|id| !now.contains(id) && self.members.contains_key(id)) {
             return Err("a voter is removed, not made a learner");
         }
+
+        // A new voter must first have had the chance to catch up.
         if now.iter().any(|id| !before.members.contains_key(id)) {
             return Err("a voter must have been a learner");
         }
+
         Ok(())
     }
 
+    /// Returns the ids of the incoming voters.
     fn voter_ids(&self) -> BTreeSet<NodeId> {
         self.voters().map(|incarnation| incarnation.id).collect()
     }
