@@ -19,6 +19,12 @@ use super::membership::configuration::{Address, Configuration};
 use super::membership::history::ConfigurationHistory;
 use super::startup_check::remembered::NodeRunId;
 
+/// The wait before a silent member may be replaced, in units of [`RaftConfig::wait_unit_ticks`].
+const MEMBER_REPLACEMENT_WAIT_UNITS: u64 = 20;
+
+/// The wait before the cluster version is raised, as a multiple of the wait before a member may be replaced.
+const UPGRADE_TO_REPLACEMENT_WAIT_RATIO: u64 = 6;
+
 /// The identity, timeouts and size limits of one Raft node. All times are in ticks, whose length the driver chooses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftConfig {
@@ -160,26 +166,28 @@ impl RaftConfig {
     /// Returns the ticks for which a member must be silent before a node with a new data directory may take its id.
     /// This is 10 s by default.
     pub(super) fn member_replacement_wait_ticks(&self) -> u64 {
-        20 * u64::from(self.wait_unit_ticks)
+        MEMBER_REPLACEMENT_WAIT_UNITS * u64::from(self.wait_unit_ticks)
     }
 
     /// Returns the ticks for which all members must have supported a version before the leader raises the cluster
     /// version. Until then an operator can roll the upgrade back. This is a minute by default.
     pub(super) fn upgrade_wait_ticks(&self) -> u64 {
-        6 * self.member_replacement_wait_ticks()
+        UPGRADE_TO_REPLACEMENT_WAIT_RATIO * self.member_replacement_wait_ticks()
     }
 
-    /// Returns the ticks for which the [startup check](super::startup_check) waits for the peers' greetings. This is 1
-    /// s by default.
+    /// Returns the ticks for which the [startup check](super::startup_check) waits for the peers' greetings. The
+    /// default is 1 s.
     pub(super) fn startup_check_timeout(&self) -> u64 {
-        (2 * u64::from(self.election_ticks.1)).max(self.startup_wait_ticks.into())
+        let (_, election_timeout_max) = self.election_ticks;
+        (2 * u64::from(election_timeout_max)).max(self.startup_wait_ticks.into())
     }
 
     /// Returns the ticks without a leader after which a restarted node stops insisting on the longest log that its
     /// peers reported. The peer with that log may have started last, so this allows for that peer's own startup check
     /// and two of its campaigns.
     pub(super) fn vote_restriction_timeout(&self) -> u64 {
-        self.startup_check_timeout() + 2 * u64::from(self.election_ticks.1)
+        let (_, election_timeout_max) = self.election_ticks;
+        self.startup_check_timeout() + 2 * u64::from(election_timeout_max)
     }
 
     /// Checks each setting, and the relations between the timeouts.
@@ -233,9 +241,10 @@ impl PersistedRaftState {
 
         // A configuration at or below `base` comes from the snapshot, and replaces the bootstrap voters.
         for (index, configuration) in &self.configurations {
-            match *index > base {
-                true => configurations.append(*index, configuration.clone()),
-                false => configurations.install(base, configuration.clone()),
+            if *index > base {
+                configurations.append(*index, configuration.clone());
+            } else {
+                configurations.install(base, configuration.clone());
             }
         }
 
@@ -289,29 +298,30 @@ impl PersistedRaftState {
 
     /// Checks that `tail` matches the end of `log`, and that all earlier entries can be read back from disk.
     fn check_tail(&self) -> Result<(), RaftConfigError> {
-        let last = Index(self.position_before_first_entry().index.0.saturating_add(self.log.len() as u64));
-        let spanned: u64 = self.tail.iter().map(|entry| entry::log_indexes_spanned(&entry.payload)).sum();
-        let Some(skipped) = self.log.len().checked_sub(spanned as usize) else {
+        let base = self.position_before_first_entry().index;
+        let last = Index(base.0.saturating_add(self.log.len() as u64));
+
+        let tail_indexes: u64 =
+            self.tail.iter().map(|entry| entry::log_indexes_spanned(&entry.payload)).sum();
+        let Some(indexes_before_tail) = self.log.len().checked_sub(tail_indexes as usize) else {
             let at = self.tail.first().map_or(Position::ZERO, |entry| entry.position);
             return Err(RaftConfigError::Restored { at, what: "the tail has more entries than the log" });
         };
 
         // The entries before the tail are not in memory, so they must be in sealed segments.
-        let mut index = Index(self.position_before_first_entry().index.0.saturating_add(skipped as u64));
+        let mut index = Index(base.0.saturating_add(indexes_before_tail as u64));
         if index > self.sealed_through.min(last) {
             let at = Position { index, ..Position::ZERO };
             return Err(RaftConfigError::Restored { at, what: "the entry is neither sealed nor in memory" });
         }
 
-        // Compare index by index. An entry that spans several indexes has its length at the last of them.
-        let found = self.tail.iter().flat_map(|entry| {
-            entry::spanned_positions(entry)
-                .map(|at| (at, if at == entry.position { entry.payload.len() } else { 0 }))
-        });
-        for (meta, found) in self.log.iter().skip(skipped).zip(found) {
+        // Compare the tail with the metadata, index by index.
+        let metas = self.log.iter().skip(indexes_before_tail);
+        let tail = self.tail.iter().flat_map(positions_with_lengths);
+        for (meta, (position, payload_len)) in metas.zip(tail) {
             index = index.next();
             let expected = Position { index, term: meta.term };
-            if found != (expected, meta.payload_len as usize) {
+            if position != expected || payload_len != meta.payload_len as usize {
                 return Err(RaftConfigError::Restored {
                     at: expected,
                     what: "the entry differs from its metadata",
@@ -321,4 +331,13 @@ impl PersistedRaftState {
 
         Ok(())
     }
+}
+
+/// Returns the position of each index that `entry` occupies, with the payload length that the log records there. An
+/// entry with several indexes has its length at the last of them, and 0 at the others.
+fn positions_with_lengths(entry: &Entry) -> impl Iterator<Item = (Position, usize)> {
+    entry::spanned_positions(entry).map(move |position| {
+        let payload_len = if position == entry.position { entry.payload.len() } else { 0 };
+        (position, payload_len)
+    })
 }

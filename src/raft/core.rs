@@ -58,6 +58,12 @@ const STUCK_CHECK_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// The size on disk of a hard state, whose payload is a term and a vote of 8 bytes each.
 const HARD_STATE_FRAME_BYTES: u64 = frame_len(16);
 
+/// A span takes at most one part in this many of the log's size limit.
+const LOG_TO_SPAN_RATIO: u64 = 8;
+
+/// An upper bound on the bytes that a frame adds to its payload: the header and the padding.
+const FRAME_OVERHEAD_BYTES_MAX: u64 = frame_len(FRAME_ALIGN);
+
 /// The part of a node's Raft state that outlives changes of role.
 #[derive(Debug)]
 pub(super) struct RaftCore {
@@ -217,9 +223,10 @@ impl RaftCore {
     /// Returns whether `candidate` already has this term's vote. The vote may then be granted again, in case the
     /// response was lost. Another incarnation of the same node does not qualify, once configurations record disk ids.
     pub(super) fn has_voted_for(&self, candidate: Incarnation) -> bool {
-        self.hard_state.vote == Some(candidate.id)
-            && (self.configuration().cluster_version.has_static_membership()
-                || self.voted_for == Some(candidate))
+        if self.hard_state.vote != Some(candidate.id) {
+            return false;
+        }
+        self.configuration().cluster_version.has_static_membership() || self.voted_for == Some(candidate)
     }
 
     /// Returns whether this node alone is a quorum.
@@ -255,8 +262,8 @@ impl RaftCore {
         let timeout = (self.sync_timeout() << doublings).min(self.sync_timeout_max());
 
         // Shift the whole configured range, so that it starts at the adapted timeout.
-        let more = u32::try_from(timeout).unwrap_or(u32::MAX).saturating_sub(min);
-        ElectionTimer::new(&mut self.random, (min.saturating_add(more), max.saturating_add(more)))
+        let shift = u32::try_from(timeout).unwrap_or(u32::MAX).saturating_sub(min);
+        ElectionTimer::new(&mut self.random, (min.saturating_add(shift), max.saturating_add(shift)))
     }
 
     /// Returns the number of terms strictly between the last entry's term and the current term. Their elections have
@@ -291,19 +298,23 @@ impl RaftCore {
     /// node alone is a quorum.
     pub(super) fn is_disk_sync_stuck(&self) -> bool {
         // A large write gets extra time.
-        let writing = self.disk.in_flight_bytes().min(STUCK_CHECK_BYTES_MAX) / LEADER_DISK_BYTES_PER_TICK_MIN;
-        !self.is_quorum_alone() && self.disk.is_stuck(self.now, self.sync_timeout() + writing)
+        let write_ticks =
+            self.disk.in_flight_bytes().min(STUCK_CHECK_BYTES_MAX) / LEADER_DISK_BYTES_PER_TICK_MIN;
+        !self.is_quorum_alone() && self.disk.is_stuck(self.now, self.sync_timeout() + write_ticks)
     }
 
     /// Returns whether reading or applying committed entries has waited for the disk for so long that another member
     /// should lead. Returns `false` if this node alone is a quorum.
     pub(super) fn is_stuck_reading(&self) -> bool {
-        let hangs = self
-            .awaits_evicted
-            .iter()
-            .chain(&self.blocked_since)
-            .any(|since| self.now - since > self.sync_timeout_max());
+        let hangs =
+            self.has_waited_too_long(self.awaits_evicted) || self.has_waited_too_long(self.blocked_since);
         hangs && !self.is_quorum_alone()
+    }
+
+    /// Returns whether a wait for the disk that began at tick `since` has exceeded the longest timeout. `None` means
+    /// that nothing is waiting.
+    fn has_waited_too_long(&self, since: Option<u64>) -> bool {
+        since.is_some_and(|since| self.now - since > self.sync_timeout_max())
     }
 
     /// Returns whether this node's disk hangs, on writes or on reads of committed entries.
@@ -353,7 +364,10 @@ impl RaftCore {
 
     /// Returns the maximum frame size of a span, in bytes. A small log gets proportionally small spans.
     fn span_frame_max(&self) -> u64 {
-        self.config.log_bytes_max.map_or(u64::MAX, |max| max / 8).min(entry::SPAN_FRAME_BYTES_MAX)
+        match self.config.log_bytes_max {
+            Some(log_bytes_max) => (log_bytes_max / LOG_TO_SPAN_RATIO).min(entry::SPAN_FRAME_BYTES_MAX),
+            None => entry::SPAN_FRAME_BYTES_MAX,
+        }
     }
 
     /// Returns whether both the log's size limit and the disk allow more entries.
@@ -368,18 +382,16 @@ impl RaftCore {
 
         // The reported figure includes the bytes that unsynced entries will take, so subtract those entries with their
         // headers and padding.
-        self.preallocated_bytes = preallocated_bytes.map(|preallocated_bytes| {
-            let (entries, bytes) = self.disk.unsynced_entries_and_bytes(&self.log);
-            preallocated_bytes
-                .saturating_sub(bytes)
-                .saturating_sub(entries.saturating_mul(frame_len(FRAME_ALIGN)))
+        self.preallocated_bytes = preallocated_bytes.map(|reported| {
+            let (entries, payload_bytes) = self.disk.unsynced_entries_and_bytes(&self.log);
+            let overhead_bytes = entries.saturating_mul(FRAME_OVERHEAD_BYTES_MAX);
+            reported.saturating_sub(payload_bytes).saturating_sub(overhead_bytes)
         });
     }
 
     /// Returns whether an entry with a payload of `payload_len` bytes fits in the log's existing files.
     pub(super) fn has_disk_space_for(&self, payload_len: usize) -> bool {
-        self.preallocated_bytes
-            .is_none_or(|preallocated_bytes| preallocated_bytes >= frame_len(payload_len as u64))
+        self.preallocated_bytes.is_none_or(|free| free >= frame_len(payload_len as u64))
     }
 
     /// Reserves disk space for an entry, and returns whether the entry may be appended.
@@ -387,21 +399,27 @@ impl RaftCore {
     /// An entry that waited for space would block the votes queued after it, so an entry that does not fit is normally
     /// refused.
     pub(super) fn reserve_disk_space(&mut self, payload_len: usize) -> bool {
-        let Some(preallocated_bytes) = &mut self.preallocated_bytes else { return true };
-        let left = preallocated_bytes.checked_sub(frame_len(payload_len as u64));
+        let Some(free) = &mut self.preallocated_bytes else { return true };
+        if let Some(left) = free.checked_sub(frame_len(payload_len as u64)) {
+            *free = left;
+            return true;
+        }
 
         // A single entry may wait for the log's next file. If that file never comes, the entry shows the disk to be
         // stuck.
-        let takes =
-            left.is_some() || self.expects_spare && self.disk.unsynced_entries_and_bytes(&self.log).0 == 0;
-        if takes {
-            *preallocated_bytes = left.unwrap_or(0);
-        } else if self.disk.is_idle() {
-            // The driver reports a new file only together with a sync, so cause a sync.
-            self.disk.force_batch();
+        if self.expects_spare {
+            let (unsynced_entries, _) = self.disk.unsynced_entries_and_bytes(&self.log);
+            if unsynced_entries == 0 {
+                *free = 0;
+                return true;
+            }
         }
 
-        takes
+        // The driver reports a new file only together with a sync, so cause a sync.
+        if self.disk.is_idle() {
+            self.disk.force_batch();
+        }
+        false
     }
 
     /// Returns the payload size of the largest span that fits in the log and on the disk, and that every member
@@ -409,7 +427,7 @@ impl RaftCore {
     pub(super) fn span_room(&self) -> u64 {
         let in_log = if self.reached_log_limit().is_some() { 0 } else { self.span_frame_max() };
         let frame = in_log.min(self.preallocated_bytes.unwrap_or(u64::MAX));
-        frame.saturating_sub(frame_len(FRAME_ALIGN)).min(self.config.payload_max as u64)
+        frame.saturating_sub(FRAME_OVERHEAD_BYTES_MAX).min(self.config.payload_max as u64)
     }
 
     /// Reserves space for an entry that a follower has received, and returns whether the follower may append the entry.
@@ -423,39 +441,49 @@ impl RaftCore {
             return true;
         }
 
-        let length = frame_len(entry.payload.len() as u64);
-        let has_place =
-            self.preallocated_bytes.is_some_and(|preallocated_bytes| preallocated_bytes >= length);
-        if !self.reserve_disk_space(entry.payload.len()) {
+        let frame_bytes = frame_len(entry.payload.len() as u64);
+        let fits_existing_files = self.preallocated_bytes.is_some_and(|free| free >= frame_bytes);
+        let is_reserved = self.reserve_disk_space(entry.payload.len());
+        if !is_reserved {
             sometimes!("an entry was refused on a nearly full disk");
             return false;
         }
-        if self.has_room_for_entries() {
-            return true;
+
+        self.has_room_for_entries() || self.accepts_when_full(entry, commit, fits_existing_files)
+    }
+
+    /// Returns whether a follower must accept `entry` although its log or its disk is full. `fits_existing_files` says
+    /// that the log's files have space for the entry even if no file can be added.
+    fn accepts_when_full(&self, entry: &Entry, commit: Index, fits_existing_files: bool) -> bool {
+        if self.no_space && !fits_existing_files {
+            return false;
         }
 
         // A damaged map is repaired with a snapshot above its applied index. So the next entry must commit, and the
         // quorum may need this node's copy.
-        if self.needs_snapshot && self.log.last().index <= self.applied && (has_place || !self.no_space) {
+        if self.needs_snapshot && self.log.last().index <= self.applied {
             sometimes!("a full follower accepted the entry that its repair needs");
             return true;
         }
 
         // The leader's no-op can only follow the entries of earlier terms, and a leader with a higher limit may have
-        // more of those than fit here. Accept them if this log cannot be compacted first.
-        let is_older = entry.position.term < self.term();
-        // A damaged node compacts nothing, and the leader has no snapshot for it until more is committed than is
-        // applied here.
-        let cannot_compact = self.committed.max(commit) <= self.log.snapshot_index()
-            || self.needs_snapshot && commit <= self.applied;
-        let awaited = is_older && cannot_compact;
-
-        // On a full disk no file can be added, but the existing files may still have space.
-        let takes = if self.no_space { is_older && has_place } else { awaited };
-        if takes {
+        // more of those than fit here. Accept them unless waiting for a compaction would help.
+        let is_of_earlier_term = entry.position.term < self.term();
+        let accepts = is_of_earlier_term && (self.no_space || self.is_compaction_blocked(commit));
+        if accepts {
             sometimes!("a full follower accepted an entry of an earlier term");
         }
-        takes
+        accepts
+    }
+
+    /// Returns whether this log cannot be compacted until the leader has committed more than `commit`.
+    fn is_compaction_blocked(&self, commit: Index) -> bool {
+        if self.committed.max(commit) <= self.log.snapshot_index() {
+            return true;
+        }
+
+        // A damaged node takes no snapshots, and the leader has none for it until more is committed than is applied.
+        self.needs_snapshot && commit <= self.applied
     }
 
     /// Submits an empty batch if the disk is idle, to check that the disk still responds.
@@ -514,8 +542,10 @@ impl RaftCore {
         self.bootstrapped_with = self.bootstrapped_with.min(max_protocol);
 
         // Reconnecting with the same version does not restart the wait for an upgrade to become final.
-        let before = self.hellos.get(&incarnation.id).filter(|before| before.max_protocol == max_protocol);
-        let since = before.map_or(self.now, |before| before.since);
+        let since = match self.hellos.get(&incarnation.id) {
+            Some(previous) if previous.max_protocol == max_protocol => previous.since,
+            _ => self.now,
+        };
 
         if self.hellos.len() < MEMBERS_MAX || self.hellos.contains_key(&incarnation.id) {
             self.hellos.insert(
@@ -527,7 +557,7 @@ impl RaftCore {
 
     /// Returns whether peer `id` has announced that it transfers leadership whenever it is elected.
     pub(super) fn declines_leadership(&self, id: NodeId) -> bool {
-        self.hellos.get(&id).is_some_and(|hellos| hellos.no_lead)
+        self.hellos.get(&id).is_some_and(|hello| hello.no_lead)
     }
 
     /// Starts the log with the bootstrap entry, which every initial member writes locally.
@@ -541,11 +571,8 @@ impl RaftCore {
         self.log.append(bootstrap);
 
         // The cluster is new, so it can start at the highest version that all known nodes support.
-        self.bootstrapped_with = self
-            .hellos
-            .values()
-            .map(|hellos| hellos.max_protocol)
-            .fold(self.config.max_protocol, Version::min);
+        let peer_versions = self.hellos.values().map(|hello| hello.max_protocol);
+        self.bootstrapped_with = peer_versions.fold(self.config.max_protocol, Version::min);
     }
 
     /// Appends an entry. A configuration takes effect as soon as it is appended, committed or not (thesis 4.1).
@@ -606,15 +633,13 @@ impl RaftCore {
         // If the log contains the snapshot's last entry, the entries after it stay, because this node may have
         // acknowledged them (Raft paper 7, Figure 13).
         let reset = !self.log.holds(position);
-        if !reset {
-            sometimes!("a snapshot was installed and the log's suffix kept");
-        }
         if reset {
             self.report_truncation_from(self.committed.next());
             self.log.reset(position);
             self.withdraw_acks_above(position.index);
             self.configurations.reset(position.index, configuration);
         } else {
+            sometimes!("a snapshot was installed and the log's suffix kept");
             self.configurations.install(position.index, configuration);
         }
         self.disk.queue_snapshot_mark(SnapshotMark { snapshot, reset });
@@ -680,7 +705,7 @@ impl RaftCore {
         let limits =
             EntryBatchLimits { count_max: APPLY_BATCH_ENTRIES_MAX, bytes_max: APPLY_BATCH_BYTES_MAX };
         let entries = self.log.read(self.delivered.next(), self.committed, limits, evicted)?;
-        self.awaits_evicted = entries.is_none().then_some(self.now);
+        self.awaits_evicted = if entries.is_none() { Some(self.now) } else { None };
         Ok(entries.unwrap_or_default())
     }
 
@@ -710,15 +735,15 @@ impl RaftCore {
         self.disk.check_invariants(&self.log, self.term());
 
         // A node with an empty log has not voted.
-        let is_silent = self.hard_state.vote.is_none() && last == Position::ZERO;
-        assert!(self.is_bootstrapped() || is_silent, "13: {:?}, and the log ends at {last}", self.hard_state);
+        let is_blank = self.hard_state.vote.is_none() && last == Position::ZERO;
+        assert!(self.is_bootstrapped() || is_blank, "13: {:?}, and the log ends at {last}", self.hard_state);
 
         // Only a pre-vote and its grant may carry a term that is not durable, because that term has not started yet.
         for Outbound { message: Message { term, body }, .. } in &self.ready.messages {
-            let asks =
+            let is_pre_vote =
                 matches!(body, MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true });
             assert!(
-                asks || self.disk.is_durable_term_at_least(*term),
+                is_pre_vote || self.disk.is_durable_term_at_least(*term),
                 "3: {body:?} leaves before its term {term} is durable"
             );
         }

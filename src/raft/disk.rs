@@ -40,7 +40,8 @@ pub(super) struct DurabilityTracker {
     mark: Option<SnapshotMark>,
     /// The highest index that has been submitted in a batch. `durable <= submitted <= last`.
     submitted: Index,
-    /// The index of the newest snapshot passed to [`Self::queue_snapshot_mark`], whether or not the mark is durable yet.
+    /// The index of the newest snapshot passed to [`Self::queue_snapshot_mark`], whether or not the mark is durable
+    /// yet.
     marked: Index,
     /// The submitted batches that are not durable yet, oldest first.
     in_flight: VecDeque<UnsyncedBatch>,
@@ -146,14 +147,15 @@ impl DurabilityTracker {
 
     /// Returns the ticks for which a batch has been in flight without any sync completing, or 0 if the disk is idle.
     fn ticks_without_sync(&self, now: u64) -> u64 {
-        self.in_flight.front().map_or(0, |batch| now.saturating_sub(batch.since.max(self.last_sync_tick)))
+        let Some(oldest) = self.in_flight.front() else { return 0 };
+        now.saturating_sub(oldest.since.max(self.last_sync_tick))
     }
 
-    /// Records that a sync has completed, even if it covered only part of a batch. Its duration is capped at the given
-    /// number of ticks.
-    pub(super) fn record_sync_duration(&mut self, now: u64, most: u64) {
-        let remembered = self.slowest - self.slowest.div_ceil(SLOWEST_SYNC_DECAY_DIVISOR);
-        self.slowest = self.ticks_without_sync(now).min(most).max(remembered);
+    /// Records that a sync has completed, even if it covered only part of a batch. Its duration is capped at
+    /// `ticks_max`.
+    pub(super) fn record_sync_duration(&mut self, now: u64, ticks_max: u64) {
+        let decayed = self.slowest - self.slowest.div_ceil(SLOWEST_SYNC_DECAY_DIVISOR);
+        self.slowest = self.ticks_without_sync(now).min(ticks_max).max(decayed);
         self.last_sync_tick = now;
     }
 
@@ -249,23 +251,19 @@ impl DurabilityTracker {
 
         // Remember what becomes durable with this batch.
         let number = self.last_number;
-        let through = self.submitted;
         let bytes = batch.entries.iter().map(|entry| entry.payload.len() as u64).sum();
         self.in_flight_bytes += bytes;
-        let term = hard_state.map(|state| state.term);
-        let mark = batch.snapshot;
-        let entries = batch.entries.len() as u64;
-        let then = Vec::new();
         self.in_flight.push_back(UnsyncedBatch {
             number,
             since: now,
-            through,
-            term,
-            mark,
+            through: self.submitted,
+            term: hard_state.map(|state| state.term),
+            mark: batch.snapshot,
             bytes,
-            entries,
-            then,
+            entries: batch.entries.len() as u64,
+            then: Vec::new(),
         });
+
         Some((number, batch))
     }
 
@@ -305,11 +303,13 @@ impl DurabilityTracker {
     /// is idle. Must be called after [`Self::take_batch`], so that this batch covers every change that the messages
     /// depend on.
     pub(super) fn release_held_messages(&mut self, leaving: &mut Vec<Outbound>) {
-        self.held_back
-            .truncate(MESSAGES_AWAITING_SYNC_MAX.saturating_sub(self.count_messages_awaiting_sync()));
+        let free_slots = MESSAGES_AWAITING_SYNC_MAX.saturating_sub(self.count_messages_awaiting_sync());
+        self.held_back.truncate(free_slots);
 
-        let then = self.in_flight.back_mut().map_or(leaving, |batch| &mut batch.then);
-        then.append(&mut self.held_back);
+        match self.in_flight.back_mut() {
+            Some(newest) => newest.then.append(&mut self.held_back),
+            None => leaving.append(&mut self.held_back),
+        }
     }
 
     fn count_messages_awaiting_sync(&self) -> usize {
@@ -323,20 +323,20 @@ impl DurabilityTracker {
         through: BatchNumber,
         leaving: &mut Vec<Outbound>,
     ) -> Option<SnapshotId> {
-        let mut compact = None;
-        let done = self.in_flight.partition_point(|batch| batch.number <= through);
+        let mut newest_snapshot = None;
+        let durable_count = self.in_flight.partition_point(|batch| batch.number <= through);
 
-        for mut batch in self.in_flight.drain(..done) {
+        for mut batch in self.in_flight.drain(..durable_count) {
             leaving.append(&mut batch.then);
             self.in_flight_bytes -= batch.bytes;
             self.durable = self.durable.max(batch.through);
             self.durable_term = batch.term.unwrap_or(self.durable_term);
             if let Some(mark) = batch.mark {
-                compact = Some(mark.snapshot);
+                newest_snapshot = Some(mark.snapshot);
             }
         }
 
-        compact
+        newest_snapshot
     }
 
     /// Panics unless `durable <= submitted <= last` and the in-flight batches are consistent.

@@ -57,7 +57,8 @@ impl Raft {
             MessageBody::PreVote { .. } => core.send(from, MessageBody::PreVoteReply { granted: false }),
             MessageBody::Vote { .. } => core.send(from, MessageBody::VoteReply { granted: false }),
             MessageBody::Append(Append { prev, .. }) => {
-                // The sender may lead again and have reused the append's number, so respond with a number that is never assigned.
+                // The sender may lead again and have reused the append's number, so respond with a number that is never
+                // assigned.
                 let number = u64::MAX;
                 let prev = prev.index;
                 let last = core.log.last().index;
@@ -96,17 +97,7 @@ impl Raft {
             MessageBody::PreVote { last } => self.on_pre_vote(from, term, last),
             MessageBody::PreVoteReply { granted } => self.on_pre_vote_reply(from, term, granted),
             MessageBody::Vote { last, transfer: _ } => self.on_vote(incarnation, term, last),
-            MessageBody::VoteReply { granted } => match &mut self.role {
-                RaftRole::Candidate(campaign) => {
-                    if granted {
-                        self.core.greetings.others.on_vote(incarnation, term);
-                    }
-                    campaign.on_vote_response(&self.core, from, granted, RoleTransition::Lead)
-                }
-                RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Leader(_) => {
-                    RoleTransition::Stay
-                }
-            },
+            MessageBody::VoteReply { granted } => self.on_vote_reply(incarnation, term, granted),
             MessageBody::Append(append) => {
                 if let Some((follower, core)) = self.follow_leader(from) {
                     follower.on_append(core, from, append);
@@ -180,12 +171,12 @@ impl Raft {
     /// Tells `from` whether this node would vote for it in `term`. Changes no state (thesis 9.6).
     fn on_pre_vote(&mut self, from: NodeId, term: Term, last: Position) -> RoleTransition {
         // A node with a stuck disk could not grant the real vote either.
-        let willing = !self.has_recent_leader() && !self.core.is_disk_sync_stuck();
-        if !willing {
+        let is_willing = !self.has_recent_leader() && !self.core.is_disk_sync_stuck();
+        if !is_willing {
             sometimes!("a pre-vote was refused due to a live leader or a stuck disk");
         }
 
-        let granted = willing && term > self.core.term() && self.is_up_to_date(last);
+        let granted = is_willing && term > self.core.term() && self.is_up_to_date(last);
         if granted {
             // The response carries the candidate's next term. This node's term does not change.
             self.core.send_now(from, term, MessageBody::PreVoteReply { granted });
@@ -217,14 +208,14 @@ impl Raft {
         }
 
         // A node has one vote per term, and casts none once it knows the term's leader.
-        let free = match self.core.hard_state.vote {
+        let is_vote_available = match self.core.hard_state.vote {
             Some(_) => self.core.has_voted_for(from),
             None => self.leader().is_none(),
         };
 
         // A restarted node also refuses if it may have lost the record of a vote in this term.
-        let granted = free && self.core.is_vote_certain() && self.is_up_to_date(last);
-        if free && !granted {
+        let granted = is_vote_available && self.core.is_vote_certain() && self.is_up_to_date(last);
+        if is_vote_available && !granted {
             sometimes!("a vote was refused for an older log");
         }
         if granted {
@@ -234,9 +225,19 @@ impl Raft {
         }
 
         // The vote must be durable before the candidate can count it.
-        let from = from.id;
-        self.core.send_after_sync(from, MessageBody::VoteReply { granted });
+        self.core.send_after_sync(from.id, MessageBody::VoteReply { granted });
         RoleTransition::Stay
+    }
+
+    /// Counts a response to this node's request for votes.
+    fn on_vote_reply(&mut self, from: Incarnation, term: Term, granted: bool) -> RoleTransition {
+        let RaftRole::Candidate(campaign) = &mut self.role else { return RoleTransition::Stay };
+
+        // Remember the vote, so that the voter can be told if it restarts without it.
+        if granted {
+            self.core.greetings.others.on_vote(from, term);
+        }
+        campaign.on_vote_response(&self.core, from.id, granted, RoleTransition::Lead)
     }
 
     /// Restarts the election timer after a vote was granted, which gives the candidate a full timeout to win. This node
@@ -250,6 +251,7 @@ impl Raft {
         }
     }
 
+    /// Passes a response to an append to the leader role. Other roles ignore the response.
     fn on_append_reply(&mut self, from: Incarnation, outcome: AppendOutcome) -> RoleTransition {
         if let RaftRole::Leader(leader) = &mut self.role {
             leader.on_append_reply(&mut self.core, from, outcome);
@@ -257,6 +259,7 @@ impl Raft {
         RoleTransition::Stay
     }
 
+    /// Passes a response to a heartbeat to the leader role. Other roles ignore the response.
     fn on_heartbeat_reply(&mut self, from: Incarnation, round: u64, stuck: bool) -> RoleTransition {
         if let RaftRole::Leader(leader) = &mut self.role {
             leader.on_heartbeat_reply(&mut self.core, from, round, stuck);

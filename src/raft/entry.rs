@@ -47,6 +47,8 @@ const MULTI_WRITE_SPAN_TAG: u8 = 4;
 
 /// The format version of the bootstrap entry, which follows its kind.
 const BOOTSTRAP_VERSION: u8 = 1;
+/// The bytes of a bootstrap entry apart from its voter ids and its limits.
+const BOOTSTRAP_FIXED_BYTES: usize = 24;
 
 /// The kind of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,7 +109,7 @@ pub fn entry_kind(payload: &[u8]) -> Result<EntryKind, EntryKindError> {
 /// Returns the number of log indexes that an entry with this payload occupies. This is 1 for every kind but a span.
 pub fn log_indexes_spanned(payload: &[u8]) -> u64 {
     match payload {
-        [MULTI_WRITE_SPAN_TAG, earlier, ..] => u64::from(*earlier) + 1,
+        [MULTI_WRITE_SPAN_TAG, count_minus_one, ..] => u64::from(*count_minus_one) + 1,
         _ => 1,
     }
 }
@@ -137,8 +139,10 @@ pub(super) const SPAN_FRAME_BYTES_MAX: u64 = 64 << 10;
 /// refuses the result.
 pub fn multi_write_span_payload(count: usize, body: &[u8]) -> Bytes {
     let length = span_payload_len(count, body.len());
+    let count_minus_one = u8::try_from(count.wrapping_sub(1)).unwrap_or(0);
+
     let mut payload = Vec::with_capacity(length);
-    payload.extend_from_slice(&[MULTI_WRITE_SPAN_TAG, u8::try_from(count.wrapping_sub(1)).unwrap_or(0)]);
+    payload.extend_from_slice(&[MULTI_WRITE_SPAN_TAG, count_minus_one]);
     payload.extend_from_slice(body);
     payload.resize(length, 0);
     payload.into()
@@ -263,7 +267,8 @@ impl BootstrapEntry {
             return Err(BootstrapError::Limits(self.limits.len()));
         }
 
-        let mut bytes = BytesMut::with_capacity(24 + 8 * self.voters.len() + self.limits.len());
+        let voter_bytes = size_of::<u64>() * self.voters.len();
+        let mut bytes = BytesMut::with_capacity(BOOTSTRAP_FIXED_BYTES + voter_bytes + self.limits.len());
         bytes.put_u8(BOOTSTRAP_ENTRY_TAG);
         bytes.put_u8(BOOTSTRAP_VERSION);
         bytes.put_slice(&self.cluster.0);

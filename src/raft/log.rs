@@ -223,8 +223,8 @@ impl RaftLog {
         self.tail_bytes += entry.payload.len();
 
         // Only the entry's last index carries its length.
-        let earlier = log_indexes_spanned(&entry.payload) as usize - 1;
-        self.metas.extend(std::iter::repeat_n(EntryMeta { payload_len: 0, ..meta }, earlier));
+        let earlier_indexes = log_indexes_spanned(&entry.payload) as usize - 1;
+        self.metas.extend(std::iter::repeat_n(EntryMeta { payload_len: 0, ..meta }, earlier_indexes));
         self.metas.push_back(meta);
         self.tail.push_back(entry);
 
@@ -277,18 +277,26 @@ impl RaftLog {
     /// Gives up reading back the trailing entries that no follower needs. Returns the index up to which the driver may
     /// delete the log's files.
     pub(super) fn release_unneeded_evicted_entries(&mut self) -> Index {
-        let unused = self.awaited.map_or(self.snapshot, |awaited| awaited.prev().min(self.snapshot));
-        self.forgotten = self.forgotten.max(unused).max(self.base.index);
+        let unneeded_through = match self.awaited {
+            Some(first_needed) => first_needed.prev().min(self.snapshot),
+            None => self.snapshot,
+        };
+        self.forgotten = self.forgotten.max(unneeded_through).max(self.base.index);
         self.forgotten
     }
 
     /// Returns whether the trailing entry at `index` must stay readable after it is evicted from memory.
     fn is_retained(&self, index: Index) -> bool {
-        let TrailingLogLimits { bytes, indexes } = self.trailing_max_floor;
-        let is_within_floor = self.trailing <= bytes && self.snapshot.0 - self.base.index.0 <= indexes;
-        self.awaited.is_some_and(|awaited| index >= awaited)
-            && index > self.forgotten
-            && (self.trailing <= self.trailing_max || is_within_floor)
+        let Some(first_needed) = self.awaited else { return false };
+        if index < first_needed || index <= self.forgotten {
+            return false;
+        }
+
+        // Beyond both limits, the follower is better served by another snapshot.
+        let floor = self.trailing_max_floor;
+        let trailing_indexes = self.snapshot.0 - self.base.index.0;
+        let is_within_floor = self.trailing <= floor.bytes && trailing_indexes <= floor.indexes;
+        self.trailing <= self.trailing_max || is_within_floor
     }
 
     /// Frees the memory that is no longer needed after a limit or the snapshot has changed.
@@ -299,10 +307,12 @@ impl RaftLog {
 
     /// Drops the metadata of the oldest trailing entries, as long as they are neither in the tail nor retained.
     fn drop_unneeded_trailing_entries(&mut self) {
-        while self.base.index < self.snapshot
-            && self.first_in_memory_index() > self.base.index.next()
-            && !self.is_retained(self.ceil_entry_end(self.base.index.next()))
-        {
+        while self.base.index < self.snapshot {
+            let oldest = self.base.index.next();
+            let is_in_tail = self.first_in_memory_index() <= oldest;
+            if is_in_tail || self.is_retained(self.ceil_entry_end(oldest)) {
+                return;
+            }
             self.drop_first_entry();
         }
     }
@@ -330,7 +340,8 @@ impl RaftLog {
 
     /// Sets the amount of trailing log that may be retained even if the snapshot is smaller.
     pub(super) fn set_trailing_max_floor(&mut self, limits: TrailingLogLimits) {
-        if std::mem::replace(&mut self.trailing_max_floor, limits) != limits {
+        if self.trailing_max_floor != limits {
+            self.trailing_max_floor = limits;
             self.trim_memory();
         }
     }
@@ -401,34 +412,45 @@ impl RaftLog {
         EntryBatchLimits { count_max, bytes_max }: EntryBatchLimits,
         evicted: &mut dyn EvictedEntries,
     ) -> Result<Option<Vec<Entry>>, EvictedReadError> {
-        let heap = self.first_in_memory_index();
-
         // Apply the limit on the count, but always include the whole first entry.
-        let through = through.min(Index(from.0.saturating_add(count_max as u64).saturating_sub(1)));
-        let through = through.max(self.ceil_entry_end(from));
+        let last_within_count = Index(from.0.saturating_add(count_max as u64).saturating_sub(1));
+        let through = through.min(last_within_count).max(self.ceil_entry_end(from));
 
         // A single call reads either from disk or from memory.
-        if from < heap {
-            let through = through.min(heap.prev());
-            let Some(mut entries) = evicted.read(from, through, bytes_max)? else { return Ok(None) };
-            sometimes!("entries were read back from a segment");
-            let wanted = entries.iter().take_while(|entry| entry.position.index <= through).count();
-            entries.truncate(wanted.max(1));
-            self.check_read(from, &entries)?;
-            return if entries.is_empty() {
-                Err(EvictedReadError::Missing { from })
-            } else {
-                Ok(Some(entries))
-            };
+        let tail_start = self.first_in_memory_index();
+        if from < tail_start {
+            return self.read_evicted(from, through.min(tail_start.prev()), bytes_max, evicted);
         }
 
         let mut bytes = 0;
-        let within = |entry: &&Entry| {
-            let first = bytes == 0;
+        let batch = self.tail_from(from).take_while(|entry| {
+            let is_first = bytes == 0;
             bytes += entry.payload.len().max(1);
-            first || bytes <= bytes_max && entry.position.index <= through
-        };
-        Ok(Some(self.tail_from(from).take_while(within).cloned().collect()))
+            is_first || (bytes <= bytes_max && entry.position.index <= through)
+        });
+        Ok(Some(batch.cloned().collect()))
+    }
+
+    /// Reads evicted entries in `from..=through` back from disk, and checks them. Returns `None` while the read is
+    /// pending.
+    fn read_evicted(
+        &self,
+        from: Index,
+        through: Index,
+        bytes_max: usize,
+        evicted: &mut dyn EvictedEntries,
+    ) -> Result<Option<Vec<Entry>>, EvictedReadError> {
+        let Some(mut entries) = evicted.read(from, through, bytes_max)? else { return Ok(None) };
+        sometimes!("entries were read back from a segment");
+
+        let wanted = entries.iter().take_while(|entry| entry.position.index <= through).count();
+        entries.truncate(wanted.max(1));
+
+        self.check_read(from, &entries)?;
+        if entries.is_empty() {
+            return Err(EvictedReadError::Missing { from });
+        }
+        Ok(Some(entries))
     }
 
     /// Checks that `entries`, which were read starting at `from`, are consecutive and have the indexes and terms in
@@ -465,12 +487,8 @@ impl RaftLog {
         assert!(first.is_none_or(|first| self.holds(first)), "{first:?} is the first on the heap");
 
         // No boundary lies inside an entry.
-        assert!(
-            ![self.snapshot, heap.prev(), last.index]
-                .iter()
-                .any(|end| self.entry_continues_after_index(*end)),
-            "{self:?}"
-        );
+        let boundaries = [self.snapshot, heap.prev(), last.index];
+        assert!(!boundaries.iter().any(|end| self.entry_continues_after_index(*end)), "{self:?}");
 
         // The tail reaches the end of the log, and the last term is the highest.
         let newest = self.tail.back().map(|entry| entry.position);
@@ -479,8 +497,10 @@ impl RaftLog {
         assert!(before.is_none_or(|before| before <= last.term), "{last} after an entry of term {before:?}");
 
         // The tail exceeds its limit only if its oldest entry must stay.
-        let may_go = first.is_some_and(|first| self.may_evict(first.index));
-        assert!(self.tail_bytes <= self.tail_bytes_max || !may_go, "the tail is over its bound");
+        if self.tail_bytes > self.tail_bytes_max {
+            let can_evict = first.is_some_and(|first| self.may_evict(first.index));
+            assert!(!can_evict, "the tail is over its bound");
+        }
     }
 
     /// Panics if the log is inconsistent anywhere, or if a byte counter differs from the entries that it counts.

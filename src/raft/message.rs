@@ -150,7 +150,8 @@ pub enum AppendOutcome {
     },
     /// The follower has no entry at `prev`, or has an entry of another term there.
     Rejected {
-        /// The number of the rejected append. A higher number reflects a later state of the log, however late responses arrive.
+        /// The number of the rejected append. A higher number reflects a later state of the log, however late responses
+        /// arrive.
         number: u64,
         /// The `prev` of the rejected append.
         prev: Index,

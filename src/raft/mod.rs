@@ -34,13 +34,15 @@
 //! 4. A candidate and a leader have voted for themselves in their term; a vote never changes within its term.
 //! 5. Entries evicted from memory are in a finished log file or below the snapshot. Only entries that are neither may
 //!    keep the log's memory over its limit.
-//! 6. A leader's own no-op is in its log, in its term. It commits by counting replicas only for entries of its own term, and
-//!    counts itself only up to its durable index.
+//! 6. A leader's own no-op is in its log, in its term. It commits by counting replicas only for entries of its own
+//!    term, and counts itself only up to its durable index.
 //! 7. For each follower `matched < next`, `matched <= sent <= last`, and the appends in flight fit the window.
 //! 8. Reads wait only at a leader that has committed in its term, and each ends in `Ready::reads` or
 //!    `Ready::reads_failed`.
-//! 9. Each configuration in a log is a valid successor of the previous one, and the newest is in effect, committed or not.
-//! 10. A leader has at most one configuration above its commit index, and appends none before it has committed in its own term.
+//! 9. Each configuration in a log is a valid successor of the previous one, and the newest is in effect, committed or
+//!    not.
+//! 10. A leader has at most one configuration above its commit index, and appends none before it has committed in its
+//!     own term.
 //! 11. A leader tracks the progress of exactly the other nodes in the newest configuration.
 //! 12. A leader has a vote in its newest configuration.
 //! 13. A node with an empty log has not voted. From a leader's messages it keeps only the term.
@@ -351,8 +353,10 @@ impl Raft {
 
     /// Records whether a peer that has just [connected](Self::on_peer_connected) declines leadership, which means that
     /// it transfers leadership whenever it is elected. Such a voter is the last choice of a leadership transfer.
-    pub fn set_peer_declines_leadership(&mut self, id: NodeId, no_lead: bool) {
-        self.core.hellos.entry(id).and_modify(|hellos| hellos.no_lead = no_lead);
+    pub fn set_peer_declines_leadership(&mut self, id: NodeId, declines: bool) {
+        if let Some(hello) = self.core.hellos.get_mut(&id) {
+            hello.no_lead = declines;
+        }
     }
 
     /// Returns whether a peer has announced that it transfers leadership whenever it is elected.
@@ -471,7 +475,8 @@ impl Raft {
         }
     }
 
-    /// Reports a sync that completed only part of a batch (a large batch takes several), to show that the disk is not stuck.
+    /// Reports a sync that completed only part of a batch (a large batch takes several), to show that the disk is not
+    /// stuck.
     pub fn on_sync_progress(&mut self) {
         self.core.on_sync_progress();
     }
@@ -487,13 +492,17 @@ impl Raft {
         self.core.blocked_since = None;
     }
 
-    /// Pauses or resumes the delivery of committed entries. While the first flag is set, no [`Ready`] has any.
+    /// Pauses or resumes the delivery of committed entries. While `is_paused` is set, no [`Ready`] has any.
     ///
     /// `is_blocked` says that the driver is waiting for its disk before it can apply the entries that it already has. A
     /// leader steps down if that lasts too long without any entry being applied.
-    pub fn pause_applying(&mut self, holds: bool, is_blocked: bool) {
-        self.core.holds_committed = holds;
-        self.core.blocked_since = is_blocked.then(|| self.core.blocked_since.unwrap_or(self.core.now));
+    pub fn pause_applying(&mut self, is_paused: bool, is_blocked: bool) {
+        self.core.holds_committed = is_paused;
+        if !is_blocked {
+            self.core.blocked_since = None;
+        } else if self.core.blocked_since.is_none() {
+            self.core.blocked_since = Some(self.core.now);
+        }
     }
 
     /// Reports that the entries up to `through` can be read back through [`EvictedEntries`], so that they may be
@@ -551,7 +560,7 @@ impl Raft {
 
     /// Returns whether this node leads, and `peer` has not acknowledged the log up to this node's snapshot.
     pub fn is_behind_snapshot(&self, peer: NodeId) -> bool {
-        self.status().peers.iter().any(|it| it.id == peer && it.matched < self.snapshot_index())
+        self.status().peers.iter().any(|status| status.id == peer && status.matched < self.snapshot_index())
     }
 
     /// Returns whether a leader has committed entries beyond the end of this log. If so, a quorum without this node
@@ -581,9 +590,9 @@ impl Raft {
 
     /// Returns whether the latest hello under the node id of `incarnation` came from a different data directory.
     pub fn is_superseded_incarnation(&self, incarnation: Incarnation) -> bool {
-        let hellos = self.core.hellos.get(&incarnation.id);
+        let latest_hello = self.core.hellos.get(&incarnation.id);
         incarnation.disk != configuration::WILDCARD_DISK_ID
-            && hellos.is_some_and(|known| known.disk != incarnation.disk)
+            && latest_hello.is_some_and(|hello| hello.disk != incarnation.disk)
     }
 
     /// Reports the result of a transfer requested in [`Ready::snapshots_wanted`]: the snapshot that was sent
@@ -602,8 +611,8 @@ impl Raft {
 
     /// Returns whether [`Self::ready`] would return any work.
     pub fn has_ready(&self) -> bool {
-        let leads_on = matches!(&self.role, RaftRole::Leader(leader) if leader.has_work(&self.core));
-        leads_on
+        let has_leader_work = matches!(&self.role, RaftRole::Leader(leader) if leader.has_work(&self.core));
+        has_leader_work
             || self.core.has_work()
             || self.reported_soft_state != self.soft_state()
             || self.has_unreported_configuration()
@@ -673,7 +682,8 @@ impl Raft {
         self.core.check_invariants();
     }
 
-    /// Like [`Raft::check_invariants`], but checks only the ends of the log, so its cost does not depend on the log's length.
+    /// Like [`Raft::check_invariants`], but checks only the ends of the log, so its cost does not depend on the log's
+    /// length.
     ///
     /// # Panics
     /// If an invariant is broken. The message starts with its number.

@@ -29,8 +29,7 @@ impl Raft {
         let SoftState { term, leader, role } = self.soft_state();
         let peers = match &self.role {
             RaftRole::Leader(leader) => {
-                let peer = |(id, progress): (&NodeId, &_)| PeerStatus::new(core, *id, progress);
-                leader.peers().iter().map(peer).collect()
+                leader.peers().iter().map(|(id, progress)| PeerStatus::new(core, *id, progress)).collect()
             }
             RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => Vec::new(),
         };
@@ -67,8 +66,12 @@ impl Raft {
 
         if index <= base.index {
             // Terms never decrease, so no compacted entry has a higher term than the base.
-            let is_other = base.term < position.term || index == base.index && base != position;
-            return Ok(if is_other { EntryLookup::Absent } else { EntryLookup::Compacted });
+            let has_later_term = position.term > base.term;
+            let differs_from_base = index == base.index && position != base;
+            if has_later_term || differs_from_base {
+                return Ok(EntryLookup::Absent);
+            }
+            return Ok(EntryLookup::Compacted);
         }
 
         if !log.holds(position) {
@@ -76,10 +79,9 @@ impl Raft {
         }
 
         let entries = log.read(index, index, EntryBatchLimits { count_max: 1, bytes_max: 1 }, evicted)?;
-        Ok(entries
-            .unwrap_or_default()
-            .first()
-            .map_or(EntryLookup::Reading, |entry| EntryLookup::Entry(entry.payload_crc)))
+        let entries = entries.unwrap_or_default();
+        let Some(entry) = entries.first() else { return Ok(EntryLookup::Reading) };
+        Ok(EntryLookup::Entry(entry.payload_crc))
     }
 
     /// Returns the position of the newest configuration, followed by that of the newest configuration that cannot be
@@ -87,9 +89,9 @@ impl Raft {
     pub fn configuration_positions(&self) -> [Position; 2] {
         let log = &self.core.log;
         let configurations = &self.core.configurations;
-        let indexes =
-            [configurations.newest().0, configurations.newest_irrevocable_with_index(self.core.committed).0];
-        indexes.map(|index| log.position_at(index).unwrap_or(log.base()))
+        let (newest, _) = configurations.newest();
+        let (irrevocable, _) = configurations.newest_irrevocable_with_index(self.core.committed);
+        [newest, *irrevocable].map(|index| log.position_at(index).unwrap_or(log.base()))
     }
 
     /// Returns the last index that the newest durable or installed snapshot covers, or 0 if there is no snapshot.
@@ -111,12 +113,12 @@ impl Raft {
     /// Returns whether waiting for more committed entries is futile, because no leader was heard for an election
     /// timeout, or because the disk hangs while reading them.
     pub fn cannot_catch_up(&self) -> bool {
-        let unled = match &self.role {
+        let is_leaderless = match &self.role {
             RaftRole::Follower(follower) => follower.timed_out,
             RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => true,
             RaftRole::Leader(_) => false,
         };
-        unled || self.core.is_stuck_reading()
+        is_leaderless || self.core.is_stuck_reading()
     }
 
     /// Returns whether a membership change is in progress, as far as this node knows, and may still need this node to
@@ -128,10 +130,10 @@ impl Raft {
 
         match &self.role {
             RaftRole::Leader(leader) => is_uncommitted || leader.is_automatic_change_due(&self.core),
+            RaftRole::Follower(follower) if follower.timed_out => false,
             // A restarted node does not know what is committed until it has a leader.
             RaftRole::Follower(follower) => {
-                !follower.timed_out
-                    && (configuration.is_joint() || is_uncommitted && follower.leader.is_some())
+                configuration.is_joint() || (is_uncommitted && follower.leader.is_some())
             }
             // A leader that is being removed transfers leadership in the midst of the change.
             RaftRole::Candidate(_) => configuration.is_joint(),
@@ -142,10 +144,16 @@ impl Raft {
     /// Returns whether this node is a follower that the quorum can do without, and so may block on its disk. The
     /// followers with the lowest ids are chosen, so that all nodes agree on them.
     pub fn is_spare_follower(&self) -> bool {
-        let (Some(leader), configuration) = (self.leader(), self.core.configuration()) else { return false };
-        let spare = configuration.voters().count().saturating_sub(1) / 2;
-        let mut first = configuration.voters().filter(|voter| voter.id != leader).take(spare);
-        !configuration.is_joint() && first.any(|voter| voter.id == self.core.id())
+        let Some(leader) = self.leader() else { return false };
+        let configuration = self.core.configuration();
+        if configuration.is_joint() {
+            return false;
+        }
+
+        // A majority remains without this many voters.
+        let spare_count = configuration.voters().count().saturating_sub(1) / 2;
+        let followers = configuration.voters().filter(|voter| voter.id != leader);
+        followers.take(spare_count).any(|voter| voter.id == self.core.id())
     }
 
     /// Returns whether ticks have no effect until the next input. That is so if this node leads a cluster of one, every

@@ -10,7 +10,12 @@ pub(super) fn majority(voters: usize) -> usize {
 
 /// Returns whether a majority of the answers is `true`. There must be one answer for every voter, including this node.
 pub(super) fn has_majority(answers: impl Iterator<Item = bool>) -> bool {
-    let (voters, yes) = answers.fold((0, 0), |(voters, yes), answer| (voters + 1, yes + usize::from(answer)));
+    let mut voters: usize = 0;
+    let mut yes: usize = 0;
+    for answer in answers {
+        voters += 1;
+        yes += usize::from(answer);
+    }
     yes >= majority(voters)
 }
 
@@ -19,8 +24,9 @@ pub(super) fn has_majority(answers: impl Iterator<Item = bool>) -> bool {
 ///
 /// For example, if three voters hold the log up to indexes 9, 4 and 7, a majority has reached 7.
 pub(super) fn majority_value<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
+    // In descending order, the first values form a majority, and the last of those is the lowest.
     values.sort_unstable_by(|a, b| b.cmp(a));
-    majority(values.len()).checked_sub(1).and_then(|at| values.get(at)).copied().unwrap_or_default()
+    values.get(majority(values.len()) - 1).copied().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -70,14 +70,17 @@ impl Raft {
 
         // Give the transfer time to succeed. The recorded tick may be from an earlier term, so count from this term's
         // start at the earliest.
-        let since = leader.began.max(*core.handover.successor_since.get_or_insert(core.now));
-        let timeout = u64::from(core.config.election_ticks.1);
+        let successor_since = *core.handover.successor_since.get_or_insert(core.now);
+        let since = successor_since.max(leader.began);
+        let (_, election_timeout_max) = core.config.election_ticks;
+        let timeout = u64::from(election_timeout_max);
         let patience = timeout << core.handover.step_downs.min(HANDOVER_DOUBLINGS_MAX);
         if core.now - since <= patience {
             return;
         }
 
-        // Damaged followers campaign at their second timeout. This node waits longer, so that each of them gets its chance.
+        // Damaged followers campaign at their second timeout. This node waits longer, so that each of them gets its
+        // chance.
         sometimes!("a damaged leader stepped down for an intact voter");
         core.handover.campaigns_from = core.now + 2 * timeout;
         core.handover.step_downs = core.handover.step_downs.saturating_add(1);

@@ -36,12 +36,17 @@ impl Raft {
     pub fn read_stamp(&self) -> Option<ReadStamp> {
         let core = &self.core;
         let voter = Incarnation { id: core.id(), disk: core.config.disk };
-        let is_led = matches!(&self.role, RaftRole::Follower(follower) if follower.leader.is_some());
+        let has_leader = matches!(&self.role, RaftRole::Follower(follower) if follower.leader.is_some());
+
         // Like a heartbeat response, a stamp may name only a term that a crash cannot undo.
         let is_durable = core.disk.is_durable_in_term(core.term());
         let may_stamp =
-            is_led && is_durable && core.is_bootstrapped() && core.configuration().has_vote(voter);
-        may_stamp.then_some(ReadStamp { voter, term: core.term() })
+            has_leader && is_durable && core.is_bootstrapped() && core.configuration().has_vote(voter);
+        if !may_stamp {
+            return None;
+        }
+
+        Some(ReadStamp { voter, term: core.term() })
     }
 
     /// Returns the index that must be applied before a read with this stamp is answered. Returns `None` if the stamp
@@ -49,12 +54,22 @@ impl Raft {
     pub fn stamped_read_index(&self, stamp: ReadStamp) -> Option<Index> {
         let RaftRole::Leader(leader) = &self.role else { return None };
         let core = &self.core;
-        let is_current = stamp.term == core.term() && core.committed >= leader.first;
+
+        // The stamp must be of this term. Until this term's no-op commits, the commit index may lag (thesis 6.4).
+        if stamp.term != core.term() || core.committed < leader.first {
+            return None;
+        }
+
+        // The stamp counts only if the follower's response to a heartbeat would count.
         let follower = leader.peers.get(&stamp.voter.id)?;
         let is_counted =
             core.configuration().has_vote(stamp.voter) && follower.counts_for_reads(stamp.voter.disk);
-        let is_quorum =
-            core.configuration().is_quorum(|voter| [core.id(), stamp.voter.id].contains(&voter.id));
-        (is_current && is_counted && is_quorum).then_some(core.committed)
+        if !is_counted {
+            return None;
+        }
+
+        let pair = [core.id(), stamp.voter.id];
+        let is_quorum = core.configuration().is_quorum(|voter| pair.contains(&voter.id));
+        if is_quorum { Some(core.committed) } else { None }
     }
 }

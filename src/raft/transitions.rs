@@ -25,12 +25,7 @@ impl Raft {
             next = match next {
                 RoleTransition::Stay => return,
                 RoleTransition::Follow { term, leader } => self.become_follower(term, leader),
-                RoleTransition::PreCampaign => {
-                    let campaign = ElectionCampaign::start_pre_vote(&mut self.core);
-                    let then = campaign.outcome(&self.core, RoleTransition::Campaign);
-                    self.role = RaftRole::PreCandidate(campaign);
-                    then
-                }
+                RoleTransition::PreCampaign => self.pre_campaign(),
                 RoleTransition::Campaign => self.campaign(false),
                 RoleTransition::TakeOver => self.campaign(true),
                 RoleTransition::Lead => {
@@ -41,13 +36,21 @@ impl Raft {
         }
     }
 
+    /// Starts a pre-vote, and returns the transition that follows at once.
+    fn pre_campaign(&mut self) -> RoleTransition {
+        let campaign = ElectionCampaign::start_pre_vote(&mut self.core);
+        let next = campaign.outcome(&self.core, RoleTransition::Campaign);
+        self.role = RaftRole::PreCandidate(campaign);
+        next
+    }
+
     /// Starts an election in the next term, and returns the transition that follows at once. `transfer` says that the
     /// leader asked for this election.
     fn campaign(&mut self, transfer: bool) -> RoleTransition {
         let campaign = ElectionCampaign::start_election(&mut self.core, transfer);
-        let then = campaign.outcome(&self.core, RoleTransition::Lead);
+        let next = campaign.outcome(&self.core, RoleTransition::Lead);
         self.role = RaftRole::Candidate(campaign);
-        then
+        next
     }
 
     /// Makes this node a follower in `term`, of `leader` if the leader is known.
@@ -60,11 +63,14 @@ impl Raft {
             self.core.set_hard_state(term, None);
         }
         let timer = self.core.new_timer(leader);
-        let waiting = Follower::new(&self.core, leader, timer);
-        match std::mem::replace(&mut self.role, RaftRole::Follower(waiting)) {
-            // Only hearing a leader or granting a vote resets the election timer; a higher term does not (Raft paper, Figure 2).
-            RaftRole::Follower(before) => {
-                self.role = RaftRole::Follower(Follower::new(&self.core, leader, before.into_timer()));
+        let follower = Follower::new(&self.core, leader, timer);
+        let previous_role = std::mem::replace(&mut self.role, RaftRole::Follower(follower));
+
+        match previous_role {
+            // Only hearing a leader or granting a vote resets the election timer; a higher term does not (Raft paper,
+            // Figure 2).
+            RaftRole::Follower(previous) => {
+                self.role = RaftRole::Follower(Follower::new(&self.core, leader, previous.into_timer()));
             }
             RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {}
             RaftRole::Leader(leader) => {

@@ -54,28 +54,27 @@ pub(super) fn is_plausible_message(core: &RaftCore, from: Incarnation, message: 
                 && (1..=MEMBERS_MAX).contains(&configuration.voters().count())
                 && (names_incarnations || is_listed)
         }
-        MessageBody::Greeting(greeting) => {
-            let Greeting { to: _, last, voters, known } = &**greeting;
-            let RememberedPeerProgress {
-                followed: _,
-                term: answered_term,
-                voted: voted_term,
-                held: held_index,
-            } = known.unwrap_or_default();
-
-            // A joint configuration has two sets of voters.
-            is_valid_position(*last, term)
-                && voters.len() <= 2 * MEMBERS_MAX
-                && held_index <= INDEX_MAX
-                && voted_term <= answered_term
-                && answered_term <= term
-        }
+        MessageBody::Greeting(greeting) => is_valid_greeting(greeting, term),
         MessageBody::PreVoteReply { granted: _ }
         | MessageBody::VoteReply { granted: _ }
         | MessageBody::HeartbeatReply { round: _, stuck: _ }
         | MessageBody::TimeoutNow
         | MessageBody::GreetingRequest { start: _ } => true,
     }
+}
+
+/// Returns whether the values in a greeting are in range for a sender in `term`.
+fn is_valid_greeting(greeting: &Greeting, term: Term) -> bool {
+    let Greeting { to: _, last, voters, known } = greeting;
+    let RememberedPeerProgress { followed: _, term: answered_term, voted: voted_term, held: held_index } =
+        known.unwrap_or_default();
+
+    // A joint configuration has two sets of voters.
+    is_valid_position(*last, term)
+        && voters.len() <= 2 * MEMBERS_MAX
+        && held_index <= INDEX_MAX
+        && voted_term <= answered_term
+        && answered_term <= term
 }
 
 /// Returns whether a node with an empty log handles this message. It handles only a leader's messages, and a peer's
@@ -103,7 +102,7 @@ pub(super) fn is_allowed_on_empty_log(body: &MessageBody) -> bool {
 /// counts only if its sender is in that configuration. Otherwise even its term is ignored, or a removed node could
 /// depose every leader.
 fn is_sender_accepted(core: &RaftCore, from: Incarnation, body: &MessageBody) -> bool {
-    let asks = match body {
+    let is_request = match body {
         MessageBody::PreVote { .. }
         | MessageBody::Vote { .. }
         | MessageBody::Append { .. }
@@ -118,28 +117,33 @@ fn is_sender_accepted(core: &RaftCore, from: Incarnation, body: &MessageBody) ->
         | MessageBody::HeartbeatReply { .. } => false,
     };
 
-    // An initial member may have missed the first configuration with disk ids.
-    let may_be_newer = || {
-        let both_speak = core
-            .hellos
-            .get(&from.id)
-            .is_some_and(|hellos| hellos.max_protocol.min(core.config.max_protocol).has_dynamic_membership());
-        core.configuration().cluster_version.has_dynamic_membership() || !core.is_bootstrapped() || both_speak
-    };
+    core.configuration().contains_incarnation(from) || (is_request && may_be_unknown_member(core, from))
+}
 
-    core.configuration().contains_incarnation(from) || asks && may_be_newer()
+/// Returns whether `from` may be a member by a configuration that this node has not received yet.
+fn may_be_unknown_member(core: &RaftCore, from: Incarnation) -> bool {
+    if core.configuration().cluster_version.has_dynamic_membership() || !core.is_bootstrapped() {
+        return true;
+    }
+
+    // The members of a version 1 cluster are fixed. But if both nodes support version 2, this node may have missed the
+    // change to that version.
+    let Some(hello) = core.hellos.get(&from.id) else { return false };
+    hello.max_protocol.min(core.config.max_protocol).has_dynamic_membership()
 }
 
 /// Returns whether each configuration among `entries` can be decoded, and is a valid successor of the previous
 /// configuration. The first is compared with the configuration at `prev`, if this log contains `prev`.
 fn are_valid_configurations(core: &RaftCore, prev: Position, entries: &[Entry]) -> bool {
-    let known = core.log.holds(prev).then(|| core.configurations.at(prev.index)).flatten();
+    let known = if core.log.holds(prev) { core.configurations.at(prev.index) } else { None };
     let mut before: Option<Cow<'_, Configuration>> =
         known.map(|configuration| Cow::Borrowed(&**configuration));
 
-    for entry in
-        entries.iter().filter(|entry| entry::entry_kind(&entry.payload) == Ok(EntryKind::Configuration))
-    {
+    for entry in entries {
+        if entry::entry_kind(&entry.payload) != Ok(EntryKind::Configuration) {
+            continue;
+        }
+
         let Ok(configuration) = Configuration::decode(&entry.payload) else { return false };
         if before.is_some_and(|before| configuration.check_valid_successor_of(&before).is_err()) {
             return false;
@@ -161,9 +165,8 @@ fn are_valid_entries(prev: Position, entries: &[Entry], term: Term) -> bool {
     let mut before = prev;
     for entry in entries {
         let position = entry.position;
-        let follows = before.index.0.checked_add(entry::log_indexes_spanned(&entry.payload))
-            == Some(position.index.0)
-            && position.term >= before.term;
+        let expected_index = before.index.0.checked_add(entry::log_indexes_spanned(&entry.payload));
+        let follows = expected_index == Some(position.index.0) && position.term >= before.term;
         if !follows || !is_valid_position(position, term) || !is_valid_entry(entry) {
             return false;
         }
@@ -188,7 +191,8 @@ fn is_valid_entry(entry: &Entry) -> bool {
 /// A [span](entry), an entry with several writes, may exceed the configured limit up to the size of the largest span. A
 /// leader of release 0.3.0 that began with an empty log fills spans regardless of the cluster's limits.
 fn entry_fits_limits(core: &RaftCore, Entry { payload, .. }: &Entry) -> bool {
-    payload.len() <= core.config.payload_max
-        || payload.len() as u64 <= entry::SPAN_FRAME_BYTES_MAX
-            && entry::entry_kind(payload) == Ok(EntryKind::Span)
+    if payload.len() <= core.config.payload_max {
+        return true;
+    }
+    payload.len() as u64 <= entry::SPAN_FRAME_BYTES_MAX && entry::entry_kind(payload) == Ok(EntryKind::Span)
 }

@@ -52,7 +52,7 @@ impl Leader {
                 wanted => wanted?,
             },
             // An outgoing voter's vote is needed until the joint configuration ends.
-            AdminRequest::Remove(id) if core.configuration().leaving().any(|(leaves, _)| leaves == id) => {
+            AdminRequest::Remove(id) if core.configuration().leaving().any(|(leaving, _)| leaving == id) => {
                 return Err(self.change_in_progress_error(core));
             }
             AdminRequest::Remove(id) => self.configuration_without(core, *id)?,
@@ -87,7 +87,10 @@ impl Leader {
         }
 
         let configuration = core.configurations.newest().1.clone();
-        self.confirm_quorums_respond(core, &configuration).err().unwrap_or(error)
+        match self.confirm_quorums_respond(core, &configuration) {
+            Ok(()) => error,
+            Err(unconfirmed) => unconfirmed,
+        }
     }
 
     /// Tries to append `next` as the next step of a request. Always returns an error, because the request succeeds only
@@ -131,16 +134,25 @@ impl Leader {
     /// Takes the next step in transferring leadership to the voter `to`, or to any other voter if `to` is `None`.
     /// Returns `Ok` if this node is the requested leader.
     fn transfer_on_request(&mut self, core: &mut RaftCore, to: Option<NodeId>) -> Result<(), AdminError> {
-        match to {
-            Some(id) if id == core.id() && !self.is_transferring_leadership() => Ok(()),
-            Some(id) if !core.is_voter(id) => Err(AdminError::Refused(format!("node {id} has no vote"))),
-            // A transfer to a silent voter would fail, and each attempt would block all writes.
-            Some(id) if self.peers.get(&id).is_some_and(|peer| !peer.is_recently_active()) => {
-                Err(AdminError::UnderWay { waits_for: format!("node {id} to answer") })
+        if let Some(id) = to {
+            if id == core.id() && !self.is_transferring_leadership() {
+                return Ok(());
             }
-            to if self.transfer_leadership(core, to) => Err(self.change_in_progress_error(core)),
-            _ => Err(AdminError::Refused("there is no other node to lead".into())),
+            if !core.is_voter(id) {
+                return Err(AdminError::Refused(format!("node {id} has no vote")));
+            }
+
+            // A transfer to a silent voter would fail, and each attempt would block all writes.
+            if self.peers.get(&id).is_some_and(|peer| !peer.is_recently_active()) {
+                return Err(AdminError::UnderWay { waits_for: format!("node {id} to answer") });
+            }
         }
+
+        let is_transferring = self.transfer_leadership(core, to);
+        if !is_transferring {
+            return Err(AdminError::Refused("there is no other node to lead".into()));
+        }
+        Err(self.change_in_progress_error(core))
     }
 
     /// Returns the next configuration towards revoking the certificate with this `key`, or `None` if the key is already
@@ -177,11 +189,10 @@ impl Leader {
         }
 
         if configuration.cluster_version.has_static_membership() {
-            return configuration
-                .members
-                .contains_key(&id)
-                .then(|| self.first_dynamic_configuration(core, &[id]))
-                .transpose();
+            if !configuration.members.contains_key(&id) {
+                return Ok(None);
+            }
+            return self.first_dynamic_configuration(core, &[id]).map(Some);
         }
 
         if configuration.closed.len() == BAN_LIST_MAX && !configuration.closed.contains(&id) {
@@ -210,26 +221,7 @@ impl Leader {
         }
 
         if configuration.cluster_version.has_static_membership() {
-            if joiner.origin.is_some() {
-                return if configuration.contains_incarnation(incarnation) {
-                    Ok(None)
-                } else {
-                    Err(AdminError::Foreign)
-                };
-            }
-
-            // The joiner may have sent the request while its log was empty, and have since bootstrapped the cluster
-            // with the others. A node that stays empty sends no response that counts, and eventually times out.
-            let answered = self.peers.get(&incarnation.id).and_then(FollowerProgress::last_heard_disk_id)
-                == Some(incarnation.disk);
-            if answered && !self.is_replaceable(core, incarnation.id) {
-                return Ok(None);
-            }
-
-            self.check_id_is_free(core, incarnation.id)?;
-            let replacing = joiner.wanted_role.member_to_replace();
-            let lost: Vec<NodeId> = replacing.into_iter().chain([incarnation.id]).collect();
-            return self.first_dynamic_configuration(core, &lost).map(Some);
+            return self.with_joiner_at_version_1(core, joiner);
         }
 
         match configuration.disk_of(incarnation.id) {
@@ -249,30 +241,64 @@ impl Leader {
         }
     }
 
+    /// Handles a join request while the membership is still static. Returns `None` if the joiner is an initial member,
+    /// and otherwise the first dynamic configuration, to which a later request can add the joiner.
+    fn with_joiner_at_version_1(
+        &self,
+        core: &RaftCore,
+        joiner: &JoinRequest,
+    ) -> Result<Option<Configuration>, AdminError> {
+        // A joiner with a log is either an initial member, or belongs to another cluster.
+        let incarnation = joiner.incarnation;
+        if joiner.origin.is_some() {
+            if core.configuration().contains_incarnation(incarnation) {
+                return Ok(None);
+            }
+            return Err(AdminError::Foreign);
+        }
+
+        // The joiner may have sent the request while its log was empty, and have since bootstrapped the cluster with
+        // the others. A node that stays empty sends no response that counts, and eventually times out.
+        let heard_disk = self.peers.get(&incarnation.id).and_then(FollowerProgress::last_heard_disk_id);
+        if heard_disk == Some(incarnation.disk) && !self.is_replaceable(core, incarnation.id) {
+            return Ok(None);
+        }
+
+        // The members that the joiner succeeds may be gone for good, so the change must not wait for them.
+        self.check_id_is_free(core, incarnation.id)?;
+        let replacing = joiner.wanted_role.member_to_replace();
+        let lost: Vec<NodeId> = replacing.into_iter().chain([incarnation.id]).collect();
+        self.first_dynamic_configuration(core, &lost).map(Some)
+    }
+
     /// Returns the role that a joiner asks for, but without the member to replace if that request may be outdated.
     ///
     /// A joiner that is recorded as replacing nobody may name only an unreachable member. The member that it first
     /// named may have left, and a new node may have reused the id.
     fn checked_wanted_role(&self, core: &RaftCore, joiner: &JoinRequest) -> JoinerWantedRole {
-        let lives = |other| other == core.id() || !self.is_replaceable(core, other);
-        match core.configuration().members.get(&joiner.incarnation.id).map(|member| member.role) {
-            Some(Role::Joining { replacing: None })
-                if joiner.wanted_role.member_to_replace().is_some_and(lives) =>
-            {
-                JoinerWantedRole::Vote { replacing: None }
-            }
-            Some(_) | None => joiner.wanted_role,
+        let Some(target) = joiner.wanted_role.member_to_replace() else { return joiner.wanted_role };
+
+        let recorded_role =
+            core.configuration().members.get(&joiner.incarnation.id).map(|member| member.role);
+        let replaces_nobody = recorded_role == Some(Role::Joining { replacing: None });
+        let is_target_alive = target == core.id() || !self.is_replaceable(core, target);
+        if replaces_nobody && is_target_alive {
+            return JoinerWantedRole::Vote { replacing: None };
         }
+        joiner.wanted_role
     }
 
     /// Checks that a new incarnation may take node id `id`. It may if the id is unused, or if its current incarnation
     /// has been silent for long enough.
     fn check_id_is_free(&self, core: &RaftCore, id: NodeId) -> Result<(), AdminError> {
-        let heard = match self.peers.get(&id) {
-            _ if id == core.id() => Some(core.now),
-            None => return Ok(()),
-            Some(_) if self.is_replaceable(core, id) => return Ok(()),
-            Some(peer) => peer.heard_at(),
+        let heard = if id == core.id() {
+            Some(core.now)
+        } else {
+            let Some(peer) = self.peers.get(&id) else { return Ok(()) };
+            if self.is_replaceable(core, id) {
+                return Ok(());
+            }
+            peer.heard_at()
         };
 
         // This leader has never heard from the member, so it cannot tell yet whether the member is running.
@@ -282,8 +308,8 @@ impl Leader {
         };
 
         // Tell the operator where the other machine is.
-        let named = core.configuration().members.get(&id).and_then(|member| member.address.as_ref());
-        let address = named.or_else(|| core.config.addresses.get(&id));
+        let recorded = core.configuration().members.get(&id).and_then(|member| member.address.as_ref());
+        let address = recorded.or_else(|| core.config.addresses.get(&id));
         let heard_ms = core.now.saturating_sub(heard).saturating_mul(core.config.tick_ms);
         Err(AdminError::Taken { address: address.map(Address::to_string).unwrap_or_default(), heard_ms })
     }
@@ -297,13 +323,11 @@ impl Leader {
         core: &RaftCore,
         lost: &[NodeId],
     ) -> Result<Configuration, AdminError> {
+        let is_lost = |id: NodeId| lost.contains(&id) && self.is_replaceable(core, id);
+
         let voters = core.configuration().members.keys().copied();
-        let is_older = |id: &NodeId| match core.hellos.get(id) {
-            _ if *id == core.id() => core.config.max_protocol.has_static_membership(),
-            known => known.is_some_and(|known| known.max_protocol.has_static_membership()),
-        };
-        let is_lost = |id: &NodeId| lost.contains(id) && self.is_replaceable(core, *id);
-        let older: Vec<NodeId> = voters.filter(|id| is_older(id) && !is_lost(id)).collect();
+        let older: Vec<NodeId> =
+            voters.filter(|id| supports_only_version_1(core, *id) && !is_lost(*id)).collect();
         if !older.is_empty() {
             return Err(AdminError::Older { ids: older });
         }
@@ -311,16 +335,18 @@ impl Leader {
         let mut next = core.configuration().clone();
         next.cluster_version = self.highest_common_version(core).unwrap_or(Version::V2);
         for (id, member) in &mut next.members {
-            let disk = self.initial_voter_disk_id(core, *id);
-            let gone = || is_lost(id).then_some(LOST_MEMBER_PLACEHOLDER_DISK_ID);
-            let waits_for = || format!("node {id} to be connected");
-            member.disk =
-                disk.or_else(gone).ok_or_else(|| AdminError::UnderWay { waits_for: waits_for() })?;
+            member.disk = match self.initial_voter_disk_id(core, *id) {
+                Some(disk) => disk,
+                None if is_lost(*id) => LOST_MEMBER_PLACEHOLDER_DISK_ID,
+                None => return Err(AdminError::UnderWay { waits_for: format!("node {id} to be connected") }),
+            };
 
             // A leader that was started with only a join address has no list of peer addresses, and uses the address of
             // the connection instead.
-            let connected = || core.hellos.get(id).map(|known| known.address.into());
-            member.address = core.config.addresses.get(id).cloned().or_else(connected);
+            member.address = match core.config.addresses.get(id) {
+                Some(address) => Some(address.clone()),
+                None => core.hellos.get(id).map(|hello| Address::from(hello.address)),
+            };
         }
 
         Ok(next)
@@ -334,8 +360,8 @@ impl Leader {
         }
 
         let peer = if self.is_replaceable(core, id) { None } else { self.peers.get(&id) };
-        let answers = peer.and_then(FollowerProgress::last_heard_disk_id);
-        let disk = answers.or_else(|| core.hellos.get(&id).map(|known| known.disk));
+        let heard_disk = peer.and_then(FollowerProgress::last_heard_disk_id);
+        let disk = heard_disk.or_else(|| core.hellos.get(&id).map(|hello| hello.disk));
         disk.filter(|disk| *disk != WILDCARD_DISK_ID)
     }
 
@@ -356,17 +382,14 @@ impl Leader {
         next: &Configuration,
     ) -> Result<(), AdminError> {
         // Continue with the round of an earlier call, unless that round is too old.
-        let overdue =
-            |since| core.now.saturating_sub(since).saturating_sub(core.config.election_timeout_min().into());
-        let is_fresh = |since| overdue(since).saturating_mul(core.config.tick_ms) < QUORUM_CHECK_VALID_MS;
         let probe = match self.probe {
-            Some(probe) if is_fresh(probe.sent_at) => probe,
+            Some(probe) if is_probe_usable(core, probe) => probe,
             _ => QuorumProbe { round: self.broadcast_heartbeat_round(core), sent_at: core.now },
         };
         self.probe = Some(probe);
 
-        let answers = |peer: &FollowerProgress| peer.round >= probe.round && peer.is_recently_active();
-        if next.is_quorum(self.value_per_voter(core, true, answers)) {
+        let has_answered = |peer: &FollowerProgress| peer.round >= probe.round && peer.is_recently_active();
+        if next.is_quorum(self.value_per_voter(core, true, has_answered)) {
             self.probe = None;
             return Ok(());
         }
@@ -377,7 +400,7 @@ impl Leader {
         }
 
         self.probe = None;
-        Err(self.no_majority_error(core, answers))
+        Err(self.no_majority_error(core, has_answered))
     }
 
     /// Builds the error that lists the voters that have responded: this node, and each follower for which `answers` is
@@ -398,31 +421,31 @@ impl Leader {
     /// Describes what the membership change in progress is waiting for, or returns `None` if there is no such change.
     /// The text completes the phrase "waiting for".
     pub(in crate::raft) fn describe_membership_change_wait(&self, core: &RaftCore) -> Option<String> {
-        let (index, configuration) = core.configurations.newest();
         if self.is_transferring_leadership() {
-            Some(WAITING_FOR_TRANSFER_TEXT.into())
-        } else if core.committed < index {
-            Some(format!("{WAITING_FOR_COMMIT_TEXT} {index}"))
-        } else if core.committed < self.first {
-            Some(format!("{WAITING_FOR_COMMIT_TEXT} {}", self.first))
-        } else if configuration.is_joint() {
-            Some("joint consensus to end".into())
-        } else {
-            let joins = |(id, member): (&NodeId, &Member)| {
-                matches!(member.role, Role::Joining { .. })
-                    .then(|| self.describe_joiner_promotion_wait(core, *id))
-            };
-            configuration.members.iter().find_map(joins)
+            return Some(WAITING_FOR_TRANSFER_TEXT.into());
         }
+
+        // Both the newest configuration and this term's no-op must commit before the next step.
+        let (index, configuration) = core.configurations.newest();
+        if core.committed < index {
+            return Some(format!("{WAITING_FOR_COMMIT_TEXT} {index}"));
+        }
+        if core.committed < self.first {
+            return Some(format!("{WAITING_FOR_COMMIT_TEXT} {}", self.first));
+        }
+        if configuration.is_joint() {
+            return Some("joint consensus to end".into());
+        }
+
+        let mut members = configuration.members.iter();
+        let (joiner, _) = members.find(|(_, member)| matches!(member.role, Role::Joining { .. }))?;
+        Some(self.describe_joiner_promotion_wait(core, *joiner))
     }
 
     /// Describes why the joining member `id` has not been promoted to voter yet.
     fn describe_joiner_promotion_wait(&self, core: &RaftCore, id: NodeId) -> String {
-        if self
-            .peers
-            .get(&id)
-            .is_some_and(|peer| matches!(peer.replication_mode(), ReplicationMode::Snapshot(_)))
-        {
+        let mode = self.peers.get(&id).map(FollowerProgress::replication_mode);
+        if matches!(mode, Some(ReplicationMode::Snapshot(_))) {
             return format!("node {id} to install a snapshot");
         }
 
@@ -441,6 +464,21 @@ impl Leader {
             None => format!("a quorum to respond before node {id} is promoted"),
         }
     }
+}
+
+/// Returns whether node `id` is known to support only protocol version 1.
+fn supports_only_version_1(core: &RaftCore, id: NodeId) -> bool {
+    if id == core.id() {
+        return core.config.max_protocol.has_static_membership();
+    }
+    core.hellos.get(&id).is_some_and(|hello| hello.max_protocol.has_static_membership())
+}
+
+/// Returns whether a round of heartbeats is recent enough for its responses to decide a quorum check.
+fn is_probe_usable(core: &RaftCore, probe: QuorumProbe) -> bool {
+    let age_ticks = core.now.saturating_sub(probe.sent_at);
+    let ticks_since_timeout = age_ticks.saturating_sub(u64::from(core.config.election_timeout_min()));
+    ticks_since_timeout.saturating_mul(core.config.tick_ms) < QUORUM_CHECK_VALID_MS
 }
 
 /// Returns `configuration` with the joiner added as a new member without a vote, or the reason why the joiner is
@@ -482,7 +520,7 @@ fn changed_configuration(
 ) -> Option<Configuration> {
     let mut next = configuration.clone();
     change(&mut next);
-    (next != *configuration).then_some(next)
+    if next == *configuration { None } else { Some(next) }
 }
 
 impl JoinerWantedRole {
@@ -512,16 +550,14 @@ impl Configuration {
         let id = joiner.incarnation.id;
 
         // A joiner can replace only another current member.
-        let other = joiner
-            .wanted_role
-            .member_to_replace()
-            .filter(|other| *other != id && self.members.contains_key(other));
+        let wanted = joiner.wanted_role.member_to_replace();
+        let replacing = wanted.filter(|other| *other != id && self.members.contains_key(other));
 
         let Some(member) = self.members.get_mut(&id) else { return };
         member.address = Some(joiner.address.clone());
         member.role = match (member.role, joiner.wanted_role) {
             (Role::Voter, _) => Role::Voter,
-            (_, JoinerWantedRole::Vote { .. }) => Role::Joining { replacing: other },
+            (_, JoinerWantedRole::Vote { .. }) => Role::Joining { replacing },
             (_, JoinerWantedRole::Copy) => Role::Learner,
         };
     }

@@ -55,8 +55,9 @@ impl Leader {
     ) -> Result<Position, ChangeError> {
         // A leader must not count replicas for a configuration that excludes it. The exception is a sole voter: it has
         // nobody to transfer leadership to before the joint configuration, in which it still votes.
-        let enters = next.is_joint() && core.other_voters().is_empty();
-        if !enters && !next.voters().any(|voter| voter == core.incarnation()) {
+        let is_sole_voter_entering_joint = next.is_joint() && core.other_voters().is_empty();
+        let stays_voter = next.voters().any(|voter| voter == core.incarnation());
+        if !stays_voter && !is_sole_voter_entering_joint {
             return Err(ChangeError::LeaderLeaves);
         }
 
@@ -68,9 +69,10 @@ impl Leader {
                 return Err(ChangeError::UnderWay);
             }
 
-            let origin = core
-                .cluster_id
-                .map_or_else(|| core.random.random_cluster_origin(), |id| id.concat_with_parent_id(None));
+            let origin = match core.cluster_id {
+                Some(id) => id.concat_with_parent_id(None),
+                None => core.random.random_cluster_origin(),
+            };
             self.append(core, Configuration { origin, ..next.clone() }.encode()?)
         } else {
             self.append(core, next.encode()?)
@@ -101,11 +103,11 @@ impl Leader {
         for id in others {
             let has_vote = voters.contains(&id);
             // A non-voter is sent only committed entries.
-            let known = if has_vote { core.log.last().index } else { core.committed };
+            let last_sendable = if has_vote { core.log.last().index } else { core.committed };
             let peer = self
                 .peers
                 .entry(id)
-                .or_insert_with(|| FollowerProgress::new(known, inflight_limits(core), core.now));
+                .or_insert_with(|| FollowerProgress::new(last_sendable, inflight_limits(core), core.now));
             peer.has_vote = has_vote;
         }
     }
@@ -129,7 +131,8 @@ impl Leader {
             return;
         }
 
-        if matches!(self.append_configuration(core, &next), Err(ChangeError::LeaderLeaves)) {
+        let result = self.append_configuration(core, &next);
+        if matches!(result, Err(ChangeError::LeaderLeaves)) {
             self.transfer_leadership(core, None);
         }
     }
@@ -148,9 +151,10 @@ impl Leader {
 
         // Report first any voter that is too old or not connected.
         self.first_dynamic_configuration(core, &[])?;
-        let waits_for = match self.all_ready_for_v2(core) {
-            true => "the next heartbeat",
-            false => "the upgrade to become final, a minute after the last member was upgraded",
+        let waits_for = if self.all_ready_for_v2(core) {
+            "the next heartbeat"
+        } else {
+            "the upgrade to become final, a minute after the last member was upgraded"
         };
         Err(AdminError::UnderWay { waits_for: waits_for.into() })
     }
@@ -170,35 +174,40 @@ impl Leader {
     fn supports_version(&self, core: &RaftCore, id: NodeId, version: Version, at_once: bool) -> bool {
         let is_final =
             |since: u64| at_once || core.now.saturating_sub(since) >= core.config.upgrade_wait_ticks();
+
+        // This node has supported its version since it started, at tick 0.
         if id == core.id() {
             return core.config.max_protocol >= version && is_final(0);
         }
 
-        let heard = self.peers.get(&id).and_then(FollowerProgress::heard_at);
-        heard.is_some_and(|at| core.now.saturating_sub(at) <= u64::from(core.config.election_timeout_min()))
-            && core
-                .hellos
-                .get(&id)
-                .is_some_and(|hellos| hellos.max_protocol >= version && is_final(hellos.since))
+        let Some(heard_at) = self.peers.get(&id).and_then(FollowerProgress::heard_at) else { return false };
+        if core.now.saturating_sub(heard_at) > u64::from(core.config.election_timeout_min()) {
+            return false;
+        }
+
+        // A peer announces its version in its hello, the handshake that opens a connection.
+        let Some(hello) = core.hellos.get(&id) else { return false };
+        hello.max_protocol >= version && is_final(hello.since)
     }
 
     /// Returns the highest version, from 3 on, to which the cluster can be raised now. Every member, with or without a
     /// vote, must have finally upgraded to that version. Returns `None` if there is no such version, or while `init` is
     /// still adding the initial members.
     pub(super) fn highest_common_version(&self, core: &RaftCore) -> Option<Version> {
-        let is_of_all = |version: &Version| {
-            let at_once = core.bootstrapped_with >= *version;
-            core.configuration()
-                .members_and_leaving_voters()
-                .all(|(id, _)| self.supports_version(core, *id, *version, at_once))
-        };
-
-        let least = Version::V3.0.max(core.configuration().cluster_version.0.saturating_add(1));
-        if core.initial_voters.is_empty() {
-            (least..=Version::NEWEST.0).rev().map(Version).find(is_of_all)
-        } else {
-            None
+        if !core.initial_voters.is_empty() {
+            return None;
         }
+
+        let lowest = Version::V3.0.max(core.configuration().cluster_version.0.saturating_add(1));
+        let mut newest_first = (lowest..=Version::NEWEST.0).rev().map(Version);
+        newest_first.find(|version| self.all_support_version(core, *version))
+    }
+
+    /// Returns whether every node of the newest configuration is reachable, and has finally upgraded to `version`.
+    fn all_support_version(&self, core: &RaftCore, version: Version) -> bool {
+        let at_once = core.bootstrapped_with >= version;
+        let mut nodes = core.configuration().members_and_leaving_voters();
+        nodes.all(|(id, _)| self.supports_version(core, *id, version, at_once))
     }
 
     /// Returns the newest configuration with a higher cluster version, or `None` if no upgrade is final.
@@ -212,9 +221,11 @@ impl Leader {
     /// A member that arrives in time votes at once, even if it runs release 0.1.0. A member that arrives later must
     /// install a snapshot first.
     fn overdue_initial_members(&self, core: &RaftCore) -> Vec<NodeId> {
-        let is_over =
-            self.is_first_leader() && core.now.saturating_sub(self.began) >= core.config.upgrade_wait_ticks();
-        core.other_voters().into_iter().filter(|id| is_over && !core.hellos.contains_key(id)).collect()
+        let has_waited = core.now.saturating_sub(self.began) >= core.config.upgrade_wait_ticks();
+        if !self.is_first_leader() || !has_waited {
+            return Vec::new();
+        }
+        core.other_voters().into_iter().filter(|id| !core.hellos.contains_key(id)).collect()
     }
 
     /// Returns whether no other leader has written to this log, so that this term's no-op directly follows the
@@ -238,10 +249,12 @@ impl Leader {
             next = self.with_caught_up_promoted(core, |_| true);
         }
 
+        if next == *configuration {
+            return None;
+        }
+
         // The initial members of a new cluster are promoted all at once.
-        if next == *configuration
-            || !core.initial_voters.iter().all(|incarnation| next.has_vote(*incarnation))
-        {
+        if !core.initial_voters.iter().all(|incarnation| next.has_vote(*incarnation)) {
             return None;
         }
         next.outgoing = configuration.incoming_voters();
@@ -253,15 +266,19 @@ impl Leader {
             .other_voters()
             .iter()
             .all(|id| self.peers.get(id).is_some_and(FollowerProgress::is_recently_active));
-        ((all_heard || is_safer) && self.has_responsive_quorums(core, &next)).then_some(next)
+        if !all_heard && !is_safer {
+            return None;
+        }
+
+        if self.has_responsive_quorums(core, &next) { Some(next) } else { None }
     }
 
     /// Returns the newest configuration with the caught-up joiners promoted, and the voters that they replace removed.
-    /// The predicate selects joiners by the member that they replace.
+    /// `may_promote` selects joiners by the member that they replace.
     fn with_caught_up_promoted(
         &self,
         core: &RaftCore,
-        may: impl Fn(Option<NodeId>) -> bool,
+        may_promote: impl Fn(Option<NodeId>) -> bool,
     ) -> Configuration {
         let configuration = core.configuration();
         let mut next = configuration.clone();
@@ -270,13 +287,13 @@ impl Leader {
             let Role::Joining { replacing } = member.role else { continue };
 
             // Skip a joiner that another joiner has just replaced, or two joiners could remove each other.
-            if !next.members.contains_key(id) || !may(replacing) || !self.is_caught_up(core, *id) {
+            if !next.members.contains_key(id) || !may_promote(replacing) || !self.is_caught_up(core, *id) {
                 continue;
             }
 
             next.members.entry(*id).and_modify(|member| member.role = Role::Voter);
-            if let Some(gone) = replacing {
-                next.remove(gone);
+            if let Some(replaced) = replacing {
+                next.remove(replaced);
             }
         }
 
@@ -287,9 +304,8 @@ impl Leader {
     /// configuration and everything that was committed at the last quorum check.
     pub(in crate::raft) fn is_caught_up(&self, core: &RaftCore, id: NodeId) -> bool {
         let enough = self.commit_at_quorum_check.max(core.configurations.newest().0);
-        self.peers
-            .get(&id)
-            .is_some_and(|peer| peer.is_recently_active() && peer.index_counted_for_commit() >= enough)
+        let Some(peer) = self.peers.get(&id) else { return false };
+        peer.is_recently_active() && peer.index_counted_for_commit() >= enough
     }
 
     /// Returns whether every quorum of `configuration` has responded recently. Without that, a change to it could be

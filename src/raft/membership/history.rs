@@ -70,8 +70,8 @@ impl ConfigurationHistory {
 
     /// Drops the configurations up to index `snapshot`, except the configuration that is in effect there.
     pub fn compact(&mut self, snapshot: Index) {
-        let gone = self.later.partition_point(|(index, _)| *index <= snapshot);
-        if let Some(first) = self.later.drain(..gone).next_back() {
+        let compacted_count = self.later.partition_point(|(index, _)| *index <= snapshot);
+        if let Some(first) = self.later.drain(..compacted_count).next_back() {
             self.first = first;
         }
     }

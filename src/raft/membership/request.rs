@@ -138,7 +138,8 @@ pub enum AdminError {
 impl AdminError {
     /// Returns whether the leader may have taken a step towards the request, which a later refusal would not undo.
     pub fn may_have_taken_effect(&self) -> bool {
-        matches!(self, Self::UnderWay { waits_for } if waits_for == WAITING_FOR_TRANSFER_TEXT || waits_for.starts_with(WAITING_FOR_COMMIT_TEXT))
+        let Self::UnderWay { waits_for } = self else { return false };
+        waits_for == WAITING_FOR_TRANSFER_TEXT || waits_for.starts_with(WAITING_FOR_COMMIT_TEXT)
     }
 
     /// Returns whether a joiner should stop retrying, because an operator has to act.

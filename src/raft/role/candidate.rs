@@ -61,7 +61,8 @@ impl ElectionCampaign {
     /// Advances the timer by one tick. On a timeout the campaign starts again with a pre-vote, unless this node could
     /// not win.
     pub(in crate::raft) fn tick(&mut self, core: &RaftCore) -> RoleTransition {
-        if !self.timer.tick() {
+        let has_fired = self.timer.tick();
+        if !has_fired {
             return RoleTransition::Stay;
         }
 

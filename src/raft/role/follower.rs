@@ -59,15 +59,17 @@ impl Follower {
 
     /// Advances the election timer by one tick, and starts a campaign if the timer fires and this node may campaign.
     pub(in crate::raft) fn tick(&mut self, core: &mut RaftCore) -> RoleTransition {
-        if !self.timer.tick() {
+        let has_fired = self.timer.tick();
+        if !has_fired {
             return RoleTransition::Stay;
         }
         self.restart_timer(core);
 
         // A node with a damaged map could serve nothing as leader, so it lets its first timeout pass. It campaigns at
         // the second, because it may be the only node that can win.
-        let has_waited = std::mem::replace(&mut self.timed_out, true) || !core.needs_snapshot;
-        if !core.may_campaign() || !has_waited {
+        let lets_others_go_first = core.needs_snapshot && !self.timed_out;
+        self.timed_out = true;
+        if !core.may_campaign() || lets_others_go_first {
             return RoleTransition::Stay;
         }
 
@@ -82,8 +84,8 @@ impl Follower {
     /// Handles a request to take over leadership (thesis 3.10). Only the current leader's request counts, because an
     /// election on any other node's request would be disruptive.
     pub(in crate::raft) fn on_timeout_now(&self, core: &RaftCore, from: NodeId) -> RoleTransition {
-        let is_able = core.may_campaign() && !core.needs_snapshot;
-        if self.leader == Some(from) && is_able { RoleTransition::TakeOver } else { RoleTransition::Stay }
+        let can_lead = core.may_campaign() && !core.needs_snapshot;
+        if self.leader == Some(from) && can_lead { RoleTransition::TakeOver } else { RoleTransition::Stay }
     }
 
     /// Returns whether the leader was heard so recently that vote requests are refused (thesis 4.2.3).
@@ -124,31 +126,27 @@ impl Follower {
 
         let commit = append.commit;
         core.leader_commit = core.leader_commit.max(commit);
+
+        // The batch that resets the log for a snapshot cannot carry later entries. The leader will resend them.
         if core.disk.has_pending_log_reset() {
             sometimes!("an append arrived while a snapshot was resetting the log");
-            // The batch that resets the log cannot carry entries after the snapshot. The leader will resend them.
             return;
         }
 
         let outcome = match try_append(core, append) {
             Ok(outcome) => outcome,
-            Err(shown) => {
-                core.dropped += 1;
-                let committed = core.committed_position();
-                core.ready.contradiction = Some(LeaderLacksEntries { leader: from, committed, shown });
-                return;
-            }
+            Err(shown) => return report_contradiction(core, from, shown),
         };
 
-        match outcome {
-            AppendOutcome::Accepted { matched, full } => {
-                self.has_skipped_entries = full;
-                // A faulty leader may have truncated its own entries.
-                self.verified = self.verified.max(matched).min(core.log.last().index);
-                core.commit(commit.min(matched)); // Raft paper, Figure 2: the last *new* entry
-                core.maybe_lift_vote_restriction(matched, commit);
-            }
-            AppendOutcome::Rejected { .. } => {}
+        if let AppendOutcome::Accepted { matched, full } = outcome {
+            self.has_skipped_entries = full;
+
+            // The log can end below `verified` only if a faulty leader has truncated its own entries.
+            self.verified = self.verified.max(matched).min(core.log.last().index);
+
+            // Entries beyond this append may still differ from the leader's (Raft paper, Figure 2).
+            core.commit(commit.min(matched));
+            core.maybe_lift_vote_restriction(matched, commit);
         }
 
         core.send_after_sync(from, MessageBody::AppendReply(outcome));
@@ -182,22 +180,26 @@ impl Follower {
     ) {
         self.restart_timer(core);
 
-        // A snapshot holds only committed entries, so it must agree with the entries that are committed here.
+        // A snapshot is normally useful only beyond the commit index. To repair a damaged map, it only has to be beyond
+        // the applied index.
         let committed = core.committed_position();
-        let shown = snapshot.position;
-        let repairs = core.needs_snapshot && core.applied < shown.index && shown.index <= committed.index;
-        if shown.index > committed.index && shown.term < committed.term || repairs && !core.log.holds(shown) {
-            core.dropped += 1;
-            core.ready.contradiction = Some(LeaderLacksEntries { leader: from, committed, shown });
-            return;
+        let position = snapshot.position;
+        let is_ahead = position.index > committed.index;
+        let is_repair = !is_ahead && core.needs_snapshot && core.applied < position.index;
+
+        // A snapshot holds only committed entries, so it must agree with the entries that are committed here.
+        let lowers_term = is_ahead && position.term < committed.term;
+        let differs_from_log = is_repair && !core.log.holds(position);
+        if lowers_term || differs_from_log {
+            return report_contradiction(core, from, position);
         }
 
-        if repairs {
+        if is_repair {
             sometimes!("a snapshot was installed below the commit index");
         }
-        if snapshot.position.index > core.committed || repairs {
+        if is_ahead || is_repair {
             core.install(snapshot, configuration);
-            self.verified = self.verified.max(snapshot.position.index);
+            self.verified = self.verified.max(position.index);
         }
 
         // Committed entries are identical on all nodes, so the commit index can be acknowledged even if the snapshot
@@ -208,6 +210,14 @@ impl Follower {
             MessageBody::AppendReply(AppendOutcome::Accepted { matched, full: false }),
         );
     }
+}
+
+/// Drops a message in which `leader` has shown a position that contradicts this node's committed entries, and asks
+/// for the node to be stopped.
+fn report_contradiction(core: &mut RaftCore, leader: NodeId, shown: Position) {
+    core.dropped += 1;
+    let committed = core.committed_position();
+    core.ready.contradiction = Some(LeaderLacksEntries { leader, committed, shown });
 }
 
 /// Appends the entries that this log lacks, and returns the response for the leader.
@@ -229,25 +239,32 @@ fn try_append(core: &mut RaftCore, append: Append) -> Result<AppendOutcome, Posi
         let position = entry.position;
         check_committed_match(core, position)?;
 
-        let known = position.index <= core.committed || core.log.holds(position);
-        if !known {
-            if core.log.last().index > matched {
-                // Truncate only on a real conflict. A short or late append is not a conflict (Raft paper 5.3).
-                let last =
-                    core.log.position_at(matched).filter(|_| matched >= core.committed).ok_or(position)?;
-                core.truncate(last);
-            }
-
-            if !core.try_reserve_entry(&entry, commit.min(matched)) {
-                sometimes!("a follower with a full log skipped entries");
-                return Ok(AppendOutcome::Accepted { matched, full: true });
-            }
-            core.append(entry);
+        // Skip an entry that this log already has. A repeated or late append must not truncate it (Raft paper 5.3).
+        if position.index <= core.committed || core.log.holds(position) {
+            matched = position.index;
+            continue;
         }
+
+        // Whatever this log has after `matched` conflicts with the leader's entry.
+        if core.log.last().index > matched {
+            if matched < core.committed {
+                return Err(position);
+            }
+            let last = core.log.position_at(matched).ok_or(position)?;
+            core.truncate(last);
+        }
+
+        let is_reserved = core.try_reserve_entry(&entry, commit.min(matched));
+        if !is_reserved {
+            sometimes!("a follower with a full log skipped entries");
+            return Ok(AppendOutcome::Accepted { matched, full: true });
+        }
+
+        core.append(entry);
         matched = position.index;
     }
 
-    // An append that ends below the commit index adds nothing, but committed entries match in any case.
+    // The append may end below the commit index and add nothing. Its entries are then committed, and so they match.
     Ok(AppendOutcome::Accepted { matched, full: false })
 }
 
@@ -255,8 +272,11 @@ fn try_append(core: &mut RaftCore, append: Append) -> Result<AppendOutcome, Posi
 /// as the error if it does.
 fn check_committed_match(core: &RaftCore, position: Position) -> Result<(), Position> {
     let committed = core.committed_position();
+    if position.index > committed.index {
+        return Ok(());
+    }
+
     let agrees = match core.log.term_at(position.index) {
-        _ if position.index > committed.index => true,
         Some(term) => term == position.term,
         // The entry has been compacted. Terms never decrease, so its term was at most the term at the commit index.
         None => position.term <= committed.term,

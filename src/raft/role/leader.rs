@@ -12,6 +12,9 @@
 //! A leader may have been replaced without knowing it, so it uses heartbeats to check that it still leads. A read
 //! waits until a quorum has answered a round of heartbeats that was sent after the read arrived (ReadIndex, thesis
 //! 6.4). A leader that hears from no quorum for an election timeout steps down (CheckQuorum, thesis 6.2).
+//!
+//! A [*span*](entry) is a single entry that carries several writes, with a log index for each. An [`Incarnation`] is
+//! a node id together with the id of one data directory. The *driver* is the code that performs the node's I/O.
 
 use std::collections::BTreeMap;
 
@@ -87,8 +90,10 @@ impl Leader {
             transfer: None,
         };
         leader.sync_peers_with_configuration(core);
+
         // Keep all entries until the followers' first responses show what they need.
         core.log.set_retained_from(Some(Index(0)));
+
         leader.append(core, entry::no_op_payload());
         leader
     }
@@ -113,6 +118,7 @@ impl Leader {
         bound_reached: Option<u64>,
         payload: Bytes,
     ) -> Result<Position, ProposeError> {
+        // Only Raft itself appends no-ops and configurations. A span needs every member to understand it.
         match entry::entry_kind(&payload)? {
             EntryKind::Command => {}
             EntryKind::Span if allows_multi_write_spans(core) => {}
@@ -120,28 +126,37 @@ impl Leader {
                 return Err(ProposeError::OwnKind);
             }
         }
+
+        // The successor must hold the whole log, so the log must not grow during a transfer.
         if self.is_transferring_leadership() {
             return Err(ProposeError::TransferringLeadership);
         }
+
         if let Some(max) = bound_reached {
             sometimes!("a proposal was refused for a full log");
             return Err(ProposeError::LogFull { bytes: core.raft_state_bytes(), max });
         }
-        let bytes = self.uncommitted_or_unsynced_bytes(core);
+
+        // Apply backpressure. With no backlog any payload passes, or an oversized entry could never be appended.
+        let backlog = self.backlog_bytes(core);
         let max = core.config.uncommitted_bytes_max;
-        if bytes > 0 && bytes.saturating_add(payload.len() as u64) > max {
+        if backlog > 0 && backlog.saturating_add(payload.len() as u64) > max {
             sometimes!("a proposal was refused at the limit of uncommitted bytes");
-            return Err(ProposeError::Busy { bytes, max });
+            return Err(ProposeError::Busy { bytes: backlog, max });
         }
-        if !core.reserve_disk_space(payload.len()) {
+
+        let is_reserved = core.reserve_disk_space(payload.len());
+        if !is_reserved {
             sometimes!("an entry was refused on a nearly full disk");
-            return Err(ProposeError::Busy { bytes, max: bytes });
+            return Err(ProposeError::Busy { bytes: backlog, max: backlog });
         }
+
         Ok(self.append(core, payload))
     }
 
-    /// If the followers' disks are faster, committed entries may still be waiting for our disk.
-    fn uncommitted_or_unsynced_bytes(&self, core: &RaftCore) -> u64 {
+    /// Returns the backlog of writes: the bytes not yet committed or the bytes not yet synced, whichever is larger.
+    /// If the followers' disks are faster, even committed entries may still be waiting for the leader's disk.
+    fn backlog_bytes(&self, core: &RaftCore) -> u64 {
         self.uncommitted_bytes.max(core.disk.in_flight_bytes())
     }
 
@@ -151,13 +166,14 @@ impl Leader {
         if self.is_transferring_leadership() || !allows_multi_write_spans(core) {
             return 0;
         }
-        core.span_room()
-            .min(core.config.uncommitted_bytes_max.saturating_sub(self.uncommitted_or_unsynced_bytes(core)))
+
+        let left_in_backlog = core.config.uncommitted_bytes_max.saturating_sub(self.backlog_bytes(core));
+        core.span_room().min(left_in_backlog)
     }
 
     /// Queues a linearizable read. The next round of heartbeats for reads confirms it.
     pub(in crate::raft) fn read_index(&mut self, core: &mut RaftCore) -> Result<ReadId, ReadIndexError> {
-        // Until our no-op commits, the commit index may lag what earlier leaders have acknowledged (thesis 6.4).
+        // Until the no-op commits, the commit index may lag what earlier leaders have acknowledged (thesis 6.4).
         if core.committed < self.first {
             sometimes!("a read waited for its leader's no-op to commit");
             return Err(ReadIndexError::NotReady);
@@ -165,6 +181,7 @@ impl Leader {
         if self.reads.len() >= PENDING_READS_MAX {
             return Err(ReadIndexError::Busy { max: PENDING_READS_MAX });
         }
+
         let id = core.allocate_read_id();
         self.reads.add(id);
         Ok(id)
@@ -172,58 +189,76 @@ impl Leader {
 
     /// Advances the leader's timers by one tick, and returns whether the node stays leader or steps down.
     pub(in crate::raft) fn tick(&mut self, core: &mut RaftCore) -> RoleTransition {
-        // A leader whose disk hangs cannot count its own replica, or cannot apply entries, so it steps down.
+        // A leader whose disk hangs cannot count its own replica, or cannot apply entries.
         if core.is_disk_stuck() {
             sometimes!("a leader with a stuck disk stepped down");
             return RoleTransition::Follow { term: core.term(), leader: None };
         }
+
+        // Once per election timeout, check that a quorum still responds.
         self.quorum_elapsed = self.quorum_elapsed.saturating_add(1);
         if self.quorum_elapsed >= core.config.election_timeout_min() {
-            self.quorum_elapsed = 0;
-            if !self.check_quorum(core) {
+            let has_quorum = self.has_active_quorum(core);
+            self.start_quorum_interval();
+            if !has_quorum {
                 sometimes!("a leader without a quorum stepped down");
                 return RoleTransition::Follow { term: core.term(), leader: None };
             }
+
             self.commit_at_quorum_check = core.committed;
             self.retain_trailing_log(core);
-            // A hung disk is detected by writing to it. Probe it if writes may have stopped: there is no room, too much is
-            // waiting for followers, or the disk is only being read.
-            if !core.has_room_for_entries()
-                || core.committed < core.log.last().index
-                || core.awaits_evicted.is_some()
-            {
-                core.probe_disk();
-            }
+            probe_disk_if_writes_stalled(core);
         }
-        self.transfer.take_if(|transfer| transfer.should_give_up(core.now, &core.config));
+
+        self.expire_transfer(core);
         self.retry_snapshots(core);
         self.advance_membership(core);
-        // The next append usually carries the commit index. Send an extra heartbeat only if a whole tick has passed without one.
-        let before =
-            std::mem::replace(&mut self.commit_at_last_tick, core.durable_commit_index(core.committed));
-        self.heartbeat_elapsed = self.heartbeat_elapsed.saturating_add(1);
-        if self.heartbeat_elapsed >= core.config.heartbeat_ticks {
-            self.heartbeat_elapsed = 0;
-            for peer in self.peers.values_mut() {
-                peer.end_heartbeat_interval();
-            }
-            self.send_heartbeats(core, |_| true);
-        } else {
-            self.send_heartbeats(core, |peer| peer.lacks_commit_index(before));
-        }
+        self.tick_heartbeats(core);
         RoleTransition::Stay
+    }
+
+    /// Abandons a leadership transfer that has found no successor in time.
+    fn expire_transfer(&mut self, core: &RaftCore) {
+        let Some(transfer) = &self.transfer else { return };
+        if transfer.should_give_up(core.now, &core.config) {
+            self.transfer = None;
+        }
+    }
+
+    /// Advances the heartbeat timer by one tick, and sends the heartbeats that are due.
+    fn tick_heartbeats(&mut self, core: &mut RaftCore) {
+        let previous_commit = self.commit_at_last_tick;
+        self.commit_at_last_tick = core.durable_commit_index(core.committed);
+        self.heartbeat_elapsed = self.heartbeat_elapsed.saturating_add(1);
+
+        // Between periodic heartbeats, appends usually carry the commit index. A follower gets an extra heartbeat
+        // only if it still lacks the commit index of the previous tick.
+        if self.heartbeat_elapsed < core.config.heartbeat_ticks {
+            self.send_heartbeats(core, |peer| peer.lacks_commit_index(previous_commit));
+            return;
+        }
+
+        self.heartbeat_elapsed = 0;
+        for peer in self.peers.values_mut() {
+            peer.end_heartbeat_interval();
+        }
+        self.send_heartbeats(core, |_| true);
     }
 
     /// Returns the number of ticks until the leader next needs to act. An idle leader, whose followers hold the
     /// whole log and know that it is committed, can wait for the next heartbeat.
     pub(in crate::raft) fn ticks_until_due(&self, core: &RaftCore) -> u32 {
         let last = core.log.last().index;
-        let is_told = |peer: &FollowerProgress| {
-            peer.index_counted_for_commit() == last && !peer.lacks_commit_index(last)
-        };
-        if self.is_transferring_leadership() || core.committed != last || !self.peers.values().all(is_told) {
+        if self.is_transferring_leadership() || core.committed != last {
             return 1;
         }
+
+        for peer in self.peers.values() {
+            if peer.index_counted_for_commit() != last || peer.lacks_commit_index(last) {
+                return 1;
+            }
+        }
+
         core.config.heartbeat_ticks.saturating_sub(self.heartbeat_elapsed)
     }
 
@@ -235,49 +270,60 @@ impl Leader {
         own: T,
         value_of: impl Fn(&FollowerProgress) -> T,
     ) -> impl Fn(Incarnation) -> T {
-        let us = core.id();
+        let own_id = core.id();
         move |incarnation| {
-            if incarnation.id == us {
-                own
-            } else {
-                self.peers.get(&incarnation.id).map(&value_of).unwrap_or_default()
+            if incarnation.id == own_id {
+                return own;
+            }
+            match self.peers.get(&incarnation.id) {
+                Some(peer) => value_of(peer),
+                None => T::default(),
             }
         }
     }
 
-    /// Whether a quorum, including this node, responded since the last check (CheckQuorum, thesis 6.2). Followers with a stuck
-    /// disk do not count, because they cannot help to commit.
-    fn check_quorum(&mut self, core: &RaftCore) -> bool {
-        let heard =
-            core.configuration().is_quorum(self.value_per_voter(core, true, |peer| peer.recent_active));
+    /// Returns whether a quorum, including this node, has responded since the last check (CheckQuorum, thesis
+    /// 6.2). A heartbeat response that reports a stuck disk does not count, because that follower cannot help to
+    /// commit.
+    fn has_active_quorum(&self, core: &RaftCore) -> bool {
+        core.configuration().is_quorum(self.value_per_voter(core, true, |peer| peer.recent_active))
+    }
+
+    /// Restarts the timer of the quorum check. Each follower must respond again to count as active.
+    fn start_quorum_interval(&mut self) {
+        self.quorum_elapsed = 0;
         for peer in self.peers.values_mut() {
             peer.on_quorum_check();
         }
-        heard
     }
 
     /// Tells the log to keep the entries that responsive followers still need, unless the disk is full. Under heavy
     /// writes, a follower that is receiving a snapshot would otherwise need one snapshot after another.
     fn retain_trailing_log(&self, core: &mut RaftCore) {
-        let awaited = self.peers.values().filter_map(FollowerProgress::first_needed_index).min();
-        core.log.set_retained_from(if core.no_space { None } else { awaited });
+        if core.no_space {
+            core.log.set_retained_from(None);
+            return;
+        }
+
+        let first_needed = self.peers.values().filter_map(FollowerProgress::first_needed_index).min();
+        core.log.set_retained_from(first_needed);
     }
 
     /// Requests another snapshot for each active follower whose transfer has failed and whose backoff has passed.
     fn retry_snapshots(&mut self, core: &mut RaftCore) {
         let now = core.now;
-        let rest = core.config.election_timeout_min();
+        let backoff = core.config.election_timeout_min();
         for (id, peer) in &mut self.peers {
-            if peer.should_retry_snapshot(now, rest) {
+            if peer.should_retry_snapshot(now, backoff) {
                 request_snapshot(core, *id, peer);
             }
         }
     }
 
     /// Sends a heartbeat with the current round number to each follower that `is_recipient` selects.
-    fn send_heartbeats(&mut self, core: &mut RaftCore, which: impl Fn(&FollowerProgress) -> bool) {
+    fn send_heartbeats(&mut self, core: &mut RaftCore, is_recipient: impl Fn(&FollowerProgress) -> bool) {
         let round = self.reads.round();
-        for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| which(peer)) {
+        for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| is_recipient(peer)) {
             let commit = peer.heartbeat_commit(core.durable_commit_index(core.committed));
             peer.heartbeat_sent(commit);
             core.send(*id, MessageBody::Heartbeat { commit, round });
@@ -292,6 +338,7 @@ impl Leader {
         round: u64,
         stuck: bool,
     ) {
+        // Drop a response from an unknown node, or for a round that this leader has not begun.
         let from = incarnation.id;
         let peer = match self.peers.get_mut(&from) {
             Some(peer) if round <= self.reads.round() => peer,
@@ -300,22 +347,29 @@ impl Leader {
                 return;
             }
         };
+
         peer.on_response(incarnation.disk, core.now);
         peer.stuck = stuck;
-        peer.recent_active |= !stuck;
-        // A follower with a stuck disk still knows its term, which is all that a read needs to confirm.
-        peer.round = peer.round.max(round);
-        peer.on_heard_from_follower(core.now, core.config.election_ticks.1);
-        self.confirm_reads(core);
         if !stuck {
-            // A voter that is being removed may be the only one that can send a snapshot.
-            let may_succeed =
-                core.is_voter(from) || core.needs_snapshot && core.other_voters().contains(&from);
-            if may_succeed && let Some(transfer) = &mut self.transfer {
-                transfer.on_voter_response(from);
-            }
-            self.maybe_send_timeout_now(core);
+            peer.recent_active = true;
         }
+
+        // A follower with a stuck disk still knows its term, which is all that confirming a read requires.
+        peer.round = peer.round.max(round);
+        let (_, election_timeout_max) = core.config.election_ticks;
+        peer.on_heard_from_follower(core.now, election_timeout_max);
+        self.confirm_reads(core);
+
+        // Only a follower with a working disk can take over in a leadership transfer.
+        if stuck {
+            return;
+        }
+        if let Some(transfer) = &mut self.transfer
+            && is_eligible_successor(core, from)
+        {
+            transfer.on_voter_response(from);
+        }
+        self.maybe_send_timeout_now(core);
     }
 
     /// Sends a new round of heartbeats to all followers, and returns the round number that their responses will carry.
@@ -328,11 +382,17 @@ impl Leader {
     /// Starts a leadership transfer to the voter `to`, or to any voter if `to` is `None`. A transfer that is already
     /// in progress continues unchanged. Returns `false` if no transfer can start because there is no other voter.
     pub(in crate::raft) fn transfer_leadership(&mut self, core: &mut RaftCore, to: Option<NodeId>) -> bool {
-        if self.transfer.is_none() && !core.other_voters().is_empty() {
-            self.transfer = Some(LeadershipTransfer::new(core.now, to));
-            self.send_heartbeats(core, |_| true);
+        if self.is_transferring_leadership() {
+            return true;
         }
-        self.is_transferring_leadership()
+        if core.other_voters().is_empty() {
+            return false;
+        }
+
+        // The responses to the heartbeats show which voters are alive.
+        self.transfer = Some(LeadershipTransfer::new(core.now, to));
+        self.send_heartbeats(core, |_| true);
+        true
     }
 
     pub(in crate::raft) fn is_transferring_leadership(&self) -> bool {
@@ -342,30 +402,32 @@ impl Leader {
     /// Advances a leadership transfer: once all entries are committed, sends `TimeoutNow` to a voter that holds the
     /// whole log, which makes that voter start an election (thesis 3.10).
     pub(in crate::raft) fn maybe_send_timeout_now(&mut self, core: &mut RaftCore) {
+        let Some(transfer) = &mut self.transfer else { return };
+
+        // A leader whose map is damaged does not wait for the commit. It cannot send snapshots, and the quorum may
+        // need a snapshot before it accepts another entry.
         let last = core.log.last().index;
-        // A leader that needs a snapshot can send none, and the quorum may need one before it takes another entry.
-        let may_ask = core.committed == last || core.needs_snapshot;
-        let Some(transfer) = self.transfer.as_mut() else {
-            return;
-        };
-        if !may_ask {
+        if core.committed != last && !core.needs_snapshot {
             return;
         }
-        let has_no_lead = |member| core.declines_leadership(member);
-        let awaits_better = self.peers.iter().any(|(id, peer)| {
-            let is_better = core.is_voter(*id) && !has_no_lead(*id) && peer.is_recently_active();
-            is_better && transfer.is_still_preferred(*id, core.now, &core.config)
-        });
-        let is_able = |member| {
-            let holds_all =
-                self.peers.get(&member).is_some_and(|peer| peer.index_counted_for_commit() == last);
-            holds_all && !(awaits_better && has_no_lead(member))
+
+        // A voter that declines leadership would only cause a second election. Pass it over while a willing voter
+        // may still catch up.
+        let needs_willing_voter = awaits_willing_voter(core, &self.peers, transfer);
+        let declines = |member: NodeId| core.declines_leadership(member);
+        let can_take_over = |member: NodeId| {
+            if needs_willing_voter && declines(member) {
+                return false;
+            }
+            let Some(peer) = self.peers.get(&member) else { return false };
+            peer.index_counted_for_commit() == last
         };
-        let now = core.now;
+
         let timeout = core.config.heartbeat_ticks;
-        if let Some(next) = transfer.next_transfer_target(now, timeout, is_able, has_no_lead) {
+        let successor = transfer.next_transfer_target(core.now, timeout, can_take_over, declines);
+        if let Some(successor) = successor {
             sometimes!("a leader asked a follower to take over");
-            core.send(next, MessageBody::TimeoutNow);
+            core.send(successor, MessageBody::TimeoutNow);
         }
     }
 
@@ -374,12 +436,11 @@ impl Leader {
         if !self.reads.is_round_in_flight() {
             return;
         }
-        let confirmed = core.configuration().quorum_value(self.value_per_voter(
-            core,
-            self.reads.round(),
-            FollowerProgress::round_counted_for_reads,
-        ));
-        core.ready.reads.extend(self.reads.confirm(confirmed));
+
+        let rounds =
+            self.value_per_voter(core, self.reads.round(), FollowerProgress::round_counted_for_reads);
+        let confirmed_round = core.configuration().quorum_value(rounds);
+        core.ready.reads.extend(self.reads.confirm(confirmed_round));
     }
 
     /// Handles a follower's response to an append. An acceptance may advance the commit index, and a rejection
@@ -393,27 +454,38 @@ impl Leader {
         if outcome == AppendOutcome::EMPTY_LOG_REJECTION {
             return self.seed_empty_member(core, incarnation);
         }
+
         let from = incarnation.id;
         let Some(peer) = self.peers.get_mut(&from) else {
             core.dropped += 1;
             return;
         };
         peer.on_response(incarnation.disk, core.now);
+
         match outcome {
             AppendOutcome::Accepted { matched, full } => {
-                if core.log.entry_continues_after_index(matched)
-                    || !peer.on_accepted(matched, full, core.log.base().index, core.committed)
-                {
+                // A valid acknowledgement does not end inside an entry.
+                if core.log.entry_continues_after_index(matched) {
                     core.dropped += 1;
                     return;
                 }
+
+                // A follower cannot acknowledge more than it was sent.
+                let was_sent = peer.on_accepted(matched, full, core.log.base().index, core.committed);
+                if !was_sent {
+                    core.dropped += 1;
+                    return;
+                }
+
                 self.advance_commit(core);
                 self.maybe_send_timeout_now(core);
             }
             AppendOutcome::Rejected { number, prev, last, conflict } => {
                 let hint = next_index_after_rejection(core, last, conflict);
-                match peer.on_rejected(number, prev, last, conflict, hint) {
+                let effect = peer.on_rejected(number, prev, last, conflict, hint);
+                match effect {
                     AppendRejectionEffect::Late | AppendRejectionEffect::BackUp => {}
+                    // The follower has lost entries that it had acknowledged.
                     AppendRejectionEffect::Regressed { acknowledged, shown } => {
                         core.ready.regressions.push(FollowerLogRegression {
                             peer: from,
@@ -433,28 +505,41 @@ impl Leader {
             return;
         }
         let Some(peer) = self.peers.get_mut(&incarnation.id) else { return };
+
         peer.reset_progress(last_sendable_index(core, peer), inflight_limits(core), core.now);
         peer.on_startup_check_request(incarnation.disk, core.now);
     }
 
-    /// Returns the index that each follower has acknowledged since its `GreetingRequest`, even if the follower is
-    /// now suspected of data loss. Followers that have not responded are left out.
+    /// Returns the index that each follower has acknowledged since it last connected, even if the follower is now
+    /// suspected of data loss. Followers that have not responded are left out.
     pub(in crate::raft) fn acknowledged_indexes(&self) -> impl Iterator<Item = (Incarnation, Index)> {
         self.peers.iter().filter_map(|(id, peer)| {
-            Some((Incarnation { id: *id, disk: peer.responding_disk_id()? }, peer.matched()))
+            let disk = peer.responding_disk_id()?;
+            Some((Incarnation { id: *id, disk }, peer.matched()))
         })
     }
 
     /// Requests a snapshot for a member that reports an empty log.
     fn seed_empty_member(&mut self, core: &mut RaftCore, incarnation: Incarnation) {
-        let (index, configuration) = core.configurations.newest();
-        if configuration.cluster_version.has_static_membership() || core.committed < index {
+        // At cluster version 1, the node id in the log could refer to another incarnation.
+        let (configured_at, configuration) = core.configurations.newest();
+        if configuration.cluster_version.has_static_membership() {
             return;
         }
+
+        // While the newest configuration is uncommitted, the member could end up with a log but no membership.
+        if core.committed < configured_at {
+            return;
+        }
+
+        // Progress that was recorded for another disk says nothing about this disk.
         let Some(peer) = self.peers.get_mut(&incarnation.id) else { return };
-        if peer.last_heard_disk_id().is_some_and(|disk| disk != incarnation.disk) {
+        if let Some(known_disk) = peer.last_heard_disk_id()
+            && known_disk != incarnation.disk
+        {
             peer.reset_progress(core.committed, inflight_limits(core), core.now);
         }
+
         peer.on_response(incarnation.disk, core.now);
         peer.on_empty_log();
         if peer.needs_initial_snapshot(core.now, &core.config) {
@@ -466,23 +551,23 @@ impl Leader {
     /// Advances the commit index to the highest index that is durable on a quorum. The leader's own copy counts
     /// only as far as it has been synced.
     pub(in crate::raft) fn advance_commit(&mut self, core: &mut RaftCore) {
-        let index = core.configuration().quorum_value(self.value_per_voter(
-            core,
-            core.disk.durable_index(),
-            FollowerProgress::index_counted_for_commit,
-        ));
-        // Counting replicas does not commit an entry of an earlier term: a later leader may still overwrite it. It commits with
-        // the first entry of our own term above it (thesis 3.6.2; Raft paper, Figure 8).
-        if index <= core.committed {
+        let durable_indexes =
+            self.value_per_voter(core, core.disk.durable_index(), FollowerProgress::index_counted_for_commit);
+        let quorum_index = core.configuration().quorum_value(durable_indexes);
+        if quorum_index <= core.committed {
             return;
         }
-        if core.log.term_at(index) != Some(core.term()) {
+
+        // Counting replicas does not commit an entry of an earlier term, because a later leader may still overwrite
+        // it. Such an entry commits with the first entry of this term (thesis 3.6.2; Raft paper, Figure 8).
+        if core.log.term_at(quorum_index) != Some(core.term()) {
             sometimes!("an earlier term's entry on a quorum was not committed");
             return;
         }
-        let committed = core.log.payload_bytes(core.committed.next(), index);
-        self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(committed);
-        core.commit(index);
+
+        let committed_bytes = core.log.payload_bytes(core.committed.next(), quorum_index);
+        self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(committed_bytes);
+        core.commit(quorum_index);
     }
 
     /// Records the result of sending a snapshot to a follower.
@@ -492,15 +577,17 @@ impl Leader {
         incarnation: Incarnation,
         result: Result<SnapshotId, ()>,
     ) {
-        let last = core.log.last().index;
-        let result = result.map(|snapshot| snapshot.position.index.min(last));
-        let is_named =
+        // The result for a removed incarnation says nothing about the incarnation that replaced it.
+        let is_current =
             incarnation.disk == WILDCARD_DISK_ID || core.configuration().contains_incarnation(incarnation);
-        if let Some(peer) = self.peers.get_mut(&incarnation.id)
-            && is_named
-        {
-            peer.on_snapshot_result(result, core.now);
+        if !is_current {
+            return;
         }
+        let Some(peer) = self.peers.get_mut(&incarnation.id) else { return };
+
+        let last = core.log.last().index;
+        let sent_through = result.map(|snapshot| snapshot.position.index.min(last));
+        peer.on_snapshot_result(sent_through, core.now);
     }
 
     /// Returns whether [`Self::prepare_messages`] has anything to send.
@@ -516,17 +603,21 @@ impl Leader {
         core: &mut RaftCore,
         evicted: &mut dyn EvictedEntries,
     ) -> Result<(), EvictedReadError> {
-        if self.reads.try_begin_round(core.committed) {
+        let began_round = self.reads.try_begin_round(core.committed);
+        if began_round {
             self.send_heartbeats(core, |_| true);
             self.confirm_reads(core); // in case this node alone is a quorum
         }
+
         for (id, peer) in &mut self.peers {
             while peer.may_send(last_sendable_index(core, peer)) {
-                if !send_append(core, *id, peer, evicted)? {
+                let was_sent = send_append(core, *id, peer, evicted)?;
+                if !was_sent {
                     break;
                 }
             }
         }
+
         Ok(())
     }
 
@@ -546,28 +637,33 @@ impl Leader {
         &self.peers
     }
 
-    /// Panics if a leader invariant is broken.
+    /// Panics if a leader breaks an invariant. The numbers in the messages refer to the
+    /// [list of invariants](crate::raft#invariants).
     pub(in crate::raft) fn check_invariants(&self, core: &RaftCore) {
         let last = core.log.last().index;
         let bytes = core.log.payload_bytes(core.committed.next(), last);
         assert_eq!(self.uncommitted_bytes, bytes, "6: uncommitted bytes");
+
         assert!(self.first <= last, "6: our no-op at {} is gone", self.first);
         if self.first > core.log.base().index {
             assert_eq!(core.log.term_at(self.first), Some(core.term()), "6: our no-op at {}", self.first);
         }
+
         for peer in self.peers.values() {
             peer.check_invariants(last);
         }
-        // Without building a set: the simulator checks this after every input.
+
+        // `peers` must match the configuration. Avoid building a set: the simulator checks this after every input.
         let others = || {
             core.configuration()
                 .members_and_leaving_voters()
                 .map(|(id, _)| id)
                 .filter(|id| **id != core.config.id)
         };
-        let same = others().all(|id| self.peers.contains_key(id))
+        let peers_match = others().all(|id| self.peers.contains_key(id))
             && self.peers.keys().all(|peer| others().any(|id| id == peer));
-        assert!(same, "11: {:?}", self.peers.keys());
+        assert!(peers_match, "11: {:?}", self.peers.keys());
+
         change::check_membership_invariants(core, self.first);
     }
 }
@@ -590,10 +686,43 @@ fn last_sendable_index(core: &RaftCore, peer: &FollowerProgress) -> Index {
     if peer.has_vote { core.log.last().index } else { core.committed }
 }
 
+/// Probes the disk if writes may have stopped, because only a write reveals a hung disk.
+fn probe_disk_if_writes_stalled(core: &mut RaftCore) {
+    let is_full = !core.has_room_for_entries();
+    let awaits_commit = core.committed < core.log.last().index;
+    let is_reading_back = core.awaits_evicted.is_some();
+    if is_full || awaits_commit || is_reading_back {
+        core.probe_disk();
+    }
+}
+
+/// Returns whether leadership may be transferred to `member`.
+fn is_eligible_successor(core: &RaftCore, member: NodeId) -> bool {
+    if core.is_voter(member) {
+        return true;
+    }
+
+    // A leader whose map is damaged needs a snapshot, which perhaps only a voter that is being removed can send.
+    core.needs_snapshot && core.other_voters().contains(&member)
+}
+
+/// Returns whether `transfer` still waits for an active voter that is willing to lead.
+fn awaits_willing_voter(
+    core: &RaftCore,
+    peers: &BTreeMap<NodeId, FollowerProgress>,
+    transfer: &LeadershipTransfer,
+) -> bool {
+    peers.iter().any(|(id, peer)| {
+        let is_willing = core.is_voter(*id) && !core.declines_leadership(*id);
+        is_willing && peer.is_recently_active() && transfer.is_still_preferred(*id, core.now, &core.config)
+    })
+}
+
 /// Asks the driver to send a snapshot to a follower, and keeps the entries that the follower will need afterwards.
 fn request_snapshot(core: &mut RaftCore, to: NodeId, peer: &mut FollowerProgress) {
     peer.on_snapshot_requested(core.log.snapshot_index());
     core.log.lower_retained_from(peer.next());
+
     let disk = core.configuration().disk_of(to).unwrap_or(WILDCARD_DISK_ID);
     core.ready.snapshots_wanted.push(Incarnation { id: to, disk });
 }
@@ -606,31 +735,26 @@ fn send_append(
     peer: &mut FollowerProgress,
     evicted: &mut dyn EvictedEntries,
 ) -> Result<bool, EvictedReadError> {
-    // The end of a log that differs from ours, or a step back by one, may lie inside one of our entries.
-    peer.rewind_next_to(core.log.floor_entry_end(peer.next().prev()).next());
+    // After a rejection, the next index may lie inside an entry that spans several indexes. Move it to the start
+    // of that entry.
+    let previous_entry_end = core.log.floor_entry_end(peer.next().prev());
+    peer.rewind_next_to(previous_entry_end.next());
+
     let Some(prev) = core.log.position_at(peer.next().prev()) else {
         sometimes!("a follower's next entry was compacted");
         request_snapshot(core, to, peer);
         return Ok(false);
     };
-    let last = last_sendable_index(core, peer);
-    if peer.is_window_closed() {
-        sometimes!("an empty append was sent because the window was full");
-    }
-    let entries = if peer.is_window_closed() || peer.next() > last {
-        Vec::new()
-    } else {
-        let limits = EntryBatchLimits {
-            count_max: core.config.append_entries_max,
-            bytes_max: core.config.append_bytes_max,
-        };
-        let Some(entries) = core.log.read(peer.next(), last, limits, evicted)? else {
-            peer.awaits_evicted = true;
-            return Ok(false);
-        };
-        entries
+    let Some(entries) = read_next_entries(core, peer, evicted)? else {
+        peer.awaits_evicted = true;
+        return Ok(false);
     };
-    let through = entries.last().map_or(prev.index, |entry| entry.position.index);
+
+    // An append without entries still makes the follower report its position.
+    let through = match entries.last() {
+        Some(entry) => entry.position.index,
+        None => prev.index,
+    };
     let bytes = entries.iter().map(|entry| entry.payload.len()).sum();
     let commit = core.committed;
     let number = peer.record_sent_append(through, bytes, commit);
@@ -638,16 +762,45 @@ fn send_append(
     Ok(true)
 }
 
+/// Returns the entries for the next append to a follower. The list is empty if the follower's window is closed or
+/// there is nothing new to send. Returns `None` if the entries must first be read back from disk.
+#[inline]
+fn read_next_entries(
+    core: &RaftCore,
+    peer: &FollowerProgress,
+    evicted: &mut dyn EvictedEntries,
+) -> Result<Option<Vec<Entry>>, EvictedReadError> {
+    if peer.is_window_closed() {
+        sometimes!("an empty append was sent because the window was full");
+        return Ok(Some(Vec::new()));
+    }
+
+    let last = last_sendable_index(core, peer);
+    if peer.next() > last {
+        return Ok(Some(Vec::new()));
+    }
+
+    let limits = EntryBatchLimits {
+        count_max: core.config.append_entries_max,
+        bytes_max: core.config.append_bytes_max,
+    };
+    core.log.read(peer.next(), last, limits, evicted)
+}
+
 /// Returns the index to send next after a follower has rejected an append (Raft paper 5.3, last paragraph).
 ///
 /// `last` is the follower's last index. If the follower holds a conflicting entry, `conflict` gives the term of
 /// that entry and the follower's first index in that term.
 fn next_index_after_rejection(core: &RaftCore, last: Index, conflict: Option<Position>) -> Index {
+    // Without a conflict, the follower's log is merely too short.
     let Some(conflict) = conflict else { return last.next() };
-    let ours = core.log.last_index_up_to_term(conflict.term);
-    if core.log.term_at(ours) == Some(conflict.term) {
-        return ours.next();
+
+    // If the leader has entries of the conflicting term too, resume after the last of them.
+    let last_in_term = core.log.last_index_up_to_term(conflict.term);
+    if core.log.term_at(last_in_term) == Some(conflict.term) {
+        return last_in_term.next();
     }
+
     sometimes!("log backtracking skipped a whole term");
     conflict.index
 }

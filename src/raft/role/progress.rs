@@ -279,7 +279,9 @@ impl FollowerProgress {
     /// Schedules an append, even an empty append, if the follower has reconnected. The response shows which entries the
     /// follower still holds.
     pub(in crate::raft) fn schedule_append_if_reconnected(&mut self) {
-        self.must_probe |= self.reconnected && self.sending == ReplicationMode::Replicate;
+        if self.reconnected && self.sending == ReplicationMode::Replicate {
+            self.must_probe = true;
+        }
     }
 
     /// Returns whether an append may be sent now, given that `last` is the last index that the follower may be sent.
@@ -347,9 +349,10 @@ impl FollowerProgress {
     /// Follows up on an overdue response, after a heartbeat response has shown that the follower is reachable. A
     /// snapshot counts as overdue once it was sent more than `timeout` ticks ago.
     pub(in crate::raft) fn on_heard_from_follower(&mut self, now: u64, timeout: u32) {
-        if !std::mem::take(&mut self.overdue) {
+        if !self.overdue {
             return;
         }
+        self.overdue = false;
 
         match &mut self.sending {
             ReplicationMode::Probe { waiting } => *waiting = false,
@@ -420,25 +423,31 @@ impl FollowerProgress {
             }
         };
 
+        self.change_mode_after_acceptance(advanced, full, base);
+        true
+    }
+
+    /// Chooses the replication mode after an acceptance. `advanced` says that the acceptance raised `matched`. `full`
+    /// and `base` are as in [`Self::on_accepted`].
+    #[inline]
+    fn change_mode_after_acceptance(&mut self, advanced: bool, full: bool, base: Index) {
         // The logs share an entry, so pipeline from there if the following entries are still in the log.
         match self.sending {
             ReplicationMode::Probe { .. } => self.become_replicate(),
-            ReplicationMode::Snapshot(_) if matched >= base => self.become_replicate(),
+            ReplicationMode::Snapshot(_) if self.matched >= base => self.become_replicate(),
             // The follower installed the snapshot, but the log has been compacted further. Probing requests another
             // snapshot.
             ReplicationMode::Snapshot(SnapshotTransferState::Sent { .. }) if advanced => {
-                self.become_probe(matched.next())
+                self.become_probe(self.matched.next())
             }
             ReplicationMode::Replicate | ReplicationMode::Snapshot(_) => {}
         }
 
+        // Pause until the follower reports that it has space again, or a heartbeat interval has passed.
         if full && self.sending == ReplicationMode::Replicate {
-            self.become_probe(matched.next());
-            // Pause until the follower reports that it has space again, or a heartbeat interval has passed.
+            self.become_probe(self.matched.next());
             self.sending = ReplicationMode::Probe { waiting: true };
         }
-
-        true
     }
 
     /// Switches to pipelining the entries after `matched`.
@@ -466,16 +475,21 @@ impl FollowerProgress {
 
         // Ignore a stale response. While probing, only the latest probe counts. While pipelining, every append that was
         // sent since `matched` was acknowledged has its `prev` at or above `matched`.
-        let probed = match self.sending {
+        let is_current = match self.sending {
             ReplicationMode::Probe { .. } => prev == self.next.prev(),
             ReplicationMode::Replicate => prev >= self.matched && prev <= self.sent,
             ReplicationMode::Snapshot(_) => false,
         };
-        if !probed || number > self.appends {
+        if !is_current || number > self.appends {
             return AppendRejectionEffect::Late;
         }
 
-        let shown = conflict.map_or(last, |conflict| conflict.index.prev()).min(last);
+        // Work out how far the follower's log may still match.
+        let shown = match conflict {
+            Some(conflict) => conflict.index.prev().min(last),
+            None => last,
+        };
+
         // If the follower lacks the entry at `matched`, it has lost data, unless this response is stale after all.
         if self.matched > Index(0) && (last < self.matched || prev == self.matched) {
             return self.on_acknowledged_entries_missing(number, shown.min(self.matched.prev()));
@@ -543,11 +557,14 @@ impl FollowerProgress {
     /// Returns the first index that the follower still needs, or `None` if the follower has been silent for too long to
     /// keep entries for it.
     pub(in crate::raft) fn first_needed_index(&self) -> Option<Index> {
-        let first = match self.sending {
-            ReplicationMode::Snapshot(_) => self.next,
-            ReplicationMode::Probe { .. } | ReplicationMode::Replicate => self.matched.next(),
-        };
-        (self.silent_checks < SILENT_RETENTION_CHECKS_MAX).then_some(first)
+        if self.silent_checks >= SILENT_RETENTION_CHECKS_MAX {
+            return None;
+        }
+
+        match self.sending {
+            ReplicationMode::Snapshot(_) => Some(self.next),
+            ReplicationMode::Probe { .. } | ReplicationMode::Replicate => Some(self.matched.next()),
+        }
     }
 
     /// Records that the driver is being asked to send a snapshot, which covers at least the entries up to `snapshot`.
@@ -625,10 +642,10 @@ impl FollowerProgress {
 
     /// Returns whether the backoff after a failed transfer has passed. The backoff starts at `ticks`, and doubles with
     /// each further failure.
-    fn is_snapshot_retry_due(&self, since: u64, ticks: u32) -> bool {
-        since
-            >= u64::from(ticks)
-                << self.failed_transfers.saturating_sub(1).min(SNAPSHOT_RETRY_BACKOFF_DOUBLINGS_MAX)
+    fn is_snapshot_retry_due(&self, ticks_since_failure: u64, ticks: u32) -> bool {
+        let doublings = self.failed_transfers.saturating_sub(1).min(SNAPSHOT_RETRY_BACKOFF_DOUBLINGS_MAX);
+        let backoff = u64::from(ticks) << doublings;
+        ticks_since_failure >= backoff
     }
 
     /// Panics if the fields contradict each other, or reach beyond `last`, the end of the leader's log.

@@ -86,7 +86,8 @@ impl UnconfirmedReads {
     /// Records that a quorum has confirmed every round up to `round`. Returns the reads that this confirms, each with
     /// the index that must be applied before the read is answered.
     pub(in crate::raft) fn confirm(&mut self, round: u64) -> Vec<(ReadId, Index)> {
-        let Some(running) = self.running.take_if(|running| running.round <= round) else { return Vec::new() };
+        let confirmed = self.running.take_if(|running| running.round <= round);
+        let Some(running) = confirmed else { return Vec::new() };
         running.ids.into_iter().map(|id| (id, running.index)).collect()
     }
 

@@ -15,7 +15,7 @@
 use raftmap_storage::types::{Index, NodeId, Term};
 
 use super::leader::Leader;
-use super::progress::{FollowerProgress, ReplicationMode};
+use super::progress::ReplicationMode;
 use crate::raft::core::RaftCore;
 use crate::raft::membership::configuration::Incarnation;
 use crate::raft::{Raft, RaftRole, quorum};
@@ -107,48 +107,60 @@ impl Leader {
         check: &VoterLivenessCheck,
         damaged: &[NodeId],
     ) -> ToleratedVoterFailures {
-        let (configured_at, configuration) = core.configurations.newest();
+        let configuration = core.configuration();
 
-        // A voter that lacks the newest configuration would need the quorum of an older one to elect a leader.
-        let required = check.committed.max(configured_at);
-        let counts = |voter: &Incarnation| match self.peers.get(&voter.id) {
-            Some(peer) => {
-                let is_configured =
-                    |disk| configuration.contains_incarnation(Incarnation { id: voter.id, disk });
-                peer.responding_disk_id().is_some_and(is_configured)
-                    && peer.has_confirmed(check.round, required)
-            }
-            None => {
-                voter.id == core.id() && !core.is_disk_sync_stuck() && core.disk.durable_index() >= required
-            }
-        };
-
-        // A voter that is down or needs a snapshot would delay every answer by the whole timeout.
-        let is_expected = |peer: &FollowerProgress| {
-            peer.is_recently_active() && !matches!(peer.replication_mode(), ReplicationMode::Snapshot(_))
-        };
-        let is_awaited =
-            |voter: Incarnation| !counts(&voter) && self.peers.get(&voter.id).is_none_or(is_expected);
+        // Wait for the voters that may still come to count, but only for a limited time.
         let waited_ms = core.now.saturating_sub(check.began).saturating_mul(core.config.tick_ms);
-        if waited_ms < FAULT_TOLERANCE_REPORT_TIMEOUT_MS
-            && configuration.voters().chain(configuration.outgoing()).any(is_awaited)
-        {
-            return ToleratedVoterFailures::Pending;
+        if waited_ms < FAULT_TOLERANCE_REPORT_TIMEOUT_MS {
+            let mut voters = configuration.voters().chain(configuration.outgoing());
+            let is_awaited = |id: NodeId| !self.has_passed_check(core, check, id) && self.may_answer_soon(id);
+            if voters.any(|voter| is_awaited(voter.id)) {
+                return ToleratedVoterFailures::Pending;
+            }
         }
 
-        let counts = |voter: &Incarnation| counts(voter) && !damaged.contains(&voter.id);
-        let incoming = spare_voters(configuration.voters(), counts);
-        ToleratedVoterFailures::Voters(if configuration.is_joint() {
-            incoming.min(spare_voters(configuration.outgoing(), counts))
-        } else {
-            incoming
-        })
+        // In joint consensus, both sets of voters must keep a majority.
+        let counts = |voter: &Incarnation| {
+            self.has_passed_check(core, check, voter.id) && !damaged.contains(&voter.id)
+        };
+        let mut spare = spare_voters(configuration.voters(), counts);
+        if configuration.is_joint() {
+            spare = spare.min(spare_voters(configuration.outgoing(), counts));
+        }
+        ToleratedVoterFailures::Voters(spare)
+    }
+
+    /// Returns whether voter `id` has shown, since `check` began, that it is alive and up to date.
+    fn has_passed_check(&self, core: &RaftCore, check: &VoterLivenessCheck, id: NodeId) -> bool {
+        // A voter that lacks the newest configuration would need the quorum of an older one to elect a leader.
+        let (configured_at, configuration) = core.configurations.newest();
+        let required = check.committed.max(configured_at);
+
+        // The leader has no progress record for itself, and looks at its own disk.
+        let Some(peer) = self.peers.get(&id) else {
+            return id == core.id() && !core.is_disk_sync_stuck() && core.disk.durable_index() >= required;
+        };
+
+        let Some(disk) = peer.responding_disk_id() else { return false };
+        configuration.contains_incarnation(Incarnation { id, disk })
+            && peer.has_confirmed(check.round, required)
+    }
+
+    /// Returns whether voter `id` is worth waiting for. A follower that is down or needs a snapshot is not, because it
+    /// would delay every result by the whole timeout.
+    fn may_answer_soon(&self, id: NodeId) -> bool {
+        let Some(peer) = self.peers.get(&id) else { return true };
+        peer.is_recently_active() && !matches!(peer.replication_mode(), ReplicationMode::Snapshot(_))
     }
 }
 
 /// Returns by how many the voters for which `counts` is true exceed a majority of `voters`, or 0 if they are too few.
 fn spare_voters(voters: impl Iterator<Item = Incarnation>, counts: impl Fn(&Incarnation) -> bool) -> usize {
-    let (all, counted) =
-        voters.fold((0, 0), |(all, counted), voter| (all + 1, counted + usize::from(counts(&voter))));
-    counted.saturating_sub(quorum::majority(all))
+    let mut total: usize = 0;
+    let mut counted: usize = 0;
+    for voter in voters {
+        total += 1;
+        counted += usize::from(counts(&voter));
+    }
+    counted.saturating_sub(quorum::majority(total))
 }

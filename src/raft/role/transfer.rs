@@ -1,4 +1,5 @@
-//! Leadership transfer: the leader picks its successor, so that the cluster need not wait for an election timeout (thesis 3.10).
+//! Leadership transfer: the leader picks its successor, so that the cluster need not wait for an election timeout
+//! (thesis 3.10). A transfer takes these steps:
 //!
 //! 1. The leader refuses proposals, and sends heartbeats to learn which voters are alive.
 //! 2. Once all entries are committed, it sends `TimeoutNow` to a live voter that holds the whole log. That voter starts
@@ -18,6 +19,9 @@ use std::collections::BTreeSet;
 use raftmap_storage::types::NodeId;
 
 use crate::raft::config::RaftConfig;
+
+/// The heartbeat intervals that voters get to respond to a transfer. The second allows for a lost response.
+const RESPONSE_WAIT_HEARTBEATS: u64 = 2;
 
 /// A leadership transfer in progress.
 #[derive(Debug)]
@@ -44,15 +48,20 @@ impl LeadershipTransfer {
     /// Returns whether to give up, because every live voter was asked and has had time to campaign, or because an
     /// election timeout has passed.
     pub(in crate::raft) fn should_give_up(&self, now: u64, config: &RaftConfig) -> bool {
+        let elapsed = now.saturating_sub(self.began);
+        if elapsed >= u64::from(config.election_timeout_min()) {
+            return true;
+        }
+
+        // More voters may still turn out to be alive.
         let heartbeat = u64::from(config.heartbeat_ticks);
-        let lasted = now.saturating_sub(self.began);
+        if elapsed < RESPONSE_WAIT_HEARTBEATS * heartbeat {
+            return false;
+        }
 
-        // Wait for a second heartbeat, in case a voter's first response was lost.
-        let all_asked =
-            lasted >= 2 * heartbeat && !self.asked.is_empty() && self.alive.is_subset(&self.asked);
-        let had_time = now.saturating_sub(self.asked_at) >= heartbeat;
-
-        (all_asked && had_time) || lasted >= u64::from(config.election_timeout_min())
+        let all_were_asked = !self.asked.is_empty() && self.alive.is_subset(&self.asked);
+        let last_had_time = now.saturating_sub(self.asked_at) >= heartbeat;
+        all_were_asked && last_had_time
     }
 
     /// Records that a voter is alive. If the transfer has a requested successor, other voters are ignored.
@@ -65,7 +74,8 @@ impl LeadershipTransfer {
     /// Returns whether `member` still has precedence over the voters that decline leadership. It has two heartbeat
     /// intervals to respond and catch up.
     pub(in crate::raft) fn is_still_preferred(&self, member: NodeId, now: u64, config: &RaftConfig) -> bool {
-        let is_early = now.saturating_sub(self.began) < 2 * u64::from(config.heartbeat_ticks);
+        let is_early =
+            now.saturating_sub(self.began) < RESPONSE_WAIT_HEARTBEATS * u64::from(config.heartbeat_ticks);
         is_early && self.to.is_none() && !self.asked.contains(&member)
     }
 
@@ -75,16 +85,16 @@ impl LeadershipTransfer {
         &mut self,
         now: u64,
         timeout: u32,
-        is_able: impl Fn(NodeId) -> bool,
-        has_no_lead: impl Fn(NodeId) -> bool,
+        can_take_over: impl Fn(NodeId) -> bool,
+        declines_leadership: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
         if !self.asked.is_empty() && now.saturating_sub(self.asked_at) < u64::from(timeout) {
             return None;
         }
 
         // `false` sorts first, so a voter that declines leadership is the last choice.
-        let able = self.alive.difference(&self.asked).copied().filter(|member| is_able(*member));
-        let next = able.min_by_key(|member| has_no_lead(*member))?;
+        let candidates = self.alive.difference(&self.asked).copied().filter(|member| can_take_over(*member));
+        let next = candidates.min_by_key(|member| declines_leadership(*member))?;
 
         self.asked.insert(next);
         self.asked_at = now;

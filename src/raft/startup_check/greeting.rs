@@ -59,22 +59,23 @@ impl RaftCore {
     /// Starts the startup check. The check is skipped if this node is limited to protocol 1, which has no greetings, if
     /// its log is empty, or if there is no other voter.
     pub(in crate::raft) fn begin_startup_check(&mut self) {
-        let asks = self.config.max_protocol.has_dynamic_membership()
+        let needs_check = self.config.max_protocol.has_dynamic_membership()
             && self.is_bootstrapped()
             && !self.other_voters().is_empty();
-        self.greetings.startup_check = asks.then(|| StartupCheck::new(self.config.startup_check_timeout()));
+        self.greetings.startup_check =
+            if needs_check { Some(StartupCheck::new(self.config.startup_check_timeout())) } else { None };
     }
 
     /// Returns whether the startup check is still waiting for greetings. Until it ends, the node ignores all other Raft
     /// messages.
     pub(in crate::raft) fn is_in_startup_check(&self) -> bool {
-        self.greetings.startup_check.as_ref().is_some_and(|call| call.is_open)
+        self.greetings.startup_check.as_ref().is_some_and(|check| check.is_open)
     }
 
     /// Returns whether a log that ends in `last` has every entry that this node may have lost. Always true once the
     /// startup check no longer restricts the node.
     pub(in crate::raft) fn covers_longest_log(&self, last: Position) -> bool {
-        self.greetings.startup_check.as_ref().is_none_or(|call| call.covers_longest_log(last))
+        self.greetings.startup_check.as_ref().is_none_or(|check| check.covers_longest_log(last))
     }
 
     /// Returns whether this node can be sure of how it voted in its current term.
@@ -107,13 +108,13 @@ impl RaftCore {
     /// version 1, where that index may not be durable on the leader.
     pub(in crate::raft) fn remember_leader_log(&mut self, leader: Incarnation, commit: Index) {
         if self.configurations.newest_irrevocable(self.committed).cluster_version.has_dynamic_membership() {
-            self.states_with_record(leader).record_peer_leader_commit(leader, commit);
+            self.peers_with_record(leader).record_peer_leader_commit(leader, commit);
         }
     }
 
     /// Returns the remembered peers, after adding a record for `incarnation` if there is none. A record can be missing
     /// because a node whose log was empty when it connected never sent a `GreetingRequest`.
-    fn states_with_record(&mut self, incarnation: Incarnation) -> &mut RememberedPeers {
+    fn peers_with_record(&mut self, incarnation: Incarnation) -> &mut RememberedPeers {
         let others = &mut self.greetings.others;
         let configuration = self.configurations.newest().1;
         if !others.has_record_of(incarnation) {
@@ -139,7 +140,7 @@ impl RaftCore {
     /// Returns whether a node's protocol version supports greetings. A node that has not connected yet is assumed to
     /// support them.
     fn supports_greetings(&self, id: NodeId) -> bool {
-        self.hellos.get(&id).is_none_or(|hellos| hellos.max_protocol.has_dynamic_membership())
+        self.hellos.get(&id).is_none_or(|hello| hello.max_protocol.has_dynamic_membership())
     }
 }
 
@@ -168,11 +169,11 @@ impl Raft {
         core.record_hello(incarnation, max_protocol, address);
         core.greetings.others.on_connected(incarnation);
 
-        if core.config.max_protocol.has_dynamic_membership()
-            && core.is_bootstrapped()
-            && core.hellos.contains_key(&incarnation.id)
-            && core.supports_greetings(incarnation.id)
-        {
+        // A node with an empty log has nothing to lose. The peer's handshake is not recorded if too many peers are
+        // known.
+        let wants_greeting = core.config.max_protocol.has_dynamic_membership() && core.is_bootstrapped();
+        let can_greet = core.hellos.contains_key(&incarnation.id) && core.supports_greetings(incarnation.id);
+        if wants_greeting && can_greet {
             core.send_startup_check_request(incarnation.id);
         }
     }
@@ -188,10 +189,13 @@ impl Raft {
 
         // At cluster version 1 a stale directory cannot be rebuilt, so the peer is told nothing about it.
         let core = &mut self.core;
-        let can_be_filled =
+        let can_be_rebuilt =
             core.configurations.newest_irrevocable(core.committed).cluster_version.has_dynamic_membership();
-        let known =
-            if can_be_filled { core.greetings.others.remembered_progress_for_run(from, start) } else { None };
+        let known = if can_be_rebuilt {
+            core.greetings.others.remembered_progress_for_run(from, start)
+        } else {
+            None
+        };
         let configuration = core.configurations.newest().1;
         core.greetings.others.on_startup_check_request(from, start, |id| configuration.disk_of(id).is_some());
 
@@ -201,7 +205,7 @@ impl Raft {
 
         // The peer must show again what it holds. At cluster version 1 the leader keeps the progress instead, because
         // nothing else would detect a follower's data loss.
-        if can_be_filled && let RaftRole::Leader(leader) = &mut self.role {
+        if can_be_rebuilt && let RaftRole::Leader(leader) = &mut self.role {
             leader.reset_progress(core, from);
         }
     }
@@ -215,7 +219,7 @@ impl Raft {
 
         // Remember only committed entries, because a later leader may rightly overwrite the others.
         for (incarnation, held) in leader.acknowledged_indexes() {
-            self.core.states_with_record(incarnation).on_response(incarnation, term, held.min(committed));
+            self.core.peers_with_record(incarnation).on_response(incarnation, term, held.min(committed));
         }
     }
 
@@ -242,8 +246,8 @@ impl Raft {
             return;
         }
 
-        if let Some(call) = &mut core.greetings.startup_check {
-            call.on_greeting(by, term, greeting.last, &greeting.voters);
+        if let Some(check) = &mut core.greetings.startup_check {
+            check.on_greeting(by, term, greeting.last, &greeting.voters);
         }
         self.maybe_end_startup_wait();
     }
@@ -258,18 +262,23 @@ impl Raft {
         }
 
         self.maybe_end_startup_wait();
+        self.maybe_expire_vote_restriction();
+    }
 
-        // After the wait, the restriction on votes expires once the node has been without a leader for too long.
-        let is_led = self.soft_state().leader.is_some();
+    /// Lifts the restriction on votes that remains after the wait, once the node has been without a leader for too
+    /// long.
+    fn maybe_expire_vote_restriction(&mut self) {
+        let has_leader = self.soft_state().leader.is_some();
         let core = &mut self.core;
-        let now = core.now;
-        let timeout = core.config.vote_restriction_timeout();
-        if let Some(call) = core.greetings.startup_check.as_mut().filter(|call| !call.is_open) {
-            if is_led {
-                call.until = now + timeout;
-            } else if now >= call.until {
-                core.greetings.startup_check = None;
-            }
+        let Some(check) = &mut core.greetings.startup_check else { return };
+        if check.is_open {
+            return;
+        }
+
+        if has_leader {
+            check.until = core.now + core.config.vote_restriction_timeout();
+        } else if core.now >= check.until {
+            core.greetings.startup_check = None;
         }
     }
 
@@ -277,26 +286,25 @@ impl Raft {
     /// Raft.
     fn maybe_end_startup_wait(&mut self) {
         let core = &mut self.core;
-        let Some(call) = core.greetings.startup_check.as_ref().filter(|call| call.is_open) else { return };
-        if core.now < call.until
-            && call.has_outstanding_greeting(core.incarnation(), core.configuration(), |id| {
-                core.supports_greetings(id)
-            })
-        {
+        let Some(check) = core.greetings.startup_check.as_ref().filter(|check| check.is_open) else { return };
+        let greets = |id: NodeId| core.supports_greetings(id);
+        let has_time_left = core.now < check.until;
+        if has_time_left && check.has_outstanding_greeting(core.incarnation(), core.configuration(), greets) {
             return;
         }
 
-        let highest = call.term;
+        // Keep the check's result, which restricts this node's votes for a while longer.
+        let highest_term = check.term;
         let until = core.now + core.config.vote_restriction_timeout();
-        if let Some(call) = &mut core.greetings.startup_check {
-            call.is_open = false;
-            call.until = until;
+        if let Some(check) = &mut core.greetings.startup_check {
+            check.is_open = false;
+            check.until = until;
         }
 
         // This node may have voted in any term that a peer has reached.
-        core.greetings.lost_votes_through = highest;
-        if highest > core.term() {
-            self.apply_role_transition(RoleTransition::Follow { term: highest, leader: None });
+        core.greetings.lost_votes_through = highest_term;
+        if highest_term > core.term() {
+            self.apply_role_transition(RoleTransition::Follow { term: highest_term, leader: None });
         }
     }
 }

@@ -138,33 +138,43 @@ impl RememberedPeers {
         }
 
         // A new data directory starts with an empty record.
-        let new = || RememberedPeer {
+        let empty_record = || RememberedPeer {
             disk: from.disk,
             calls: None,
             took_part: None,
             before: None,
             known: RememberedPeerProgress::default(),
         };
-        let hellos = self.0.entry(from.id).or_insert_with(new);
-        if hellos.disk != from.disk {
-            *hellos = new();
+        let peer = self.0.entry(from.id).or_insert_with(empty_record);
+        if peer.disk != from.disk {
+            *peer = empty_record();
         }
 
-        hellos.calls = Some(start);
+        peer.calls = Some(start);
     }
 
     /// Records a new connection, which may come from another process. That process's responses may arrive before its
     /// `GreetingRequest`, and must not be attributed to the run on the previous connection.
     pub(in crate::raft) fn on_connected(&mut self, incarnation: Incarnation) {
-        if let Some(hellos) = self.0.get_mut(&incarnation.id).filter(|hellos| hellos.disk == incarnation.disk)
-        {
-            hellos.calls = None;
+        if let Some(peer) = self.record_mut(incarnation) {
+            peer.calls = None;
         }
+    }
+
+    /// Returns the record of this incarnation. A record of another data directory with the same node id does not match.
+    fn record(&self, incarnation: Incarnation) -> Option<&RememberedPeer> {
+        self.0.get(&incarnation.id).filter(|peer| peer.disk == incarnation.disk)
+    }
+
+    /// Returns the record of this incarnation, for changing it.
+    #[inline]
+    fn record_mut(&mut self, incarnation: Incarnation) -> Option<&mut RememberedPeer> {
+        self.0.get_mut(&incarnation.id).filter(|peer| peer.disk == incarnation.disk)
     }
 
     /// Returns whether there is a record of this incarnation.
     pub(in crate::raft) fn has_record_of(&self, incarnation: Incarnation) -> bool {
-        self.0.get(&incarnation.id).is_some_and(|hellos| hellos.disk == incarnation.disk)
+        self.record(incarnation).is_some()
     }
 
     /// Records that the peer voted for this node in `term`.
@@ -185,24 +195,24 @@ impl RememberedPeers {
 
     /// Records that the peer leads, and holds the committed entries up to `held`.
     pub(in crate::raft) fn record_peer_leader_commit(&mut self, from: Incarnation, held: Index) {
-        if let Some(hellos) = self.0.get_mut(&from.id).filter(|hellos| hellos.disk == from.disk) {
-            hellos.known.held = hellos.known.held.max(held);
+        if let Some(peer) = self.record_mut(from) {
+            peer.known.held = peer.known.held.max(held);
         }
     }
 
     /// Raises the peer's record to the values in `update`, and notes that the connected run has taken part in Raft.
     /// Does nothing if there is no record of this incarnation.
     fn merge_remembered_progress(&mut self, from: Incarnation, update: RememberedPeerProgress) {
-        let Some(hellos) = self.0.get_mut(&from.id).filter(|hellos| hellos.disk == from.disk) else { return };
+        let Some(peer) = self.record_mut(from) else { return };
 
         // The connected run becomes the latest run, unless a run with a higher boot counter has already taken part.
-        if let Some(calls) = hellos.calls
-            && hellos.took_part.is_none_or(|last| last != calls && last.count <= calls.count)
+        if let Some(connected) = peer.calls
+            && peer.took_part.is_none_or(|latest| latest != connected && latest.count <= connected.count)
         {
-            hellos.before = hellos.took_part.replace(calls);
+            peer.before = peer.took_part.replace(connected);
         }
 
-        let known = &mut hellos.known;
+        let known = &mut peer.known;
         known.term = known.term.max(update.term);
         known.voted = known.voted.max(update.voted);
         known.held = known.held.max(update.held);
@@ -214,13 +224,13 @@ impl RememberedPeers {
         incarnation: Incarnation,
         start: NodeRunId,
     ) -> Option<RememberedPeerProgress> {
-        let hellos = self.0.get(&incarnation.id).filter(|hellos| hellos.disk == incarnation.disk)?;
+        let peer = self.record(incarnation)?;
 
         // Boot counters may be equal. A run that returns after another run has taken part then shows that there are two
         // processes.
-        let is_back = hellos.before == Some(start) && hellos.took_part != Some(start);
-        let followed = is_back || hellos.took_part.is_some_and(|last| last.count > start.count);
-        Some(RememberedPeerProgress { followed, ..hellos.known })
+        let has_returned = peer.before == Some(start) && peer.took_part != Some(start);
+        let followed = has_returned || peer.took_part.is_some_and(|latest| latest.count > start.count);
+        Some(RememberedPeerProgress { followed, ..peer.known })
     }
 }
 

@@ -76,14 +76,16 @@ impl StartupCheck {
         configuration: &Configuration,
         greets: impl Fn(NodeId) -> bool,
     ) -> bool {
-        let is = |named: Incarnation, incarnation: &Incarnation| {
-            named.id == incarnation.id && [incarnation.disk, WILDCARD_DISK_ID].contains(&named.disk)
-        };
-        let voters =
-            configuration.voters().chain(configuration.outgoing()).chain(self.voters.iter().copied());
-        voters
-            .filter(|voter| voter.id != own.id && greets(voter.id))
-            .any(|voter| !self.greeted.iter().any(|incarnation| is(voter, incarnation)))
+        let own_voters = configuration.voters().chain(configuration.outgoing());
+        let mut voters = own_voters.chain(self.voters.iter().copied());
+        voters.any(|voter| voter.id != own.id && greets(voter.id) && !self.has_greeted(voter))
+    }
+
+    /// Returns whether a greeting has arrived from the data directory that a configuration records for `voter`. If the
+    /// configuration records none, any directory with that node id will do.
+    fn has_greeted(&self, voter: Incarnation) -> bool {
+        let accepts_any_disk = voter.disk == WILDCARD_DISK_ID;
+        self.greeted.iter().any(|peer| peer.id == voter.id && (accepts_any_disk || peer.disk == voter.disk))
     }
 
     /// Returns whether a log that ends in `last` is at least as up to date as every log in the greetings.

@@ -64,8 +64,10 @@ impl Address {
     /// Returns whether the host is a loopback address or `localhost`, which other machines cannot use to reach the
     /// node.
     pub(crate) fn is_loopback(&self) -> bool {
-        let is_localhost = || self.0.rsplit_once(':').is_some_and(|(host, _)| host == "localhost");
-        self.socket().map_or_else(is_localhost, |socket| socket.ip().to_canonical().is_loopback())
+        match self.socket() {
+            Some(socket) => socket.ip().to_canonical().is_loopback(),
+            None => self.0.rsplit_once(':').is_some_and(|(host, _)| host == "localhost"),
+        }
     }
 }
 
@@ -86,11 +88,8 @@ impl FromStr for Address {
         let (host, port) = text.rsplit_once(':').ok_or(AddressError::Port)?;
 
         // A host that contains a colon must be an IPv6 address in brackets.
-        let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-        let is_host = match host.contains(':') {
-            true => text.parse::<SocketAddr>().is_ok(),
-            false => !host.is_empty() && host.bytes().all(is_name),
-        };
+        let is_host =
+            if host.contains(':') { text.parse::<SocketAddr>().is_ok() } else { is_host_name(host) };
         if !is_host {
             return Err(AddressError::Host);
         }
@@ -100,6 +99,11 @@ impl FromStr for Address {
             port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|port| port > 0);
         if is_port { Ok(Self(text.into())) } else { Err(AddressError::Port) }
     }
+}
+
+/// Returns whether `host` has the syntax of a host name or an IPv4 address.
+fn is_host_name(host: &str) -> bool {
+    !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
 }
 
 impl<'de> Deserialize<'de> for Address {

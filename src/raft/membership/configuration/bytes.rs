@@ -20,7 +20,7 @@
 //! A *record* consists of the id of the node's data directory (16), the length of its address (1), and the address as
 //! text. The id to replace is 0 unless a joining member replaces a voter.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use raftmap_storage::types::{DiskId, NodeId};
@@ -64,11 +64,10 @@ impl Configuration {
     pub fn encode(&self) -> Result<Bytes, ConfigurationError> {
         self.check()?;
 
+        let format_version =
+            if self.quota.is_some() { CONFIGURATION_FORMAT_VERSION } else { FORMAT_VERSION_WITHOUT_QUOTA };
         let mut bytes = BytesMut::new();
-        bytes.put_slice(&[
-            CONFIGURATION,
-            if self.quota.is_some() { CONFIGURATION_FORMAT_VERSION } else { FORMAT_VERSION_WITHOUT_QUOTA },
-        ]);
+        bytes.put_slice(&[CONFIGURATION, format_version]);
         bytes.put_u16_le(self.cluster_version.to_u16());
         bytes.put_u32_le(self.era);
         bytes.put_slice(&self.origin);
@@ -132,28 +131,17 @@ impl Configuration {
         let origin = input.array()?;
         let members =
             input.read_sorted_map(MEMBERS_MAX, |input| Ok((input.read_node_id()?, input.read_member()?)))?;
-        let configuration = Self {
-            cluster_version,
-            era,
-            origin,
-            outgoing: input.read_sorted_map(MEMBERS_MAX, |input| input.read_outgoing_voter(&members))?,
-            members,
-            closed: input
-                .read_sorted_map(BAN_LIST_MAX, |input| Ok((input.read_node_id()?, ())))?
-                .into_keys()
-                .collect(),
-            revoked: input
-                .read_sorted_map(BAN_LIST_MAX, |input| Ok((input.array()?, ())))?
-                .into_keys()
-                .collect(),
-            quota: (version == CONFIGURATION_FORMAT_VERSION)
-                .then(|| input.array().map(u64::from_le_bytes))
-                .transpose()?,
-        };
+        let outgoing = input.read_sorted_map(MEMBERS_MAX, |input| input.read_outgoing_voter(&members))?;
+        let closed = input.read_sorted_set(BAN_LIST_MAX, |input| input.read_node_id())?;
+        let revoked = input.read_sorted_set(BAN_LIST_MAX, |input| input.array::<32>())?;
+        let has_quota = version == CONFIGURATION_FORMAT_VERSION;
+        let quota = if has_quota { Some(u64::from_le_bytes(input.array()?)) } else { None };
 
         if !input.0.is_empty() {
             return Err(Malformed("bytes after its end"));
         }
+
+        let configuration = Self { cluster_version, era, origin, members, outgoing, closed, revoked, quota };
         configuration.check()?;
         Ok(configuration)
     }
@@ -161,7 +149,7 @@ impl Configuration {
     /// Checks the rules that hold for every configuration, independent of its predecessor.
     fn check(&self) -> Result<(), ConfigurationError> {
         let ids = || self.members.keys().chain(self.outgoing.keys()).chain(&self.closed);
-        let named = || self.members_and_leaving_voters().map(|(_, member)| member);
+        let nodes = || self.members_and_leaving_voters().map(|(_, member)| member);
         let is_unchanged = |(id, voter): (&NodeId, &Member)| {
             voter.role == Role::Voter && self.members.get(id).is_none_or(|member| member == voter)
         };
@@ -169,15 +157,15 @@ impl Configuration {
         // Each rule is a condition that must hold, and the message for when it does not.
         let rules = [
             (self.cluster_version.has_dynamic_membership(), "cluster version 1 has only a bootstrap entry"),
-            (named().count() <= MEMBERS_MAX, "more nodes than can be members"),
+            (nodes().count() <= MEMBERS_MAX, "more nodes than can be members"),
             (
                 self.closed.len() <= BAN_LIST_MAX && self.revoked.len() <= BAN_LIST_MAX,
                 "too many removed nodes or revoked keys",
             ),
             (self.voters().next().is_some(), "no voters"),
             (ids().all(|id| *id != NodeId(0)), "a node without an id"),
-            (named().all(|member| member.disk != WILDCARD_DISK_ID), "a member without a disk id"),
-            (named().all(|member| member.address.is_some()), "a member without an address"),
+            (nodes().all(|member| member.disk != WILDCARD_DISK_ID), "a member without a disk id"),
+            (nodes().all(|member| member.address.is_some()), "a member without an address"),
             (self.outgoing.iter().all(is_unchanged), "an outgoing voter differs from its member entry"),
             (self.closed.iter().all(|id| !self.members.contains_key(id)), "a removed node that is a member"),
         ];
@@ -237,7 +225,11 @@ impl ConfigurationDecoder<'_> {
         members: &BTreeMap<NodeId, Member>,
     ) -> Result<(NodeId, Member), ConfigurationError> {
         let id = self.read_node_id()?;
-        Ok((id, members.get(&id).cloned().map_or_else(|| self.read_member_record(Role::Voter), Ok)?))
+        let voter = match members.get(&id) {
+            Some(member) => member.clone(),
+            None => self.read_member_record(Role::Voter)?,
+        };
+        Ok((id, voter))
     }
 
     /// Reads the disk id and address of a member with this role.
@@ -251,6 +243,16 @@ impl ConfigurationDecoder<'_> {
 
         let address = std::str::from_utf8(address).ok().and_then(|text| Address::parse_stored(text).ok());
         Ok(Member { disk, role, address: Some(address.ok_or(Malformed("no address"))?) })
+    }
+
+    /// Reads a two-byte count of at most `count_max`, and then that many ascending keys with `read`.
+    fn read_sorted_set<K: Ord>(
+        &mut self,
+        count_max: usize,
+        read: impl Fn(&mut Self) -> Result<K, ConfigurationError>,
+    ) -> Result<BTreeSet<K>, ConfigurationError> {
+        let pairs = self.read_sorted_map(count_max, |input| Ok((read(input)?, ())))?;
+        Ok(pairs.into_keys().collect())
     }
 
     /// Reads a two-byte count of at most `count_max`, and then that many pairs with `read`. The keys must ascend.
@@ -279,8 +281,6 @@ impl ConfigurationDecoder<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
     fn member(disk: u8, role: Role, address: &str) -> Member {

@@ -89,7 +89,10 @@ impl FromStr for ClusterUuid {
 impl Configuration {
     /// Returns the cluster id, or `None` at cluster version 1, where a separate log entry holds the id.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
-        (self.cluster_version.has_dynamic_membership()).then(|| ClusterUuid::from_origin(&self.origin))
+        if self.cluster_version.has_static_membership() {
+            return None;
+        }
+        Some(ClusterUuid::from_origin(&self.origin))
     }
 
     /// Returns the id of the cluster from which this cluster was restored, if any. Release 0.2.0 wrote random bytes in
@@ -106,7 +109,8 @@ impl Configuration {
 
     /// Returns the part of the origin that holds the parent's id, or `None` if that part is all zeros.
     fn second_half_of_origin(&self) -> Option<ClusterUuid> {
-        Some(ClusterUuid(std::array::from_fn(|at| self.origin[16 + at]))).filter(|half| half.0 != [0; 16])
+        let half: [u8; 16] = std::array::from_fn(|at| self.origin[16 + at]);
+        if half == [0; 16] { None } else { Some(ClusterUuid(half)) }
     }
 }
 

@@ -178,11 +178,11 @@ impl Configuration {
         entering.min(quorum::majority_value(self.outgoing().map(value_of).collect()))
     }
 
-    /// Returns whether the predicate holds for a majority of the voters. In joint consensus, it must hold for a
+    /// Returns whether `agrees` holds for a majority of the voters. In joint consensus, it must hold for a
     /// majority of the outgoing voters too.
-    pub fn is_quorum(&self, says: impl Fn(Incarnation) -> bool) -> bool {
-        quorum::has_majority(self.voters().map(&says))
-            && (!self.is_joint() || quorum::has_majority(self.outgoing().map(says)))
+    pub fn is_quorum(&self, agrees: impl Fn(Incarnation) -> bool) -> bool {
+        quorum::has_majority(self.voters().map(&agrees))
+            && (!self.is_joint() || quorum::has_majority(self.outgoing().map(agrees)))
     }
 
     /// Returns the state of an election. `vote_of` says whether a voter has granted its vote, or returns `None` if the
@@ -233,12 +233,10 @@ impl Configuration {
     /// Returns a description of the rule that the change breaks.
     pub fn check_valid_successor_of(&self, before: &Self) -> Result<(), &'static str> {
         if before.is_joint() {
-            let leaves = *self == before.without_outgoing_voters();
-            return if leaves {
-                Ok(())
-            } else {
-                Err("the outgoing voters must leave first, and nothing else change")
-            };
+            if *self != before.without_outgoing_voters() {
+                return Err("the outgoing voters must leave first, and nothing else change");
+            }
+            return Ok(());
         }
 
         self.check_may_follow(before)?;
@@ -248,39 +246,41 @@ impl Configuration {
 
     /// Checks that this configuration belongs to the same cluster as `before`, and does not lower the cluster version.
     fn check_may_follow(&self, before: &Self) -> Result<(), &'static str> {
-        let is_first = before.cluster_version.has_static_membership(); // `self` is the first with an origin
         if self.cluster_version < before.cluster_version {
-            Err("the cluster version cannot decrease")
-        } else if self.era != before.era || self.origin != before.origin && !is_first {
-            Err("another cluster's configuration")
-        } else {
-            Ok(())
+            return Err("the cluster version cannot decrease");
         }
+
+        // A version 1 configuration has no origin yet, so its successor may set any.
+        let changes_origin = before.cluster_version.has_dynamic_membership() && self.origin != before.origin;
+        if self.era != before.era || changes_origin {
+            return Err("another cluster's configuration");
+        }
+
+        Ok(())
     }
 
     /// Checks that no member changes its disk id in one step. Late responses from the old incarnation would otherwise
     /// count for the new incarnation.
     fn check_disk_ids_unchanged(&self, before: &Self) -> Result<(), &'static str> {
-        let stays = |(id, member): (&NodeId, &Member)| {
-            before.disk_of(*id).is_none_or(|disk| disk == member.disk || disk == WILDCARD_DISK_ID)
-        };
-        if self.members.iter().all(stays) {
-            Ok(())
-        } else {
-            Err("a node must be removed before its disk id changes")
+        for (id, member) in &self.members {
+            let Some(old_disk) = before.disk_of(*id) else { continue };
+            if old_disk != member.disk && old_disk != WILDCARD_DISK_ID {
+                return Err("a node must be removed before its disk id changes");
+            }
         }
+        Ok(())
     }
 
     /// Checks that this configuration either keeps the voters of `before`, or is a valid joint configuration that
     /// changes them.
     fn check_voters_change_jointly(&self, before: &Self) -> Result<(), &'static str> {
-        let now = self.voter_ids();
-        let then = before.voter_ids();
+        let new_voters = self.voter_ids();
+        let old_voters = before.voter_ids();
 
-        if now.is_empty() {
+        if new_voters.is_empty() {
             return Err("the last voter cannot leave");
         }
-        if now == then {
+        if new_voters == old_voters {
             return if self.is_joint() { Err("joint, but no voter changes") } else { Ok(()) };
         }
 
@@ -291,13 +291,14 @@ impl Configuration {
             return Err("voters change only by joint consensus");
         }
 
-        // A demoted voter may hold entries that never committed, and would later refuse its vote to every candidate without them.
-        if then.iter().any(|id| !now.contains(id) && self.members.contains_key(id)) {
+        // A demoted voter may hold entries that never committed, and would later refuse its vote to every candidate
+        // without them.
+        if old_voters.iter().any(|id| !new_voters.contains(id) && self.members.contains_key(id)) {
             return Err("a voter is removed, not made a learner");
         }
 
         // A new voter must first have had the chance to catch up.
-        if now.iter().any(|id| !before.members.contains_key(id)) {
+        if new_voters.iter().any(|id| !before.members.contains_key(id)) {
             return Err("a voter must have been a learner");
         }
 
