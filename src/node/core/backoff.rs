@@ -1,14 +1,21 @@
-//! The pause before a job that has failed is tried again.
+//! Exponential backoff for background jobs, counted in ticks of 10 ms.
+//!
+//! A merge of tables or the transfer of a snapshot may write the whole map before it fails, and the cause, such as a
+//! full disk, may last for days. Retrying at once would wear the disk, so the pause after each attempt doubles, from 1
+//! to 16 seconds.
 
-/// The ticks of the first pause.
+/// The length of the first pause in ticks: one second.
 pub(in crate::node) const FIRST_PAUSE_TICKS: u32 = 100;
-/// The pause doubles this often, to 16 seconds. An operator who has freed space waits no longer than that for its effect.
+/// The pause doubles at most this often, to 16 seconds. An operator who has freed disk space waits no longer than that
+/// for the next attempt.
 const DOUBLINGS_MAX: u32 = 4;
 
-/// Pauses that double with each attempt. An attempt may write the whole map, and its cause of failure may last for days.
+/// The pauses between the attempts at one job. The owner replaces it by the default after a success.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::node) struct Backoff {
+    /// The number of attempts so far.
     attempts: u32,
+    /// The ticks that are left of the current pause.
     pause_ticks: u32,
 }
 
@@ -19,17 +26,17 @@ impl Backoff {
         self.attempts = self.attempts.saturating_add(1);
     }
 
-    /// Lets one tick pass.
+    /// Advances the pause by one tick.
     pub(in crate::node) fn tick(&mut self) {
         self.pause_ticks = self.pause_ticks.saturating_sub(1);
     }
 
-    /// Whether the next attempt must wait.
+    /// Returns whether the next attempt must still wait.
     pub(in crate::node) fn is_pausing(self) -> bool {
         self.pause_ticks > 0
     }
 
-    /// Whether any attempt has been counted.
+    /// Returns whether any attempt has been counted.
     pub(in crate::node) fn has_attempts(self) -> bool {
         self.attempts > 0
     }

@@ -1,4 +1,4 @@
-//! What a node publishes of its cluster, for programs that follow changes of leader and membership.
+//! The view of its cluster that a node publishes, for programs that follow changes of leader and membership.
 
 use crate::wire::members::MemberStatus;
 
@@ -6,9 +6,9 @@ use crate::wire::members::MemberStatus;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterView {
-    /// The leader; `None` during an election, and without a quorum.
+    /// The leader's node id. `None` during an election, and while there is no quorum.
     pub leader: Option<u64>,
-    /// The members of the newest configuration in this node's log, ordered by id. Their progress is not filled in:
-    /// [`Clerk::members`](crate::Clerk::members) has it.
+    /// The members of the newest configuration in this node's log, ordered by id. Their replication progress is not
+    /// filled in; [`Clerk::members`](crate::Clerk::members) returns it.
     pub members: Vec<MemberStatus>,
 }

@@ -1,4 +1,14 @@
-//! The [`ReplicaHost`] interface, through which a replica has side effects.
+//! The boundary between a replica and the outside world.
+//!
+//! The replica is a state machine without I/O. Its *driver*, which is either a real node or the simulator, feeds it one
+//! [`ReplicaInput`] at a time. The replica acts by calling its *effects*, three traits that the driver implements:
+//!
+//! - [`ReplicaEffects`] sends messages, writes the log, responds to clients and starts background jobs.
+//! - [`MembershipEffects`] manages the connections to other members, and the small files beside the log.
+//! - [`HostMeasurements`] reads clocks, and measures the disk and the memory.
+//!
+//! Almost no effect waits for its result. For example, the replica starts a [`BackgroundJob::WriteSnapshot`], handles
+//! other inputs, and later receives [`ReplicaInput::SnapshotWritten`].
 
 mod input;
 
@@ -28,29 +38,31 @@ use crate::wire::handshake::PeerNote;
 use crate::wire::members::NodeInfo;
 use crate::wire::software::LoadedAuthorities;
 
-/// Slow work that runs outside the replica's task.
+/// Slow work that runs outside the replica's task. An *image* is a copy of the map at one log index, which later writes
+/// do not change.
 #[derive(Debug)]
 pub enum BackgroundJob {
-    /// Write a snapshot file and report [`ReplicaInput::SnapshotWritten`]. An image with a frozen tree first gets its table.
+    /// Write a snapshot file, and report [`ReplicaInput::SnapshotWritten`]. For a map with tables, the job first writes
+    /// the image's frozen changes as a table.
     WriteSnapshot {
         /// The map to write.
         image: SnapshotImage,
-        /// The configuration at that point.
+        /// The cluster's configuration at the image's index.
         configuration: Arc<Configuration>,
     },
-    /// Send the snapshot to a member and report [`ReplicaInput::SnapshotSent`].
+    /// Send a snapshot to a member, and report [`ReplicaInput::SnapshotSent`].
     SendSnapshot {
-        /// The member.
+        /// The receiving member.
         peer: Incarnation,
-        /// Our term.
+        /// This leader's term.
         term: Term,
-        /// The file.
+        /// The snapshot's file.
         snapshot: SnapshotId,
-        /// The tables that it may need, unless it is streamed.
+        /// The tables from which the job may have to build a file with all pairs. Empty if `stream` is set.
         tables: Vec<Table>,
-        /// What is sent with the file. `None`: one file with all pairs is sent.
+        /// The stream of records from tables that is sent with the file. `None` if one file with all pairs is sent.
         stream: Option<Arc<OutgoingSnapshotStream>>,
-        /// The configuration at that point.
+        /// The cluster's configuration at the snapshot's index.
         configuration: Arc<Configuration>,
     },
     /// Work on the tables of a large map.
@@ -60,25 +72,25 @@ pub enum BackgroundJob {
         /// The map that was replaced.
         map: StateMachine,
     },
-    /// Any access to sealed segments. Never queued after other jobs: a snapshot may take minutes, and followers wait for the
-    /// entries.
+    /// Read or close sealed segments of the log. This job must never queue behind other jobs, because a snapshot may
+    /// take minutes, while followers wait for the entries.
     ReadEvicted(SegmentJob),
-    /// Hold an image for a client's backup.
+    /// Hold an image from which a client reads a backup.
     HoldImage {
-        /// The request.
+        /// The request to respond to.
         requester: Requester,
         /// The image to hold.
         image: SnapshotImage,
-        /// The configuration at that point.
+        /// The cluster's configuration at the image's index.
         configuration: Arc<Configuration>,
     },
-    /// Respond with a part of a held image.
+    /// Respond to a client with a part of an image that is held for a backup.
     SendImagePart {
-        /// The request.
+        /// The request to respond to.
         requester: Requester,
-        /// Which image.
+        /// The id of the held image.
         image: u64,
-        /// Where in its content.
+        /// The byte offset of the part in the image's content.
         offset: u64,
     },
     /// Hash an image and respond to the client.
@@ -92,7 +104,7 @@ pub enum BackgroundJob {
     },
 }
 
-/// What a latency was measured of.
+/// The kind of operation whose latency was measured.
 #[derive(Clone, Copy, Debug)]
 pub enum LatencyKind {
     /// A write or a transaction, from its arrival at the replica until its entry is applied.
@@ -103,21 +115,21 @@ pub enum LatencyKind {
     Sync,
 }
 
-/// The response to a map's report of its usage.
+/// The response to [`HostMeasurements::report_usage`]: what the other maps of the process leave to this map.
 #[derive(Clone, Copy, Debug)]
 pub struct UsageResponse {
-    /// What it is left of its process.
+    /// The part of the process's memory and file descriptors that this map may use.
     pub share: ProcessShare,
     /// The bytes that other maps keep in the same memory.
     pub others_bytes: u64,
 }
 
 impl UsageResponse {
-    /// For the only map of a process.
+    /// The response for the only map of a process.
     pub const ALONE: Self = Self { share: ProcessShare::WHOLE, others_bytes: 0 };
 }
 
-/// Everything that a replica needs from outside.
+/// Everything that a replica needs from its driver: all three traits of effects.
 pub trait ReplicaHost: ReplicaEffects + MembershipEffects + HostMeasurements {}
 
 impl<H: ReplicaEffects + MembershipEffects + HostMeasurements> ReplicaHost for H {}
@@ -125,133 +137,185 @@ impl<H: ReplicaEffects + MembershipEffects + HostMeasurements> ReplicaHost for H
 /// The replica's side effects. No method may block, except [`submit_batch_inline`](Self::submit_batch_inline), and
 /// [`store_clock_anchor`](Self::store_clock_anchor) for the file that it makes durable.
 ///
-/// No effect has a default, so a host cannot omit one unnoticed.
+/// No method has a default, so a driver cannot omit an effect unnoticed.
 pub trait ReplicaEffects {
-    /// Sends a message to a member, now. It may be lost.
+    /// Sends a Raft message to a member at once. The message may be lost.
     fn send(&mut self, outbound: Outbound);
-    /// Gives a batch to the log writer, in order; answered by [`ReplicaInput::Durable`].
+
+    /// Queues a batch for the log writer. Batches are written in order, and [`ReplicaInput::Durable`] reports their
+    /// sync.
     fn submit_batch(&mut self, number: BatchNumber, batch: Batch);
-    /// Like [`submit_batch`](Self::submit_batch), but may block for the sync on a fast disk, which saves two thread switches.
+
+    /// Submits a batch like [`submit_batch`](Self::submit_batch), but may write and sync it on the calling thread if
+    /// the disk is fast. That saves two thread switches.
     fn submit_batch_inline(&mut self, number: BatchNumber, batch: Batch);
-    /// Gives the log writer a step of a compaction; answered by [`ReplicaInput::Reclaimed`].
+
+    /// Asks the log writer for one step of freeing disk space. [`ReplicaInput::Reclaimed`] reports the result.
     fn reclaim_log_space(&mut self, step: SpaceReclaimStep);
+
     /// Responds to a client. The response is lost if the client has disconnected.
     fn reply(&mut self, client: ClientId, response: Response);
-    /// As [`reply`](Self::reply) for each response, in order.
+
+    /// Sends several responses in order, each as by [`reply`](Self::reply).
     fn reply_all(&mut self, responses: Vec<(ClientId, Response)>);
-    /// Lends the map to the in-process client, in place of any earlier loan. `None` withdraws it: no read that begins afterwards
-    /// may see it.
+
+    /// Lends a clone of the map to the client in this process, which then reads the clone without asking the replica.
+    /// The clone replaces any earlier clone. `None` withdraws the loan: no read that begins afterwards may see the
+    /// earlier clone.
     fn lend_map(&mut self, lent: Option<LentMap>);
-    /// Gives the in-process client the stamp for its reads. `None` withdraws it: no read that begins afterwards may carry it.
+
+    /// Gives the client in this process a *stamp* to attach to its reads: this follower's term and disk id, which save
+    /// the leader a round of heartbeats. `None` withdraws the stamp: no read that begins afterwards may carry it.
     fn publish_read_stamp(&mut self, stamp: Option<ReadStamp>);
+
     /// Starts a background job.
     fn start_job(&mut self, job: BackgroundJob);
-    /// Lets the snapshot or the merge that is being written pause once, in favour of the log.
+
+    /// Makes the job that is writing a snapshot or a merge pause once, to leave the disk to the log.
     fn request_background_pause(&mut self);
-    /// Role, term or leader changed.
+
+    /// Announces that this node's role, its term or its leader has changed.
     fn publish_soft_state(&mut self, state: SoftState);
-    /// A new configuration is in effect, committed or not: its revoked keys are refused from now on.
+
+    /// Announces that a new configuration is in effect, whether committed or not. The keys that it revokes must be
+    /// refused from here on.
     fn publish_configuration(&mut self, configuration: &Arc<Configuration>);
-    /// The leader or the configuration may have changed.
+
+    /// Announces the leader and the members, which may have changed.
     fn publish_cluster_view(&mut self, view: ClusterView);
-    /// Makes the relation of log time to the wall clock durable. `false`: the disk is full.
+
+    /// Durably stores how the log's time relates to the wall clock. Returns `false` if the disk is full.
     ///
     /// # Errors
     /// The disk has failed.
     fn store_clock_anchor(&mut self, anchor: &WallClockAnchor) -> Result<bool, StopReason>;
-    /// Records that this data directory has lost state that peers remember, so that the next start treats it as damaged.
+
+    /// Records that this data directory has lost state that peers remember, so that the next start treats the directory
+    /// as damaged.
     fn record_stale_directory(&mut self, why: &str);
 }
 
-/// The side effects of [`Membership`](super::membership::Membership). No method may block, except [`store_state_file`](Self::store_state_file) for
-/// the few files that it makes durable, and [`rename_cluster`](Self::rename_cluster).
+/// The side effects of [`Membership`](super::membership::Membership). No method may block, except
+/// [`rename_cluster`](Self::rename_cluster), and [`store_state_file`](Self::store_state_file) for the few files that
+/// must be durable on return.
 pub trait MembershipEffects {
-    /// Handshakes are answered from this admission from now on, and its addresses are dialled.
+    /// Replaces the state from which the network decides which peers to admit in a handshake, and which addresses to
+    /// dial.
     fn publish_handshake_admission_state(&mut self, admission: &Arc<PeerAdmission>);
-    /// Sends a note to a connected member whose handshake had an extension. It is lost only with the connection.
+
+    /// Sends a note, a message outside of Raft, to a connected member whose handshake had the extension for notes. The
+    /// note is lost only if the connection is.
     fn send_peer_control_message(&mut self, to: NodeId, note: PeerNote);
-    /// Closes the connection to a member, and sends it the reason.
+
+    /// Closes the connection to a member, and sends that member the reason.
     fn disconnect(&mut self, peer: NodeId, why: &str);
-    /// Ends all connections to members, so that each gets a new handshake.
+
+    /// Closes all connections to members, so that each member goes through a new handshake.
     fn reconnect_peers(&mut self);
+
     /// Sends a request to the current leader. The response, if any, arrives as [`ReplicaInput::LeaderResponded`].
     fn send_to_leader(&mut self, question: RequestToLeader);
+
     /// Dials an address, to find out who answers there. The result arrives as [`ReplicaInput::ProbeFinished`].
     fn probe_address(&mut self, address: Address);
-    /// Writes one of the files beside the log.
+
+    /// Writes one of the small state files beside the log.
     ///
     /// # Errors
     /// A file that must be durable on return was not written.
     fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileError>;
-    /// Gives the data directory, whose log is empty, another cluster name, durably. `false`: the name is final, as it is by
-    /// default, or the disk is full.
+
+    /// Durably changes the cluster name of the data directory, whose log must be empty. Returns `false` if the disk is
+    /// full, or if the name cannot be changed, which is the default.
     ///
     /// # Errors
-    /// The disk has failed, for this reason: the node must stop.
+    /// The disk has failed, and the node must stop. The error gives the reason.
     fn rename_cluster(&mut self, _name: ClusterId) -> Result<bool, String> {
         Ok(false)
     }
-    /// Deletes the files that a repair has quarantined.
+
+    /// Deletes the files that were set aside when a corrupt or stale data directory was rebuilt.
     fn delete_quarantine(&mut self);
 }
 
-/// Measurements of the machine and of the components outside the replica. No method may block. By default nothing is known.
+/// Measurements of the machine and of the components outside the replica. No method may block. The default methods
+/// report that nothing is known.
 pub trait HostMeasurements {
-    /// The free bytes on the disk, if they can be found out.
+    /// Returns the free bytes on the disk, or `None` if they are unknown.
     fn free_bytes(&self) -> Option<u64> {
         None
     }
-    /// The number of reads that lent maps have served, for metrics only.
+
+    /// Returns the number of reads that were served from maps lent by [`ReplicaEffects::lend_map`], for metrics only.
     fn lent_map_read_count(&self) -> u64 {
         0
     }
-    /// Milliseconds since 1970. Read only by a private map whose TTLs run by the wall clock.
+
+    /// Returns the milliseconds since 1970. Only a private map (a map without a network) calls this, if its TTLs run by
+    /// the wall clock.
     fn wall_clock_ms(&self) -> Option<u64> {
         None
     }
-    /// The time since the machine's boot, including suspension. Read only by a private map.
+
+    /// Returns the time since the machine's boot, including suspension. Only a private map calls this.
     fn uptime(&self) -> Option<Duration> {
         None
     }
-    /// The bytes received so far of an incoming snapshot, and its length.
+
+    /// Returns the bytes received so far and the total length of an incoming snapshot, or `None` if no snapshot is
+    /// arriving.
     fn snapshot_receive_progress(&self) -> Option<(u64, u64)> {
         None
     }
-    /// Whether this configuration keeps working once the key is revoked. The error says why not.
+
+    /// Checks that the cluster with this configuration keeps working once the key is revoked. The error explains why it
+    /// would not.
     fn check_revocation(&self, _key: [u8; 32], _configuration: &Configuration) -> Result<(), String> {
         Ok(())
     }
-    /// Bytes of memory that this node may use now, if there is a limit. Polled every few seconds.
+
+    /// Returns the bytes of memory that this node may use, or `None` if there is no limit. The replica polls this every
+    /// few seconds.
     fn usable_memory(&self) -> Option<u64> {
         None
     }
-    /// Tells the other maps of the process what this one takes. Theirs arrive as [`ReplicaInput::ProcessShareChanged`].
+
+    /// Tells the other maps of the process how much memory this map uses, and returns what is left for this map. If
+    /// another map's report changes that, [`ReplicaInput::ProcessShareChanged`] arrives.
     fn report_usage(&self, _usage: MapUsage) -> UsageResponse {
         UsageResponse::ALONE
     }
-    /// Whether the process is at its limit of open files.
+
+    /// Returns whether the process is at its limit of open files.
     fn lacks_descriptors(&self) -> bool {
         false
     }
-    /// The host's monotonic clock, for metrics only.
+
+    /// Returns the time of the driver's monotonic clock, for metrics only.
     fn monotonic_time(&self) -> Duration {
         Duration::ZERO
     }
+
     /// Records a latency, for metrics only.
     fn record_latency(&mut self, _what: LatencyKind, _took: Duration) {}
-    /// The part of the node info that comes from outside the replica.
+
+    /// Returns the part of the node's description that comes from outside the replica.
     fn node_info(&self) -> NodeInfo {
         NodeInfo::default()
     }
-    /// Why handshakes with other nodes fail at present, and what to do about it.
+
+    /// Returns why handshakes with other nodes are failing, and what to do about it. Returns `None` if they are not
+    /// failing.
     fn failed_handshakes(&self) -> Option<String> {
         None
     }
-    /// The CAs of the node's identity.
+
+    /// Returns the certificate authorities that the node has loaded.
     fn loaded_authorities(&self) -> LoadedAuthorities {
         LoadedAuthorities::default()
     }
-    /// The named counters of the components outside the replica.
+
+    /// Returns the name and the value of each counter of the components outside the replica.
     fn counters(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }

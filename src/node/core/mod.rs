@@ -1,7 +1,10 @@
-//! The half of a node that decides. It has no thread, socket, clock or source of randomness, and imports nothing else of `node`.
+//! The half of a node that makes decisions. It has no thread, socket, clock or source of randomness, and imports
+//! nothing else of `node`. The same inputs therefore always lead to the same decisions, and a simulator can run whole
+//! clusters reproducibly.
 //!
-//! The [`replica`] takes one input at a time, such as a request, a message or a tick. It asks for whatever must happen outside
-//! through the traits of [`effects`], which [`io`](super::io) implements with real threads, and the simulator with simulated ones.
+//! The [`replica`] takes one input at a time, such as a request, a message or a tick of the clock. It asks for whatever
+//! must happen outside through the traits of [`effects`]. The other half of the node, [`io`](super::io), implements
+//! these traits with real threads, and the simulator with simulated threads.
 //!
 //! | module         | decides                                                                      |
 //! |----------------|------------------------------------------------------------------------------|
@@ -11,8 +14,8 @@
 //! | [`transfers`]  | what a leader sends to a member that needs a snapshot                        |
 //! | [`log`]        | when the write-ahead log is written and synced                               |
 //!
-//! Work that needs the disk is a value, called a *job*. The code of some jobs is here too, beside the code that asks for them, but
-//! only a thread of `io` or the simulator runs it.
+//! Work that needs the disk is described by a value, called a *job*. The code of some jobs is in this half too, beside
+//! the code that asks for them, but only a thread of `io` or the simulator runs that code.
 
 mod backoff;
 pub mod cluster_view;

@@ -1,4 +1,7 @@
-//! Why a node stopped by itself.
+//! The reasons for which a node stops by itself.
+//!
+//! A node that cannot continue safely, as after a failed sync, stops instead of risking its data. [`StopReason`] names
+//! the cause and the remedy. [`Fault`] is a coarser form of the same reason.
 
 use std::sync::Arc;
 
@@ -7,8 +10,8 @@ use raftmap_storage::types::{Index, Term};
 
 pub(crate) use crate::clerk::error::chain;
 
-/// Why a node stopped by itself: going on would have put data at risk. Its data directory is kept. The text of a variant is for
-/// people, and says what to do.
+/// The reason why a node has stopped by itself, because continuing would have put data at risk. The node's data
+/// directory is kept. The text of a variant is meant for people, and says what to do.
 #[apply(debug_with_message)]
 #[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
@@ -23,10 +26,12 @@ pub enum StopReason {
     /// allowed with [`Clerk::allow_member`](crate::Clerk::allow_member).
     #[error("{0}")]
     Removed(String),
-    /// The node found two histories of one cluster, and does not start again. An operator decides which one stays.
+    /// The node has found two conflicting histories of one cluster, and refuses to start again. An operator must decide
+    /// which history stays.
     #[error("{0}")]
     Fenced(String),
-    /// The node's peers belong to another cluster, or may. Check its data directory and its command line.
+    /// The node's peers belong to another cluster, or may belong to another. Check the node's data directory and its
+    /// command line.
     #[error("{0}")]
     WrongCluster(String),
     /// A committed entry cannot be decoded. Run the version that wrote it.
@@ -37,7 +42,7 @@ pub enum StopReason {
     Entry {
         /// The entry's index.
         index: Index,
-        /// Its term.
+        /// The entry's term.
         term: Term,
         /// The decoder's error.
         what: String,
@@ -51,17 +56,17 @@ pub enum StopReason {
     /// The node was started before this process forked, and runs only in the parent. Start nodes after the fork.
     #[error("this map belongs to the parent of this forked process: open or connect it after the fork")]
     Forked,
-    /// The node was restored and has no writes of its own, and another restored node goes on. Restart the node: it sets its copy
-    /// aside, and joins that one's cluster.
+    /// The node was restored from a backup and has no writes of its own, while another restored node carries on the
+    /// cluster. Restart the node: it sets its copy aside, and joins the other node's cluster.
     #[error("{0}")]
     GaveWay(String),
-    /// The log that the node replayed at its start does not fit its memory. Start it with more.
+    /// The map that the node has replayed from its log does not fit into its memory. Start the node with more memory.
     #[error("{0}")]
     Memory(String),
 }
 
 impl StopReason {
-    /// Whether starting the node again, with nothing changed, is the remedy.
+    /// Returns whether the remedy is to start the node again, with nothing changed.
     pub fn is_restartable(&self) -> bool {
         matches!(self, Self::StaleDirectory(_) | Self::GaveWay(_) | Self::Thread(_) | Self::Network(_))
     }
@@ -81,7 +86,7 @@ pub enum Fault {
     Entry {
         /// The entry's index.
         index: Index,
-        /// Its term.
+        /// The entry's term.
         term: Term,
         /// The decoder's error.
         what: String,
@@ -100,6 +105,7 @@ impl From<StopReason> for Fault {
             Entry, Fenced, Forked, GaveWay, Memory, Network, Removed, StaleDirectory, Storage, Thread,
             WrongCluster,
         };
+
         match reason {
             Storage(why) | StaleDirectory(why) | Removed(why) | Fenced(why) | WrongCluster(why)
             | GaveWay(why) | Memory(why) => Self::Log(why),

@@ -1,4 +1,9 @@
-//! A replica's inputs: requests, messages, and the results of the work that it gave to its host.
+//! The inputs of a replica: ticks of the clock, client requests, messages from peers, and the results of background
+//! work.
+//!
+//! The replica is a state machine without I/O, so it learns of the outside world through a [`ReplicaInput`]. Its
+//! *driver*, a real node or the simulator, queues the inputs and passes them in one at a time. Many inputs answer an
+//! earlier call of the replica to its [`ReplicaEffects`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +22,7 @@ use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, EvictedReadError, Incarnation, Message};
 use crate::wire::client::{Refusal, Request, Response, ResponseBody};
 
-/// A client's connection, numbered by the host.
+/// The id of a client's connection, assigned by the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientId(pub u64);
 
@@ -31,6 +36,7 @@ pub struct Requester {
 }
 
 impl Requester {
+    /// Sends the response to this request.
     pub(in crate::node) fn reply(self, body: Result<ResponseBody, Refusal>, host: &mut impl ReplicaEffects) {
         host.reply(self.client, Response { id: self.id, body });
     }
@@ -43,16 +49,17 @@ pub enum ReplicaInput {
     Tick,
     /// A Raft message from a peer.
     Peer {
-        /// The sender: the node id from its certificate, the disk id from its hello.
+        /// The sender: the node id from its certificate, and the id of its data directory from its handshake.
         from: Incarnation,
         /// The message.
         message: Message,
     },
-    /// The network reports a handshake, the end of a connection, or a note.
+    /// The network reports a handshake, the end of a connection, or a peer's message outside of Raft.
     Connection(PeerEvent),
     /// The leader's response to [`send_to_leader`](super::MembershipEffects::send_to_leader).
     LeaderResponded(LeaderResponse),
-    /// Who answers at an address: the result of [`probe_address`](super::MembershipEffects::probe_address), or of the probe that precedes a join request.
+    /// A probe has found out which node answers at an address. The probe was either requested by
+    /// [`probe_address`](super::MembershipEffects::probe_address), or preceded a request to join.
     ProbeFinished(Address, AddressProbeResult),
     /// A client request.
     Client {
@@ -63,64 +70,66 @@ pub enum ReplicaInput {
         /// The request.
         request: Request,
     },
-    /// The log writer made everything up to this batch durable.
+    /// The log writer has synced batches, or reports that the disk still responds.
     Durable(LogSyncReport),
-    /// The node's own handle asks for a compaction. The response is the node's status afterwards.
+    /// The program that embeds the node asks for a compaction of the data directory. The response is the node's status
+    /// afterwards.
     Compact {
-        /// The request.
+        /// The request to respond to.
         requester: Requester,
-        /// When it is wanted.
+        /// The condition under which the compaction runs.
         condition: CompactCondition,
     },
     /// The log writer has ended the step of [`ReplicaEffects::reclaim_log_space`].
     Reclaimed {
-        /// How it ended.
+        /// How the step has ended.
         outcome: SpaceReclaimOutcome,
-        /// As [`ReplicaInput::NoSpace`].
+        /// Whether the disk has no space for more log, as in [`ReplicaInput::NoSpace`].
         no_space: bool,
         /// The state of the log's files.
         disk: Box<LogSyncReport>,
     },
-    /// Evicted log entries were read back from disk.
+    /// Log entries that had been evicted from memory were read back from the disk.
     EvictedRead(Result<Vec<Entry>, EvictedReadError>),
-    /// Our own snapshot is published, or could not be written.
+    /// This node's own snapshot has been written under its final name, or could not be written.
     SnapshotWritten(Result<SnapshotId, SnapshotError>),
-    /// A leader's snapshot has arrived, is published under its name and has been read into a map.
+    /// A leader's snapshot has arrived, is stored under its final name, and has been loaded into a map.
     SnapshotArrived(Box<ReceivedSnapshot>),
-    /// Another map has changed this one's share of the process.
+    /// Another map in this process has changed the memory or the file descriptors that are left for this map.
     ProcessShareChanged,
-    /// The disk had no room for a leader's snapshot.
+    /// A leader's snapshot was refused for lack of disk space.
     SnapshotRefused(RefusedSnapshot),
     /// The transfer of a snapshot to a member ended.
     SnapshotSent {
-        /// The member.
+        /// The receiving member.
         peer: Incarnation,
         /// The snapshot, if it was delivered.
         result: Result<SnapshotId, ()>,
     },
-    /// A transfer found the file of our own snapshot damaged or missing.
+    /// A transfer has found the file of this node's own snapshot damaged or missing.
     SnapshotDamaged(SnapshotId),
     /// A job on the tables has ended.
     Tables(TableEvent),
-    /// `true`: the disk has no room for more log. `false`: it has room again.
+    /// The disk has run out of space for the log (`true`), or has space again (`false`).
     NoSpace(bool),
     /// A component outside the replica has failed permanently: the node must stop.
     Failed(StopReason),
     /// The node is asked to stop. A leader transfers leadership first: see
     /// [`Replica::is_ready_to_stop`](crate::node::core::replica::Replica::is_ready_to_stop).
     BeginShutdown,
-    /// The same for the host of a shared map that has guests. It goes on serving them until it has finished the work on its tables.
+    /// The host of a shared map is asked to stop while other processes use the map. The host keeps serving them until
+    /// it has finished the work on its tables.
     HandOver,
     /// The node stops: every pending request gets a response.
     Stop,
 }
 
-/// The condition of a requested compaction.
+/// The condition under which a requested compaction runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactCondition {
-    /// None.
+    /// Compact in any case.
     Always,
-    /// The directory is several times as large as the map needs. Otherwise only unused files are deleted.
+    /// Compact only if the directory is several times as large as the map needs. Otherwise only delete unused files.
     IfWasteful,
 }
 
@@ -129,19 +138,20 @@ pub enum CompactCondition {
 pub struct LogSyncReport {
     /// The newest fully durable batch, if this sync advanced it.
     pub through: Option<BatchNumber>,
-    /// A segment that this sync sealed.
+    /// The segment of the log that this sync has completed, if any. Its entries can be read back from the disk.
     pub sealed: Option<Arc<SealedSegment>>,
     /// How long the sync took.
     pub sync_duration: Duration,
     /// Size of the data directory in bytes.
     pub disk_bytes: u64,
-    /// Bytes of the frames that recovery would read, hard states and truncations among them.
+    /// The bytes of log that a restart would read, including the records of terms, votes and truncations.
     pub log_bytes: u64,
-    /// On a nearly full disk, the bytes of frames that the log's existing files can still take. `None`: more files fit.
+    /// On a nearly full disk, the bytes that still fit into the log's existing files. `None` if the disk has space for
+    /// more files.
     pub log_capacity_bytes: Option<u64>,
     /// Whether the log's next file is ready, or is expected to find space.
     pub expects_spare: bool,
-    /// Bytes that were free on the disk when the log made its latest file; 0: not known.
+    /// The bytes that were free on the disk when the log created its latest file, or 0 if unknown.
     pub free_bytes: u64,
     /// The log's counters.
     pub counters: WalCounters,
@@ -154,12 +164,15 @@ pub struct ReceivedSnapshot {
     pub from: NodeId,
     /// The leader's term.
     pub term: Term,
-    /// The published file.
+    /// The snapshot's file.
     pub snapshot: SnapshotId,
-    /// The configuration at that point.
+    /// The cluster's configuration at the snapshot's index.
     pub configuration: Arc<Configuration>,
-    /// The snapshot's content. If it came as changes, it [lacks](StateMachine::missing_tables_through_index) the tables before them.
+    /// The snapshot's content. If the leader has sent only changes, this map
+    /// [lacks](StateMachine::missing_tables_through_index) the older tables, which the member's current map must
+    /// supply.
     pub map: StateMachine,
-    /// The length of the stream, if the pairs have come beside the file.
+    /// The length of the transfer in bytes, if the pairs were streamed from the leader's tables. `None` if the file
+    /// holds all pairs.
     pub streamed_bytes: Option<u64>,
 }

@@ -1,7 +1,16 @@
-//! Log entries that were evicted from memory, and the queue of reads that fetch them from sealed segments.
+//! Reads log entries back from the disk after they were evicted from memory.
 //!
-//! Reading a segment may block on the disk, and so may dropping one whose file is unlinked. Both are [`SegmentJob`]s for a
-//! background thread, one read at a time: a slow disk delays only the work that needs these entries.
+//! The Raft core keeps only the newest entries in memory. Older entries are in *sealed segments*, log files that are
+//! complete, and are needed again when a follower or the map lags. The core must not block, so a read takes these
+//! steps:
+//!
+//! 1. The core calls [`EvictedEntries::read`]. The [`EvictedLogReader`] queues the request, and returns `None`.
+//! 2. The replica gets a [`SegmentJob`] from [`EvictedLogReader::take_jobs`], and a background thread runs that job.
+//! 3. The replica passes the entries to [`EvictedLogReader::on_read_finished`].
+//! 4. The core repeats its request while it builds its next `Ready` (its batch of output), and gets the entries.
+//!
+//! One read runs at a time, and a slow disk delays only the work that needs these entries. Closing a segment whose file
+//! is unlinked may block too, so that is also a job.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,43 +21,45 @@ use raftmap_storage::types::{Entry, Index};
 use crate::node::core::effects::ReplicaInput;
 use crate::raft::{EvictedEntries, EvictedReadError};
 
-/// Maximum of queued reads, enough for one per member and one for the map. A read that does not fit is retried after the next
-/// one.
+/// The most reads that are queued, enough for one per member and one for the map. A request that does not fit is
+/// repeated after the next read has finished.
 const QUEUED_LOG_READS_MAX: usize = 16;
 
-/// The sealed segments, each with the range of it that is still part of the log.
+/// The sealed segments of the log, and the queue of reads from them.
 #[derive(Debug)]
 pub struct EvictedLogReader {
-    /// Keyed by the segment's last valid entry.
+    /// The segments, each keyed by the index of its last valid entry. After a truncation, a segment's file may hold
+    /// further, invalid entries.
     segments: BTreeMap<Index, Arc<SealedSegment>>,
-    /// Pending reads, in request order.
+    /// The pending reads, in the order of their requests. Only the first may be running.
     queued_reads: VecDeque<QueuedLogRead>,
-    /// The latest result. It is dropped unless the next `Ready` takes it.
+    /// The request and the entries of the read that has just finished. They are kept only for the next `Ready`.
     last_result: Option<(EvictedRange, Vec<Entry>)>,
     /// Obsolete segments, to be dropped in the background.
     obsolete_segments: Vec<Arc<SealedSegment>>,
 }
 
-/// Where a read begins, and how many payload bytes it may bring.
+/// The identity of a request: the index at which the read begins, and the most payload bytes that it may return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct EvictedRange {
     from: Index,
     bytes_max: usize,
 }
 
+/// A read that waits for its job, or is running.
 #[derive(Debug)]
 struct QueuedLogRead {
     request: EvictedRange,
-    /// `None` while it is being read.
+    /// The work for the job. `None` once the job has started.
     unstarted: Option<SegmentRead>,
-    /// The log was truncated since the request, so the result may hold removed entries.
+    /// Whether the log was truncated since the request, so that the result may hold removed entries.
     is_stale: bool,
 }
 
 /// An entry that cannot be read back.
 #[derive(Debug)]
 pub struct UnreadableEntry {
-    /// Its index.
+    /// The entry's index.
     pub from: Index,
     /// The cause.
     pub error: EvictedReadError,
@@ -63,11 +74,14 @@ pub enum SegmentJob {
     DropSegments(Vec<Arc<SealedSegment>>),
 }
 
-/// A range of entries to read. It holds their segments, so compaction meanwhile does not affect it.
+/// A range of entries to read. It keeps their segments open, so a compaction of the log meanwhile does not affect the
+/// read.
 #[derive(Debug)]
 pub struct SegmentRead {
+    /// The segments that hold the range, each keyed by the index of its last valid entry.
     segments: BTreeMap<Index, Arc<SealedSegment>>,
     request: EvictedRange,
+    /// The last index to read.
     through: Index,
 }
 
@@ -85,15 +99,19 @@ impl SegmentJob {
 }
 
 impl SegmentRead {
+    /// Reads as many entries as fit into the request's byte limit, and at least one. Fails only if the first entry
+    /// cannot be read, or no segment holds a requested index.
     fn run(self) -> Result<Vec<Entry>, EvictedReadError> {
         let Self { segments, request: EvictedRange { from, bytes_max }, through } = self;
         let mut entries = Vec::new();
         let mut bytes = 0;
         let mut index = from;
+
         while index <= through {
             let (last, segment) = segments.range(index..).next().ok_or_else(|| {
                 EvictedReadError::from_store_error(format!("no sealed segment holds entry {index}"))
             })?;
+
             for entry in segment.entries(index..=through.min(*last)) {
                 let entry = match entry {
                     Ok(entry) => entry,
@@ -102,20 +120,23 @@ impl SegmentRead {
                     }
                     Err(_) => return Ok(entries), // the next read reports this error
                 };
+
                 bytes += entry.payload.len();
                 if bytes > bytes_max && !entries.is_empty() {
                     return Ok(entries);
                 }
+
                 index = entry.position.index.next();
                 entries.push(entry);
             }
         }
+
         Ok(entries)
     }
 }
 
 impl EvictedLogReader {
-    /// Starts with the segments found at opening, oldest first.
+    /// Creates a reader for the segments that were found when the log was opened, oldest first.
     pub fn new(segments: Vec<Arc<SealedSegment>>) -> Self {
         let mut evicted = Self {
             segments: BTreeMap::new(),
@@ -147,7 +168,8 @@ impl EvictedLogReader {
         self.segments.insert(segment.last(), segment);
     }
 
-    /// Drops the segments that end at or before `through`, whose entries are no longer needed.
+    /// Releases the segments that end at or before `through`, whose entries are not needed any more. A later job closes
+    /// them.
     pub fn drop_segments_through(&mut self, through: Index) {
         if self.segments.first_key_value().is_some_and(|(last, _)| *last <= through) {
             let kept = self.segments.split_off(&through.next());
@@ -155,7 +177,7 @@ impl EvictedLogReader {
         }
     }
 
-    /// The log was truncated: cached and pending reads are stale.
+    /// Invalidates the latest result and all pending reads, because the log was truncated.
     pub fn on_log_truncated(&mut self) {
         self.last_result = None;
         for wanted in self.queued_reads.iter_mut() {
@@ -163,7 +185,7 @@ impl EvictedLogReader {
         }
     }
 
-    /// The running read has finished. All waiting readers then repeat their requests.
+    /// Accepts the result of the running read. The caller then lets all waiting readers repeat their requests.
     ///
     /// # Errors
     /// The read failed, and the entries are still part of the log.
@@ -181,7 +203,7 @@ impl EvictedLogReader {
         Ok(())
     }
 
-    /// The background jobs to start now. Call after each `Ready`.
+    /// Returns the background jobs to start, and discards the latest result. Call this after each `Ready`.
     pub fn take_jobs(&mut self) -> impl Iterator<Item = SegmentJob> + use<> {
         self.last_result = None;
         let gone = std::mem::take(&mut self.obsolete_segments);
@@ -189,11 +211,12 @@ impl EvictedLogReader {
         self.take_next_read().into_iter().chain(let_go)
     }
 
-    /// The read at the front of the queue, if it has not been started.
+    /// Returns the job for the read at the front of the queue, unless that read has already started.
     pub fn take_next_read(&mut self) -> Option<SegmentJob> {
         self.queued_reads.front_mut().and_then(|wanted| wanted.unstarted.take()).map(SegmentJob::Read)
     }
 
+    /// Collects the segments that hold the entries from `request.from` to `through`.
     fn prepare_read(&self, request: EvictedRange, through: Index) -> SegmentRead {
         let last = self.segments.range(through..).next().map_or(through, |(last, _)| *last);
         let segments =

@@ -1,21 +1,28 @@
-//! Latencies of the latest fsyncs, in a fixed window, so that a status shows the disk's current speed.
+//! Keeps the latencies of the log's latest syncs.
+//!
+//! The node's status reports their median and 99th percentile. Only a fixed number of recent syncs counts, so that the
+//! figures show the disk's current speed, and not its average since the start.
 
 use std::time::Duration;
 
+/// The number of latest syncs whose latencies are kept.
 const SYNC_LATENCY_SAMPLES: usize = 1024;
 
 /// A ring buffer of fsync latencies.
 #[derive(Debug, Default)]
 pub struct LogSyncLatencies {
+    /// The latencies in microseconds. Sync number `n` is stored at `n % SYNC_LATENCY_SAMPLES`.
     micros: Vec<u32>,
+    /// The number of syncs recorded so far, including those that have been overwritten.
     count: u64,
 }
 
 impl LogSyncLatencies {
-    /// Records one sync.
+    /// Records the latency of one sync. Once the buffer is full, this overwrites the oldest latency.
     pub fn record(&mut self, took: Duration) {
         let micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
         let at = usize::try_from(self.count % SYNC_LATENCY_SAMPLES as u64).unwrap_or(0);
+
         match self.micros.get_mut(at) {
             Some(slot) => *slot = micros,
             None => self.micros.push(micros),
@@ -23,12 +30,13 @@ impl LogSyncLatencies {
         self.count += 1;
     }
 
-    /// Syncs so far.
+    /// Returns the number of syncs recorded so far.
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// Median and 99th percentile of the window, in microseconds; zeros before the first sync.
+    /// Returns the median and the 99th percentile of the latest syncs, in microseconds. Both are 0 before the first
+    /// sync.
     pub fn p50_and_p99_us(&self) -> (u64, u64) {
         let mut sorted = self.micros.clone();
         sorted.sort_unstable();

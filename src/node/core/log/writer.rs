@@ -1,9 +1,20 @@
-//! The write-ahead log's writer as a state machine without threads: it decides the next step from its orders and the host's
-//! clock. Batches submitted during a sync share the next one (group commit). Segment maintenance (spare segments,
-//! purging) is handed out, so that it never delays a batch.
+//! Decides when the write-ahead log is written and synced.
 //!
-//! A host loops: it [takes](LogWriter::handle_command) every queued order, takes a [turn](LogWriter::poll), passes on the results and
-//! performs the [`LogWriterAction`]. The node's threads do so on a real disk, the simulator on a simulated one.
+//! [`LogWriter`] is a state machine without threads or a clock. Its *driver*, the node's log thread or the simulator,
+//! repeats these steps:
+//!
+//! 1. It passes every queued command to [`LogWriter::handle_command`]. So all batches that were submitted during one
+//!    sync share the next sync (group commit).
+//! 2. It calls [`LogWriter::poll`], forwards the report to the replica, and starts the maintenance job, if there is
+//!    any.
+//! 3. It performs the returned [`LogWriterAction`]: it syncs, or waits for the next command.
+//!
+//! The log is a series of files called *segments*. *Maintenance jobs* create *spare* segments in advance, and recycle
+//! or delete old segments. They run in the background, so that they do not delay a batch.
+//!
+//! After each sync the log appends a *witness*, a small record which proves that everything before it was durable.
+//! Recovery uses witnesses to tell corruption from a torn write. A witness is synced with the next batch, or by itself
+//! once the log is idle.
 
 use std::time::Duration;
 
@@ -16,85 +27,88 @@ use raftmap_storage::{
 use crate::node::core::effects::{LogSyncReport, ReplicaInput};
 use crate::raft::BatchNumber;
 
-/// Without a batch for this long, the witness of the last one is synced too.
+/// The time without a batch after which the witness of the last batch is synced by itself.
 const IDLE_LOG_SYNC_DELAY: Duration = Duration::from_millis(50);
 /// The pause before a maintenance job is retried on a full disk.
 const NO_SPACE_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The pause after a shortage of another resource.
+/// The pause before a maintenance job is retried after a shortage of another resource, such as file descriptors.
 const RESOURCE_SHORTAGE_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The polling interval while the log waits for a file or for space. The replica considers a disk stuck after an election timeout
-/// without a report, so progress must be reported meanwhile.
+/// The polling interval while the log waits for a spare segment or for disk space. The replica considers a disk stuck
+/// after an election timeout without a report, so progress must be reported during the wait.
 const LOG_WRITER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Segments that are kept for reuse are deleted if the log needs none for this long. A snapshot may need their space.
+/// Segments that are kept for reuse are deleted if the log needs none of them for this long. A snapshot may need their
+/// space.
 const RECYCLED_SEGMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a log that is written looks for files that another program has deleted.
+/// The interval at which a log that is being written checks whether another program has deleted any of its files.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A disk is quick while its latest [`FAST_SYNCS_BEFORE_INLINE_SYNC`] syncs took no longer than this.
+/// The longest sync that counts as fast.
 const FAST_SYNC_DURATION_MAX: Duration = Duration::from_millis(5);
+/// The number of fast syncs in a row after which a batch may be synced on the replica's own thread.
 const FAST_SYNCS_BEFORE_INLINE_SYNC: u32 = 32;
 
-/// A command for the writer. Orders are processed in sequence.
+/// A command for the writer. Commands are processed in order.
 pub enum LogWriterCommand<F: Fs> {
-    /// A batch to be made durable.
+    /// Make this batch durable.
     Write(BatchNumber, Batch),
-    /// The result of the maintenance job that was handed out.
+    /// The maintenance job from an earlier poll has ended with this result.
     MaintenanceJobDone(Result<WalMaintenanceOutcome<F>, StoreError>),
-    /// A step of giving disk space back, answered by [`ReplicaInput::Reclaimed`].
+    /// Take a step of freeing disk space, and answer with [`ReplicaInput::Reclaimed`].
     Reclaim(SpaceReclaimStep),
-    /// No more orders follow: finish what is queued.
+    /// Finish what is queued. No more commands follow.
     Stop,
 }
 
-/// The result of a turn.
+/// The result of [`LogWriter::poll`].
 pub struct LogWriterOutput<F: Fs> {
     /// An input for the replica.
     pub report: Option<ReplicaInput>,
-    /// A maintenance job to run in the background. Its result comes back as an [`LogWriterCommand::MaintenanceJobDone`].
+    /// A maintenance job to run in the background. Its result comes back as [`LogWriterCommand::MaintenanceJobDone`].
     pub job: Option<WalMaintenanceJob<F>>,
-    /// The writer's own next step.
+    /// What the driver must do next.
     pub step: LogWriterAction,
 }
 
-/// The writer's next step.
+/// What the driver must do after a poll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogWriterAction {
-    /// [`LogWriter::sync`], and [`LogWriter::on_synced`] when that has ended.
+    /// Call [`LogWriter::sync`], and then [`LogWriter::on_synced`] with the outcome.
     Sync,
-    /// [`LogWriter::sync_last_durability_witness`].
+    /// Call [`LogWriter::sync_last_durability_witness`].
     SyncWitness,
-    /// Wait for an order, or until this time.
+    /// Wait for the next command, but no longer than until the given time, if there is any.
     Wait(Option<Duration>),
-    /// The writer was stopped, and everything that could be written is durable.
+    /// Call [`LogWriter::close`]. The writer was stopped, and everything that could be written is durable.
     End,
 }
 
-/// Decides when the log is written and synced. Times are those of the host's monotonic clock.
+/// Decides when the log is written and synced. All times are those of the driver's monotonic clock.
 pub struct LogWriter<F: Fs> {
     wal: Wal<F>,
-    /// When to poll again, while the first queued batch waits for a maintenance job to make room.
+    /// When to try the first queued batch again, while that batch waits for a spare segment. `None` if no batch waits.
     poll_at: Option<Duration>,
-    /// The state last reported to the replica.
+    /// Whether the disk was full according to the last report to the replica.
     no_space: bool,
-    /// When to retry a maintenance job that found no space, or was deferred.
+    /// When to retry a maintenance job that lacked disk space or another resource.
     retry_at: Option<Duration>,
-    /// When the last witness is synced; `None` once it is.
+    /// When to sync the last witness. `None` if that witness is durable.
     idle_sync_at: Option<Duration>,
-    /// When the segments that are kept for reuse are deleted; `None` if there are none.
+    /// When to delete the segments that are kept for reuse. `None` if there are none.
     release_at: Option<Duration>,
-    /// From when on the next sync also looks for deleted files.
+    /// The time from which the next sync also checks for deleted files.
     file_check_at: Duration,
     /// When the latest sync began.
     sync_started_at: Duration,
-    /// Quick syncs in a row.
+    /// The number of fast syncs in a row.
     fast_syncs: u32,
+    /// Whether [`LogWriterCommand::Stop`] has arrived.
     stopping: bool,
 }
 
 impl<F: Fs> LogWriter<F> {
-    /// A writer for an open log.
+    /// Creates a writer for an open log.
     pub fn new(wal: Wal<F>) -> Self {
         Self {
             wal,
@@ -110,14 +124,15 @@ impl<F: Fs> LogWriter<F> {
         }
     }
 
-    /// Takes an order. Must not be called while a sync runs.
+    /// Accepts a command. Must not be called while a sync is running.
     ///
     /// # Errors
     /// A maintenance job or the log itself has failed permanently.
     pub fn handle_command(&mut self, command: LogWriterCommand<F>, now: Duration) -> Result<(), StoreError> {
         match command {
             LogWriterCommand::Write(number, batch) => {
-                // The log must accept any entry that the Raft core accepts: a member may learn its cluster's limits late.
+                // The log must accept any entry that the Raft core has accepted. A member may learn its cluster's
+                // limits only after it has opened the log.
                 let largest = batch.entries.iter().map(|entry| entry.payload.len()).max().unwrap_or(0);
                 self.wal.raise_payload_limit(u32::try_from(largest).unwrap_or(u32::MAX));
                 self.wal.push(number.0, batch)
@@ -134,6 +149,7 @@ impl<F: Fs> LogWriter<F> {
         }
     }
 
+    /// Passes the outcome of a maintenance job to the log, and schedules a retry if the job lacked a resource.
     fn on_maintenance_job_done(
         &mut self,
         done: WalMaintenanceOutcome<F>,
@@ -144,14 +160,19 @@ impl<F: Fs> LogWriter<F> {
         } else if done.is_put_off() {
             self.retry_at = Some(now + RESOURCE_SHORTAGE_RETRY_DELAY);
         }
+
+        // A batch that has waited for this job can be tried again at once.
         self.poll_at = None;
         self.wal.finish_maintenance_job(done)?;
         self.release_at = (self.wal.kept_bytes() > 0).then_some(now + RECYCLED_SEGMENT_TIMEOUT);
         Ok(())
     }
 
-    /// Whether a batch would be durable almost at once: the queue is empty, and the disk is fast. The host is then waiting to
-    /// sync the last witness, so it will take a turn by itself.
+    /// Returns whether a batch would be durable almost at once, so that the replica may sync the batch on its own
+    /// thread. That needs an empty queue and a fast disk.
+    ///
+    /// The last witness must also still be unsynced. The driver is then waiting with a timeout, so it will wake up by
+    /// itself and sync the new batch's witness.
     pub fn can_sync_inline(&self) -> bool {
         self.fast_syncs >= FAST_SYNCS_BEFORE_INLINE_SYNC
             && self.idle_sync_at.is_some()
@@ -160,7 +181,7 @@ impl<F: Fs> LogWriter<F> {
             && !self.stopping
     }
 
-    /// Decides the next step. Call once all queued orders are taken.
+    /// Runs the timers that are due, and decides the next step. Call this after all queued commands have been handled.
     pub fn poll(&mut self, now: Duration) -> LogWriterOutput<F> {
         if self.retry_at.is_some_and(|at| at <= now) {
             self.retry_at = None;
@@ -177,20 +198,23 @@ impl<F: Fs> LogWriter<F> {
         LogWriterOutput { report, job, step: self.next_step(now) }
     }
 
-    /// Whether the requested step has ended. The report includes the state of the disk's space, since a poll has only one.
+    /// Returns the report of a step of freeing disk space, if that step has ended. The report also tells whether the
+    /// disk is full, because a poll returns only one report.
     fn take_reclaim_outcome(&mut self) -> Option<ReplicaInput> {
         let outcome = self.wal.take_space_reclaim_outcome()?;
         self.no_space = self.wal.no_space();
         Some(ReplicaInput::Reclaimed { outcome, no_space: self.no_space, disk: self.disk_usage().into() })
     }
 
-    /// Whether the disk has filled up, or has room again.
+    /// Returns a report if the disk has filled up, or has space again, since the last report.
     fn take_disk_full_change(&mut self) -> Option<ReplicaInput> {
         let before = std::mem::replace(&mut self.no_space, self.wal.no_space());
         (before != self.no_space).then_some(ReplicaInput::NoSpace(self.no_space))
     }
 
-    /// Reports progress of the maintenance job that the log waits for. A full disk makes none: there the next sync reports.
+    /// Returns an empty sync report if a batch waits for a maintenance job, and that job is making progress. The report
+    /// shows the replica that the disk is not stuck. On a full disk the job makes no progress, and the retried sync
+    /// reports instead.
     fn report_maintenance_progress(&mut self, now: Duration) -> Option<ReplicaInput> {
         self.poll_at.filter(|at| *at <= now && !self.wal.no_space())?;
         self.poll_at = Some(now + LOG_WRITER_POLL_INTERVAL);
@@ -199,6 +223,7 @@ impl<F: Fs> LogWriter<F> {
             .then(|| self.sync_report(WalSyncOutcome::default(), LOG_WRITER_POLL_INTERVAL))
     }
 
+    /// Decides what the driver does next.
     fn next_step(&mut self, now: Duration) -> LogWriterAction {
         let rewrite_at = self.wal.lacks_file().then_some(self.file_check_at);
         if self.wal.queued() && self.poll_at.is_none_or(|at| at <= now)
@@ -219,36 +244,41 @@ impl<F: Fs> LogWriter<F> {
         }
     }
 
-    /// One write and one sync of what is queued. Blocks for as long as the disk takes.
+    /// Writes the queued batches with one write and one sync. Blocks for as long as the disk takes.
     ///
     /// # Errors
-    /// The first failure is final: what reached the disk is unknown.
+    /// The disk has failed. The first failure is final, because it is unknown what has reached the disk.
     pub fn sync(&mut self) -> Result<WalSyncOutcome, StoreError> {
         if self.sync_started_at >= self.file_check_at {
             self.file_check_at = self.sync_started_at + FILE_CHECK_INTERVAL;
             self.wal.rewrite_missing_files()?;
         }
+
         self.wal.sync()
     }
 
-    /// Marks the log's end, after [`LogWriterAction::End`].
+    /// Marks the end of the log. Call this after [`LogWriterAction::End`].
     ///
     /// # Errors
-    /// As [`sync`](Self::sync).
+    /// The disk has failed, as in [`sync`](Self::sync).
     pub fn close(&mut self) -> Result<(), StoreError> {
         self.wal.close()
     }
 
-    /// The sync has ended. Returns the report for the replica.
+    /// Records the end of a sync. Returns the report for the replica, or `None` if the sync got no response from the
+    /// disk.
     #[must_use]
     pub fn on_synced(&mut self, synced: WalSyncOutcome, now: Duration) -> Option<ReplicaInput> {
         self.poll_at = synced.waiting_for_spare.then_some(now + LOG_WRITER_POLL_INTERVAL);
         self.idle_sync_at = Some(now + IDLE_LOG_SYNC_DELAY);
+
         let took = now.saturating_sub(self.sync_started_at);
         self.fast_syncs = if took <= FAST_SYNC_DURATION_MAX { self.fast_syncs.saturating_add(1) } else { 0 };
+
         synced.answered.then(|| self.sync_report(synced, took))
     }
 
+    /// Builds the replica's input for the outcome of a sync.
     fn sync_report(&self, synced: WalSyncOutcome, sync_duration: Duration) -> ReplicaInput {
         ReplicaInput::Durable(LogSyncReport {
             through: synced.through.map(BatchNumber),
@@ -258,7 +288,7 @@ impl<F: Fs> LogWriter<F> {
         })
     }
 
-    /// The state of the log's files.
+    /// Returns a report with only the state of the log's files filled in.
     fn disk_usage(&self) -> LogSyncReport {
         LogSyncReport {
             disk_bytes: self.wal.disk_bytes(),
@@ -274,7 +304,7 @@ impl<F: Fs> LogWriter<F> {
     /// Makes the last witness durable. Blocks for as long as the disk takes.
     ///
     /// # Errors
-    /// As [`sync`](Self::sync).
+    /// The disk has failed, as in [`sync`](Self::sync).
     pub fn sync_last_durability_witness(&mut self) -> Result<(), StoreError> {
         self.idle_sync_at = None;
         self.wal.sync_last_witness()

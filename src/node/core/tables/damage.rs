@@ -1,27 +1,32 @@
-//! What a job or a read has found wrong with a table, and how far the search for that has come.
+//! Describes damage in a table, and the position of the search for damage.
+//!
+//! A table is an immutable sorted file of a large map, and each of its blocks is checked whenever it is read. Any job
+//! or read may therefore find damage. [`TableDamage`] turns the storage error into a value from which the replica
+//! decides on a repair. The *scrub* also reads all tables in the background, and stores its position as a
+//! [`ScrubResumeMark`].
 
 use std::path::Path;
 
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{TableError, TableName};
 
-/// A byte of a table's file.
+/// A position in a table's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableFileOffset {
     /// The table.
     pub table: TableName,
-    /// The offset in its file.
+    /// The offset in the table's file, in bytes.
     pub offset: u64,
 }
 
-/// What a restart keeps of the scrub.
+/// The position of the scrub, which is stored so that a restart can continue from there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrubResumeMark {
-    /// The pass takes the tables that end at or below this index. 0: no pass is under way.
+    /// The current pass reads the tables that end at or below this log index. 0 if no pass is under way.
     pub through_index: u64,
-    /// It has read all up to here.
+    /// The next byte to read. The pass has read all older tables, and this table up to the offset.
     pub next: TableFileOffset,
-    /// A block that was damaged when it was last read. A start reads it first.
+    /// A block that was damaged when it was last read. After a restart, the scrub reads this block first.
     pub suspect: Option<TableFileOffset>,
 }
 
@@ -35,19 +40,22 @@ impl Default for ScrubResumeMark {
     }
 }
 
-/// Bytes of a table that are lost. They are never skipped: older values would return.
+/// Bytes of a table that are lost. A read never skips them, because it could then return an outdated value from an
+/// older table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableDamage {
-    /// Where the block begins. Of missing files, the range of log indexes that no table covers.
+    /// The start of the damaged block. For missing files, the table's name is the range of log indexes that no file
+    /// covers.
     pub location: TableFileOffset,
     /// Whether the file is gone from the directory. An open table can still be read, but the next start would fail.
     pub is_missing: bool,
-    /// The finding in words, with the path of the file.
+    /// A description for the operator, with the path of the file.
     pub description: String,
 }
 
 impl TableDamage {
-    /// `None`: the error is about another file, or says nothing about the table's bytes.
+    /// Returns the damage that `error` describes. Returns `None` if the error is about a file that is not a table, or
+    /// does not show that bytes are lost.
     pub fn from_error(error: &SnapshotError) -> Option<Self> {
         let at = |path: &Path, offset, what: String| {
             let location = TableFileOffset { table: TableName::parse(path.file_name()?.to_str()?)?, offset };
@@ -66,7 +74,7 @@ impl TableDamage {
         }
     }
 
-    /// As [`from_error`](Self::from_error), for a read of the map.
+    /// Returns the damage that a failed read of the map describes, as [`from_error`](Self::from_error) does.
     pub fn from_read_error(error: &TableError) -> Option<Self> {
         match error {
             TableError::File(error) => Self::from_error(error),
@@ -74,7 +82,7 @@ impl TableDamage {
         }
     }
 
-    /// Whether it is in the table of this name.
+    /// Returns whether the damage affects the table called `name`.
     pub fn is_in_table(&self, name: TableName) -> bool {
         let TableName { after, through } = self.location.table;
         name == self.location.table || self.is_missing && after < name.through && name.through <= through

@@ -1,7 +1,19 @@
-//! From the tree to a table: when a map moves to tables, when its tree is frozen, and which snapshot a restart would begin from.
+//! Decides when the changes in memory are written to a table, and tracks the snapshots that write them.
 //!
-//! A snapshot is *written* or installed, then *submitted* to the log, and *recorded* once that batch is durable. Only tables up to
-//! the recorded snapshot may be merged or unlinked.
+//! A map starts in memory, where each snapshot writes all pairs to one file. Once the map outgrows its memory, it
+//! *moves* to tables for good. From then on only the latest changes are in memory, in the *tree*. A snapshot *freezes*
+//! the tree, and *flushes* it to a new table, while a new tree takes the writes. The snapshot's own file then has no
+//! pairs.
+//!
+//! A snapshot passes through these stages:
+//!
+//! 1. It is *taken* from the map ([`Tables::on_snapshot_taken`]), and a job *writes* it
+//!    ([`Tables::on_snapshot_written`]). Or it comes from a leader, and is *installed*
+//!    ([`Tables::on_snapshot_installed`]).
+//! 2. A note of the snapshot is *submitted* to the write-ahead log ([`Tables::on_snapshot_submitted`]).
+//! 3. The snapshot is *recorded* once that note is durable ([`Tables::on_durable`]).
+//!
+//! A restart begins from the recorded snapshot, so only tables up to that snapshot may be merged or unlinked.
 
 use std::collections::VecDeque;
 
@@ -14,27 +26,27 @@ use crate::kv::{FrozenTree, StateMachine};
 use crate::node::core::transfers::TableSource;
 use crate::raft::{BatchNumber, TrailingLogLimits};
 
-/// The map at each snapshot that matters.
+/// A summary of the map for the snapshots at each stage.
 #[derive(Debug)]
 pub(super) struct Snapshots {
     /// The snapshot that is being written.
     writing: MapSummary,
     /// The newest snapshot, written or installed.
     latest: MapSummary,
-    /// Its file holds all pairs, although the map has them in a table.
+    /// Whether the file of the newest snapshot holds all pairs, although the map has also built a table from that file.
     is_latest_whole: bool,
-    /// The snapshots whose records are on their way to the disk.
+    /// The snapshots whose notes in the log are not durable yet, oldest first, each with the batch that has the note.
     submitted: VecDeque<(BatchNumber, MapSummary)>,
     /// The snapshot that a restart would begin from.
     recorded: MapSummary,
 }
 
-/// The map at the index of a snapshot.
+/// What is remembered of the map at the index of a snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MapSummary {
     pub(super) index: Index,
     pub(super) has_tables: bool,
-    /// See [`StateMachine::bytes_after_full_merge`].
+    /// The size of the map's current records. See [`StateMachine::bytes_after_full_merge`].
     pub(super) live_bytes: u64,
 }
 
@@ -49,6 +61,7 @@ impl MapSummary {
 }
 
 impl Snapshots {
+    /// Starts with `map` as the recorded snapshot.
     pub(super) fn new(map: &StateMachine) -> Self {
         let recorded = MapSummary::of(map);
         Self {
@@ -60,43 +73,49 @@ impl Snapshots {
         }
     }
 
+    /// Returns the summary of the snapshot that a restart would begin from.
     pub(super) fn recorded(&self) -> MapSummary {
         self.recorded
     }
 
-    /// Whether the newest snapshot has yet to be recorded.
+    /// Returns whether the newest snapshot has yet to be recorded.
     pub(super) fn awaits_record(&self) -> bool {
         self.latest.index > self.recorded.index
     }
 }
 
 impl Tables {
-    /// Sets what the start has found: the bytes that the disk has for tables, and whether it has built a table from the snapshot.
+    /// Records what the node has found at its start.
+    ///
+    /// `capacity` is the disk space for tables in bytes, if known, and `log_file_bytes` is the size of the log's and
+    /// the snapshot's files. `has_built_table` tells whether the start has copied a snapshot with all pairs to a table.
     pub fn on_started(&mut self, capacity: Option<u64>, log_file_bytes: u64, has_built_table: bool) {
         self.set_capacity(capacity);
         self.disk.snapshot_capacity = capacity.map(|capacity| capacity.saturating_add(log_file_bytes));
         self.snapshots.is_latest_whole = has_built_table;
     }
 
-    /// Whether the map has tables, or may move to them. That waits until no member needs a way back to 0.3.0.
+    /// Returns whether the map has tables, or may move to them. Release 0.3.0 cannot read tables, so the move must wait
+    /// until no member can be downgraded to that release.
     pub fn are_allowed(&self, map: &StateMachine, view: ReplicaView) -> bool {
         let version_allows = view.is_sole_member && view.protocol_allows_tables || view.cluster_allows_tables;
         map.has_tables() || self.move_threshold().is_some() && version_allows
     }
 
-    /// The footprint above which a map in memory moves to tables. `None`: this node's settings keep it in memory.
+    /// Returns the size in bytes above which a map in memory moves to tables, or `None` if this node's settings keep
+    /// the map in memory.
     pub(super) fn move_threshold(&self) -> Option<u64> {
         let bytes = self.sizes().map_bytes;
         (self.config.max_raft_state.is_some() && bytes < u64::MAX).then_some(bytes)
     }
 
-    /// Whether the next snapshot writes a table.
+    /// Returns whether the next snapshot writes a table.
     #[inline]
     pub fn snapshot_flushes(&self, map: &StateMachine, view: ReplicaView) -> bool {
         map.has_tables() || self.is_move_due(map, view)
     }
 
-    /// Whether a map in memory has outgrown it, and can move to tables.
+    /// Returns whether the map is in memory, has outgrown that memory, and can move to tables.
     #[inline]
     pub fn is_move_due(&self, map: &StateMachine, view: ReplicaView) -> bool {
         !map.has_tables()
@@ -105,32 +124,37 @@ impl Tables {
             && self.holds_first_table(map, view)
     }
 
-    /// Whether the disk is large enough for the map to move to tables. On a smaller one no delete could ever free space.
+    /// Returns whether the disk is large enough for the map to move to tables. The disk must hold the first table and a
+    /// merge of that table, or no delete could ever free space.
     pub(super) fn holds_first_table(&self, map: &StateMachine, view: ReplicaView) -> bool {
         self.budget_or_unlimited(map, view).holds_map(map.bytes_after_full_merge())
     }
 
-    /// Whether the disk has the pairs twice: in tables, and in the snapshot of a leader or of a map in memory.
+    /// Returns whether the disk holds all pairs twice: in tables, and in the snapshot file from which a table was
+    /// built. The next snapshot frees that file. A read-only map takes no snapshot, and returns `false`.
     pub fn has_pairs_twice(&self) -> bool {
         self.snapshots.is_latest_whole && self.sizes().merges_enabled
     }
 
-    /// Whether a snapshot may be slowed in favour of writes. A flush may not: applying would soon wait for it.
+    /// Returns whether a snapshot may be slowed in favour of writes. A flush may not, because applying entries would
+    /// soon have to wait for that flush. Nor may the snapshot of a process that is closing a shared map.
     pub fn may_throttle_snapshot(&self, map: &StateMachine) -> bool {
         !map.has_tables() && !self.is_handing_over()
     }
 
-    /// The log's bound, which follows the tree. `None`: the map is in memory.
+    /// Returns the log size in bytes at which a map with tables needs a snapshot, or `None` if the map is in memory.
+    /// The bound follows the size of the tree, because a restart applies the whole log to the tree.
     #[inline]
     pub fn log_bound(&self, map: &StateMachine) -> Option<u64> {
         let configured = self.config.max_raft_state.unwrap_or(u64::MAX);
         map.has_tables().then(|| configured.min(self.sizes().log_bytes))
     }
 
-    /// The compacted log to keep for followers. A snapshot's file without pairs says nothing about the cost of sending it.
+    /// Returns the limits of the *trailing log*: the entries that a snapshot covers, but that are kept for followers
+    /// that lag.
     ///
-    /// A member catches up only by the log after its last transfer. While its link outruns the writes, less than a map is written
-    /// during that.
+    /// The Raft core sizes that log by the snapshot's file. With tables, the file has no pairs, and says nothing about
+    /// the cost of a transfer, so the limit in bytes comes from here.
     pub fn trailing_log(&self, map: &StateMachine, view: ReplicaView) -> TrailingLogLimits {
         let TableSizeLimits { trailing_bytes, trailing_indexes: indexes, .. } = *self.sizes();
         let bytes = if !map.has_tables() {
@@ -145,7 +169,7 @@ impl Tables {
         TrailingLogLimits { bytes, indexes }
     }
 
-    /// The size of the tree at which applying waits. On a full disk a restart must still be able to apply its log.
+    /// Returns the size of the tree at which applying entries pauses until the tree is frozen.
     pub fn tree_bytes_max(&self, map: &StateMachine, view: ReplicaView) -> u64 {
         let sizes = self.sizes();
         let usual = if map.has_tables() {
@@ -160,7 +184,10 @@ impl Tables {
         }
     }
 
-    /// Whether applying waits until the tree is frozen. One that a snapshot was loaded into cannot be before its next entry.
+    /// Returns whether applying entries must pause until the tree is frozen.
+    ///
+    /// Only a snapshot at a new index can freeze the tree. So a tree that was just loaded from a snapshot takes one
+    /// more entry, however large it is.
     #[inline]
     pub fn apply_awaits_freeze(&self, map: &StateMachine, view: ReplicaView) -> bool {
         self.snapshot_flushes(map, view)
@@ -168,19 +195,20 @@ impl Tables {
             && map.applied_index() > self.snapshots.latest.index
     }
 
-    /// Whether entries can be applied to the map itself: they wait neither for a block nor for a freeze.
+    /// Returns whether entries can be applied directly to the map, and not to a clone. That needs a map in memory,
+    /// whose writes never wait for the disk, and that does not wait for a freeze.
     #[inline]
     pub fn may_apply_in_place(&self, map: &StateMachine, view: ReplicaView) -> bool {
         !map.has_tables() && !self.apply_awaits_freeze(map, view)
     }
 
-    /// Whether the tree has the size at which it is frozen.
+    /// Returns whether the tree has reached the size at which it is frozen.
     pub fn is_tree_full(&self, map: &StateMachine) -> bool {
         map.active_tree_memory_bytes() >= self.sizes().tree_bytes
     }
 
-    /// Whether a map whose [snapshot flushes](Self::snapshot_flushes) needs one, however short the log is. A snapshot also writes all
-    /// sessions and TTLs, so many lookups are a reason only if the log outweighs the latest snapshot's file.
+    /// Returns whether a map whose [snapshot flushes](Self::snapshot_flushes) needs a snapshot, however short its log
+    /// is. `log_outweighs_snapshot` tells whether the log is larger than the latest snapshot's file.
     pub fn is_flush_due(&self, map: &StateMachine, log_outweighs_snapshot: bool) -> bool {
         let sizes = self.sizes();
         let live_bytes = self.snapshots.latest.live_bytes;
@@ -192,7 +220,7 @@ impl Tables {
             || self.has_pairs_twice()
     }
 
-    /// Freezes the tree for the snapshot that is taken next.
+    /// Freezes the tree for the snapshot that is taken next. The first freeze moves the map to tables.
     pub fn freeze(&self, map: &mut StateMachine) {
         if !map.has_tables() {
             sometimes!("a map moved to tables");
@@ -204,7 +232,8 @@ impl Tables {
         map.freeze();
     }
 
-    /// Puts `table` in the place of the frozen tree, and returns that. `None`: a snapshot has replaced the map meanwhile.
+    /// Puts `table` into the map in place of the frozen tree, and returns that tree for a job to free. Returns `None`
+    /// if a leader's snapshot has replaced the map meanwhile, so that `table` is obsolete.
     pub fn on_flushed(&mut self, map: &mut StateMachine, table: Table) -> Option<FrozenTree> {
         let frozen = map.replace_frozen(&table);
         match frozen {
@@ -214,19 +243,20 @@ impl Tables {
         frozen
     }
 
-    /// A snapshot of `map` is taken.
+    /// Records that a snapshot of `map` has been taken, and is about to be written.
     pub fn on_snapshot_taken(&mut self, map: &StateMachine) {
         self.snapshots.writing = MapSummary::of(map);
         self.has_files |= map.has_tables();
     }
 
-    /// That snapshot is written, and is the newest.
+    /// Records that the snapshot that was last taken has been written, and is the newest.
     pub fn on_snapshot_written(&mut self) {
         self.snapshots.latest = self.snapshots.writing;
         self.snapshots.is_latest_whole = false;
     }
 
-    /// A leader's snapshot has arrived as `map`, which may have a table of its own. That is obsolete if it has come too late.
+    /// Records that a leader's snapshot has arrived, and was loaded as `map`. The snapshot may have brought a table. If
+    /// it has come too late to be installed, a sweep must delete the obsolete files.
     pub fn on_snapshot_received(&mut self, map: &StateMachine) {
         if map.has_tables() {
             self.has_files = true;
@@ -234,17 +264,19 @@ impl Tables {
         }
     }
 
-    /// `map` has replaced the replica's. Its snapshot file has all pairs, unless it was streamed.
+    /// Records that `map`, a leader's snapshot, has replaced the replica's map. `is_streamed` tells whether the pairs
+    /// came straight from the leader's tables. If not, the snapshot's file has all pairs.
     pub fn on_snapshot_installed(&mut self, map: &StateMachine, is_streamed: bool) {
         self.snapshots.latest = MapSummary::of(map);
         self.snapshots.is_latest_whole = map.has_tables() && !is_streamed;
+
         self.intake.on_installed();
         if self.has_files {
             self.sweeps.on_map_replaced();
         }
     }
 
-    /// This batch records the snapshot at `index`.
+    /// Records that `batch`, which was submitted to the log, has the note of the snapshot at `index`.
     pub fn on_snapshot_submitted(&mut self, batch: BatchNumber, index: Index) {
         let latest = self.snapshots.latest;
         if index == latest.index {
@@ -252,7 +284,7 @@ impl Tables {
         }
     }
 
-    /// The log has synced all batches up to this one.
+    /// Records that the log has synced all batches up to `through`. The snapshots that they note are then recorded.
     #[inline]
     pub fn on_durable(&mut self, through: BatchNumber) {
         while let Some(&(batch, summary)) = self.snapshots.submitted.front()
@@ -260,6 +292,8 @@ impl Tables {
         {
             self.snapshots.submitted.pop_front();
             self.snapshots.recorded = summary;
+
+            // The snapshot's tables may be merged from here on, and older tables may have become obsolete.
             self.merges.invalidate_plan();
             if self.has_files {
                 self.sweeps.request();
@@ -267,13 +301,15 @@ impl Tables {
         }
     }
 
-    /// The index of the recorded snapshot, if tables have its pairs.
+    /// Returns this member's *base*, the index after which it can take changes in place of a whole map. That is the
+    /// index of the recorded snapshot, or `None` if that snapshot has no tables.
     pub fn base(&self) -> Option<Index> {
         let recorded = self.snapshots.recorded;
         recorded.has_tables.then_some(recorded.index)
     }
 
-    /// What a transfer of the latest snapshot, which is at `index`, reads besides its file. `None`: the map is in memory.
+    /// Returns the tables that a transfer of the latest snapshot reads besides the snapshot's file. `index` is the
+    /// index of that snapshot. Returns `None` if the map is in memory.
     pub fn transfer_source(&self, map: &StateMachine, index: Index) -> Option<TableSource> {
         let Snapshots { latest, is_latest_whole, .. } = self.snapshots;
         map.has_tables().then(|| TableSource {
@@ -283,7 +319,7 @@ impl Tables {
     }
 }
 
-/// The tables that a snapshot at `index` needs.
+/// Returns the tables that a snapshot at `index` needs, oldest first.
 pub(super) fn tables_through(map: &StateMachine, index: Index) -> &[Table] {
     let tables = map.tables();
     &tables[..tables.partition_point(|table| table.name().through <= index.0)]

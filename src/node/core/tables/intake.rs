@@ -1,11 +1,17 @@
-//! How a member makes room for a snapshot that it had to refuse. It takes the first of these steps that applies, and the leader
-//! offers the snapshot again.
+//! Frees disk space on a member that had to refuse a leader's snapshot.
 //!
-//! 1. It merges its tables.
-//! 2. It asks for the whole map in place of changes. That needs no merge afterwards, because it replaces all tables.
-//! 3. It drops its tables, and [awaits repair](Tables::awaits_repair). A quorum of the others must be sound, and a leader has a later map.
+//! A snapshot carries either the whole map, or only the changes since the member's newest table. A member refuses a
+//! snapshot that does not fit on its disk, and also changes after which it could not merge its tables. The leader keeps
+//! offering snapshots, and after each refusal the member takes the first of these steps that applies:
 //!
-//! A member whose own tables have outgrown the room for their merge asks for the whole map in the same way.
+//! 1. It merges all its tables, which drops overwritten and deleted pairs.
+//! 2. It asks for the whole map in place of changes. The whole map replaces all tables, so it needs no merge
+//!    afterwards.
+//! 3. It *drops* its tables, that is, deletes their files, and [awaits repair](Tables::awaits_repair) as if they were
+//!    damaged. This needs a leader with a later map, and a quorum of other members with intact tables.
+//!
+//! A member is *stuck* if its own tables have grown too large to be merged on its disk. A stuck member also awaits
+//! repair, so that the leader sends it the whole map.
 
 use std::time::Duration;
 
@@ -18,54 +24,64 @@ use super::repair::KnownDamage;
 use super::{ReplicaView, Tables};
 use crate::kv::StateMachine;
 
-/// A snapshot for which the disk had no room.
+/// A leader's snapshot that this member has refused for lack of disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RefusedSnapshot {
-    /// The last index that it covers.
+    /// The last log index that the snapshot covers.
     pub index: Index,
-    /// Whether it has all pairs, and not only changes.
+    /// Whether the snapshot has all pairs, and not only changes.
     pub is_whole: bool,
-    /// The bytes of its transfer.
+    /// The size of the transfer in bytes.
     pub length: u64,
-    /// The free bytes that it needs.
+    /// The free bytes that were needed to accept the snapshot.
     pub needed: u64,
     /// The bytes that were free.
     pub free: u64,
 }
 
+/// What this member has done so far to make space for a leader's snapshot.
 #[derive(Debug, Default)]
 pub(super) struct Intake {
     /// The latest refusal since a snapshot was installed.
     refused: Option<RefusedSnapshot>,
-    /// The disk has been measured since that refusal, and had the space. This member then only waits for the next transfer.
+    /// Whether a measurement since that refusal has found enough free space. The member then only waits for the
+    /// leader's next attempt.
     has_found_space: bool,
+    /// Whether the member has taken step 2, and asks for the whole map in place of changes.
     wants_whole_map: bool,
-    /// The tables up to this index were dropped.
+    /// The applied index at which the member has dropped its tables, if it has done so.
     dropped_through: Option<Index>,
 }
 
 impl Intake {
+    /// Forgets the refusal, because a leader's snapshot has been installed.
     pub(super) fn on_installed(&mut self) {
         self.refused = None;
         self.wants_whole_map = false;
     }
 
+    /// Returns whether the tables of the snapshot at this index have been dropped.
     pub(super) fn has_dropped_tables_of(&self, snapshot: Index) -> bool {
         self.dropped_through.is_some_and(|through| snapshot <= through)
     }
 }
 
 impl Tables {
-    /// The snapshot for whose room this member waits.
+    /// Returns the snapshot for which this member lacks space. Returns `None` if it has refused no snapshot, or has
+    /// meanwhile applied all that the snapshot covers.
     pub fn refused_snapshot(&self, map: &StateMachine) -> Option<RefusedSnapshot> {
         self.intake.refused.filter(|refused| refused.index > map.applied_index())
     }
 
+    /// Returns whether this member asks the leader for the whole map, because it had no space for the changes.
     pub(super) fn wants_whole_map(&self, map: &StateMachine) -> bool {
         self.intake.wants_whole_map && self.refused_snapshot(map).is_some()
     }
 
-    /// Takes one of the first two steps. Returns whether only the third is left, and would help.
+    /// Records a refusal, and takes step 1 or step 2 of this module if either applies.
+    ///
+    /// Returns `true` if only step 3 is left, and would help. The caller then checks that the other members can replace
+    /// the tables, and calls [`drop_all`](Self::drop_all).
     pub fn on_snapshot_refused(
         &mut self,
         map: &StateMachine,
@@ -94,7 +110,8 @@ impl Tables {
             && !self.intake.has_dropped_tables_of(map.applied_index())
     }
 
-    /// Checks after a sweep whether the refused snapshot would fit now. Until it would, the disk is measured again and again.
+    /// Checks after a sweep, the job that measures the disk, whether the refused snapshot would fit. If not, schedules
+    /// another sweep.
     pub fn recheck_refused_snapshot(&mut self, now: Duration, map: &StateMachine, view: ReplicaView) {
         let Some(refused) = self.refused_snapshot(map) else { return };
         let is_measured = self.disk.measured_at == Some(now);
@@ -105,32 +122,38 @@ impl Tables {
         }
     }
 
-    /// Drops all tables. The caller has made sure that a quorum of the others can replace them.
+    /// Gives up the files of all tables, which the next sweep deletes. The caller must have made sure that a quorum of
+    /// the other members can replace the tables.
     pub fn drop_all(&mut self, map: &mut StateMachine) {
         sometimes!("a full member dropped its tables for the whole map");
         tracing::warn!(
             "the disk has no room for the leader's map beside this member's outdated tables; the other members have all that \
              these hold, so they are deleted"
         );
+
         for table in map.take_table_files() {
             self.sweeps.retire(table);
         }
         self.on_tables_dropped(map);
     }
 
-    /// The tables of `map` have no files, since this run or an earlier one has dropped them.
+    /// Records that the tables of `map` have no files, because this run of the node or an earlier run has dropped them.
     pub(super) fn on_tables_dropped(&mut self, map: &StateMachine) {
         self.intake.dropped_through = Some(map.applied_index());
+
+        // Treat the tables as missing, so that the usual repair replaces them.
         let table = TableName { after: 0, through: map.applied_index().0 };
         let description = "the tables were deleted to make room for the leader's map".into();
         let damage =
             TableDamage { location: TableFileOffset { table, offset: 0 }, is_missing: true, description };
+
         let oldest = map.tables().first().cloned();
         self.repair.set_damage(oldest.map(|table| KnownDamage { table, damage, is_dropped: true }));
     }
 
-    /// Whether this member cannot merge its tables, and is better off with the whole map: the others have gone on without it, or
-    /// can, and its disk would hold that map and its merge.
+    /// Returns whether this member cannot merge its tables on its disk, and should ask for the whole map instead.
+    /// `others_have_room` tells whether the other voters are a quorum that has the disk space to go on without this
+    /// member.
     pub(super) fn is_stuck(
         &self,
         map: &StateMachine,
@@ -145,7 +168,7 @@ impl Tables {
             || budget.holds_map(self.snapshots.recorded().live_bytes) && others_have_room()
     }
 
-    /// What this member waits for, if that is room on its disk.
+    /// Returns a message for the operator if this member waits for disk space, and `None` otherwise.
     pub fn room_message(&self, map: &StateMachine, view: ReplicaView) -> Option<String> {
         let (what, has, needed) = match self.refused_snapshot(map) {
             Some(refused) if !self.intake.has_found_space => {

@@ -1,4 +1,8 @@
-//! The jobs on tables, and their results. The node's threads and the simulator run the same code.
+//! The background jobs on tables, and their results.
+//!
+//! The replica must not wait for the disk, so it describes all work on tables as a [`TableJob`]. A thread calls
+//! [`TableJob::run`], and sends the resulting [`TableEvent`] back to the replica as an input. The node's threads and
+//! the simulator run the same code. The [parent module](super) shows how the jobs follow each other.
 
 use std::ops::Range;
 
@@ -13,102 +17,108 @@ use crate::node::core::effects::ReplicaInput;
 use crate::node::core::replica::{AppliedEntryBatch, ApplyBatch, ApplyBatchError};
 use crate::node::core::stop::{StopReason, chain};
 
-/// Work that may wait for the disk. None may wait for a job of another kind.
+/// Work that may wait for the disk. A job must never have to wait for a job of another kind.
 #[derive(Debug)]
 pub enum TableJob {
-    /// Apply entries to a clone of the map, and report [`TableEvent::Applied`]. One runs at a time.
+    /// Apply entries to a clone of the map, and report [`TableEvent::Applied`]. One such job runs at a time.
     Apply(Box<ApplyBatch>),
-    /// Answer queries that the cache could not, and report [`TableEvent::Read`].
+    /// Answer queries whose blocks are not in the cache, and report [`TableEvent::Read`].
     Read {
-        /// Identifies the result.
+        /// The id under which the result is reported.
         job_id: u64,
-        /// What to read.
+        /// The queries, and the map to read.
         batch: Box<ReadBatch>,
     },
-    /// Find out what a write near the quota would add, and report [`TableEvent::GrowthMeasured`].
+    /// Find out by how much a write near the quota would grow the map, and report [`TableEvent::GrowthMeasured`].
     MeasureGrowth {
-        /// Identifies the result.
+        /// The id under which the result is reported.
         job_id: u64,
-        /// The state to read, which blocks.
+        /// A clone of the map whose reads may wait for the disk.
         map: Box<StateMachine>,
-        /// The write.
+        /// The write to measure.
         request: kv::Request,
     },
-    /// Merge tables, and report [`TableEvent::Merged`]. Two run at a time.
+    /// Merge tables into one, and report [`TableEvent::Merged`]. At most two merges run at a time.
     Merge {
         /// Consecutive tables, oldest first.
         inputs: Vec<Table>,
-        /// The index of the snapshot whose record is durable.
+        /// The index of the recorded snapshot, from which a restart would begin.
         recorded_index: u64,
-        /// Which tombstones stay.
+        /// Which tombstones the output keeps.
         tombstones: TombstonePolicy,
     },
-    /// Give space back and measure it, and report [`TableEvent::Swept`]. One runs at a time.
+    /// Delete replaced tables, measure the disk, and report [`TableEvent::Swept`]. One sweep runs at a time.
     Sweep {
-        /// The index of the snapshot whose record is durable.
+        /// The index of the recorded snapshot, from which a restart would begin.
         recorded_index: u64,
-        /// Whether the map had tables at that index.
+        /// Whether the recorded snapshot needs tables. If not, its file holds all pairs.
         needs_tables: bool,
-        /// Whether the member has dropped those.
+        /// Whether the member has given up even the needed tables, to make space for the leader's map.
         are_dropped: bool,
-        /// Replaced tables that no reader holds, to be closed.
+        /// Replaced tables that no reader holds. The job closes them, which can take long.
         retired: Vec<Table>,
-        /// The size that the block cache is to have.
+        /// The size in bytes to which the job sets the block cache.
         cache_bytes: u64,
     },
-    /// Check a range of a table's file, and report [`TableEvent::Scrubbed`]. One runs at a time.
+    /// Check a range of a table's file for damage, and report [`TableEvent::Scrubbed`]. One such job runs at a time.
     Scrub {
-        /// The table.
+        /// The table to check.
         table: Table,
-        /// The bytes.
+        /// The range of bytes in the table's file.
         range: Range<u64>,
     },
-    /// Free a tree whose table is written.
+    /// Free the memory of a frozen tree that has been written as a table. Nothing is reported.
     DropTree(FrozenTree),
 }
 
 /// The result of work on tables.
 #[derive(Debug)]
 pub enum TableEvent {
-    /// A frozen tree is durable as this table. The result of its snapshot follows.
+    /// A snapshot's job has durably written the frozen tree as this table. The result of the snapshot itself follows.
     Flushed(Table),
-    /// See [`TableJob::Apply`].
+    /// The result of a [`TableJob::Apply`].
     Applied(Box<Result<AppliedEntryBatch, ApplyBatchError>>),
-    /// See [`TableJob::Read`].
+    /// The id of a [`TableJob::Read`], and the outcome of each of its queries.
     Read(u64, Vec<ReadOutcome>),
-    /// See [`TableJob::MeasureGrowth`].
+    /// The id of a [`TableJob::MeasureGrowth`], and its result.
     GrowthMeasured(u64, ReadResult<FootprintGrowth>),
-    /// See [`TableJob::Merge`]: the inputs, and what replaces them. `None`: nothing does, as after a lack of space.
+    /// The inputs of a [`TableJob::Merge`], and its output. The output is `None` if the merge has failed, as for lack
+    /// of space.
     Merged(Vec<Table>, Option<Table>),
-    /// See [`TableJob::Sweep`].
+    /// The result of a [`TableJob::Sweep`].
     Swept {
-        /// See [`TableDir::capacity_bytes_for_tables`].
+        /// The free bytes plus the bytes of the tables, if known. See [`TableDir::capacity_bytes_for_tables`].
         disk_space: Option<u64>,
-        /// For a map in memory, see [`TableDir::capacity_bytes`].
+        /// The free bytes plus the bytes of the whole data directory. Measured only for a map in memory. See
+        /// [`TableDir::capacity_bytes`].
         capacity: Option<u64>,
         /// Whether all obsolete tables are unlinked.
         is_complete: bool,
     },
-    /// See [`TableJob::Scrub`].
+    /// The result of a [`TableJob::Scrub`].
     Scrubbed(ReadResult<()>),
-    /// A job that reads many tables has met damage. If it has a result for the replica, that is the second field.
+    /// A job that reads many tables has found damage. The second field is the job's own result, if it has any.
     Damaged(TableDamage, Option<Box<TableEvent>>),
 }
 
 /// What a job may ask of the thread that runs it.
 pub trait TableJobContext {
-    /// Whether the node is stopping.
+    /// Returns whether the node is stopping, so that the job should give up.
     fn is_cancelled(&self) -> bool;
-    /// As [`is_cancelled`](Self::is_cancelled), for a merge to call before each record. It may pause in favour of the log.
+
+    /// Returns a function that a merge calls before each record. The function returns whether the job is cancelled, and
+    /// may pause first to leave the disk to the log.
     fn merge_pacer(&self) -> impl Fn() -> bool {
         || self.is_cancelled()
     }
-    /// May bring into the cache what lookups of these keys will read, several at once.
+
+    /// Reads the blocks that lookups of `keys` will need into the cache, several at once. This is only an optimization,
+    /// and may do nothing.
     fn read_ahead(&self, map: &StateMachine, keys: Vec<bytes::Bytes>);
 }
 
 impl TableJob {
-    /// Does the work, and returns the input for the replica.
+    /// Does the work, blocking on the disk. Returns the input for the replica, or `None` if the job has no result.
     pub fn run<F: Fs>(self, dir: &TableDir<F>, runner: &impl TableJobContext) -> Option<ReplicaInput> {
         let event = match self {
             Self::Apply(batch) => {
@@ -167,6 +177,7 @@ impl TableJob {
     }
 }
 
+/// Returns the input that tells the replica why the merge of `inputs` has failed.
 fn input_for_failed_merge(inputs: Vec<Table>, error: &SnapshotError) -> ReplicaInput {
     let is_input = |damage: &TableDamage| inputs.iter().any(|table| damage.is_in_table(table.name()));
     ReplicaInput::Tables(match TableDamage::from_error(error).filter(is_input) {
@@ -180,7 +191,8 @@ fn input_for_failed_merge(inputs: Vec<Table>, error: &SnapshotError) -> ReplicaI
     })
 }
 
-/// What the replica must learn of a failure to read the whole map.
+/// Returns the input that tells the replica of an error in reading the whole map: damage to a table, or a fatal
+/// failure. Returns `None` for any other error.
 pub fn input_for_read_error(error: &SnapshotError) -> Option<ReplicaInput> {
     match TableDamage::from_error(error) {
         Some(damage) => Some(ReplicaInput::Tables(TableEvent::Damaged(damage, None))),
@@ -188,12 +200,12 @@ pub fn input_for_read_error(error: &SnapshotError) -> Option<ReplicaInput> {
     }
 }
 
-/// Whether the disk has failed, or a file is damaged.
+/// Returns whether `error` shows that the disk has failed, or that a file is damaged.
 fn is_fatal_storage_error(error: &SnapshotError) -> bool {
     error.is_final() || matches!(error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })
 }
 
-/// Why the node stops after such an error.
+/// Returns the reason with which the node stops after a fatal storage error.
 pub fn storage_stop_reason(error: &dyn std::error::Error) -> StopReason {
     StopReason::Storage(chain(error))
 }

@@ -1,10 +1,18 @@
-//! The memory and the descriptors of a process, which its maps share, and what happens when a map cannot do with its part.
+//! Divides the memory and the file descriptors of a process among its maps.
 //!
-//! Let T be the size at which one map moves to tables, and N the number of open maps that were given no memory of their own. A
-//! private map among them moves when their sum exceeds T, and its own size exceeds T/N. An even split would move a large map for
-//! good as soon as a tiny one is opened. Caches, trees and queues can grow back, so each map has an Nth of those.
+//! A program may open many maps, and together they must stay within the limits of the process. Each map reports its
+//! [`MapUsage`]. A [`ProcessUsage`] adds up the reports, and gives each map a [`ProcessShare`], from which the map
+//! derives its size limits. If a map cannot fit at all, the result is a [`MemoryShortage`].
 //!
-//! The sum is that of the maps' peaks. An allocator keeps what a map has freed for that map's thread, and no other map can use it.
+//! A map that outgrows its memory *moves* to tables on disk, and never moves back. Let T be the size at which a single
+//! map moves, and N the number of open maps that were given no memory of their own. A *private* map among them, one
+//! without a network, moves when the sum of their sizes exceeds T, and its own size exceeds T/N. For example, with T =
+//! 100 MiB, maps of 80 and 10 MiB both stay in memory. If the second grows to 30 MiB, the first moves. A plain limit of
+//! T/N would move a large map for good as soon as a tiny map is opened. Caches, write buffers and queues can grow back,
+//! so each map simply gets an Nth of those.
+//!
+//! The sum is that of the maps' peak sizes. An allocator keeps the memory that a map has freed for that map's thread,
+//! where no other map can use it.
 
 use std::fmt;
 
@@ -12,65 +20,69 @@ use super::sizes::{TABLES_MAX, TableSizeLimits};
 use super::{ReplicaView, Tables, tree_bytes};
 use crate::kv::StateMachine;
 
-/// A map reports its usage in steps of this size.
+/// A map's usage is rounded down to a multiple of this size, so that most writes cause no new report.
 const USAGE_STEP_BYTES: u64 = 64 << 10;
-/// The buffers of the log and of the jobs, in each map that has been written to.
+/// The memory for the buffers of the log and of the jobs, in each map that has been written to.
 const BUFFER_BYTES_PER_MAP: u64 = 4 << 20;
-/// Tables take at most this fraction of the open-file limit.
+/// The tables of all maps may take one part in this many of the process's limit on open files.
 const OPEN_FILES_TO_TABLES_RATIO: u64 = 4;
-/// With fewer tables, a merge would follow every flush.
+/// The number of tables that a map may have however few descriptors are left. With fewer, a merge would follow every
+/// flush.
 const TABLES_MIN: usize = 8;
 
 /// Whose memory a map uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemorySource {
-    /// It was given its own.
+    /// The map was given a memory limit of its own, and is not counted against the memory of the process.
     Own,
-    /// That of the process. It is a private map, and makes room for others.
+    /// The map is private. It uses the memory of the process, and shrinks its part when other maps need theirs.
     Shared,
-    /// That of the process. It is a member, and has promised all of that to its cluster.
+    /// The map is a member of a cluster. It uses the memory of the process, and cannot shrink its part, because it has
+    /// promised all of that memory to its cluster.
     Promised,
 }
 
-/// What a map takes of its process.
+/// What a map uses of its process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MapUsage {
-    /// The bytes in memory that no flush bounds: the whole map, or with tables its TTLs.
+    /// The memory that no flush to a table can free: the whole map while it is in memory, and with tables the TTLs that
+    /// stay in memory.
     pub bytes: u64,
-    /// Whether it has tables.
+    /// Whether the map has tables.
     pub has_tables: bool,
-    /// Its largest size without tables in this run.
+    /// The largest size that the map has had in memory since it was opened.
     pub peak_bytes: u64,
-    /// The memory that it would have if it were alone.
+    /// The memory that the map would have if it were alone in its process.
     pub memory_bytes: u64,
 }
 
 /// The limits of a process besides its memory.
 #[derive(Clone, Copy, Debug)]
 pub struct ProcessLimits {
-    /// The most open files.
+    /// The limit on open files, if there is any.
     pub open_files: Option<u64>,
-    /// What the threads of a map count against the limit on memory.
+    /// The bytes that the thread stacks of one map count against the memory limit. 0 if that limit does not count
+    /// stacks.
     pub stack_bytes_per_map: u64,
 }
 
-/// A map's part of its process.
+/// The part of its process that a map may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessShare {
-    /// The maps among which its memory is divided.
+    /// The number of maps among which the memory is divided.
     pub maps: u64,
-    /// The memory that they have together, without what each further one takes for itself.
+    /// The memory that these maps have together, less the stacks and buffers of all maps but one.
     pub memory_bytes: u64,
-    /// Together they are larger than one map may be in memory.
+    /// Whether these maps together are larger than a single map may be in memory.
     pub is_crowded: bool,
-    /// The memory of the others' TTLs, if they have tables.
+    /// The memory that the TTLs of the other maps with tables take.
     pub others_ttl_bytes: u64,
-    /// The tables for which it has descriptors.
+    /// The number of tables for which the map has file descriptors.
     pub tables_max: usize,
 }
 
 impl ProcessShare {
-    /// The share of a map that is alone.
+    /// The share of a map that is alone in its process.
     pub const WHOLE: Self = Self {
         maps: 1,
         memory_bytes: u64::MAX,
@@ -80,12 +92,12 @@ impl ProcessShare {
     };
 }
 
-/// The maps of a process.
+/// The usage of all maps in a process.
 #[derive(Clone, Debug, Default)]
 pub struct ProcessUsage {
-    /// Those without memory of their own.
+    /// The maps that have no memory of their own.
     sharing: Vec<(MemorySource, MapUsage)>,
-    /// Whatever their memory.
+    /// The number of maps that have tables, wherever their memory comes from.
     maps_with_tables: u64,
 }
 
@@ -98,26 +110,30 @@ impl ProcessUsage {
         }
     }
 
+    /// Adds up `bytes_of` over the maps that have no memory of their own.
     fn sum(&self, bytes_of: impl Fn(MemorySource, MapUsage) -> u64) -> u64 {
         self.sharing.iter().fold(0, |sum, (source, usage)| sum.saturating_add(bytes_of(*source, *usage)))
     }
 
-    /// Whether the limit on memory has room for the threads of all these maps, if it counts them. An allocation that fails aborts.
+    /// Checks that `memory_bytes` can hold the threads and buffers of all these maps. The check applies only under a
+    /// limit that counts thread stacks, such as `ulimit -v`, where a failed allocation would abort the process.
     ///
     /// # Errors
-    /// It has not.
+    /// The threads and buffers need more than `memory_bytes`.
     pub fn check_maps_fit(&self, memory_bytes: u64, stack_bytes_per_map: u64) -> Result<(), MemoryShortage> {
         let further = (self.sharing.len() as u64).saturating_sub(1);
         let each = if stack_bytes_per_map > 0 { stack_bytes_per_map + BUFFER_BYTES_PER_MAP } else { 0 };
         MemoryNeed::ManyMaps.check(further * each, memory_bytes)
     }
 
-    /// The bytes that the other maps keep in the memory of a counted one.
+    /// Returns the bytes that the other maps keep in the memory that the given map uses, or 0 if that map does not
+    /// yield to others. The map must have been [added](Self::add) with this `usage`.
     pub fn others_bytes(&self, source: MemorySource, usage: MapUsage) -> u64 {
         if source == MemorySource::Shared { self.sum(|_, any| any.bytes) - usage.bytes } else { 0 }
     }
 
-    /// What all private maps that share `memory_bytes` have in common. Each one's own TTLs count among the others'.
+    /// Returns the part of a share that is equal for all private maps that divide `memory_bytes`. Its
+    /// `others_ttl_bytes` is the sum over all maps, from which [`MapUsage::share`] subtracts a map's own TTLs.
     pub fn common_share(&self, memory_bytes: u64, limits: ProcessLimits) -> ProcessShare {
         let maps = (self.sharing.len() as u64).max(1);
         let written = self.sum(|_, any| u64::from(any.has_tables || any.peak_bytes > 0));
@@ -143,57 +159,63 @@ impl ProcessUsage {
 }
 
 impl MapUsage {
+    /// Returns the memory of the map's TTLs if it has tables, and 0 otherwise.
     fn ttl_bytes(self) -> u64 {
         if self.has_tables { self.bytes } else { 0 }
     }
 
-    /// This map's share, given the [common](ProcessUsage::common_share) one.
+    /// Returns this map's share of the process, given the [common](ProcessUsage::common_share) share.
     pub fn share(self, source: MemorySource, common: ProcessShare) -> ProcessShare {
         let tables_max = if self.has_tables { common.tables_max } else { TABLES_MAX };
         if source != MemorySource::Shared || common.maps == 1 {
             return ProcessShare { tables_max, ..ProcessShare::WHOLE };
         }
+
         ProcessShare { others_ttl_bytes: common.others_ttl_bytes - self.ttl_bytes(), tables_max, ..common }
     }
 }
 
-/// Why a map needs memory that tables cannot save.
+/// The reason why a map needs memory that it cannot save by moving to tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemoryNeed {
-    /// It may write no table.
+    /// The map is read-only, and may write no table.
     ReadOnly,
-    /// Its disk has no room for one.
+    /// The disk is too small for the map to move to tables.
     NoRoomForTables,
-    /// Its settings or its cluster version allow none.
+    /// The node's settings or the cluster version allow no tables.
     TablesNotAllowed,
-    /// TTLs stay in memory.
+    /// The map has tables, but its TTLs stay in memory.
     Ttls,
-    /// Each map of the process has its threads and buffers.
+    /// Each map of the process needs its own threads and buffers.
     ManyMaps,
 }
 
-/// A map does not fit its memory.
+/// The error that a map does not fit into its memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryShortage {
     need: MemoryNeed,
+    /// The least memory that the map needs, in bytes.
     needed: u64,
+    /// The memory that the map may use, in bytes.
     memory: u64,
 }
 
 impl MemoryNeed {
-    /// Whether `bytes` fit into `memory`, with what a node takes beside them.
+    /// Checks that `bytes`, which must stay in memory for this reason, fit into `memory` together with what a node
+    /// needs beside them.
     ///
     /// # Errors
-    /// They do not.
+    /// More than `memory` is needed.
     pub fn check(self, bytes: u64, memory: u64) -> Result<(), MemoryShortage> {
         let needed = match self {
             Self::ReadOnly | Self::NoRoomForTables | Self::TablesNotAllowed => {
                 bytes.saturating_add(bytes / 8)
             }
             Self::ManyMaps => bytes,
-            // The cache and the trees take up to as much again.
+            // The block cache and the changes in memory take up to as much again.
             Self::Ttls => bytes.saturating_mul(2),
         };
+
         if needed <= memory { Ok(()) } else { Err(MemoryShortage { need: self, needed, memory }) }
     }
 }
@@ -215,6 +237,7 @@ impl fmt::Display for MemoryShortage {
             ),
             MemoryNeed::Ttls => ("its TTLs stay in memory", ", at least until some of them have expired"),
         };
+
         write!(
             f,
             "the map needs at least {} MiB of memory and may use {} MiB, because {why}: give it more memory{remedy}",
@@ -227,7 +250,7 @@ impl fmt::Display for MemoryShortage {
 impl std::error::Error for MemoryShortage {}
 
 impl Tables {
-    /// See [`MapUsage::bytes`].
+    /// Returns the memory that no flush can free. See [`MapUsage::bytes`].
     #[inline]
     fn unflushable_bytes(&self, map: &StateMachine) -> u64 {
         match map.has_tables() {
@@ -237,7 +260,7 @@ impl Tables {
         }
     }
 
-    /// What `map` takes of its process, if it has had `peak_bytes` before.
+    /// Returns what `map` uses of its process. `peak_bytes` is the peak from the map's previous report.
     #[inline]
     pub fn usage(&self, map: &StateMachine, peak_bytes: u64) -> MapUsage {
         let bytes = self.unflushable_bytes(map) / USAGE_STEP_BYTES * USAGE_STEP_BYTES;
@@ -249,23 +272,27 @@ impl Tables {
         }
     }
 
-    /// Follows the map's part of its process.
+    /// Sets the part of its process that the map may use, and adjusts the size limits.
     pub fn set_process_share(&mut self, share: ProcessShare) {
         let before = self.sizes;
         self.process_share = share;
         self.update_sizes();
         self.merges.invalidate_plan();
-        // A sweep resizes the block cache.
+
+        // A sweep, the background job that deletes replaced tables, also resizes the block cache.
         if self.has_files && self.sizes.cache_bytes != before.cache_bytes {
             self.sweeps.request();
         }
     }
 
-    /// Whether the map fits its memory, of which other maps take `others_bytes`. The quota keeps it so while the node runs, but
-    /// the log that a start replays may be from a node with more memory.
+    /// Checks that the map fits into its memory while a start replays the log. Other maps take `others_bytes` of that
+    /// memory.
+    ///
+    /// The quota keeps a running map within its memory, but the log may have been written when the node had more
+    /// memory.
     ///
     /// # Errors
-    /// It does not.
+    /// The map does not fit, and moving to tables is impossible or would not help.
     pub fn check_replayed_map_fits(
         &self,
         map: &StateMachine,

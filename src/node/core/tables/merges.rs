@@ -1,10 +1,19 @@
-//! Which tables are merged, and when (size-tiered compaction).
+//! Decides which tables are merged, and when (size-tiered compaction).
 //!
-//! - A table is merged with all newer ones when these are three times its size. Tables whose keys do not overlap, as a load in key
-//!   order leaves them, cost a read almost nothing, and wait until they are 24 times its size.
-//! - All tables are merged when the [plan](super::plan) finds enough superseded records, also on an idle node.
+//! Each flush of the changes in memory adds a table, and a read may have to search all of them. Overwritten and deleted
+//! pairs also stay in the older tables, as *superseded* records. Two kinds of merge keep both costs down:
 //!
-//! Only tables up to the recorded snapshot are merged. A second merge may run beside a long one, on newer tables.
+//! - A merge by size takes a *tier*: one table and all newer tables. It is due when the newer tables together are three
+//!   times as large as the first. Tables whose keys do not overlap, as after a load in key order, cost a read almost
+//!   nothing, so they wait until the factor is 24.
+//! - A *full merge* takes all tables. It is due when the [plan](super::plan) finds enough superseded records, even on
+//!   an idle node.
+//!
+//! For example, with overlapping tables of 100, 10, 10, 10 and 10 MB, oldest first, the last four are a tier that is
+//! due. Their merge leaves tables of 100 and at most 40 MB.
+//!
+//! Only tables up to the *recorded* snapshot, from which a restart would begin, are merged. A second merge may run
+//! beside a long merge, on newer tables. If merges still fall behind, flushes wait for them, which slows the writers.
 
 use raftmap_storage::table::{KeySpace, Table, TableName, TombstonePolicy};
 use raftmap_storage::types::{Entry, Index};
@@ -17,48 +26,56 @@ use super::{ReplicaView, Tables, record_bytes, unpacked_bytes};
 use crate::kv::StateMachine;
 use crate::node::core::backoff::Backoff;
 
+/// A tier is due when its newer tables together are this many times as large as its oldest table.
 const MERGE_TIER_SIZE_RATIO: u64 = 3;
+/// The ratio at which a tier is due even if the keys of its tables do not overlap.
 const DISJOINT_TABLES_MERGE_SIZE_RATIO: u64 = 24;
+/// The most merges that run at once: a long merge, and a second that keeps the newer tables few meanwhile.
 const RUNNING_MERGES_MAX: usize = 2;
-/// The most bytes of the second merge, which keeps the tables few while the first runs.
+/// The largest input of a merge that starts while another merge is running.
 const SECOND_CONCURRENT_MERGE_BYTES_MAX: u64 = 1 << 30;
-/// Entries of this many bytes at once are a light load.
+/// A batch of applied entries up to this total size counts as a light load of writes.
 const LIGHT_WRITE_LOAD_BYTES: usize = 4 << 10;
 
+/// The running merges, and the reasons to start or delay the next merge.
 #[derive(Debug, Default)]
 pub(super) struct Merges {
     running: Vec<RunningMerge>,
-    /// Nothing has changed since the last look at the tables.
+    /// Whether nothing has changed since the tables were last checked for due merges, so that the check can be skipped.
     is_plan_current: bool,
-    /// The merges that have failed since the last one that succeeded.
+    /// The pause after failed merges. A successful merge resets it.
     failures: Backoff,
-    /// A merge of all tables is wanted, if it frees any bytes, once the snapshot at this index is recorded.
+    /// The index up to which a full merge is requested. The merge runs once a snapshot at this index is recorded, if it
+    /// frees any bytes.
     full_merge_through: Option<Index>,
-    /// The last wanted merge had no room, or has failed.
+    /// Whether the last requested full merge did not fit on the disk, or the last full merge has failed.
     full_merge_failed: bool,
-    /// A write has lacked the space that a merge of all tables frees, and no such merge has succeeded since.
+    /// Whether a write waits for the space that a full merge would free.
     write_lacks_space: bool,
 }
 
+/// A merge whose job is running.
 #[derive(Clone, Copy, Debug)]
 struct RunningMerge {
+    /// The name of the output, which is the range of log indexes that the inputs cover.
     name: TableName,
-    /// The most bytes of its result.
+    /// The largest possible size of the output's file. This much disk space is promised to the merge.
     bytes: u64,
-    /// The most bytes of records that the plan has left in its result.
+    /// The most bytes of records that the output should have, according to the plan.
     record_bytes: u64,
-    /// The live bytes when it began.
+    /// The size of the map's live records when the merge began.
     live_bytes: u64,
 }
 
 impl RunningMerge {
-    /// Whether it begins with the oldest table.
+    /// Returns whether the merge begins with the oldest table.
     fn is_full(&self) -> bool {
         self.name.after == 0
     }
 }
 
 impl Merges {
+    /// Notes that something has changed that may make a merge due.
     pub(super) fn invalidate_plan(&mut self) {
         self.is_plan_current = false;
     }
@@ -67,10 +84,12 @@ impl Merges {
         self.failures.tick();
     }
 
+    /// Returns whether merges pause after a failure.
     pub(super) fn has_retry_pending(&self) -> bool {
         self.failures.is_pausing()
     }
 
+    /// Notes that a write waits for disk space, which makes a full merge as urgent as on a low disk.
     pub(super) fn on_write_lacks_space(&mut self) {
         self.write_lacks_space = true;
         self.invalidate_plan();
@@ -80,7 +99,8 @@ impl Merges {
         !self.running.is_empty()
     }
 
-    /// For each running merge, the last index of its tables and the most bytes of its result.
+    /// Returns, for each running merge, the last log index of its tables and the disk space that is promised to its
+    /// output.
     pub(super) fn promised_sizes(&self) -> impl Iterator<Item = (u64, u64)> {
         self.running.iter().map(|merge| (merge.name.through, merge.bytes))
     }
@@ -91,17 +111,20 @@ impl Merges {
 }
 
 impl Tables {
-    /// Whether a compaction also merges all tables: if an operator has asked for it, or they [are bloated](Self::are_bloated).
+    /// Returns whether a compaction of the data directory should include a full merge. It should if an operator has
+    /// asked for the compaction (`is_asked`), or if the tables [are bloated](Self::are_bloated) for a map of
+    /// `map_bytes`.
     pub fn compaction_merges(&self, map: &StateMachine, is_asked: bool, map_bytes: u64) -> bool {
         is_asked && map.has_tables() || self.are_bloated(map, map_bytes)
     }
 
-    /// Whether the tables are far larger than a map of `map_bytes`: merges were cut short, as by a program with short runs.
+    /// Returns whether the tables are far larger than a map of `map_bytes` needs. That happens when merges are cut
+    /// short again and again, as in a program that runs only briefly.
     pub fn are_bloated(&self, map: &StateMachine, map_bytes: u64) -> bool {
         unpacked_bytes(map.tables()) > 3 * map_bytes + self.sizes().slack_bytes
     }
 
-    /// Asks for a merge of all tables up to `index`. Does nothing for a map in memory.
+    /// Requests a merge of all tables, once a snapshot at `index` is recorded. Does nothing for a map in memory.
     pub fn request_full_merge(&mut self, map: &StateMachine, index: Index) {
         if map.has_tables() {
             self.merges.full_merge_through = self.merges.full_merge_through.max(Some(index));
@@ -110,35 +133,38 @@ impl Tables {
         }
     }
 
-    /// Whether that merge has ended or was given up, and the tables that it has replaced are swept.
+    /// Returns whether the requested full merge has ended or was given up, and the replaced tables have been swept from
+    /// the disk.
     pub fn is_full_merge_over(&self) -> bool {
         self.merges.full_merge_through.is_none() && !self.sweeps.is_pending()
     }
 
-    /// Whether the last such merge had no room, or has failed.
+    /// Returns whether the requested full merge did not fit on the disk, or has failed.
     pub fn has_full_merge_failed(&self) -> bool {
         self.merges.full_merge_failed
     }
 
-    /// The tables that the recorded snapshot needs.
+    /// Returns the tables that the recorded snapshot needs, oldest first. Only these tables may be merged.
     pub(super) fn recorded_tables<'a>(&self, map: &'a StateMachine) -> &'a [Table] {
         tables_through(map, self.snapshots.recorded().index)
     }
 
-    /// What the tables of the recorded snapshot hold.
+    /// Returns the sizes of what the tables of the recorded snapshot hold.
     pub(super) fn contents(&self, map: &StateMachine) -> Contents {
         Contents::of(self.recorded_tables(map), self.snapshots.recorded().live_bytes)
     }
 
-    /// Plans a merge of all tables, for the moment when the running jobs have ended.
+    /// Plans a full merge for the moment when the running jobs have ended.
     fn plan_full_merge(&self, map: &StateMachine, view: ReplicaView, urgency: Urgency) -> FullMerge {
         let budget = self.budget_or_unlimited(map, view);
+
+        // Replaced tables will be closed by then, unless readers have pinned them.
         let replaced = if self.sweeps.is_pinned() { budget.replaced } else { 0 };
         DiskBudget { replaced, ..budget.settled() }.plan_full_merge(self.contents(map), urgency, view)
     }
 
-    /// The bytes of records that a merge of all tables drops once the disk is low. 0 if no such merge would begin, or the last
-    /// merge has failed.
+    /// Returns the bytes of records that a full merge would drop if the disk were low on space. Returns 0 if that merge
+    /// would gain too little or would not fit, or if the last merge has failed.
     pub fn reclaimable_bytes(&self, map: &StateMachine, view: ReplicaView) -> u64 {
         let merge = self.plan_full_merge(map, view, Urgency::LowDisk);
         if merge.is_due && merge.fits && !self.merges.failures.has_attempts() {
@@ -148,12 +174,13 @@ impl Tables {
         }
     }
 
-    /// An estimate of the disk space that the [reclaimable](Self::reclaimable_bytes) records take.
+    /// Estimates the disk space that the [reclaimable](Self::reclaimable_bytes) records take.
     pub fn reclaimable_file_bytes(&self, map: &StateMachine, view: ReplicaView) -> u64 {
         self.contents(map).file_bytes_of(self.reclaimable_bytes(map, view))
     }
 
-    /// Whether the next table must wait, and so in the end the writers: merges have fallen behind, or one must make room first.
+    /// Returns whether the next flush must wait, because merges have fallen behind, or because a merge must free disk
+    /// space first. The writers then have to wait too, once the changes fill the memory.
     pub fn flush_awaits_merges(&self, map: &StateMachine, view: ReplicaView) -> bool {
         let tables = map.tables();
         let sizes = self.sizes();
@@ -176,13 +203,17 @@ impl Tables {
             && !self.awaits_repair()
     }
 
-    /// A flush waits for merges. The tree's growth alone may have made one due.
+    /// Notes that a flush waits for merges. The growth of the changes in memory alone may have made a merge due, so the
+    /// tables are checked again.
     pub fn on_flush_delayed(&mut self) {
         self.merges.invalidate_plan();
     }
 
-    /// Whether the running merges are slowed after these entries: they are few and small. Their writers wait for each sync of the
-    /// log, which would wait behind the merge's, and cannot outrun it.
+    /// Returns whether the running merges should be slowed, given the entries that were just `applied`.
+    ///
+    /// Under a light load, each write waits for its own sync of the log, which would queue behind the merge's writes.
+    /// Such a load is also too slow to outrun a slowed merge. A merge runs at full speed if it was requested, or if the
+    /// process is closing a shared map.
     pub fn should_throttle_merges(&self, applied: &[Entry]) -> bool {
         self.merges.is_running()
             && self.merges.full_merge_through.is_none()
@@ -190,6 +221,7 @@ impl Tables {
             && applied.iter().map(|entry| entry.payload.len()).sum::<usize>() <= LIGHT_WRITE_LOAD_BYTES
     }
 
+    /// Returns the merges that are due, and counts them as running.
     pub(super) fn next_merges(&mut self, map: &StateMachine, view: ReplicaView) -> Vec<TableJob> {
         let may_merge = self.sizes().merges_enabled && !self.awaits_repair() && !self.is_deferring_work();
         if !may_merge || self.merges.has_retry_pending() || self.merges.is_plan_current {
@@ -228,6 +260,7 @@ impl Tables {
         jobs
     }
 
+    /// Returns how urgently a full merge is needed.
     fn urgency(&self, map: &StateMachine, view: ReplicaView) -> Urgency {
         if self.merges.full_merge_through.is_some_and(|index| index <= self.snapshots.recorded().index) {
             Urgency::Requested
@@ -238,14 +271,16 @@ impl Tables {
         }
     }
 
-    /// Begins the planned merge of all tables. `None`: it waits for a job, whose end calls for the next plan. No other merge may
-    /// begin meanwhile, or there might always be one.
+    /// Begins the planned full merge. Returns `None` if the merge must wait for a running job, whose end leads to a new
+    /// plan.
     fn begin_full_merge(
         &mut self,
         map: &StateMachine,
         view: ReplicaView,
         full: FullMerge,
     ) -> Option<TableJob> {
+        // Wait for the other merges. Also wait for a sweep that frees space, if the merge would take the space of the
+        // next flush.
         let delays_flush = full.output_bytes > self.budget_or_unlimited(map, view).free_beside_flush();
         if self.merges.is_running() || delays_flush && self.sweeps.will_free_space() {
             return None;
@@ -255,7 +290,7 @@ impl Tables {
         self.begin_merge(all, full.tombstones, full.output_bytes, record_bytes(all) - full.dropped_bytes)
     }
 
-    /// The tables of the next merge by size.
+    /// Returns the inputs of the next merge by size, or `None` if no tier is both due and fits on the disk.
     fn next_tier<'a>(&self, map: &'a StateMachine, view: ReplicaView) -> Option<&'a [Table]> {
         let tables = self.recorded_tables(map);
         let busy_through = self.merges.running.iter().map(|merge| merge.name.through).max().unwrap_or(0);
@@ -270,7 +305,8 @@ impl Tables {
         if due.is_none() && count >= most { fitting.next_back() } else { due }
     }
 
-    /// Begins a merge whose result has at most `bytes` on the disk, and `record_bytes` of records. `None`: there are no inputs.
+    /// Counts a merge of `inputs` as running, and returns its job, or `None` if there are no inputs. The output will
+    /// have at most `bytes` on the disk, and `record_bytes` of records.
     fn begin_merge(
         &mut self,
         inputs: &[Table],
@@ -284,7 +320,8 @@ impl Tables {
         Some(TableJob::Merge { inputs: inputs.to_vec(), recorded_index: recorded.index.0, tombstones })
     }
 
-    /// A merge of `inputs` has ended. `merged` takes their place in the map; `None`: it has failed.
+    /// Records the end of the merge of `inputs`. The output, `merged`, takes their place in the map. It is `None` if
+    /// the merge has failed.
     pub fn on_merged(&mut self, map: &mut StateMachine, inputs: Vec<Table>, merged: Option<Table>) {
         let through = inputs.last().map_or(0, |newest| newest.name().through);
         let merges = &mut self.merges;
@@ -320,7 +357,8 @@ impl Tables {
     }
 }
 
-/// Whether the first of these tables is worth a merge with the others. `is_crowded`: the map nears its most tables.
+/// Returns whether the oldest table of `tier` is worth merging with the newer tables. `is_crowded` tells whether the
+/// map is close to its limit on the number of tables.
 fn is_tier_due(tier: &[Table], is_crowded: bool) -> bool {
     let Some((oldest, newer)) = tier.split_first() else { return false };
     let own = oldest.unpacked_bytes();
@@ -331,17 +369,22 @@ fn is_tier_due(tier: &[Table], is_crowded: bool) -> bool {
             && (is_crowded || three_key_ranges_overlap(tier))
 }
 
-/// Whether some key lies within the key ranges of three of these tables. A touch changes only the expiries.
+/// Returns whether some key lies within three of the key ranges of `tables`, so that a read has to search several
+/// tables. The keys of TTLs count too, because a `touch` changes only those.
 fn three_key_ranges_overlap(tables: &[Table]) -> bool {
     [KeySpace::Pairs, KeySpace::Expiries].into_iter().any(|space| three_key_ranges_overlap_in(space, tables))
 }
 
+/// Returns whether three key ranges overlap within one key space. Each table has one range for its records, and one for
+/// its tombstones.
 fn three_key_ranges_overlap_in(space: KeySpace, tables: &[Table]) -> bool {
     let ranges: Vec<_> = tables
         .iter()
         .flat_map(|table| [space.records(), space.tombstones()].map(|part| table.key_range(part)))
         .flatten()
         .collect();
+
+    // If ranges have any key in common, then the first key of one of them is such a key.
     ranges
         .iter()
         .any(|(key, _)| ranges.iter().filter(|(first, last)| first <= key && key <= last).count() >= 3)

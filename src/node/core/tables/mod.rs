@@ -1,22 +1,54 @@
-//! The tables of a map that is larger than memory. [`Tables`] decides what becomes of them, without a clock or a disk: it is given
-//! the map, a [`ReplicaView`] and the results of jobs, and returns [`TableJob`]s.
+//! Manages the tables of a map that is larger than memory.
+//!
+//! Such a map is a log-structured merge tree. Its latest changes are in memory, in the *tree* (a memtable), and
+//! everything older is in *tables*, immutable sorted files. A table is named by the range of log indexes whose changes
+//! it holds. [`Tables`] decides when tables are written, merged and deleted. It has no clock and no disk: the replica
+//! passes in the map and a [`ReplicaView`], starts the returned [`TableJob`]s in the background, and reports their
+//! results.
+//!
+//! # The life of a table
+//!
+//! Suppose that a map has one table, for the indexes 1 to 1000, and that the entries 1001 to 1500 overwrite most of its
+//! pairs.
+//!
+//! 1. **Freeze.** At index 1500 the tree is full, so [`Tables::is_flush_due`] asks for a snapshot. [`Tables::freeze`]
+//!    sets the tree aside, and later writes go to a new tree.
+//! 2. **Flush.** The snapshot's job writes the frozen tree as the table 1001 to 1500, and then a short snapshot file
+//!    without pairs. [`Tables::on_flushed`] puts the table in the place of the frozen tree.
+//! 3. **Record.** The replica notes the snapshot in the write-ahead log. Once [`Tables::on_durable`] reports that note
+//!    as synced, the snapshot is *recorded*: a restart would begin from it. Only then may the new table be merged.
+//! 4. **Merge.** Most records of the old table are *superseded* by newer ones, so [`Tables::due_jobs`] returns a *full
+//!    merge*, a merge of all tables. The job writes the table 1 to 1500, and [`Tables::on_merged`] puts that table in
+//!    the place of the two inputs.
+//! 5. **Sweep.** The inputs are *retired*: the map has no use for them, but a reader may still hold them. A job called
+//!    a *sweep* unlinks their files, closes the files that no reader holds, and measures the disk. [`Tables::on_swept`]
+//!    receives the measurement.
+//!
+//! If merges fall behind, or a merge must free disk space first, [`Tables::flush_awaits_merges`] delays step 1. The
+//! tree then grows until [`Tables::apply_awaits_freeze`] pauses the applying of entries, which slows the writers.
+//!
+//! # Modules
+//!
+//! Each of these modules adds its methods to [`Tables`], or computes values for them:
 //!
 //! | module    | decides                                                          |
 //! |-----------|------------------------------------------------------------------|
 //! | `flushes` | when the tree is frozen, and which snapshot is recorded          |
 //! | `merges`  | which tables are merged, and when                                |
 //! | `sweeps`  | when replaced tables are unlinked and closed                     |
-//! | `plan`    | whether a merge of all tables is due, and what it frees          |
-//! | `budget`  | what the disk has space for                                      |
-//! | `space`   | when the disk is measured, and what waits for its space          |
-//! | `memory`  | what a map may take of its process                               |
-//! | `runs`    | what the run of a private map begins, and what it finishes       |
+//! | `plan`    | whether a full merge is due, and what it frees                   |
+//! | `budget`  | what fits on the disk                                            |
+//! | `space`   | when the disk is measured, and what waits for free space         |
+//! | `sizes`   | how the node's memory is divided                                 |
+//! | `memory`  | how several maps divide the memory of one process                |
+//! | `runs`    | which work a short-lived program begins and finishes             |
 //! | `scrub`   | which bytes are read next in search of damage                    |
-//! | `intake`  | how room is made for a leader's snapshot                         |
-//! | `repair`  | what follows from damage                                         |
+//! | `intake`  | how space is freed for a leader's snapshot                       |
+//! | `repair`  | what a node does about a damaged table                           |
 //! | `status`  | what operators and other members are told                        |
 //!
-//! [`jobs`] has the work that waits for the disk, and `threads` runs it.
+//! [`jobs`] and [`reads`] have the work that waits for the disk, and [`damage`] describes the damage that this work may
+//! find.
 
 pub mod budget;
 pub mod damage;
@@ -60,17 +92,18 @@ use crate::kv::StateMachine;
 /// The settings of a node's tables.
 #[derive(Clone, Copy, Debug)]
 pub struct TablesConfig {
-    /// The bounds, which may follow the node's memory from here on.
+    /// The size limits. If they follow the node's memory, [`Tables::set_memory_limit`] replaces them.
     pub sizes: TableSizeLimits,
-    /// The configured bound of the log. `None`: no snapshot is taken, so a map never moves to tables.
+    /// The log size in bytes at which a snapshot is due. `None` if the node takes no snapshots, so that a map in memory
+    /// never moves to tables.
     pub max_raft_state: Option<u64>,
-    /// The time in which the scrub reads all tables. `None`: there is no scrub.
+    /// The time in which the scrub, a background check for damage, reads all tables once. `None` turns the scrub off.
     pub scrub_period: Option<Duration>,
-    /// Whether a damaged map is replaced by a leader's.
+    /// Whether a leader may replace this node's map if a table is damaged.
     pub repair_enabled: bool,
 }
 
-/// What the rules for tables know of the rest of the replica, at the moment of a call.
+/// The facts about the rest of the replica that [`Tables`] needs, at the moment of a call.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplicaView {
     /// This node leads.
@@ -79,34 +112,36 @@ pub struct ReplicaView {
     pub is_sole_member: bool,
     /// Another member votes, and so has a copy of the map.
     pub has_other_voter: bool,
-    /// This node's highest protocol allows tables. That is enough for a sole member.
+    /// This node's own protocol version allows tables. A sole member needs no more than that to use them.
     pub protocol_allows_tables: bool,
-    /// The cluster version allows tables, for good.
+    /// The cluster version allows tables, and can no longer be lowered.
     pub cluster_allows_tables: bool,
-    /// A snapshot is being written, or waits for that.
+    /// A snapshot is being written, or has been taken and waits to be written.
     pub is_writing_snapshot: bool,
-    /// A member is being sent a stream from these tables, or has received one and is still behind.
+    /// Another member is receiving a stream of records from this node's tables, or is still behind after such a stream.
     pub is_streaming: bool,
-    /// The same for a file with all pairs, after which only the log can follow.
+    /// Another member is receiving a snapshot file with all pairs, or still needs the log that follows such a file.
     pub is_sending_file: bool,
-    /// A quorum without this node has committed entries beyond its log, and so has all that its tables hold.
+    /// A quorum without this node has committed entries beyond this node's log. That quorum therefore has everything
+    /// that this node's tables hold.
     pub is_outrun: bool,
-    /// The disk lacks room for more log, or for a snapshot.
+    /// The disk has no space for more log, or for a snapshot.
     pub is_disk_full: bool,
     /// The bytes of the log's and the snapshot's files.
     pub log_file_bytes: u64,
 }
 
-/// What a replica knows of its tables, besides the map's layers.
+/// The state from which a replica decides what happens to its tables. The tables themselves belong to the map.
 #[derive(Debug)]
 pub struct Tables {
     config: TablesConfig,
-    /// The configured sizes, within what the process and the disk allow.
+    /// The size limits in effect: the configured limits, lowered to what the process and the disk allow.
     sizes: TableSizeLimits,
+    /// The part of the process's memory and file descriptors that this map may use.
     process_share: ProcessShare,
-    /// The memory that the sizes were last derived from.
+    /// The memory limit in bytes from which the configured sizes were last derived.
     memory: Option<u64>,
-    /// Whether the directory has had tables since the start.
+    /// Whether the data directory has had any table since the node started.
     has_files: bool,
     snapshots: Snapshots,
     merges: Merges,
@@ -120,7 +155,7 @@ pub struct Tables {
 }
 
 impl Tables {
-    /// `map` is at the recorded snapshot.
+    /// Creates the state for a starting node. `map` must be at the snapshot from which the node starts.
     pub fn new(config: TablesConfig, map: &StateMachine) -> Self {
         let mut tables = Self {
             config,
@@ -138,45 +173,52 @@ impl Tables {
             repair: Repair::default(),
             counters: Counters::default(),
         };
+
+        // An earlier run has deleted the tables to make space for the leader's map, and this run still awaits that map.
         if map.tables().iter().any(Table::lacks_file) {
             sometimes!("a member started without the tables that it had dropped");
             tables.on_tables_dropped(map);
             tables.sweeps.request();
         }
+
         tables
     }
 
-    /// The current bounds.
+    /// Returns the size limits in effect.
     pub fn sizes(&self) -> &TableSizeLimits {
         &self.sizes
     }
 
+    /// Recomputes the size limits in effect, after the configured limits, the process share or the disk has changed.
     fn update_sizes(&mut self) {
         let sizes = self.config.sizes.within_process(self.process_share);
-        // A read-only map writes nothing to its disk.
+
+        // A map without merges is read-only. It writes nothing, so the disk does not limit its sizes.
         self.sizes = match self.disk.capacity {
             Some(capacity) if sizes.merges_enabled => sizes.within_disk(capacity),
             _ => sizes,
         };
     }
 
-    /// Follows the node's memory limit.
+    /// Derives new size limits from the node's `memory` in bytes, unless the limits are fixed or the memory is unknown.
     pub fn set_memory_limit(&mut self, memory: Option<u64>) {
         let before = self.config.sizes;
         if !before.follows_memory || memory.is_none() || memory == self.memory {
             return;
         }
+
         self.memory = memory;
         self.config.sizes =
             TableSizeLimits { readers: before.readers, ..TableSizeLimits::for_memory(memory) };
         self.update_sizes();
+
         // A sweep resizes the block cache.
         if self.has_files && self.config.sizes != before {
             self.sweeps.request();
         }
     }
 
-    /// Lets one tick pass, and returns the scrub's step if one is due.
+    /// Advances the timers by one tick. Returns the next job of the scrub, if that job is due.
     pub fn tick(&mut self, now: Duration, map: &StateMachine, view: ReplicaView) -> Option<TableJob> {
         self.count_merge_wait(now, map, view);
         self.merges.tick();
@@ -186,23 +228,26 @@ impl Tables {
         step
     }
 
-    /// Whether a failed merge counts ticks, so that the node may not sleep.
+    /// Returns whether a failed merge waits for its retry. The pause is counted in ticks, so the node must keep
+    /// ticking.
     pub fn has_retry_pending(&self) -> bool {
         self.merges.has_retry_pending()
     }
 
-    /// The ticks until a sweep or a step of the scrub may be due. `None`: none is, before the next input.
+    /// Returns the ticks until a sweep or a step of the scrub may be due, or `None` if only an input can make either
+    /// due.
     pub fn ticks_until_due(&self, map: &StateMachine) -> Option<u32> {
         self.sweeps.ticks_until_due().into_iter().chain(self.ticks_until_scrub_step(map)).min()
     }
 
-    /// Whether [`due_jobs`](Self::due_jobs) can return any. For a map in memory it seldom can.
+    /// Returns whether [`due_jobs`](Self::due_jobs) may return any job. This cheap check is almost always false for a
+    /// map in memory.
     #[inline]
     pub fn needs_maintenance(&self) -> bool {
         self.has_files || self.sweeps.is_requested()
     }
 
-    /// The sweep and the merges to start now.
+    /// Returns the sweep and the merges that are due, and counts them as running. The caller must start them.
     pub fn due_jobs(&mut self, map: &StateMachine, view: ReplicaView) -> Vec<TableJob> {
         let mut jobs = Vec::from_iter(self.next_sweep());
         jobs.extend(self.next_merges(map, view));
@@ -210,22 +255,23 @@ impl Tables {
     }
 }
 
-/// The bytes of these tables' files.
+/// Returns the total size of the files of `tables`.
 pub fn file_bytes(tables: &[Table]) -> u64 {
     tables.iter().map(Table::file_bytes).sum()
 }
 
-/// The bytes that these tables' files would have without compression. A merge may pack worse than its inputs, so its room is reckoned by this.
+/// Returns the size that the files of `tables` would have without compression. The output of a merge may compress worse
+/// than its inputs, so disk space for a merge is reserved by this size.
 fn unpacked_bytes(tables: &[Table]) -> u64 {
     tables.iter().map(Table::unpacked_bytes).sum()
 }
 
-/// The bytes of these tables' records, without compression.
+/// Returns the uncompressed size of the records in `tables`, without the tables' indexes.
 fn record_bytes(tables: &[Table]) -> u64 {
     tables.iter().map(Table::record_bytes).sum()
 }
 
-/// The memory of the tree and the frozen tree.
+/// Returns the memory that the active tree and the frozen tree take together.
 fn tree_bytes(map: &StateMachine) -> u64 {
     map.active_tree_memory_bytes() + map.frozen().map_or(0, |frozen| frozen.memory_bytes())
 }

@@ -1,65 +1,82 @@
-//! The plan for a full merge: whether it is due, which tombstones it keeps, what it writes and what it frees.
+//! Plans a *full merge*, a merge of all tables: whether it is due, which tombstones it keeps, what it writes and what
+//! it frees.
 //!
-//! Whatever waits for a full merge, or counts on its gain, asks this one plan. A merge that is due drops at least half of
-//! the records that made it due, so none can repeat for ever.
+//! The records in the tables are either *live*, and part of the map, or *superseded*: overwritten pairs, deleted pairs,
+//! and the tombstones that mark the deletes. A full merge is due when the superseded records exceed a *tolerated* size,
+//! which depends on the [`Urgency`]. The merge drops them, but may keep tombstones, because a member that was away can
+//! be sent only the changes as long as its leader still has every tombstone since that member left.
+//!
+//! For example, take 100 MB of live records and 60 MB of superseded ones, of which 10 MB are tombstones. Usually about
+//! 50 MB are tolerated, so a merge is due. The tombstones are less than half of the tolerated size, and are kept. The
+//! merge writes 110 MB, and frees 50 MB.
+//!
+//! Everything that waits for a full merge, or counts on its gain, uses [`DiskBudget::plan_full_merge`]. A merge that is
+//! due drops at least half of the records that made it due, so merges cannot repeat for ever.
 
 use raftmap_storage::table::{KeySpace, Table, TombstonePolicy};
 
 use super::budget::DiskBudget;
 use super::{ReplicaView, file_bytes, record_bytes, unpacked_bytes};
 
-/// Superseded records may take one part in this many of the live ones. Without tombstones, a merge then writes two bytes for each
-/// that it frees.
+/// Superseded records are usually tolerated up to one part in this many of the live records. Without kept tombstones, a
+/// merge then writes two bytes for each byte that it frees.
 const USUAL_SUPERSEDED_DIVISOR: u64 = 2;
-/// The same on a low disk, where space is worth up to sixteen bytes written for each that is freed.
+/// On a disk that is low on space, superseded records are tolerated up to one part in this many of the live records.
+/// There it is worth writing sixteen bytes to free one.
 const LOW_DISK_SUPERSEDED_DIVISOR: u64 = 16;
-/// Kept tombstones stay below this fraction of the tolerated records, so that the next merge is not due at once.
+/// Kept tombstones may take one part in this many of the tolerated size, so that the next merge is not due at once.
 const KEPT_TOMBSTONES_DIVISOR: u64 = 2;
-/// The indexes of a merge's output are only roughly in proportion to those of its inputs. One part in this many of the records is
-/// added for the difference, which is about what the indexes of usual keys take altogether.
+/// The estimate of a merge's output has a margin of one part in this many of its records, because the output's indexes
+/// are only roughly in proportion to those of the inputs. The margin is about the whole size of the indexes for usual
+/// keys.
 const OUTPUT_ERROR_DIVISOR: u64 = 64;
 
-/// What the tables of a snapshot hold. Sizes are bytes of records, without compression, unless a field says otherwise.
+/// The sizes of what a set of tables holds. They are bytes of uncompressed records, unless a field says otherwise.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Contents {
+    /// All records, live and superseded.
     records: u64,
     /// The records that a full merge drops if it keeps no tombstone: overwritten pairs, deleted pairs and tombstones.
     pub(super) superseded: u64,
+    /// The tombstones in all tables.
     tombstones: u64,
-    /// The tombstones in the oldest table.
+    /// The tombstones in the oldest table, which have outlived an earlier merge.
     old_tombstones: u64,
-    /// The size of the files.
+    /// The size of the files on the disk.
     files: u64,
-    /// The size that the files would have without compression.
+    /// The size that the files would have without compression: the records and the indexes.
     unpacked: u64,
 }
 
 /// Why a full merge is considered. The greater the urgency, the smaller the gain for which the merge is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Urgency {
-    /// The tables are kept in proportion to the map. Superseded records of `slack_bytes` are never worth a merge.
+    /// The merge keeps the tables in proportion to the map. `slack_bytes` more are tolerated, so that a small map is
+    /// not merged all the time.
     Usual { slack_bytes: u64 },
-    /// The disk is low, or a write does not fit.
+    /// The disk is low on space, or a write does not fit.
     LowDisk,
-    /// A compaction or a leader's snapshot waits for all the space that can be had.
+    /// A requested compaction or a leader's snapshot waits for all the space that a merge can free.
     Requested,
 }
 
 /// A planned merge of all tables.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FullMerge {
+    /// Whether enough records are superseded for the merge to be worth its cost.
     pub(super) is_due: bool,
+    /// Which tombstones the merge keeps.
     pub(super) tombstones: TombstonePolicy,
     /// The fewest bytes of records that the merge drops.
     pub(super) dropped_bytes: u64,
-    /// The size of its output, if none of that can be compressed.
+    /// The size of the output file, if nothing in it can be compressed.
     pub(super) output_bytes: u64,
     /// Whether the output fits into the free space of the budget that the plan was made for.
     pub(super) fits: bool,
 }
 
 impl Contents {
-    /// The contents of `tables`, of whose records `live_bytes` make up the map.
+    /// Sums up `tables`, of whose records `live_bytes` are live.
     pub(super) fn of(tables: &[Table], live_bytes: u64) -> Self {
         let records = record_bytes(tables);
         let tombstones = tables.iter().map(tombstone_bytes).sum();
@@ -76,19 +93,20 @@ impl Contents {
         }
     }
 
-    /// The size of the files of a table that has `record_bytes` of these records, without compression.
+    /// Estimates the uncompressed file size of a table that keeps `record_bytes` of these records.
     pub(super) fn output_bytes(self, record_bytes: u64) -> u64 {
+        // Assume that the indexes shrink in the same proportion as the records.
         let indexes = self.unpacked.saturating_sub(self.records);
         let kept_indexes = share_of(indexes, record_bytes, self.records);
         record_bytes + kept_indexes + record_bytes / OUTPUT_ERROR_DIVISOR
     }
 
-    /// An estimate of the disk space that `record_bytes` of these records take now, with compression.
+    /// Estimates the disk space that `record_bytes` of these records take in the existing, compressed files.
     pub(super) fn file_bytes_of(self, record_bytes: u64) -> u64 {
         share_of(record_bytes, self.files, self.unpacked)
     }
 
-    /// The most bytes of tombstones that a full merge keeps.
+    /// Returns the most bytes of tombstones that a full merge keeps under the given policy.
     fn kept_bytes(self, tombstones: TombstonePolicy) -> u64 {
         let kept = match tombstones {
             TombstonePolicy::KeepAll => self.tombstones,
@@ -98,7 +116,7 @@ impl Contents {
         kept.min(self.superseded)
     }
 
-    /// The superseded bytes beyond which a full merge is due.
+    /// Returns the size of superseded records beyond which a full merge is due.
     fn tolerated_bytes(self, urgency: Urgency) -> u64 {
         let live = self.records - self.superseded;
         match urgency {
@@ -108,7 +126,7 @@ impl Contents {
         }
     }
 
-    /// The tombstones to keep. A member that was away can be sent changes only while its leader has every tombstone since it left.
+    /// Chooses the tombstones that a full merge keeps for members that lag.
     fn tombstones_to_keep(self, urgency: Urgency, view: ReplicaView) -> TombstonePolicy {
         if view.is_sole_member || urgency == Urgency::Requested {
             return TombstonePolicy::DropAll;
@@ -133,7 +151,7 @@ impl Contents {
 }
 
 impl DiskBudget {
-    /// Plans a merge of all tables, which hold `contents`.
+    /// Plans a merge of all tables, which hold `contents`, on the disk that this budget describes.
     pub(super) fn plan_full_merge(
         self,
         contents: Contents,
@@ -156,11 +174,12 @@ impl DiskBudget {
     }
 }
 
-/// `bytes` times `part` / `whole`, and at most `bytes`.
+/// Returns `bytes * part / whole`, but at most `bytes`.
 fn share_of(bytes: u64, part: u64, whole: u64) -> u64 {
     (u128::from(bytes) * u128::from(part.min(whole)) / u128::from(whole.max(1))) as u64
 }
 
+/// Returns the uncompressed size of all tombstones in `table`.
 fn tombstone_bytes(table: &Table) -> u64 {
     KeySpace::ALL.into_iter().map(|space| table.record_bytes_of(space.tombstones())).sum()
 }

@@ -1,5 +1,11 @@
-//! A job's reads of tables. It first announces the blocks of all its reads to the operating system, so that the disk fetches them
-//! together, and then waits for each.
+//! Serves reads that need the disk, in batches.
+//!
+//! The replica answers a query itself only if the blocks are cached. It collects the other queries in a [`ReadBatch`],
+//! which a background thread runs in two passes:
+//!
+//! 1. The first pass *announces* the block of each query: it tells the operating system to start reading the block,
+//!    without waiting. The disk thus fetches all blocks concurrently.
+//! 2. The second pass repeats each unanswered query, and waits for its block.
 
 use bytes::Bytes;
 use raftmap_storage::table::{DiskWaitPolicy, TableError};
@@ -8,14 +14,15 @@ use crate::clerk::machine::LentMap;
 use crate::kv::{ReadResult, StateMachine};
 use crate::wire::client::{Query, ResponseBody};
 
-/// A job skips its remaining reads once its answers have this many bytes.
+/// The total size of answers at which a job leaves its remaining queries to a later job. This bounds the job's memory.
 const ANSWER_BYTES_PER_JOB_MAX: usize = 1 << 20;
-/// A read of more pairs would hold up the others of its job.
+/// The most pairs that a query may examine if it shares a job. A longer query would hold up the other queries.
 const PAIRS_PER_SHARED_READ_MAX: usize = 8;
 
-/// Queries that the block cache could not serve, and the state to read.
+/// Queries that the block cache could not serve, and the map to read.
 #[derive(Debug)]
 pub struct ReadBatch {
+    /// A clone of the map whose reads may wait for the disk.
     pub(in crate::node) state: LentMap,
     pub(in crate::node) queries: Vec<Query>,
 }
@@ -23,13 +30,14 @@ pub struct ReadBatch {
 /// What became of one query of a [`ReadBatch`].
 #[derive(Debug)]
 pub enum ReadOutcome {
-    /// `None`: the read snapshot is not held.
+    /// The query was run. The response is `None` if the clone of the map cannot answer it, as when the query names a
+    /// read snapshot that is not held.
     Served(ReadResult<Option<ResponseBody>>),
-    /// It is left to a later job.
+    /// The query was not run, because the job's answers had become too large. A later job must run it.
     Skipped(Query),
 }
 
-/// Whether the query is short, and needs nothing but the map.
+/// Returns whether `query` may share a job with other queries: it is short, and needs nothing but the map.
 pub fn may_share_job(query: &Query) -> bool {
     match query {
         Query::Get { .. } => true,
@@ -43,7 +51,7 @@ pub fn may_share_job(query: &Query) -> bool {
 }
 
 impl ReadBatch {
-    /// Whether it reads a page of pairs.
+    /// Returns whether any query of the batch scans a range of keys.
     pub fn is_scan(&self) -> bool {
         self.queries.iter().any(|query| match query {
             Query::Snapshot(request) => request.keys_and_scan().1.is_some(),
@@ -52,7 +60,10 @@ impl ReadBatch {
         })
     }
 
-    /// The outcome of each query, in order. The first that needs the disk is always served. `read_ahead` gets the keys that could not be announced.
+    /// Runs the queries, and returns their outcomes in order. The first query that must wait for the disk is never
+    /// skipped.
+    ///
+    /// `read_ahead` is given the keys whose blocks could not be announced, and may load those blocks in another way.
     pub fn run(mut self, read_ahead: impl FnOnce(&StateMachine, Vec<Bytes>)) -> Vec<ReadOutcome> {
         let mut room = ANSWER_BYTES_PER_JOB_MAX;
         let mut answers = vec![None; self.queries.len()];
@@ -73,10 +84,12 @@ impl ReadBatch {
         outcomes
     }
 
-    /// Answers what needs no wait, and announces the blocks of the rest. Returns the keys for which that was not possible.
+    /// Runs the first pass: fills in the `answers` that need no wait, and announces the blocks of the other queries.
+    /// Returns the keys whose blocks could not be announced.
     fn announce(&mut self, answers: &mut [Option<ResponseBody>], room: &mut usize) -> Vec<Bytes> {
         let mut unannounced = Vec::new();
         self.state.map.set_disk_wait_policy(DiskWaitPolicy::Announcing);
+
         for (query, answer) in self.queries.iter().zip(answers) {
             if *room == 0 {
                 break;
@@ -84,16 +97,17 @@ impl ReadBatch {
             match (serve(&self.state, query, room), query) {
                 (Ok(served), _) => *answer = served,
                 (Err(TableError::NotCached), Query::Get { key }) => unannounced.push(key.clone()),
-                // The read that waits finds any error again.
+                // The second pass repeats the query, and reports any real error.
                 (Err(_), _) => {}
             }
         }
+
         self.state.map.set_disk_wait_policy(DiskWaitPolicy::Blocking);
         unannounced
     }
 }
 
-/// Takes the answer's bytes from `room`.
+/// Runs one query, and subtracts the size of its answer from the bytes that the job has left.
 fn serve(state: &LentMap, query: &Query, room: &mut usize) -> ReadResult<Option<ResponseBody>> {
     let answer = state.serve_query(query, Default::default)?;
     *room = room.saturating_sub(match &answer {
@@ -104,7 +118,8 @@ fn serve(state: &LentMap, query: &Query, room: &mut usize) -> ReadResult<Option<
     Ok(answer)
 }
 
-/// Announces the blocks that writes of these keys will read. Returns the keys for which that was not possible.
+/// Announces the blocks that writes to `keys` will read when they look up the old values. Returns the keys whose blocks
+/// could not be announced.
 pub fn announce_lookups(map: &StateMachine, mut keys: Vec<Bytes>) -> Vec<Bytes> {
     let mut map = map.without_sessions();
     map.set_disk_wait_policy(DiskWaitPolicy::Announcing);

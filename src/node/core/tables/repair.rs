@@ -1,16 +1,23 @@
-//! What follows from a damaged table.
+//! Decides what a node does about a damaged table.
 //!
-//! Tables are derived from the log, and the log, the term and the vote are intact. So a member goes on voting and appending, but
-//! *awaits repair*: it applies nothing, serves nothing, merges nothing, and transfers leadership. It reports its applied index, and
-//! a healthy leader [sends](crate::node::core::transfers) a whole snapshot beyond that. The snapshot replaces the map and keeps the log
-//! after it, and the next sweep unlinks the old tables.
+//! Tables are derived from the log, so the log, the term and the vote are intact. A member of a cluster therefore keeps
+//! voting and appending, and is repaired in place:
 //!
-//! The applied index must stand still meanwhile: a snapshot below it would take back what readers have seen, and the log
-//! between the two may be gone.
+//! 1. The member *awaits repair*: it stops applying entries, serving clients and merging, and gives up any leadership.
+//! 2. It reports its applied index, and a healthy leader [sends](crate::node::core::transfers) a snapshot of the whole
+//!    map beyond that index.
+//! 3. The snapshot replaces the map, and the log after the snapshot is kept. The next sweep, the job that deletes
+//!    replaced tables, unlinks the old files.
 //!
-//! A member that is [too full to merge](super::intake) awaits the whole map in the same way.
+//! The applied index must not advance meanwhile. Otherwise the snapshot could arrive below that index, and would take
+//! back what readers have seen, while the log between the two indexes may be gone.
 //!
-//! A node without another voter goes on until it needs the lost bytes, and then stops.
+//! The cause may also be temporary, such as an outage of the storage network. So the damaged block is read again from
+//! time to time (a *recheck*), and the damage is cleared if the block is intact. A block that then fails again has
+//! *relapsed*.
+//!
+//! A member that is [too full to merge](super::intake) awaits repair in the same way. A node that cannot be repaired,
+//! such as a sole voter, keeps running until it needs the lost bytes, and then stops.
 
 use std::time::Duration;
 
@@ -22,7 +29,7 @@ use crate::kv::StateMachine;
 
 /// The shortest pause before a damaged block is read again.
 const RECHECK_BACKOFF_MIN: Duration = Duration::from_secs(1);
-/// The longest, unless the block has relapsed.
+/// The longest pause before a damaged block is read again, unless the block has relapsed.
 const RECHECK_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Damage to one of the map's tables.
@@ -36,23 +43,27 @@ pub(super) struct KnownDamage {
     pub(super) is_dropped: bool,
 }
 
+/// The known damage of the map's tables, and the state of its repair.
 #[derive(Debug, Default)]
 pub(super) struct Repair {
     /// The first damage that was found in a table which the map still has.
     damage: Option<KnownDamage>,
+    /// Whether the node awaits repair.
     is_awaited: bool,
-    /// How often that block was read again in vain.
+    /// How often damage was reported again since `damage` was found, usually by a failed recheck.
     rechecks: u32,
-    /// The block that was last found intact again, and how often it was.
+    /// The block that a recheck has last found intact, and how often that has happened to this block.
     relapses: Option<(TableFileOffset, u32)>,
 }
 
 impl Repair {
+    /// Replaces the known damage, and restarts the pauses between rechecks.
     pub(super) fn set_damage(&mut self, damage: Option<KnownDamage>) {
         self.damage = damage;
         self.rechecks = 0;
     }
 
+    /// Returns how often `block` has been found intact after it was damaged.
     fn relapses_at(&self, block: TableFileOffset) -> u32 {
         match self.relapses {
             Some((location, count)) if location == block => count,
@@ -60,8 +71,11 @@ impl Repair {
         }
     }
 
-    /// The time between two reads of the damaged block: it may be the path to the disk that has failed, on all members at once.
-    /// After each relapse a repair gets twice as long to finish. `None`: no read can clear the damage.
+    /// Returns the pause before the damaged block is read again. Returns `None` if there is no damage, or if a file is
+    /// missing, which no read can clear.
+    ///
+    /// Rechecks matter because the path to the disk may fail on all members at once, and then no leader could send a
+    /// repair.
     pub(super) fn recheck_backoff(&self) -> Option<Duration> {
         let KnownDamage { damage, .. } = self.damage.as_ref().filter(|known| !known.damage.is_missing)?;
         let doubled = |times: u32| RECHECK_BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(times));
@@ -69,11 +83,12 @@ impl Repair {
         Some(usual.max(doubled(self.relapses_at(damage.location))))
     }
 
-    /// The damaged block was read again, and is intact. Returns whether that clears the damage.
+    /// Records that a recheck has found the damaged block intact. Returns whether that has cleared the damage.
     pub(super) fn on_block_intact(&mut self) -> bool {
         let Some(KnownDamage { damage, .. }) = self.damage.take_if(|known| !known.damage.is_missing) else {
             return false;
         };
+
         sometimes!("a damaged block could be read again");
         tracing::warn!(damage = damage.description, "the table can be read again; check the disk");
         self.relapses = Some((damage.location, self.relapses_at(damage.location).saturating_add(1)));
@@ -82,7 +97,7 @@ impl Repair {
 }
 
 impl Tables {
-    /// What is known to be damaged in the map's tables.
+    /// Returns the known damage of the map's tables. Tables that were dropped on purpose count as missing.
     pub fn damage(&self) -> Option<&TableDamage> {
         self.repair.damage.as_ref().map(|known| &known.damage)
     }
@@ -92,28 +107,29 @@ impl Tables {
         self.repair.damage.as_ref().is_some_and(|known| known.is_dropped)
     }
 
-    /// Whether a table is damaged, and was not dropped for its space.
+    /// Returns whether a table is damaged. Tables that were dropped on purpose do not count.
     pub fn is_damaged(&self) -> bool {
         self.damage().is_some() && !self.has_dropped_tables()
     }
 
-    /// Whether the node serves nothing and applies nothing until a leader has replaced its map.
+    /// Returns whether the node serves nothing and applies nothing until a leader has replaced its map.
     #[inline]
     pub fn awaits_repair(&self) -> bool {
         self.repair.is_awaited
     }
 
-    /// Whether a leader can learn of the damage: below cluster version 4 it may take no reports of tables.
+    /// Returns whether this node may ask a leader for a repair. Below cluster version 4, the leader may not understand
+    /// the report that carries the request.
     fn can_report_damage(&self, view: ReplicaView) -> bool {
         self.config.repair_enabled && view.cluster_allows_tables
     }
 
-    /// Whether a leader can replace this member's map.
+    /// Returns whether a leader can replace this member's map.
     pub fn can_be_repaired(&self, view: ReplicaView) -> bool {
         self.can_report_damage(view) && view.has_other_voter
     }
 
-    /// The damage, and what follows from it.
+    /// Returns a message for the operator that describes the damage and its remedy, or `None` if there is no damage.
     pub fn damage_message(&self, view: ReplicaView) -> Option<String> {
         let damage = self.damage()?;
         let remedy = match (view.has_other_voter, self.can_report_damage(view)) {
@@ -127,18 +143,24 @@ impl Tables {
             (true, false) => "repair is turned off: keep the directory, and replace this member",
             (false, _) => "keep the directory, and restore the map from a backup",
         };
+
         Some(format!("{}; {remedy}", damage.description))
     }
 
-    /// A job or a read has met damage. Returns whether the map has that table.
+    /// Records damage that a job or a read has found. Returns `false`, and ignores the damage, if the table has already
+    /// been replaced in the map.
     pub fn on_damage(&mut self, map: &StateMachine, view: ReplicaView, damage: TableDamage) -> bool {
         let Some(table) = map.tables().iter().find(|table| damage.is_in_table(table.name())) else {
             return false;
         };
+
+        // Only the first damage is kept, because a repair replaces all tables. Further reports lengthen the pause
+        // between rechecks.
         if self.repair.damage.is_some() {
             self.repair.rechecks = self.repair.rechecks.saturating_add(1);
             return true;
         }
+
         self.counters.damage_found += 1;
         self.scrub.suspect(TableFileOffset { table: table.name(), ..damage.location });
         self.repair.set_damage(Some(KnownDamage { table: table.clone(), damage, is_dropped: false }));
@@ -146,8 +168,11 @@ impl Tables {
         true
     }
 
-    /// Forgets the damage of a table that was replaced, and follows the configuration. Returns whether
-    /// [`awaits_repair`](Self::awaits_repair) has changed, which it does only here.
+    /// Decides anew whether the node [awaits repair](Self::awaits_repair), and returns whether that has changed. No
+    /// other method changes that state.
+    ///
+    /// `others_have_room` tells whether the other voters are a quorum that has the disk space to go on without this
+    /// member.
     pub fn update_repair(
         &mut self,
         map: &StateMachine,

@@ -1,8 +1,15 @@
-//! The scrub: reads every table once in a period, in small steps, so that damage does not wait for the read that needs its block.
+//! The *scrub* reads all tables in the background, so that damage is found before a client needs the damaged block.
 //!
-//! A *pass* takes the tables that were there when it began, oldest first. It skips those that are replaced meanwhile: a merge
-//! has read them, and its result is new. The pause after a step is the step's share of the period. A job holds its table for one
-//! step. The position is stored after each step, and a start takes its first one early, so restarts lose nothing.
+//! A *pass* reads the tables that existed when it began, oldest first, and should take one *period*, by default a week.
+//! It skips tables that are replaced meanwhile, because a merge has just read them, and the merge's output is new.
+//!
+//! A pass consists of small *steps*. Each step is one job, so the scrub never holds a table for long. The pause after a
+//! step is that step's part of the period: a step that reads a thousandth of all bytes is followed by a thousandth of
+//! the period. The position, called the *mark*, is stored after each step, and the first step after a start comes
+//! early, so the scrub makes progress even if the node restarts often.
+//!
+//! A block in which any read has found damage becomes the *suspect*. The pass then waits, and the steps *recheck* the
+//! suspect instead, until it is intact again or its table is replaced.
 
 use std::time::Duration;
 
@@ -15,65 +22,75 @@ use crate::config::duration_to_ticks;
 use crate::kv::StateMachine;
 use crate::node::core::stop::chain;
 
-/// The first step of a run, and a step that has failed, wait for this fraction of the period: a minute of a week.
+/// The first step after a start waits for one part in this many of the period, which is a minute of a week. So does the
+/// step after a recheck or a failed step.
 const FIRST_SCRUB_STEP_PERIOD_DIVISOR: u32 = 10_000;
 
-/// How far the scrub has come. All but the period is zero for a map without tables.
+/// The progress of the scrub. For a map without tables, everything but the period is zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScrubProgress {
-    /// The bytes of the current pass that were read.
+    /// The bytes that the current pass has read.
     pub done_bytes: u64,
-    /// The bytes of that pass.
+    /// The bytes that the current pass reads in all.
     pub total_bytes: u64,
-    /// The time that a pass is to take.
+    /// The time that a pass should take.
     pub period: Duration,
-    /// The time since a pass has ended, or else since this run has had tables.
+    /// The time since the last pass ended. Before that, the time for which the node has been running with tables.
     pub age: Duration,
 }
 
 /// What a step of the scrub has changed about the map's damage.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ScrubFinding {
-    /// The step has met damage.
+    /// The step has found damage.
     Damage(TableDamage),
     /// The damaged block can be read again.
     Healed,
 }
 
+/// The state of the scrub.
 #[derive(Debug, Default)]
 pub(super) struct Scrub {
+    /// The position of the pass, and the suspect.
     mark: ScrubResumeMark,
-    /// The mark has yet to be stored.
+    /// Whether the mark has changed since it was last stored.
     is_mark_dirty: bool,
     /// The time of the latest tick.
     now: Duration,
-    /// `None` while the map has no tables.
+    /// The times from which the next step is scheduled. `None` while the map has no tables.
     timing: Option<ScrubTiming>,
+    /// The step whose job is running, if any.
     running_step: Option<ScrubStep>,
-    /// An earlier run has left a suspect, which this one has yet to read.
+    /// Whether the stored mark had a suspect when the node started, and no step has rechecked that block yet.
     must_recheck_suspect: bool,
 }
 
+/// The times of the latest pass and the latest step. Both start at the first tick with tables.
 #[derive(Clone, Copy, Debug)]
 struct ScrubTiming {
     /// When the latest pass ended.
     pass_ended_at: Duration,
     /// When the latest step began.
     step_started_at: Duration,
-    /// What it has read; `None`: nothing.
+    /// The bytes that the latest step has read for the pass. `None` if that step is running, has failed, or was a
+    /// recheck.
     bytes: Option<u64>,
 }
 
+/// One read of the scrub.
 #[derive(Clone, Copy, Debug)]
 struct ScrubStep {
+    /// The first byte to read.
     from: TableFileOffset,
+    /// The number of bytes to read.
     bytes: u64,
-    /// It reads the suspect, and is no part of the pass.
+    /// Whether the step rechecks the suspect, and is not part of the pass.
     is_recheck: bool,
 }
 
 impl ScrubResumeMark {
-    /// Where the pass goes on in this table. `None`: it has read the table, or does not take it.
+    /// Returns the offset at which the pass continues in `table`. Returns `None` if the pass has finished that table,
+    /// or if the table is newer than the pass.
     fn resume_offset_in(&self, table: &Table) -> Option<u64> {
         let TableFileOffset { table: current, offset } = self.next;
         match table.name() {
@@ -82,16 +99,19 @@ impl ScrubResumeMark {
         }
     }
 
+    /// Returns the table and the offset that the pass reads next, or `None` if the pass is complete.
     fn next_position_in<'a>(&self, tables: &'a [Table]) -> Option<(&'a Table, u64)> {
         tables.iter().find_map(|table| Some((table, self.resume_offset_in(table)?)))
     }
 }
 
 impl Scrub {
-    /// Has the next step, and a restart, look at this block first.
+    /// Makes `block` the suspect, which the next step reads first, even after a restart.
     pub(super) fn suspect(&mut self, block: TableFileOffset) {
         self.mark.suspect = Some(block);
         self.is_mark_dirty = true;
+
+        // The pause before the recheck counts from this moment.
         if let Some(timing) = &mut self.timing {
             timing.step_started_at = self.now;
         }
@@ -99,7 +119,8 @@ impl Scrub {
 }
 
 impl Tables {
-    /// Goes on where the scrub of an earlier run has stopped. `read_mark` is called only if the map has tables.
+    /// Continues the scrub from the mark that was stored before the node restarted. `read_mark` is called only if the
+    /// map has tables.
     pub fn resume_scrub(&mut self, map: &StateMachine, read_mark: impl FnOnce() -> ScrubResumeMark) {
         if map.has_tables() {
             self.scrub.mark = read_mark();
@@ -107,12 +128,12 @@ impl Tables {
         }
     }
 
-    /// The scrub's position, if it is to be stored.
+    /// Returns the mark if it has changed since the last call. The caller stores the mark.
     pub fn take_scrub_mark(&mut self) -> Option<ScrubResumeMark> {
         std::mem::take(&mut self.scrub.is_mark_dirty).then_some(self.scrub.mark)
     }
 
-    /// How far the scrub has come.
+    /// Returns the progress of the scrub, for metrics.
     pub fn scrub_progress(&self, map: &StateMachine) -> ScrubProgress {
         let Scrub { mark, now, timing, .. } = &self.scrub;
         let mut progress = ScrubProgress {
@@ -120,9 +141,12 @@ impl Tables {
             age: timing.map_or(Duration::ZERO, |timing| now.saturating_sub(timing.pass_ended_at)),
             ..ScrubProgress::default()
         };
+
+        // Between two passes, report the size of the next pass.
         if mark.through_index == 0 {
             return ScrubProgress { total_bytes: file_bytes(map.tables()), ..progress };
         }
+
         for table in map.tables().iter().filter(|table| table.name().through <= mark.through_index) {
             progress.total_bytes += table.file_bytes();
             progress.done_bytes += mark.resume_offset_in(table).unwrap_or(table.file_bytes());
@@ -130,7 +154,8 @@ impl Tables {
         progress
     }
 
-    /// When the next step is due. `None`: none is, before the next input.
+    /// Returns the time at which the next step is due. Returns `None` if only an input can make a step due, as while a
+    /// step is running.
     fn next_scrub_time(&self, map: &StateMachine) -> Option<Duration> {
         if self.scrub.running_step.is_some() || map.tables().is_empty() {
             return None;
@@ -148,32 +173,37 @@ impl Tables {
         Some(step_started_at.saturating_add(pause))
     }
 
-    /// Ticks until the next step.
+    /// Returns the ticks until the next step is due, or `None` if only an input can make a step due.
     pub fn ticks_until_scrub_step(&self, map: &StateMachine) -> Option<u32> {
         let wait = self.next_scrub_time(map)?.saturating_sub(self.scrub.now);
         Some(duration_to_ticks(wait).saturating_add(1))
     }
 
-    /// The next step, if it is due. For each tick.
+    /// Returns the job for the next step, if that step is due. Called once per tick.
     pub(super) fn next_scrub_job(&mut self, now: Duration, map: &StateMachine) -> Option<TableJob> {
         if map.tables().is_empty() {
             self.scrub.timing = None;
             return None;
         }
+
         self.scrub.now = now;
         let begun = ScrubTiming { pass_ended_at: now, step_started_at: now, bytes: None };
         let pass_ended_at = self.scrub.timing.get_or_insert(begun).pass_ended_at;
         if now < self.next_scrub_time(map)? {
             return None;
         }
+
         self.scrub.timing = Some(ScrubTiming { pass_ended_at, ..begun });
         self.scrub.must_recheck_suspect = false;
+
         let (table, step) = self.next_scrub_step(map)?;
         self.scrub.running_step = Some(step);
         let range = step.from.offset..step.from.offset.saturating_add(step.bytes);
         Some(TableJob::Scrub { table: table.clone(), range })
     }
 
+    /// Chooses what the next step reads: the suspect if its table is still in the map, or else the next bytes of the
+    /// pass.
     fn next_scrub_step<'a>(&mut self, map: &'a StateMachine) -> Option<(&'a Table, ScrubStep)> {
         let tables = map.tables();
         if let Some(from) = self.scrub.mark.suspect
@@ -200,22 +230,27 @@ impl Tables {
         Some((table, ScrubStep { from, bytes, is_recheck: false }))
     }
 
+    /// Ends the current pass if it has read all its tables.
     fn maybe_end_scrub_pass(&mut self, map: &StateMachine) {
         let Scrub { mark, now, timing, .. } = &mut self.scrub;
         if mark.through_index == 0 || mark.next_position_in(map.tables()).is_some() {
             return;
         }
+
         sometimes!("a scrub completed a pass");
         mark.through_index = 0;
         if let Some(timing) = timing {
             timing.pass_ended_at = *now;
         }
         self.counters.scrub_passes += 1;
-        // A step reads an open file. A sweep notices if its name is gone.
+
+        // A step reads an open file, and cannot notice that the file was deleted. A sweep lists the directory, and
+        // does.
         self.sweeps.request();
     }
 
-    /// A step has ended. The caller passes damage on to [`on_damage`](Self::on_damage).
+    /// Records the result of a step, and returns what the step has found, if anything. The caller must pass damage on
+    /// to [`on_damage`](Self::on_damage).
     pub fn on_scrubbed(
         &mut self,
         map: &StateMachine,
@@ -245,7 +280,7 @@ impl Tables {
     }
 }
 
-/// The part of `period` that `bytes` are of `total`.
+/// Returns `period * bytes / total`, but at most `period`.
 fn share_of_period(period: Duration, bytes: u64, total: u64) -> Duration {
     let micros = period.as_micros().saturating_mul(bytes.into()) / u128::from(total.max(bytes).max(1));
     Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))

@@ -1,8 +1,17 @@
-//! How a node divides its memory once the map has outgrown it, and the other bounds of its tables.
+//! The size limits of a node's tables, and how they follow from the node's memory.
 //!
-//! Memory has three shares, each as large as the [automatic quota](automatic_quota). A map in memory uses them for itself and two
-//! copies. With tables, one is the block cache, and one holds the tree and the frozen tree. TTLs may take half of the third. The
-//! trees that read snapshots and a backup keep take the rest, and at worst a part of the reserve.
+//! A node sets aside a reserve for the process, and divides the rest of its memory into three *memory shares*. Each is
+//! as large as the [automatic quota](automatic_quota), the default limit on the map's size. A map in memory uses the
+//! shares for itself and for two copies. A map with tables uses them like this:
+//!
+//! 1. The first share is the block cache.
+//! 2. The second holds the *tree* (a memtable) with the latest changes, and the *frozen* tree that is being written to
+//!    a table.
+//! 3. TTLs may take half of the third, while the cluster version keeps them in memory. Old trees that clients' read
+//!    snapshots and a backup keep alive take the rest, and at worst a part of the reserve.
+//!
+//! [`TableSizeLimits::for_memory`] computes the limits. [`TableSizeLimits::within_process`] lowers them for a map that
+//! shares its process with other maps, and [`TableSizeLimits::within_disk`] for a small disk.
 
 use raftmap_storage::table::TABLE_BLOCK_BYTES;
 
@@ -11,83 +20,98 @@ use super::memory::ProcessShare;
 use crate::kv::StateMachine;
 use crate::node::core::replica::automatic_quota;
 
-/// The share of a node that knows no limit on its memory, and finds tables in its directory.
+/// The memory share of a node that knows no limit on its memory, but finds tables in its directory.
 const UNLIMITED_SHARE_BYTES: u64 = 256 << 20;
-/// A larger tree makes a restart slow, and saves few merges.
+/// The largest size at which the tree is frozen. A larger tree would make a restart slow, and save few merges.
 const MEMTABLE_BYTES_MAX: u64 = 128 << 20;
+/// The lowest log bound that follows from a small memory.
 const LOG_BYTES_WITH_TABLES_MIN: u64 = 1 << 20;
+/// The most compacted log that is kept for a lagging member outside a transfer.
 const TRAILING_LOG_BYTES_MAX: u64 = 256 << 20;
+/// The upper limit of [`TableSizeLimits::slack_bytes`].
 const TOLERATED_SUPERSEDED_TABLE_BYTES_MAX: u64 = 16 << 20;
-/// Each concurrent cold read may hold a response of two mebibytes, and its thread a heap of its own.
+/// The memory that a node needs for each thread that reads from tables. Each read may hold a response of two mebibytes,
+/// and its thread a heap of its own.
 const MEMORY_PER_READER_THREAD: u64 = 16 << 20;
-/// The blocks that are read ahead for a batch must still be in the cache when it is applied.
+/// The block cache that is needed for each key in a batch of entries. The blocks that are read ahead for a batch must
+/// still be in the cache when the batch is applied.
 const CACHE_BYTES_PER_READ_AHEAD_KEY: u64 = 64 << 10;
+/// The most threads that read from tables for clients.
 const TABLE_READER_THREADS_MAX: usize = 16;
-/// Only Linux is told of blocks in advance. Elsewhere the reads of a job would wait for the disk in turn.
+/// The most reads that share a job. Only Linux can be told of blocks in advance. Elsewhere the reads of a job would
+/// wait for the disk one after another.
 const READS_PER_JOB_MAX: usize = if cfg!(target_os = "linux") { 64 } else { 1 };
-/// Each table holds a descriptor.
+/// The number of tables at which flushes wait for merges. Each table holds a file descriptor.
 pub(super) const TABLES_MAX: usize = 96;
-/// However many maps share their process: smaller trees would be flushed after every few writes.
+/// The smallest memory share of a map, however many maps its process has. A smaller tree would be flushed after every
+/// few writes.
 const SHARE_BYTES_MIN: u64 = 768 << 10;
+/// The bytes of memory that are allowed for each index of the log that is kept for lagging members.
 const MEMORY_PER_LOG_INDEX: u64 = 16;
 
-/// The bounds of a node's tables. Sizes are in bytes.
+/// The size limits of a node's tables. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableSizeLimits {
-    /// The whole memory. A start fails if what must stay in memory does not fit.
+    /// The node's whole memory. A start fails if what must stay in memory does not fit.
     pub memory_bytes: u64,
-    /// A map whose footprint exceeds this moves to tables.
+    /// A map that is larger than this moves from memory to tables. `u64::MAX` if the map never moves.
     pub map_bytes: u64,
-    /// The tree is frozen at this size. Applying waits at one and a half times as much.
+    /// The tree is frozen at this size. Applying entries pauses at one and a half times this size.
     pub tree_bytes: u64,
-    /// The tree is also frozen once its writes have looked up this many keys in tables, which bounds a restart.
+    /// The tree is also frozen once its writes have looked up this many keys in tables. A restart repeats these
+    /// lookups, so this bounds its duration.
     pub lookups_max: u64,
-    /// The log's bound, if the configured one is higher. A restart applies the whole log to the tree.
+    /// The log size at which a snapshot is due, unless the configured bound is lower. A restart applies the whole log
+    /// to the tree.
     pub log_bytes: u64,
     /// The compacted log that a leader keeps on its disk for a member that lags, or is being sent a snapshot.
     pub trailing_bytes: u64,
-    /// The log indexes that this compacted log may span. Each takes memory.
+    /// The most log indexes that this compacted log may span. Each index takes memory.
     pub trailing_indexes: u64,
     /// The size of the block cache.
     pub cache_bytes: u64,
-    /// The memory of all TTLs, beyond which new ones are refused.
+    /// The memory that TTLs may take while they cannot be stored in tables. See [`ttl_memory_limit`].
     pub ttl_bytes: u64,
-    /// The written trees that read snapshots may keep.
+    /// The memory of trees that are already written to tables, but that clients' read snapshots may keep alive.
     pub held_tree_bytes: u64,
-    /// The size of a block.
+    /// The size of a block in a table.
     pub block_bytes: usize,
-    /// With this many tables, snapshots wait for merges.
+    /// With this many tables, flushes wait for the running merges.
     pub tables_max: usize,
-    /// Superseded records of this size are not worth a merge.
+    /// Overwritten and deleted records up to this total size are not worth a merge.
     pub slack_bytes: u64,
-    /// The jobs for cold reads that run at once. As many threads read ahead.
+    /// The most jobs that read from tables for clients at once. The same number of threads reads ahead.
     pub readers: usize,
-    /// The short reads that share a job.
+    /// The most short reads that share a job.
     pub reads_per_job: usize,
-    /// A batch of entries ends once it has this many keys.
+    /// A batch of entries to apply ends once it has this many keys.
     pub batch_keys: usize,
-    /// The most appends and clears in a span. A span is applied as a whole, and each of them may put a mebibyte into the tree.
+    /// The most `append` and `clear` commands that share one log entry. An entry is applied as a whole, and each of
+    /// these short commands may put a mebibyte into the tree.
     pub amplifying_writes: usize,
-    /// The bytes that one step of the scrub reads.
+    /// The bytes that one step of the scrub, the background check for damage, reads.
     pub scrub_bytes: u64,
     /// Whether the sizes follow the node's memory when its limit changes.
     pub follows_memory: bool,
-    /// Whether tables are merged.
+    /// Whether tables are merged. This is false only for a read-only map.
     pub merges_enabled: bool,
 }
 
 impl TableSizeLimits {
-    /// The sizes for a node with this much memory. Without a limit, a map never moves to tables.
+    /// Returns the limits for a node with `memory` bytes. With `None`, the memory is unlimited, and a map never moves
+    /// to tables.
     pub fn for_memory(memory: Option<u64>) -> Self {
         let share = memory.map_or(UNLIMITED_SHARE_BYTES, automatic_quota);
         Self::for_share(memory, share)
     }
 
+    /// Returns the limits for a node with `memory` bytes in all, and a memory share of `share` bytes.
     fn for_share(memory: Option<u64>, share: u64) -> Self {
         let tree_bytes = (share / 3).min(MEMTABLE_BYTES_MAX);
         Self {
             memory_bytes: memory.unwrap_or(u64::MAX),
-            // The eighth is more than the headroom: a map within its automatic quota stays in memory.
+            // The margin exceeds what locks may take beyond the quota, so a map within its automatic quota stays in
+            // memory.
             map_bytes: memory.map_or(u64::MAX, |_| share + share / 8),
             tree_bytes,
             lookups_max: 16_384,
@@ -112,7 +136,7 @@ impl TableSizeLimits {
         }
     }
 
-    /// These sizes for a map with this share of its process.
+    /// Returns these limits, lowered to the `share` that a map has of its process.
     #[must_use]
     pub fn within_process(self, share: ProcessShare) -> Self {
         let whole = Self { tables_max: self.tables_max.min(share.tables_max), ..self };
@@ -142,9 +166,10 @@ impl TableSizeLimits {
         }
     }
 
-    /// These sizes on a disk with this `capacity` for tables. The log holds two trees, so neither size may round to 0.
+    /// Returns these limits, lowered to suit a disk with `capacity` bytes for tables.
     #[must_use]
     pub fn within_disk(self, capacity: u64) -> Self {
+        // The tree gets half of the log's bound, and must not round down to 0.
         let log_bytes = DiskBudget::new(capacity).log_bound().max(2);
         Self {
             tree_bytes: self.tree_bytes.min(log_bytes / 2),
@@ -155,16 +180,17 @@ impl TableSizeLimits {
         }
     }
 
-    /// These sizes for a map that goes on with the tables that it has, but never moves to them.
+    /// Returns these limits for a map that keeps any tables that it has, but never moves from memory to tables.
     #[must_use]
     pub fn without_moving_to_tables(self) -> Self {
         Self { map_bytes: u64::MAX, follows_memory: false, ..self }
     }
 
-    /// These sizes for a directory whose writes stay in memory, where writing a table would free none.
+    /// Returns these limits for a read-only map. Whatever such a map writes to its directory stays in memory, so a
+    /// flush or a merge would free nothing.
     #[must_use]
     pub fn read_only(self) -> Self {
-        // Far beyond any size, and small enough to be multiplied.
+        // This value is never reached, and is still small enough to be multiplied.
         let [tree_bytes, lookups_max, log_bytes, slack_bytes] = [u64::MAX / 16; 4];
         Self {
             tree_bytes,
@@ -177,8 +203,10 @@ impl TableSizeLimits {
     }
 }
 
-/// The memory that TTLs may have, given half a share. A map that would fit in memory may have as many as it could have there.
-/// `None`: they go into tables.
+/// Returns the memory limit for TTLs in bytes, or `None` if TTLs are stored in tables and need no limit.
+///
+/// TTLs always get `half_share`, half of a memory share. While the pairs are small, TTLs get all that the pairs leave
+/// of a whole share. So a map that would fit in memory can have as many TTLs as it could have there.
 pub fn ttl_memory_limit(map: &StateMachine, half_share: u64) -> Option<u64> {
     let pairs = map.footprint().saturating_sub(map.ttl_bytes());
     (!map.allows_ttls_in_tables()).then(|| half_share.max(half_share.saturating_mul(2).saturating_sub(pairs)))

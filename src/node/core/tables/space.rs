@@ -1,4 +1,15 @@
-//! The measurements of a node's disk, and the [`DiskBudget`] that follows from them and from the map.
+//! Tracks the size of a node's disk, and decides whether a flush or a write must wait for space.
+//!
+//! Tables are immutable, so only a merge frees space, and a *full merge* of all tables needs space for its output
+//! first. A [`DiskBudget`] sets that space aside, and calls the disk *low* when nothing else is left. This module
+//! builds the budget from the map and from the latest measurement, and acts on it:
+//!
+//! 1. On a low disk, the *flush* that writes the changes in memory to a table waits for a merge that would free space.
+//! 2. A write that does not fit waits while space may soon be freed, and is refused otherwise.
+//! 3. A leader also holds back writes if too many followers are low on space to leave it a quorum.
+//!
+//! The disk is measured by a *sweep*, the background job that also deletes replaced tables. *Capacity* is the free
+//! space plus the space that the map's own files take.
 
 use std::time::Duration;
 
@@ -11,23 +22,25 @@ use crate::kv::StateMachine;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::table_report::MemberTableReport;
 
-/// A write is refused for the disk only by a measurement that is at most this old. A client retries a `Busy` sooner.
+/// The age at which a measurement of the disk becomes too old to justify refusing a write. A client retries after
+/// `Busy` within this time, so its retry can use the measurement that its first attempt has triggered.
 pub(super) const MEASUREMENT_AGE_MAX: Duration = Duration::from_millis(500);
 
 /// The latest measurements of the disk.
 #[derive(Debug, Default)]
 pub(super) struct Measurements {
-    /// See [`DiskBudget::capacity`].
+    /// The bytes that the disk has for tables, if known. See [`DiskBudget::capacity`].
     pub(super) capacity: Option<u64>,
-    /// When a sweep measured the capacity.
+    /// The time at which a sweep last measured `capacity`.
     pub(super) measured_at: Option<Duration>,
-    /// The most space that the disk has had for a map in memory during this run, that map's files included. The files of other
-    /// programs come and go.
+    /// The bytes that the disk has for a map in memory, including that map's own files. This is the highest value since
+    /// the node started, because the files of other programs come and go.
     pub(super) snapshot_capacity: Option<u64>,
 }
 
 impl Tables {
-    /// Records the free space that the log has found; 0 if it is not known. With tables, the sweeps measure instead.
+    /// Records the free bytes that the log has found on the disk, where 0 means unknown. The value is ignored once the
+    /// map has tables, because sweeps measure the disk from then on.
     pub fn on_free_bytes_changed(&mut self, map: &StateMachine, free: u64) {
         if !map.has_tables() && free > 0 {
             self.set_capacity(Some(free));
@@ -35,24 +48,26 @@ impl Tables {
         }
     }
 
-    /// Records that the disk has at least `capacity` bytes for the whole directory.
+    /// Records that the disk has at least `capacity` bytes for the whole data directory.
     pub fn raise_snapshot_capacity(&mut self, capacity: Option<u64>) {
         self.disk.snapshot_capacity = self.disk.snapshot_capacity.max(capacity);
     }
 
+    /// Records the bytes that the disk has for tables, and updates the size limits that depend on them.
     pub(super) fn set_capacity(&mut self, capacity: Option<u64>) {
         self.disk.capacity = capacity;
         self.update_sizes();
     }
 
-    /// The budget of this node's tables. `None`: the map is in memory, or the size of the disk is not known.
+    /// Returns the budget of this node's disk, or `None` if the map is in memory or the size of the disk is unknown.
     pub fn budget(&self, map: &StateMachine, view: ReplicaView) -> Option<DiskBudget> {
         (map.has_tables() && self.disk.capacity.is_some()).then(|| self.budget_or_unlimited(map, view))
     }
 
-    /// The budget, in which everything fits if the size of the disk is not known.
+    /// Returns the budget of this node's disk. If the size of the disk is unknown, everything fits into the budget.
     pub(super) fn budget_or_unlimited(&self, map: &StateMachine, view: ReplicaView) -> DiskBudget {
-        // A map that is much smaller than the log's bound must not be refused for a log that it may never have.
+        // The log may grow to its peak. But count at most the size of the map: a small map must not have writes refused
+        // for a log that it may never have.
         let log_peak = self.log_bound(map).unwrap_or(0).saturating_mul(LOG_PEAK_RATIO);
         let log = log_peak.saturating_sub(view.log_file_bytes).min(map.footprint());
 
@@ -69,7 +84,8 @@ impl Tables {
         }
     }
 
-    /// The budget of a map in memory. `None`: the disk is not known, or this map writes no snapshots with all pairs.
+    /// Returns the budget for the snapshots and the log of a map in memory. Returns `None` if the size of the disk is
+    /// unknown, or if the map writes no snapshots with all pairs.
     pub fn snapshot_budget(&self, map: &StateMachine) -> Option<DiskBudget> {
         let writes_snapshots = self.config.max_raft_state.is_some() && self.sizes().merges_enabled;
         if writes_snapshots && !map.has_tables() {
@@ -79,7 +95,8 @@ impl Tables {
         }
     }
 
-    /// The capacity from which the default quota follows. `None`: it is not known, or the map may not move to tables.
+    /// Returns the rounded capacity from which the default quota is derived. Returns `None` if the capacity is unknown,
+    /// or if the map may not move to tables.
     pub fn capacity_for_quota(&self, map: &StateMachine, view: ReplicaView) -> Option<u64> {
         if self.are_allowed(map, view) {
             DiskBudget::new(self.disk.capacity?).reported_capacity()
@@ -88,8 +105,8 @@ impl Tables {
         }
     }
 
-    /// Measures the disk now and then if the map has half the quota that this disk allows. The disk may then limit the whole
-    /// cluster, and no write would show a follower that it has space again.
+    /// Schedules a measurement of the disk if the map of a cluster exceeds half the quota that this disk allows. The
+    /// disk may then limit the whole cluster, and no write would show a follower that space has been freed.
     pub(super) fn watch_disk(&mut self, map: &StateMachine, view: ReplicaView) {
         let is_near = |capacity| map.footprint() > DiskBudget::new(capacity).quota() / 2;
         if !view.is_sole_member && self.capacity_for_quota(map, view).is_some_and(is_near) {
@@ -97,28 +114,32 @@ impl Tables {
         }
     }
 
+    /// Returns whether the map has tables, and its disk is low.
     pub(super) fn is_low_on_space(&self, map: &StateMachine, view: ReplicaView) -> bool {
         self.budget(map, view).is_some_and(DiskBudget::is_low)
     }
 
-    /// Whether a running merge or a sweep is about to free space.
+    /// Returns whether a running merge or a sweep is about to free space.
     pub(super) fn frees_space_soon(&self) -> bool {
         self.merges.is_running() || self.sweeps.will_free_space()
     }
 
-    /// Whether the next flush must wait for space. If no job can make space, the table is written: it may hold the deletes that
-    /// let a merge fit.
+    /// Returns whether the next flush must wait for disk space. If no job can free space, the flush goes ahead, because
+    /// its table may hold the deletes that let a merge fit.
     pub(super) fn flush_awaits_space(&self, map: &StateMachine, view: ReplicaView) -> bool {
         let Some(budget) = self.budget(map, view) else { return false };
+
+        // The table does not fit yet, but a job is about to free space.
         if !budget.fits_flush() && self.frees_space_soon() {
             return true;
         }
 
-        // The table would take the space of the merge that is due.
+        // Merge first, because the table would take the space that the merge needs.
         budget.is_low() && self.reclaimable_bytes(map, view) > 0
     }
 
-    /// Whether the latest measurement is recent enough to refuse a write. If it is not, the disk is measured.
+    /// Returns whether the latest measurement of the disk is recent enough to justify refusing a write. If it is not,
+    /// requests a sweep to measure again, unless a sweep is already running.
     pub fn confirm_measurement(&mut self, now: Duration) -> bool {
         let is_fresh = self.disk.measured_at.is_some_and(|at| now.saturating_sub(at) < MEASUREMENT_AGE_MAX);
         if !is_fresh && !self.sweeps.is_running() {
@@ -127,33 +148,40 @@ impl Tables {
         is_fresh
     }
 
-    /// Begins to make space for a write that does not fit. Returns whether the write is to wait for that, instead of being refused.
+    /// Starts to free space for a write that does not fit, if that is possible. Returns `true` if the write should wait
+    /// for space, and `false` if it should be refused.
     pub fn make_space_for_write(&mut self, now: Duration, map: &StateMachine, view: ReplicaView) -> bool {
+        // A new measurement or a running job may yet find space.
         let is_fresh = self.confirm_measurement(now);
         if !is_fresh || self.frees_space_soon() {
             return true;
         }
 
-        // A long write does not fit even before the disk is low, so nothing else may have made this merge due.
+        // A full merge would free space. Ask for it, because a large write may not fit even though the disk is not low,
+        // and then nothing else makes the merge due.
         if self.reclaimable_bytes(map, view) > 0 {
             self.merges.on_write_lacks_space();
             return true;
         }
 
-        // A stream lets go of the replaced tables that it holds. Another reader may never do so.
+        // Readers have held replaced tables for long. A transfer to a member will release its tables, but another
+        // reader may never do so.
         if self.sweeps.is_pinned() {
             return view.is_streaming;
         }
 
-        // A flush may show that more records are superseded.
+        // A flush that is under way may reveal more overwritten records for a merge to drop.
         let is_flushing =
             view.is_writing_snapshot || self.snapshots.awaits_record() || self.sweeps.is_running();
         is_flushing && !view.is_disk_full
     }
 
-    /// The follower for whose lack of space this leader has no quorum, and its budget once it has merged. Without that quorum not
-    /// even deletes would be committed for long. A voter that is not connected counts as one without space. If the quorum has
-    /// space and only waits for a voter that is behind, the returned budget is empty, so that writes wait for a while.
+    /// Checks whether too many followers are low on space for this leader to keep a quorum. Without a quorum that has
+    /// space, even deletes would soon stop committing. A voter that is not connected counts as having no space.
+    ///
+    /// Returns `None` if no voter is low, or if a quorum has space and keeps up. Otherwise returns the low follower
+    /// with the largest disk, and the budget that this follower would have after a full merge. If a quorum has space,
+    /// and only waits for a voter that is behind, the returned budget has no claims, so that writes wait for a while.
     pub fn follower_without_space(
         &self,
         map: &StateMachine,

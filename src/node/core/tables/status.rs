@@ -1,4 +1,7 @@
-//! What operators and other members are told of the tables.
+//! Reports the state of a node's tables, the immutable sorted files of a large map.
+//!
+//! There are two audiences. Other members get a short [`MemberTableReport`], from which a leader decides what snapshot
+//! to send, and whether a quorum has disk space for more writes. Operators get a [`TableStatus`] with all metrics.
 
 use std::time::Duration;
 
@@ -8,30 +11,37 @@ use crate::kv::StateMachine;
 use crate::wire::footprint::TableStatus;
 use crate::wire::table_report::MemberTableReport;
 
-/// What has happened since the start, for metrics only.
+/// Counts of what has happened since the node started. They serve only as metrics.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
+    /// The tables that were written from memory.
     pub(super) flushes: u64,
+    /// The merges whose output the map has adopted.
     pub(super) merges: u64,
+    /// The total file size of those outputs.
     pub(super) merged_bytes: u64,
+    /// The bytes that the scrub, the background check for damage, has read.
     pub(super) scrubbed_bytes: u64,
+    /// The passes over all tables that the scrub has completed.
     pub(super) scrub_passes: u64,
     /// How often an intact map was found to be damaged.
     pub(super) damage_found: u64,
     /// How often a damaged table was replaced.
     pub(super) repairs: u64,
-    /// The time for which writes have waited for merges.
+    /// The total time for which writes have waited for merges.
     merge_wait: Duration,
-    /// The last tick, if they waited then.
+    /// The time of the last tick, if writes were waiting for merges at that tick.
     waiting_since: Option<Duration>,
 }
 
 impl Tables {
+    /// Returns whether writes are stalled: the changes in memory must be flushed before more are applied, and that
+    /// flush waits for a merge.
     fn writes_await_merges(&self, map: &StateMachine, view: ReplicaView) -> bool {
         map.has_tables() && self.apply_awaits_freeze(map, view) && self.flush_awaits_merges(map, view)
     }
 
-    /// For each tick.
+    /// Adds the time since the last tick to the wait for merges, if writes were waiting then. Called once per tick.
     pub(super) fn count_merge_wait(&mut self, now: Duration, map: &StateMachine, view: ReplicaView) {
         if let Some(since) = self.counters.waiting_since {
             self.counters.merge_wait += now.saturating_sub(since);
@@ -39,7 +49,7 @@ impl Tables {
         self.counters.waiting_since = self.writes_await_merges(map, view).then_some(now);
     }
 
-    /// What the other members need to know.
+    /// Returns the report that this node sends to the other members.
     pub fn report(&self, map: &StateMachine, view: ReplicaView) -> MemberTableReport {
         let is_sound = map.has_tables()
             && self.damage().is_none()
@@ -54,7 +64,10 @@ impl Tables {
         }
     }
 
-    /// All metrics but the count of cold reads. A map in memory has no sizes, but may have counts from before a snapshot replaced it.
+    /// Returns the metrics of the tables, except the count of reads that needed the disk, which the replica keeps.
+    ///
+    /// For a map in memory all sizes are 0. Its counters may be higher, if it had tables before a leader's snapshot
+    /// replaced it.
     pub fn status(&self, map: &StateMachine, view: ReplicaView) -> TableStatus {
         let counters = &self.counters;
         let counted = TableStatus {
@@ -68,13 +81,16 @@ impl Tables {
             repairs: counters.repairs,
             ..TableStatus::default()
         };
+
         let Some(table) = map.tables().first() else { return counted };
+
         let bytes = file_bytes(map.tables());
         let lookups = table.cache().lookups();
         let scrub = self.scrub_progress(map);
         let budget = self.budget(map, view);
         let contents = self.contents(map);
         let reclaimable = self.reclaimable_file_bytes(map, view);
+
         TableStatus {
             count: map.tables().len() as u64,
             bytes,

@@ -1,4 +1,14 @@
-//! When replaced tables are unlinked and closed. That is a *sweep*, which also measures the disk. One runs at a time.
+//! Decides when replaced tables are deleted.
+//!
+//! When a merge or a leader's snapshot replaces a table, the table is *retired*: the map has no use for it, but a
+//! backup, a client's read snapshot or a transfer may still read it. Its disk space is free only once the file is both
+//! unlinked and closed. Either can take long, so a background job called a *sweep* does both. The sweep also measures
+//! the disk, and resizes the block cache. One sweep runs at a time.
+//!
+//! Writes on a full disk wait for the space of retired tables. But a reader may hold a table for ever, so after a few
+//! seconds the retired tables count as *pinned*, and writes stop waiting for them.
+//!
+//! A sweep unlinks only tables that the *recorded* snapshot, from which a restart would begin, does not need.
 
 use std::time::Duration;
 
@@ -8,35 +18,42 @@ use super::jobs::TableJob;
 use super::{ReplicaView, Tables, file_bytes};
 use crate::kv::StateMachine;
 
-/// Ticks until a sweep looks again for what no input reports: free space, or a reader that has let go of a table.
+/// The ticks until a scheduled sweep runs: three seconds. Such a sweep polls for changes that no input reports, such as
+/// freed disk space, or a reader that has released a table.
 pub const SWEEP_DELAY_TICKS: u32 = 300;
 
-/// Writes wait this long for the space of replaced tables. A job lets go of them soon, a read snapshot perhaps never.
+/// The time after which retired tables that readers hold count as pinned. A job releases its tables soon, but a
+/// client's read snapshot may never do so.
 pub(super) const PINNED_AFTER: Duration = Duration::from_secs(5);
 
-/// Within this many ticks the log and a snapshot have tried again after a lack of space.
+/// The ticks within which the log and a snapshot have both retried after a lack of space.
 const NO_SPACE_RETRY_TICKS: u32 = 150;
 
+/// The retired tables, and the schedule of the sweeps.
 #[derive(Debug, Default)]
 pub(super) struct Sweeps {
+    /// Whether a sweep should start as soon as none is running.
     is_requested: bool,
     is_running: bool,
-    /// Ticks until a scheduled sweep: the last one has left tables, or has found no room for a merge.
+    /// The ticks until the scheduled sweep is requested, or `None` if no sweep is scheduled.
     delay_ticks: Option<u32>,
-    /// Replaced tables, until no reader holds them. Closing one can take long, so a job does that.
+    /// The replaced tables that have not been given to a sweep yet. A table stays here while a reader holds it.
     retired: Vec<Table>,
-    /// Since when readers have held some of them.
+    /// The time since which readers have held at least one retired table without interruption.
     held_since: Option<Duration>,
-    /// That is too long ago to wait for their space.
+    /// Whether `held_since` was more than [`PINNED_AFTER`] ago at the last tick.
     is_pinned: bool,
-    /// The bytes of those that the running sweep closes.
+    /// The file size of the retired tables that the running sweep closes.
     closing_bytes: u64,
-    /// Ticks until all that found the disk full have seen the space that the last sweep has freed.
+    /// The ticks until the log and the snapshot, if they found the disk full, have noticed the space that the last
+    /// sweep has freed.
     freed_ticks: u32,
-    /// A snapshot has replaced the map, and no sweep has unlinked the old tables. Their space counts as another program's.
+    /// Whether a leader's snapshot has replaced the map, and the old tables still await their sweep. They are neither
+    /// in the map nor in `retired`, so a measurement would take their space for that of another program.
     has_unlisted_tables: bool,
-    /// The tables of snapshots that came too late to be installed. Once the recorded snapshot reaches one, a sweep takes it for
-    /// the replacement of the tables within its range, so the map must too.
+    /// The tables of leaders' snapshots that arrived too late to be installed. Once the recorded snapshot reaches such
+    /// a table, a sweep treats it as the replacement of the tables within its range, and unlinks those. So the map must
+    /// adopt it first.
     late: Vec<Table>,
 }
 
@@ -59,11 +76,12 @@ impl Sweeps {
         self.is_running
     }
 
-    /// Whether a sweep is requested or running.
+    /// Returns whether a sweep is requested or running.
     pub(super) fn is_pending(&self) -> bool {
         self.is_requested || self.is_running
     }
 
+    /// Advances the timers by one tick, and requests a sweep if a timer calls for one.
     pub(super) fn tick(&mut self, now: Duration) {
         self.freed_ticks = self.freed_ticks.saturating_sub(1);
         self.held_since = (self.held_count() > 0).then(|| self.held_since.unwrap_or(now));
@@ -81,6 +99,7 @@ impl Sweeps {
         }
     }
 
+    /// Returns the ticks until a sweep may be due, or `None` if only an input can make a sweep due.
     pub(super) fn ticks_until_due(&self) -> Option<u32> {
         // A reader on another thread does not say when it lets go of a replaced table.
         self.delay_ticks.or((!self.retired.is_empty()).then_some(SWEEP_DELAY_TICKS))
@@ -90,82 +109,88 @@ impl Sweeps {
         &self.retired
     }
 
-    /// Keeps a table that the map does not have, until a sweep can close it.
+    /// Keeps a table that is not part of the map until a sweep can close it.
     pub(super) fn retire(&mut self, table: Table) {
-        // Two clones in the list would each wait for the other.
+        // A second clone in the list would look like a reader, and neither clone would ever be closed.
         if !self.retired.iter().any(|retired| retired.is(&table)) {
             self.retired.push(table);
             self.request();
         }
     }
 
-    /// The bytes of the replaced tables that are still open.
+    /// Returns the file size of the replaced tables that are still open.
     pub(super) fn retired_bytes(&self) -> u64 {
         file_bytes(&self.retired) + self.closing_bytes
     }
 
-    /// Whether readers have held replaced tables for long.
+    /// Returns whether readers have held retired tables for so long that nothing should wait for their space.
     pub(super) fn is_pinned(&self) -> bool {
         self.is_pinned && !self.retired.is_empty()
     }
 
-    /// Whether the space of replaced tables is about to be free.
+    /// Returns whether a sweep is about to free the space of replaced tables.
     pub(super) fn will_free_space(&self) -> bool {
         self.retired_bytes() > 0 && !self.is_pinned() || self.has_unlisted_tables
     }
 
+    /// Records that a leader's snapshot has replaced the map, and with it the map's tables.
     pub(super) fn on_map_replaced(&mut self) {
         self.has_unlisted_tables = true;
     }
 
-    /// The retired tables that a reader still holds.
+    /// Returns the number of retired tables that a reader still holds.
     fn held_count(&self) -> usize {
         self.retired.iter().filter(|table| table.is_shared()).count()
     }
 }
 
 impl Tables {
-    /// `map` has arrived from a leader, and is not installed.
+    /// Keeps the tables of `map`, a leader's snapshot that has arrived but will not be installed.
     pub fn on_snapshot_discarded(&mut self, map: &StateMachine) {
         self.sweeps.late.extend_from_slice(map.tables());
     }
 
-    /// A table of such a snapshot that the recorded one has reached. The caller must [`adopt`](Self::adopt) it before the next sweep.
+    /// Returns a table of a discarded snapshot, if the recorded snapshot has reached that table's last index. The
+    /// caller must [`adopt`](Self::adopt) the table before the next sweep.
     pub fn take_late_table(&mut self) -> Option<Table> {
         let recorded = self.snapshots.recorded().index.0;
         let at = self.sweeps.late.iter().position(|table| table.name().through <= recorded)?;
         Some(self.sweeps.late.swap_remove(at))
     }
 
-    /// Puts `table` in the place of the tables that it contains, and retires those. Returns `false`, and retires `table`, if the
-    /// map has no use for it.
+    /// Puts `table` into the map in place of the tables whose ranges it contains, and retires those tables. If the map
+    /// has no use for `table`, retires `table` itself and returns `false`.
     pub fn adopt(&mut self, map: &mut StateMachine, table: Table) -> bool {
         let Some(replaced) = map.replace_tables(&table) else {
             self.sweeps.retire(table);
             return false;
         };
+
         for table in replaced {
             self.sweeps.retire(table);
         }
         true
     }
 
-    /// Whether readers hold more replaced tables than the map may have tables, or have long held room that is short.
+    /// Returns whether readers hold too many retired tables, so that the replica should release a client's read
+    /// snapshot.
     pub fn are_too_many_held(&self, map: &StateMachine, view: ReplicaView) -> bool {
         let held = self.sweeps.held_count();
         held > self.sizes().tables_max || held > 0 && self.sweeps.is_pinned && self.is_low_on_space(map, view)
     }
 
-    /// Whether replaced tables leave no room for a merge of all.
+    /// Returns whether there are retired tables while a merge of all tables does not fit on the disk.
     pub fn retired_tables_block(&self, map: &StateMachine, view: ReplicaView) -> bool {
         !self.sweeps.retired.is_empty() && !self.budget_or_unlimited(map, view).fits_full_merge()
     }
 
-    /// Whether a merge or a sweep is about to free space, or has done so a moment ago.
+    /// Returns whether a merge or a sweep is about to free disk space, or has done so a moment ago. A full disk is then
+    /// temporary.
     pub fn is_returning_space(&self) -> bool {
         self.frees_space_soon() || self.sweeps.freed_ticks > 0
     }
 
+    /// Returns the next sweep and counts it as running, or returns `None` if no sweep is due.
     pub(super) fn next_sweep(&mut self) -> Option<TableJob> {
         let sweeps = &mut self.sweeps;
         let can_close_any = || sweeps.held_count() < sweeps.retired.len();
@@ -187,7 +212,8 @@ impl Tables {
         })
     }
 
-    /// A sweep has ended, and has found `capacity` bytes for tables on the disk.
+    /// Records the end of a sweep. `capacity` is the disk space for tables that the sweep has measured, and
+    /// `is_complete` tells whether it has unlinked all obsolete tables.
     pub fn on_swept(&mut self, now: Duration, capacity: Option<u64>, is_complete: bool) {
         self.sweeps.is_running = false;
         if std::mem::take(&mut self.sweeps.closing_bytes) > 0 {

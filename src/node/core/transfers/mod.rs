@@ -1,5 +1,14 @@
-//! What a leader sends to a member that needs a snapshot. [`Transfers`] decides that from the members' [`MemberTableReport`]s,
-//! without a clock or a socket, and returns each [`Transfer`] for a job to send.
+//! Decides what a leader sends to a member that needs a snapshot.
+//!
+//! A member needs a snapshot if the leader has compacted the log entries that the member lacks, or if the member's map
+//! is damaged. A large map lives in *tables*, immutable sorted files, and sending all of it may take hours. So each
+//! member sends a [`MemberTableReport`] with its *base*, the log index up to which it has tables, and the leader sends
+//! only the changes after that base where it can.
+//!
+//! The changes must include every delete, as a tombstone. The leader's *horizon* is the log index above which its
+//! tables still have all tombstones. Depending on both sides, a snapshot travels as a file, or as a *stream* of records
+//! that are read straight from the leader's tables:
+//!
 //!
 //! | leader      | member                                              | is sent                                                      |
 //! |-------------|-----------------------------------------------------|--------------------------------------------------------------|
@@ -8,8 +17,13 @@
 //! | with tables | with older tables, or too little memory for the map | a stream of the whole map                                    |
 //! | with tables | with memory for the map, or of an earlier release   | a temporary snapshot file with all pairs                     |
 //!
-//! Until a member has caught up, the leader keeps what its next round needs: tombstones after a stream, and log after a file. If
-//! that log outgrows the leader's disk or memory all the same, the member is sent a stream, and moves to tables.
+//! More is written during a transfer, so the member may still be behind afterwards. Until the member has caught up, the
+//! leader keeps what the member needs next: tombstones after a stream, and log entries after a file. If that log
+//! outgrows the leader's disk or memory, the member is sent a stream, and moves to tables.
+//!
+//! [`Transfers`] has no clock and no socket. The replica calls [`Transfers::resume`] or [`Transfers::begin`] when the
+//! Raft core asks for a snapshot, gives the returned [`Transfer`] to a background job, and passes the job's result to
+//! [`Transfers::on_sent`].
 
 mod member;
 mod repairs;
@@ -45,34 +59,35 @@ pub struct Transfers {
     changes_sent: u64,
 }
 
-/// One run of a member. A restart loses what has arrived of a stream.
+/// One run of the member to which a snapshot is sent. A member that restarts loses the part of a stream that has
+/// arrived, so a stream can be resumed only for the same run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Recipient {
-    /// The member.
+    /// The member's node id and the id of its data directory.
     pub peer: Incarnation,
-    /// How often it has started.
+    /// The number of times that the member has started.
     pub boot_count: u64,
 }
 
-/// The tables beneath a snapshot.
+/// The tables that belong to a snapshot.
 #[derive(Debug, Default)]
 pub struct TableSource {
-    /// Those that it needs, oldest first.
+    /// The tables that the snapshot needs, oldest first.
     pub tables: Vec<Table>,
-    /// Their live bytes. `None`: the snapshot's file has the pairs too.
+    /// The bytes of the map's current records in these tables. `None` if the snapshot's file holds all pairs itself.
     pub live_bytes: Option<u64>,
 }
 
-/// A snapshot for a job to send.
+/// A snapshot for a background job to send.
 #[derive(Debug)]
 pub struct Transfer {
-    /// The file.
+    /// The snapshot's file.
     pub snapshot: SnapshotId,
-    /// The configuration at that point.
+    /// The cluster's configuration at the snapshot's index.
     pub configuration: Arc<Configuration>,
-    /// The tables that it may need, unless it is streamed.
+    /// The tables from which the job may have to build a file with all pairs. Empty for a stream.
     pub tables: Vec<Table>,
-    /// What is sent with the file. `None`: one file with all pairs is sent.
+    /// The stream to send. `None` if one file with all pairs is sent.
     pub stream: Option<Arc<OutgoingSnapshotStream>>,
 }
 
@@ -255,12 +270,12 @@ impl Transfers {
         }
     }
 
-    /// The whole maps that members have received from this run.
+    /// Returns the number of whole maps that this node has delivered since it started.
     pub fn whole_maps_sent(&self) -> u64 {
         self.whole_maps_sent
     }
 
-    /// The transfers of changes alone that they have received.
+    /// Returns the number of streams with only changes that this node has delivered since it started.
     pub fn changes_sent(&self) -> u64 {
         self.changes_sent
     }

@@ -1,5 +1,15 @@
-//! A leader's side of a repair: a member reports the index at which its damaged map stands still, and is sent the whole map at a
-//! later one. The Raft core does not wait for that transfer, and goes on sending the member entries.
+//! The leader's side of a repair, which replaces the map of a member whose tables are damaged or too large to merge.
+//!
+//! Such a member *awaits repair*: it stops applying entries, and reports its applied index. The leader then takes these
+//! steps:
+//!
+//! 1. If its latest snapshot does not reach beyond that index, the leader makes sure that its log does, and takes a new
+//!    snapshot.
+//! 2. It sends the member the whole map of that snapshot.
+//! 3. If the member still reports the same index afterwards, the leader sends the map again, after pauses that double.
+//!
+//! The member's log is intact, so the Raft core does not ask for this transfer, and keeps sending the member entries
+//! meanwhile.
 
 use raftmap_storage::types::{Index, NodeId};
 
@@ -23,7 +33,7 @@ pub(super) struct RepairAttempts {
 pub enum RepairStep {
     /// Make sure that the log has an entry above this index, for a snapshot to cover.
     ExtendLog(Index),
-    /// Send the latest snapshot.
+    /// Send the latest snapshot to this member.
     Send(Incarnation),
 }
 

@@ -1,7 +1,12 @@
-//! What a leader keeps of a snapshot that it streams from its tables.
+//! The state of a snapshot that a leader streams to a member.
 //!
-//! [`Transfers`](super::Transfers) keeps this state between attempts, and looks only at its progress. The job that sends the stream
-//! shares the state, and does the reading: see [`io::snapshot::stream`](crate::node::io::snapshot::stream).
+//! A *stream* consists of the leader's snapshot file, followed by records that are read from the leader's tables:
+//! either all pairs, or the changes since a log index. The records are encoded as the network asks for them, so the
+//! leader needs no temporary copy of the map.
+//!
+//! [`Transfers`](super::Transfers) keeps this state between attempts, and looks only at the stream's progress. The job
+//! that sends the stream shares the state, and does the reading: see
+//! [`io::snapshot::stream`](crate::node::io::snapshot::stream).
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,42 +15,48 @@ use std::sync::{Mutex, OnceLock};
 use raftmap_storage::snapshot::SnapshotFileReader;
 use raftmap_storage::table::{KeySpace, MergedRecordCursor, MergedTableView};
 
-/// The sender's side. It holds its tables and its snapshot file, so that a later attempt can resume after both were replaced.
+/// The sender's side of a stream. It keeps the tables and the snapshot file open, so that a later attempt can resume
+/// even after merges and newer snapshots have replaced them.
 #[derive(Debug)]
 pub struct OutgoingSnapshotStream {
+    /// The records to send, as a merged view of the leader's tables.
     pub(in crate::node) changes: MergedTableView,
-    /// The snapshot file, and the length of the stream.
+    /// The open snapshot file, and the length of the whole stream in bytes. The first job to open the stream sets both.
     pub(in crate::node) opened: OnceLock<(SnapshotFileReader, u64)>,
+    /// The position of the encoding. `None` until the first records are read.
     pub(in crate::node) encoder: Mutex<Option<SnapshotStreamEncoder>>,
+    /// The end of the furthest read so far, in bytes from the start of the stream.
     pub(in crate::node) furthest_offset: AtomicU64,
 }
 
-/// Encodes the records in order.
+/// Encodes the records of a stream in order.
 #[derive(Debug)]
 pub(in crate::node) struct SnapshotStreamEncoder {
+    /// The records that have not been encoded yet.
     pub(in crate::node) records: MergedRecordCursor,
-    /// The state after the last record in `buffer`.
+    /// The position after the last record in `buffer`.
     pub(in crate::node) end: SnapshotStreamCheckpoint,
-    /// Encoded records, up to `end`.
+    /// The encoded records that lead up to `end`.
     pub(in crate::node) buffer: Vec<u8>,
-    /// Oldest first.
+    /// Recent positions, oldest first. A resumed attempt can go back to any of them without starting over.
     pub(in crate::node) checkpoints: VecDeque<SnapshotStreamCheckpoint>,
 }
 
-/// A boundary between two records.
+/// A position between two records, from which encoding can continue.
 #[derive(Clone, Debug, Default)]
 pub(in crate::node) struct SnapshotStreamCheckpoint {
-    /// Counted from the first record.
+    /// The bytes of encoded records before this position.
     pub(in crate::node) offset: u64,
-    /// The key before it, and its space; empty at the start.
+    /// The key space of the previous record: the pairs, or one of the indexes of TTLs.
     pub(in crate::node) space: KeySpace,
+    /// The key of the previous record. Empty at the start.
     pub(in crate::node) key: Vec<u8>,
-    /// Of the bytes before it.
+    /// The CRC-32 of the encoded records before this position.
     pub(in crate::node) crc: u32,
 }
 
 impl OutgoingSnapshotStream {
-    /// Reads nothing.
+    /// Creates a stream of `changes`. Nothing is read from the disk until a job opens the stream.
     pub fn new(changes: MergedTableView) -> Self {
         Self {
             changes,
@@ -55,17 +66,17 @@ impl OutgoingSnapshotStream {
         }
     }
 
-    /// The index after which the changes begin; 0 for the whole map.
+    /// Returns the log index after which the changes begin, or 0 if the stream has the whole map.
     pub fn base_index(&self) -> u64 {
         self.changes.name().after
     }
 
-    /// The end of the furthest read so far.
+    /// Returns the end of the furthest read so far, in bytes from the start of the stream.
     pub fn furthest_offset(&self) -> u64 {
         self.furthest_offset.load(Ordering::Relaxed)
     }
 
-    /// The length of the stream, once it is open.
+    /// Returns the length of the stream in bytes, or `None` if no job has opened the stream yet.
     pub fn length(&self) -> Option<u64> {
         self.opened.get().map(|(_, length)| *length)
     }
