@@ -118,7 +118,8 @@ impl SegmentRead {
                     Err(error) if entries.is_empty() => {
                         return Err(EvictedReadError::from_store_error(error));
                     }
-                    Err(_) => return Ok(entries), // the next read reports this error
+                    // The next read begins at this entry, and reports the error.
+                    Err(_) => return Ok(entries),
                 };
 
                 bytes += entry.payload.len();
@@ -152,19 +153,23 @@ impl EvictedLogReader {
 
     /// Adds a newly sealed segment.
     pub fn add_segment(&mut self, segment: Arc<SealedSegment>) {
+        // A segment may have no entries.
         if segment.first() > segment.last() {
             return;
         }
-        // An overlap with an earlier segment means a truncation: the earlier segment is valid only up to the overlap.
-        let mut cut = self.segments.split_off(&segment.first()).into_values();
-        if let Some(evicted) = cut.next() {
-            if evicted.first() < segment.first() {
-                self.segments.insert(segment.first().prev(), evicted);
+
+        // An overlap with earlier segments means that the log was truncated. The first of them stays valid up to the
+        // start of the new segment, and the others are obsolete.
+        let mut overlapping = self.segments.split_off(&segment.first()).into_values();
+        if let Some(earliest) = overlapping.next() {
+            if earliest.first() < segment.first() {
+                self.segments.insert(segment.first().prev(), earliest);
             } else {
-                self.obsolete_segments.push(evicted);
+                self.obsolete_segments.push(earliest);
             }
         }
-        self.obsolete_segments.extend(cut);
+        self.obsolete_segments.extend(overlapping);
+
         self.segments.insert(segment.last(), segment);
     }
 
@@ -173,15 +178,16 @@ impl EvictedLogReader {
     pub fn drop_segments_through(&mut self, through: Index) {
         if self.segments.first_key_value().is_some_and(|(last, _)| *last <= through) {
             let kept = self.segments.split_off(&through.next());
-            self.obsolete_segments.extend(std::mem::replace(&mut self.segments, kept).into_values());
+            let obsolete = std::mem::replace(&mut self.segments, kept);
+            self.obsolete_segments.extend(obsolete.into_values());
         }
     }
 
     /// Invalidates the latest result and all pending reads, because the log was truncated.
     pub fn on_log_truncated(&mut self) {
         self.last_result = None;
-        for wanted in self.queued_reads.iter_mut() {
-            wanted.is_stale = true;
+        for read in &mut self.queued_reads {
+            read.is_stale = true;
         }
     }
 
@@ -194,30 +200,36 @@ impl EvictedLogReader {
         entries: Result<Vec<Entry>, EvictedReadError>,
     ) -> Result<(), UnreadableEntry> {
         self.last_result = None;
-        if let Some(QueuedLogRead { request, .. }) =
-            self.queued_reads.pop_front().filter(|wanted| !wanted.is_stale)
-        {
-            let entries = entries.map_err(|error| UnreadableEntry { from: request.from, error })?;
-            self.last_result = Some((request, entries));
+        let Some(read) = self.queued_reads.pop_front() else { return Ok(()) };
+
+        // After a truncation, both the entries and an error may concern entries that are not in the log any more.
+        if read.is_stale {
+            return Ok(());
         }
+
+        let entries = entries.map_err(|error| UnreadableEntry { from: read.request.from, error })?;
+        self.last_result = Some((read.request, entries));
         Ok(())
     }
 
     /// Returns the background jobs to start, and discards the latest result. Call this after each `Ready`.
     pub fn take_jobs(&mut self) -> impl Iterator<Item = SegmentJob> + use<> {
         self.last_result = None;
-        let gone = std::mem::take(&mut self.obsolete_segments);
-        let let_go = (!gone.is_empty()).then_some(SegmentJob::DropSegments(gone));
-        self.take_next_read().into_iter().chain(let_go)
+
+        let obsolete = std::mem::take(&mut self.obsolete_segments);
+        let drop_job = if obsolete.is_empty() { None } else { Some(SegmentJob::DropSegments(obsolete)) };
+        self.take_next_read().into_iter().chain(drop_job)
     }
 
     /// Returns the job for the read at the front of the queue, unless that read has already started.
     pub fn take_next_read(&mut self) -> Option<SegmentJob> {
-        self.queued_reads.front_mut().and_then(|wanted| wanted.unstarted.take()).map(SegmentJob::Read)
+        let read = self.queued_reads.front_mut()?;
+        read.unstarted.take().map(SegmentJob::Read)
     }
 
     /// Collects the segments that hold the entries from `request.from` to `through`.
     fn prepare_read(&self, request: EvictedRange, through: Index) -> SegmentRead {
+        // Segments are keyed by their last entry, so the segment that holds `through` has the next key from there.
         let last = self.segments.range(through..).next().map_or(through, |(last, _)| *last);
         let segments =
             self.segments.range(request.from..=last).map(|(last, segment)| (*last, segment.clone()));
@@ -233,12 +245,15 @@ impl EvictedEntries for EvictedLogReader {
         bytes_max: usize,
     ) -> Result<Option<Vec<Entry>>, EvictedReadError> {
         let request = EvictedRange { from, bytes_max };
-        if let Some((_, entries)) = self.last_result.as_ref().filter(|(here, _)| *here == request) {
+        if let Some((finished, entries)) = &self.last_result
+            && *finished == request
+        {
             return Ok(Some(entries.clone()));
         }
-        if self.queued_reads.len() < QUEUED_LOG_READS_MAX
-            && self.queued_reads.iter().all(|wanted| wanted.request != request)
-        {
+
+        // The core repeats a request until it is answered, so the request may already be in the queue.
+        let is_queued = self.queued_reads.iter().any(|read| read.request == request);
+        if !is_queued && self.queued_reads.len() < QUEUED_LOG_READS_MAX {
             let unstarted = Some(self.prepare_read(request, through));
             self.queued_reads.push_back(QueuedLogRead { request, unstarted, is_stale: false });
         }

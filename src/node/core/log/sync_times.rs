@@ -40,11 +40,14 @@ impl LogSyncLatencies {
     pub fn p50_and_p99_us(&self) -> (u64, u64) {
         let mut sorted = self.micros.clone();
         sorted.sort_unstable();
-        let at = |percent: usize| {
-            sorted.get(sorted.len().saturating_sub(1) * percent / 100).copied().map_or(0, u64::from)
-        };
-        (at(50), at(99))
+        (percentile(&sorted, 50), percentile(&sorted, 99))
     }
+}
+
+/// Returns the given percentile of the `sorted` samples, or 0 if there are none.
+fn percentile(sorted: &[u32], percent: usize) -> u64 {
+    let rank = sorted.len().saturating_sub(1) * percent / 100;
+    sorted.get(rank).copied().map_or(0, u64::from)
 }
 
 #[cfg(test)]

@@ -187,14 +187,19 @@ impl<F: Fs> LogWriter<F> {
             self.retry_at = None;
             self.wal.retry_maintenance();
         }
-        if self.release_at.take_if(|at| *at <= now).is_some() {
+        if self.release_at.is_some_and(|at| at <= now) {
+            self.release_at = None;
             self.wal.release_kept_segments();
         }
+
         let job = if self.stopping { None } else { self.wal.next_maintenance_job() };
+
+        // A poll returns at most one report. These are in the order of their importance.
         let report = self
             .take_reclaim_outcome()
             .or_else(|| self.take_disk_full_change())
             .or_else(|| self.report_maintenance_progress(now));
+
         LogWriterOutput { report, job, step: self.next_step(now) }
     }
 
@@ -208,40 +213,51 @@ impl<F: Fs> LogWriter<F> {
 
     /// Returns a report if the disk has filled up, or has space again, since the last report.
     fn take_disk_full_change(&mut self) -> Option<ReplicaInput> {
-        let before = std::mem::replace(&mut self.no_space, self.wal.no_space());
-        (before != self.no_space).then_some(ReplicaInput::NoSpace(self.no_space))
+        let no_space = self.wal.no_space();
+        if no_space == self.no_space {
+            return None;
+        }
+
+        self.no_space = no_space;
+        Some(ReplicaInput::NoSpace(no_space))
     }
 
     /// Returns an empty sync report if a batch waits for a maintenance job, and that job is making progress. The report
     /// shows the replica that the disk is not stuck. On a full disk the job makes no progress, and the retried sync
     /// reports instead.
     fn report_maintenance_progress(&mut self, now: Duration) -> Option<ReplicaInput> {
-        self.poll_at.filter(|at| *at <= now && !self.wal.no_space())?;
+        let poll_at = self.poll_at?;
+        if now < poll_at || self.wal.no_space() {
+            return None;
+        }
         self.poll_at = Some(now + LOG_WRITER_POLL_INTERVAL);
-        self.wal
-            .has_maintenance_progressed()
-            .then(|| self.sync_report(WalSyncOutcome::default(), LOG_WRITER_POLL_INTERVAL))
+
+        let has_progressed = self.wal.has_maintenance_progressed();
+        has_progressed.then(|| self.sync_report(WalSyncOutcome::default(), LOG_WRITER_POLL_INTERVAL))
     }
 
     /// Decides what the driver does next.
     fn next_step(&mut self, now: Duration) -> LogWriterAction {
+        // If a file of the log was deleted and could not be written again yet, a sync retries that at the next check.
         let rewrite_at = self.wal.lacks_file().then_some(self.file_check_at);
-        if self.wal.queued() && self.poll_at.is_none_or(|at| at <= now)
-            || rewrite_at.is_some_and(|at| at <= now)
-        {
+        let is_batch_due = self.wal.queued() && self.poll_at.is_none_or(|at| at <= now);
+        if is_batch_due || rewrite_at.is_some_and(|at| at <= now) {
             self.sync_started_at = now;
             return LogWriterAction::Sync;
         }
-        match self.idle_sync_at {
-            Some(at) if at <= now || self.stopping => LogWriterAction::SyncWitness,
-            _ if self.stopping => LogWriterAction::End,
-            quiet_at => LogWriterAction::Wait(
-                [quiet_at, self.retry_at, self.poll_at, self.release_at, rewrite_at]
-                    .into_iter()
-                    .flatten()
-                    .min(),
-            ),
+
+        // Sync the last witness once the log has been idle for a while, and before the writer ends.
+        if let Some(at) = self.idle_sync_at
+            && (at <= now || self.stopping)
+        {
+            return LogWriterAction::SyncWitness;
         }
+        if self.stopping {
+            return LogWriterAction::End;
+        }
+
+        let timers = [self.idle_sync_at, self.retry_at, self.poll_at, self.release_at, rewrite_at];
+        LogWriterAction::Wait(timers.into_iter().flatten().min())
     }
 
     /// Writes the queued batches with one write and one sync. Blocks for as long as the disk takes.

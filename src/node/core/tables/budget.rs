@@ -151,7 +151,8 @@ impl DiskBudget {
     /// Returns the capacity rounded down to its leading bits, or `None` if it is 0. The default quota follows this
     /// size, and should not change whenever another program writes a small file.
     pub fn reported_capacity(self) -> Option<u64> {
-        let dropped_bits = (self.capacity.checked_ilog2()? + 1).saturating_sub(REPORTED_CAPACITY_BITS);
+        let bits = self.capacity.checked_ilog2()? + 1;
+        let dropped_bits = bits.saturating_sub(REPORTED_CAPACITY_BITS);
         Some(self.capacity >> dropped_bits << dropped_bits)
     }
 
@@ -176,6 +177,7 @@ impl DiskBudget {
 
     /// Returns the highest log bound for a map in memory that leaves space for two snapshots of `snapshot_bytes` each.
     pub fn log_bound_beside_snapshots(self, snapshot_bytes: u64) -> u64 {
-        (self.capacity - COPIES_DURING_REWRITE * snapshot_bytes.min(self.quota())) / LOG_FILES_RATIO
+        let for_snapshots = COPIES_DURING_REWRITE * snapshot_bytes.min(self.quota());
+        (self.capacity - for_snapshots) / LOG_FILES_RATIO
     }
 }

@@ -5,8 +5,6 @@
 //! decides on a repair. The *scrub* also reads all tables in the background, and stores its position as a
 //! [`ScrubResumeMark`].
 
-use std::path::Path;
-
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{TableError, TableName};
 
@@ -57,21 +55,24 @@ impl TableDamage {
     /// Returns the damage that `error` describes. Returns `None` if the error is about a file that is not a table, or
     /// does not show that bytes are lost.
     pub fn from_error(error: &SnapshotError) -> Option<Self> {
-        let at = |path: &Path, offset, what: String| {
-            let location = TableFileOffset { table: TableName::parse(path.file_name()?.to_str()?)?, offset };
-            let is_missing = matches!(error, SnapshotError::Missing { .. });
-            Some(Self { location, is_missing, description: format!("{} {what}", path.display()) })
-        };
-        match error {
+        let (path, offset, problem) = match error {
             SnapshotError::Damaged { path, offset, what } => {
-                at(path, *offset, format!("is damaged at byte {offset}: {what}"))
+                (path, *offset, format!("is damaged at byte {offset}: {what}"))
             }
             SnapshotError::Unreadable { path, offset, source } => {
-                at(path, *offset, format!("cannot be read at byte {offset}: {source}"))
+                (path, *offset, format!("cannot be read at byte {offset}: {source}"))
             }
-            SnapshotError::Missing { path } => at(path, 0, "is missing".into()),
-            _ => None,
-        }
+            SnapshotError::Missing { path } => (path, 0, String::from("is missing")),
+            _ => return None,
+        };
+
+        // Snapshot files fail with the same errors. Only the file's name tells them from tables.
+        let table = TableName::parse(path.file_name()?.to_str()?)?;
+        Some(Self {
+            location: TableFileOffset { table, offset },
+            is_missing: matches!(error, SnapshotError::Missing { .. }),
+            description: format!("{} {problem}", path.display()),
+        })
     }
 
     /// Returns the damage that a failed read of the map describes, as [`from_error`](Self::from_error) does.
@@ -84,7 +85,12 @@ impl TableDamage {
 
     /// Returns whether the damage affects the table called `name`.
     pub fn is_in_table(&self, name: TableName) -> bool {
+        if name == self.location.table {
+            return true;
+        }
+
+        // A missing range of log indexes may span several tables. It affects each table that ends within the range.
         let TableName { after, through } = self.location.table;
-        name == self.location.table || self.is_missing && after < name.through && name.through <= through
+        self.is_missing && after < name.through && name.through <= through
     }
 }

@@ -26,6 +26,20 @@ use crate::kv::{FrozenTree, StateMachine};
 use crate::node::core::transfers::TableSource;
 use crate::raft::{BatchNumber, TrailingLogLimits};
 
+/// The tree may exceed the size at which it is frozen by one part in this many, before applying entries pauses. Two
+/// trees of that size, one active and one frozen, must fit into the memory that is set aside for trees.
+const TREE_OVERSHOOT_DIVISOR: u64 = 2;
+
+/// A map in memory may exceed the size at which it moves to tables by one part in this many, before applying entries
+/// pauses.
+const MAP_OVERSHOOT_DIVISOR: u64 = 8;
+
+/// On a full disk, the tree may grow by this many times its configured size beyond the usual limit.
+const FULL_DISK_EXTRA_TREES: u64 = 3;
+
+/// A flush is due once the map has shrunk by one part in this many since the latest snapshot.
+const SHRINKAGE_DIVISOR: u64 = 8;
+
 /// A summary of the map for the snapshots at each stage.
 #[derive(Debug)]
 pub(super) struct Snapshots {
@@ -98,15 +112,18 @@ impl Tables {
     /// Returns whether the map has tables, or may move to them. Release 0.3.0 cannot read tables, so the move must wait
     /// until no member can be downgraded to that release.
     pub fn are_allowed(&self, map: &StateMachine, view: ReplicaView) -> bool {
-        let version_allows = view.is_sole_member && view.protocol_allows_tables || view.cluster_allows_tables;
-        map.has_tables() || self.move_threshold().is_some() && version_allows
+        let sole_member_allows = view.is_sole_member && view.protocol_allows_tables;
+        let version_allows = sole_member_allows || view.cluster_allows_tables;
+        map.has_tables() || (self.move_threshold().is_some() && version_allows)
     }
 
     /// Returns the size in bytes above which a map in memory moves to tables, or `None` if this node's settings keep
     /// the map in memory.
     pub(super) fn move_threshold(&self) -> Option<u64> {
+        // Only a snapshot can write a table, and a node without a log bound takes no regular snapshots.
+        let takes_snapshots = self.config.max_raft_state.is_some();
         let bytes = self.sizes().map_bytes;
-        (self.config.max_raft_state.is_some() && bytes < u64::MAX).then_some(bytes)
+        if takes_snapshots && bytes < u64::MAX { Some(bytes) } else { None }
     }
 
     /// Returns whether the next snapshot writes a table.
@@ -160,12 +177,15 @@ impl Tables {
         let bytes = if !map.has_tables() {
             0
         } else if view.is_sending_file || view.is_streaming {
+            // The receiver will need the log that is written during its transfer. As long as its link is faster than
+            // the writes, that log is smaller than the map. Keep that much, as far as the disk allows.
             let budget = self.budget_or_unlimited(map, view);
             let fitting = budget.trailing_log_bytes(self.sizes().log_bytes, view.log_file_bytes);
             map.bytes_after_full_merge().min(fitting).max(trailing_bytes)
         } else {
             trailing_bytes
         };
+
         TrailingLogLimits { bytes, indexes }
     }
 
@@ -173,12 +193,14 @@ impl Tables {
     pub fn tree_bytes_max(&self, map: &StateMachine, view: ReplicaView) -> u64 {
         let sizes = self.sizes();
         let usual = if map.has_tables() {
-            sizes.tree_bytes + sizes.tree_bytes / 2
+            sizes.tree_bytes + sizes.tree_bytes / TREE_OVERSHOOT_DIVISOR
         } else {
-            sizes.map_bytes.saturating_add(sizes.map_bytes / 8)
+            sizes.map_bytes.saturating_add(sizes.map_bytes / MAP_OVERSHOOT_DIVISOR)
         };
+
+        // A full disk may allow no flush, and a restart must still be able to apply its whole log.
         if view.is_disk_full {
-            usual.saturating_add(self.config.sizes.tree_bytes.saturating_mul(3))
+            usual.saturating_add(self.config.sizes.tree_bytes.saturating_mul(FULL_DISK_EXTRA_TREES))
         } else {
             usual
         }
@@ -210,14 +232,26 @@ impl Tables {
     /// Returns whether a map whose [snapshot flushes](Self::snapshot_flushes) needs a snapshot, however short its log
     /// is. `log_outweighs_snapshot` tells whether the log is larger than the latest snapshot's file.
     pub fn is_flush_due(&self, map: &StateMachine, log_outweighs_snapshot: bool) -> bool {
+        // The map must move to tables, or its tree is full.
+        if !map.has_tables() || self.is_tree_full(map) {
+            return true;
+        }
+
+        // A restart would repeat the lookups of all writes since the last flush. But a snapshot also writes all
+        // sessions and the TTLs in memory, so it pays off only if the log is larger than the snapshot's file.
         let sizes = self.sizes();
+        if map.table_lookups_since_freeze() >= sizes.lookups_max && log_outweighs_snapshot {
+            return true;
+        }
+
+        // Deletes take little memory, but a merge can free their pairs only after they are flushed.
         let live_bytes = self.snapshots.latest.live_bytes;
-        let shrunk = live_bytes.saturating_sub(map.bytes_after_full_merge());
-        !map.has_tables()
-            || self.is_tree_full(map)
-            || map.table_lookups_since_freeze() >= sizes.lookups_max && log_outweighs_snapshot
-            || shrunk > (live_bytes / 8).max(sizes.slack_bytes)
-            || self.has_pairs_twice()
+        let shrunk_by = live_bytes.saturating_sub(map.bytes_after_full_merge());
+        if shrunk_by > (live_bytes / SHRINKAGE_DIVISOR).max(sizes.slack_bytes) {
+            return true;
+        }
+
+        self.has_pairs_twice()
     }
 
     /// Freezes the tree for the snapshot that is taken next. The first freeze moves the map to tables.
@@ -311,10 +345,15 @@ impl Tables {
     /// Returns the tables that a transfer of the latest snapshot reads besides the snapshot's file. `index` is the
     /// index of that snapshot. Returns `None` if the map is in memory.
     pub fn transfer_source(&self, map: &StateMachine, index: Index) -> Option<TableSource> {
+        if !map.has_tables() {
+            return None;
+        }
+
         let Snapshots { latest, is_latest_whole, .. } = self.snapshots;
-        map.has_tables().then(|| TableSource {
+        let are_pairs_only_in_tables = latest.has_tables && !is_latest_whole;
+        Some(TableSource {
             tables: tables_through(map, index).to_vec(),
-            live_bytes: (latest.has_tables && !is_latest_whole).then_some(latest.live_bytes),
+            live_bytes: are_pairs_only_in_tables.then_some(latest.live_bytes),
         })
     }
 }
@@ -322,5 +361,6 @@ impl Tables {
 /// Returns the tables that a snapshot at `index` needs, oldest first.
 pub(super) fn tables_through(map: &StateMachine, index: Index) -> &[Table] {
     let tables = map.tables();
-    &tables[..tables.partition_point(|table| table.name().through <= index.0)]
+    let count = tables.partition_point(|table| table.name().through <= index.0);
+    &tables[..count]
 }

@@ -24,6 +24,8 @@ use super::repair::KnownDamage;
 use super::{ReplicaView, Tables};
 use crate::kv::StateMachine;
 
+const MEBIBYTE: u64 = 1 << 20;
+
 /// A leader's snapshot that this member has refused for lack of disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RefusedSnapshot {
@@ -92,31 +94,62 @@ impl Tables {
         self.intake.refused = Some(refused);
         self.intake.has_found_space = false;
         self.sweeps.request();
+
+        // No step applies if there are no tables, if a job is about to free space, or if the snapshot is outdated.
         if !map.has_tables() || self.frees_space_soon() || self.refused_snapshot(map).is_none() {
             return false;
         }
+
+        // Step 1: merge. A member that awaits repair cannot do that.
         if self.reclaimable_bytes(map, view) > 0 && !self.awaits_repair() {
             self.request_full_merge(map, self.snapshots.recorded().index);
             return false;
         }
+
+        // Step 2: ask for the whole map.
         if !refused.is_whole {
             sometimes!("a member asked for the whole map in place of changes");
             self.intake.wants_whole_map = true;
             return false;
         }
-        // On a smaller disk the new table could never be merged, and would be dropped in its turn.
-        self.budget(map, view).is_some_and(|budget| budget.holds_map(refused.length))
-            && self.sweeps.retired().is_empty()
-            && !self.intake.has_dropped_tables_of(map.applied_index())
+
+        self.would_dropping_tables_help(map, view, refused)
+    }
+
+    /// Returns whether step 3, dropping the tables, would make space for `refused`, a snapshot of the whole map.
+    fn would_dropping_tables_help(
+        &self,
+        map: &StateMachine,
+        view: ReplicaView,
+        refused: RefusedSnapshot,
+    ) -> bool {
+        let Some(budget) = self.budget(map, view) else { return false };
+
+        // On a smaller disk the new table could never be merged, and would have to be dropped too.
+        if !budget.holds_map(refused.length) {
+            return false;
+        }
+
+        // Replaced tables that are still open may yet free enough space.
+        if !self.sweeps.retired().is_empty() {
+            return false;
+        }
+
+        let are_already_dropped = self.intake.has_dropped_tables_of(map.applied_index());
+        !are_already_dropped
     }
 
     /// Checks after a sweep, the job that measures the disk, whether the refused snapshot would fit. If not, schedules
     /// another sweep.
     pub fn recheck_refused_snapshot(&mut self, now: Duration, map: &StateMachine, view: ReplicaView) {
         let Some(refused) = self.refused_snapshot(map) else { return };
+
+        // Use only the measurement of this very sweep. An older one may be from before the refusal.
         let is_measured = self.disk.measured_at == Some(now);
-        self.intake.has_found_space |=
-            is_measured && self.budget_or_unlimited(map, view).free() >= refused.needed;
+        if is_measured && self.budget_or_unlimited(map, view).free() >= refused.needed {
+            self.intake.has_found_space = true;
+        }
+
         if !self.intake.has_found_space {
             self.sweeps.schedule();
         }
@@ -161,30 +194,46 @@ impl Tables {
         others_have_room: impl FnOnce() -> bool,
     ) -> bool {
         let Some(budget) = self.budget(map, view) else { return false };
-        if budget.settled().plan_full_merge(self.contents(map), Urgency::Requested, view).fits {
+
+        // The member can help itself if its smallest possible merge fits once the running jobs have ended.
+        let smallest_merge = budget.settled().plan_full_merge(self.contents(map), Urgency::Requested, view);
+        if smallest_merge.fits {
             return false;
         }
-        view.is_disk_full && view.is_outrun
-            || budget.holds_map(self.snapshots.recorded().live_bytes) && others_have_room()
+
+        // The disk takes no more entries, and the others have already gone on without this member.
+        if view.is_disk_full && view.is_outrun {
+            return true;
+        }
+
+        // Otherwise, stop serving only if the whole map would fit on this disk, and the others can take the writes.
+        budget.holds_map(self.snapshots.recorded().live_bytes) && others_have_room()
     }
 
     /// Returns a message for the operator if this member waits for disk space, and `None` otherwise.
     pub fn room_message(&self, map: &StateMachine, view: ReplicaView) -> Option<String> {
-        let (what, has, needed) = match self.refused_snapshot(map) {
-            Some(refused) if !self.intake.has_found_space => {
-                ("the leader's snapshot", refused.free, refused.needed)
-            }
-            Some(_) | None if self.awaits_repair() && self.damage().is_none() => {
-                let budget = self.budget(map, view)?;
-                ("its tables and their merge", budget.capacity, budget.needed())
-            }
-            Some(_) | None => return None,
-        };
-        Some(format!(
-            "this node waits for room on its disk, which has {} MiB for {what}, and needs {} MiB; if that lasts, free some space, \
-             or replace this member",
-            has >> 20,
-            needed.div_ceil(1 << 20)
-        ))
+        if let Some(refused) = self.refused_snapshot(map)
+            && !self.intake.has_found_space
+        {
+            return Some(shortage_message("the leader's snapshot", refused.free, refused.needed));
+        }
+
+        // A member that awaits repair without any damage is stuck.
+        if self.awaits_repair() && self.damage().is_none() {
+            let budget = self.budget(map, view)?;
+            return Some(shortage_message("its tables and their merge", budget.capacity, budget.needed()));
+        }
+
+        None
     }
+}
+
+/// Returns the message that the disk has only `available` bytes for `what`, and needs `needed` bytes.
+fn shortage_message(what: &str, available: u64, needed: u64) -> String {
+    format!(
+        "this node waits for room on its disk, which has {} MiB for {what}, and needs {} MiB; if that lasts, free some space, \
+         or replace this member",
+        available / MEBIBYTE,
+        needed.div_ceil(MEBIBYTE)
+    )
 }

@@ -138,57 +138,75 @@ impl TableJob {
                 }
             }
             Self::Sweep { recorded_index, needs_tables, are_dropped, retired, cache_bytes } => {
-                let mut damage = None;
-                let unlinked = match are_dropped {
-                    true => dir.drop_tables(recorded_index),
-                    false => dir.unlink_obsolete(recorded_index, needs_tables),
+                let unlinked = if are_dropped {
+                    dir.drop_tables(recorded_index)
+                } else {
+                    dir.unlink_obsolete(recorded_index, needs_tables)
                 };
-                let is_complete = match unlinked {
-                    Ok(is_complete) => is_complete,
-                    Err(error) if error.is_final() => {
-                        return Some(ReplicaInput::Failed(storage_stop_reason(&error)));
-                    }
-                    Err(error @ SnapshotError::Missing { .. }) => {
-                        damage = TableDamage::from_error(&error);
-                        true
-                    }
-                    Err(error) => {
-                        tracing::warn!(
-                            error = chain(&error),
-                            "obsolete tables could not be unlinked; trying again"
-                        );
-                        false
-                    }
-                };
-                drop(retired);
-                dir.cache().resize(cache_bytes);
-                let capacity = if needs_tables { None } else { dir.capacity_bytes() };
-                let swept =
-                    TableEvent::Swept { disk_space: dir.capacity_bytes_for_tables(), capacity, is_complete };
-                match damage {
-                    Some(damage) => TableEvent::Damaged(damage, Some(swept.into())),
-                    None => swept,
-                }
+                return Some(finish_sweep(dir, unlinked, needs_tables, retired, cache_bytes));
             }
             Self::Scrub { table, range } => TableEvent::Scrubbed(table.scrub(range)),
             Self::DropTree(_frozen) => return None,
         };
+
         Some(ReplicaInput::Tables(event))
+    }
+}
+
+/// Does the rest of a sweep: closes the `retired` tables, resizes the block cache and measures the disk. `unlinked`
+/// tells whether the sweep has unlinked all obsolete tables. Returns the input for the replica.
+fn finish_sweep<F: Fs>(
+    dir: &TableDir<F>,
+    unlinked: Result<bool, SnapshotError>,
+    needs_tables: bool,
+    retired: Vec<Table>,
+    cache_bytes: u64,
+) -> ReplicaInput {
+    let mut damage = None;
+    let is_complete = match unlinked {
+        Ok(is_complete) => is_complete,
+        Err(error) if error.is_final() => return ReplicaInput::Failed(storage_stop_reason(&error)),
+        // A needed table is gone. That calls for a repair, and not for another sweep.
+        Err(error @ SnapshotError::Missing { .. }) => {
+            damage = TableDamage::from_error(&error);
+            true
+        }
+        Err(error) => {
+            tracing::warn!(error = chain(&error), "obsolete tables could not be unlinked; trying again");
+            false
+        }
+    };
+
+    // Close the tables before measuring, because an unlinked file keeps its space while it is open.
+    drop(retired);
+    dir.cache().resize(cache_bytes);
+
+    let capacity = if needs_tables { None } else { dir.capacity_bytes() };
+    let swept = TableEvent::Swept { disk_space: dir.capacity_bytes_for_tables(), capacity, is_complete };
+    match damage {
+        Some(damage) => ReplicaInput::Tables(TableEvent::Damaged(damage, Some(swept.into()))),
+        None => ReplicaInput::Tables(swept),
     }
 }
 
 /// Returns the input that tells the replica why the merge of `inputs` has failed.
 fn input_for_failed_merge(inputs: Vec<Table>, error: &SnapshotError) -> ReplicaInput {
-    let is_input = |damage: &TableDamage| inputs.iter().any(|table| damage.is_in_table(table.name()));
-    ReplicaInput::Tables(match TableDamage::from_error(error).filter(is_input) {
-        Some(damage) => TableEvent::Damaged(damage, Some(TableEvent::Merged(inputs, None).into())),
-        // A sweep would take a result that was damaged at birth for the replacement of its inputs. A start does not.
-        None if is_fatal_storage_error(error) => return ReplicaInput::Failed(storage_stop_reason(error)),
-        None => {
-            tracing::warn!(error = chain(error), "tables could not be merged; trying again");
-            TableEvent::Merged(inputs, None)
-        }
-    })
+    // Damage in an input can be repaired.
+    if let Some(damage) = TableDamage::from_error(error)
+        && inputs.iter().any(|table| damage.is_in_table(table.name()))
+    {
+        let failed_merge = TableEvent::Merged(inputs, None);
+        return ReplicaInput::Tables(TableEvent::Damaged(damage, Some(failed_merge.into())));
+    }
+
+    // The disk has failed, or the new output is damaged. The node must stop, because a sweep would take that output
+    // for the replacement of the inputs. A restart does not make that mistake.
+    if is_fatal_storage_error(error) {
+        return ReplicaInput::Failed(storage_stop_reason(error));
+    }
+
+    tracing::warn!(error = chain(error), "tables could not be merged; trying again");
+    ReplicaInput::Tables(TableEvent::Merged(inputs, None))
 }
 
 /// Returns the input that tells the replica of an error in reading the whole map: damage to a table, or a fatal
@@ -196,7 +214,8 @@ fn input_for_failed_merge(inputs: Vec<Table>, error: &SnapshotError) -> ReplicaI
 pub fn input_for_read_error(error: &SnapshotError) -> Option<ReplicaInput> {
     match TableDamage::from_error(error) {
         Some(damage) => Some(ReplicaInput::Tables(TableEvent::Damaged(damage, None))),
-        None => is_fatal_storage_error(error).then(|| ReplicaInput::Failed(storage_stop_reason(error))),
+        None if is_fatal_storage_error(error) => Some(ReplicaInput::Failed(storage_stop_reason(error))),
+        None => None,
     }
 }
 

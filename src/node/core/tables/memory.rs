@@ -29,6 +29,15 @@ const OPEN_FILES_TO_TABLES_RATIO: u64 = 4;
 /// The number of tables that a map may have however few descriptors are left. With fewer, a merge would follow every
 /// flush.
 const TABLES_MIN: usize = 8;
+/// The maps keep at least one part in this many of their memory, however much their stacks and buffers take.
+const SHARED_MEMORY_MIN_DIVISOR: u64 = 4;
+/// A map that stays in memory needs one part in this many of its size in addition, for the rest of the node.
+const IN_MEMORY_MARGIN_DIVISOR: u64 = 8;
+/// A map with tables needs this many times the memory of its TTLs. The block cache and the changes in memory take up to
+/// as much as the TTLs.
+const MEMORY_TO_TTL_RATIO: u64 = 2;
+
+const MEBIBYTE: u64 = 1 << 20;
 
 /// Whose memory a map uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,39 +130,52 @@ impl ProcessUsage {
     /// # Errors
     /// The threads and buffers need more than `memory_bytes`.
     pub fn check_maps_fit(&self, memory_bytes: u64, stack_bytes_per_map: u64) -> Result<(), MemoryShortage> {
-        let further = (self.sharing.len() as u64).saturating_sub(1);
-        let each = if stack_bytes_per_map > 0 { stack_bytes_per_map + BUFFER_BYTES_PER_MAP } else { 0 };
-        MemoryNeed::ManyMaps.check(further * each, memory_bytes)
+        let further_maps = (self.sharing.len() as u64).saturating_sub(1);
+        let bytes_per_map =
+            if stack_bytes_per_map > 0 { stack_bytes_per_map + BUFFER_BYTES_PER_MAP } else { 0 };
+        MemoryNeed::ManyMaps.check(further_maps * bytes_per_map, memory_bytes)
     }
 
     /// Returns the bytes that the other maps keep in the memory that the given map uses, or 0 if that map does not
     /// yield to others. The map must have been [added](Self::add) with this `usage`.
     pub fn others_bytes(&self, source: MemorySource, usage: MapUsage) -> u64 {
-        if source == MemorySource::Shared { self.sum(|_, any| any.bytes) - usage.bytes } else { 0 }
+        if source != MemorySource::Shared {
+            return 0;
+        }
+        self.sum(|_, map| map.bytes) - usage.bytes
     }
 
     /// Returns the part of a share that is equal for all private maps that divide `memory_bytes`. Its
     /// `others_ttl_bytes` is the sum over all maps, from which [`MapUsage::share`] subtracts a map's own TTLs.
     pub fn common_share(&self, memory_bytes: u64, limits: ProcessLimits) -> ProcessShare {
         let maps = (self.sharing.len() as u64).max(1);
-        let written = self.sum(|_, any| u64::from(any.has_tables || any.peak_bytes > 0));
-        let taken =
-            (maps - 1) * limits.stack_bytes_per_map + written.saturating_sub(1) * BUFFER_BYTES_PER_MAP;
-        let memory_bytes = memory_bytes.saturating_sub(taken).max(memory_bytes / 4);
-        let map_bytes = TableSizeLimits::for_memory(Some(memory_bytes)).map_bytes;
-        let sum = self.sum(|source, any| match (source, any.has_tables) {
-            (_, false) => any.peak_bytes,
-            (MemorySource::Promised, true) => map_bytes,
-            (MemorySource::Own | MemorySource::Shared, true) => any.peak_bytes.max(map_bytes / maps),
+
+        // Each map but the first takes its stacks from the common memory, and its buffers once it has been written to.
+        let written_maps = self.sum(|_, map| u64::from(map.has_tables || map.peak_bytes > 0));
+        let overhead =
+            (maps - 1) * limits.stack_bytes_per_map + written_maps.saturating_sub(1) * BUFFER_BYTES_PER_MAP;
+        let memory_bytes =
+            memory_bytes.saturating_sub(overhead).max(memory_bytes / SHARED_MEMORY_MIN_DIVISOR);
+
+        // A map in memory counts with its peak. A map with tables counts with the part that its cache and its changes
+        // may fill, which for a member is everything.
+        let move_threshold = TableSizeLimits::for_memory(Some(memory_bytes)).map_bytes;
+        let total_bytes = self.sum(|source, map| match (source, map.has_tables) {
+            (_, false) => map.peak_bytes,
+            (MemorySource::Promised, true) => move_threshold,
+            (MemorySource::Own | MemorySource::Shared, true) => map.peak_bytes.max(move_threshold / maps),
         });
-        let descriptors =
-            limits.open_files.unwrap_or(u64::MAX) / OPEN_FILES_TO_TABLES_RATIO / self.maps_with_tables.max(1);
+
+        // The maps with tables divide the file descriptors equally.
+        let descriptors_for_tables = limits.open_files.unwrap_or(u64::MAX) / OPEN_FILES_TO_TABLES_RATIO;
+        let descriptors_per_map = descriptors_for_tables / self.maps_with_tables.max(1);
+
         ProcessShare {
             maps,
             memory_bytes,
-            is_crowded: sum > map_bytes,
-            others_ttl_bytes: self.sum(|_, any| any.ttl_bytes()),
-            tables_max: descriptors.clamp(TABLES_MIN as u64, TABLES_MAX as u64) as usize,
+            is_crowded: total_bytes > move_threshold,
+            others_ttl_bytes: self.sum(|_, map| map.ttl_bytes()),
+            tables_max: descriptors_per_map.clamp(TABLES_MIN as u64, TABLES_MAX as u64) as usize,
         }
     }
 }
@@ -209,11 +231,10 @@ impl MemoryNeed {
     pub fn check(self, bytes: u64, memory: u64) -> Result<(), MemoryShortage> {
         let needed = match self {
             Self::ReadOnly | Self::NoRoomForTables | Self::TablesNotAllowed => {
-                bytes.saturating_add(bytes / 8)
+                bytes.saturating_add(bytes / IN_MEMORY_MARGIN_DIVISOR)
             }
             Self::ManyMaps => bytes,
-            // The block cache and the changes in memory take up to as much again.
-            Self::Ttls => bytes.saturating_mul(2),
+            Self::Ttls => bytes.saturating_mul(MEMORY_TO_TTL_RATIO),
         };
 
         if needed <= memory { Ok(()) } else { Err(MemoryShortage { need: self, needed, memory }) }
@@ -241,8 +262,8 @@ impl fmt::Display for MemoryShortage {
         write!(
             f,
             "the map needs at least {} MiB of memory and may use {} MiB, because {why}: give it more memory{remedy}",
-            self.needed.div_ceil(1 << 20),
-            self.memory >> 20
+            self.needed.div_ceil(MEBIBYTE),
+            self.memory / MEBIBYTE
         )
     }
 }
@@ -253,10 +274,13 @@ impl Tables {
     /// Returns the memory that no flush can free. See [`MapUsage::bytes`].
     #[inline]
     fn unflushable_bytes(&self, map: &StateMachine) -> u64 {
-        match map.has_tables() {
-            false => map.footprint(),
-            true if self.sizes().merges_enabled => map.ttl_bytes(),
-            true => map.ttl_bytes() + tree_bytes(map),
+        if !map.has_tables() {
+            map.footprint()
+        } else if self.sizes().merges_enabled {
+            map.ttl_bytes()
+        } else {
+            // A read-only map cannot flush its changes.
+            map.ttl_bytes() + tree_bytes(map)
         }
     }
 
@@ -308,8 +332,14 @@ impl Tables {
         } else {
             return Ok(());
         };
-        let others_bytes =
-            if need == MemoryNeed::Ttls { 2 * self.process_share.others_ttl_bytes } else { others_bytes };
-        need.check(self.unflushable_bytes(map), self.sizes().memory_bytes.saturating_sub(others_bytes))
+
+        // Other maps can move to tables too, so only their TTLs compete with this map's TTLs.
+        let taken_by_others = if need == MemoryNeed::Ttls {
+            MEMORY_TO_TTL_RATIO * self.process_share.others_ttl_bytes
+        } else {
+            others_bytes
+        };
+        let available = self.sizes().memory_bytes.saturating_sub(taken_by_others);
+        need.check(self.unflushable_bytes(map), available)
     }
 }

@@ -22,7 +22,7 @@ use super::budget::DiskBudget;
 use super::flushes::tables_through;
 use super::jobs::TableJob;
 use super::plan::{Contents, FullMerge, Urgency};
-use super::{ReplicaView, Tables, record_bytes, unpacked_bytes};
+use super::{ReplicaView, Tables, is_in_map, record_bytes, unpacked_bytes};
 use crate::kv::StateMachine;
 use crate::node::core::backoff::Backoff;
 
@@ -36,6 +36,12 @@ const RUNNING_MERGES_MAX: usize = 2;
 const SECOND_CONCURRENT_MERGE_BYTES_MAX: u64 = 1 << 30;
 /// A batch of applied entries up to this total size counts as a light load of writes.
 const LIGHT_WRITE_LOAD_BYTES: usize = 4 << 10;
+/// Tables count as bloated at this many times the size of the map. Regular merges keep them well below that.
+const BLOATED_TABLES_TO_MAP_RATIO: u64 = 3;
+/// Beside a running full merge, this many times the usual slack is allowed before flushes wait.
+const RUNNING_MERGE_SLACK_RATIO: u64 = 4;
+/// While no merge is running, the map may have this many times its usual limit of tables.
+const TABLES_WITHOUT_MERGE_RATIO: usize = 2;
 
 /// The running merges, and the reasons to start or delay the next merge.
 #[derive(Debug, Default)]
@@ -108,6 +114,19 @@ impl Merges {
     pub(super) fn running_count(&self) -> usize {
         self.running.len()
     }
+
+    /// Updates the requests for a full merge after a full merge of the tables up to `through` has ended.
+    fn on_full_merge_ended(&mut self, through: u64, has_succeeded: bool) {
+        self.full_merge_failed = !has_succeeded;
+        if has_succeeded {
+            self.write_lacks_space = false;
+
+            // A request for a later index still needs its own merge.
+            self.full_merge_through.take_if(|requested| requested.0 <= through);
+        } else {
+            self.full_merge_through = None;
+        }
+    }
 }
 
 impl Tables {
@@ -115,13 +134,13 @@ impl Tables {
     /// asked for the compaction (`is_asked`), or if the tables [are bloated](Self::are_bloated) for a map of
     /// `map_bytes`.
     pub fn compaction_merges(&self, map: &StateMachine, is_asked: bool, map_bytes: u64) -> bool {
-        is_asked && map.has_tables() || self.are_bloated(map, map_bytes)
+        (is_asked && map.has_tables()) || self.are_bloated(map, map_bytes)
     }
 
     /// Returns whether the tables are far larger than a map of `map_bytes` needs. That happens when merges are cut
     /// short again and again, as in a program that runs only briefly.
     pub fn are_bloated(&self, map: &StateMachine, map_bytes: u64) -> bool {
-        unpacked_bytes(map.tables()) > 3 * map_bytes + self.sizes().slack_bytes
+        unpacked_bytes(map.tables()) > BLOATED_TABLES_TO_MAP_RATIO * map_bytes + self.sizes().slack_bytes
     }
 
     /// Requests a merge of all tables, once a snapshot at `index` is recorded. Does nothing for a map in memory.
@@ -182,25 +201,42 @@ impl Tables {
     /// Returns whether the next flush must wait, because merges have fallen behind, or because a merge must free disk
     /// space first. The writers then have to wait too, once the changes fill the memory.
     pub fn flush_awaits_merges(&self, map: &StateMachine, view: ReplicaView) -> bool {
+        // Until a repair nothing is merged, and one more table may be needed before the log can be compacted.
+        if self.awaits_repair() {
+            return false;
+        }
+
+        // If no merge is running, none may fit on the disk. Allow more tables then, because a merge can fit only after
+        // deletes have been flushed.
+        let usual_max = self.sizes().tables_max;
+        let tables_max =
+            if self.merges.is_running() { usual_max } else { TABLES_WITHOUT_MERGE_RATIO * usual_max };
+        if map.tables().len() >= tables_max {
+            return true;
+        }
+
+        if self.merges.running.iter().any(|merge| merge.is_full() && self.has_fallen_behind(map, merge)) {
+            return true;
+        }
+
+        self.flush_awaits_space(map, view)
+    }
+
+    /// Returns whether the writes have outrun `merge`, a running full merge, so that they must wait for its end.
+    fn has_fallen_behind(&self, map: &StateMachine, merge: &RunningMerge) -> bool {
+        let live_bytes = merge.live_bytes.max(self.snapshots.recorded().live_bytes);
+        let slack_bytes = RUNNING_MERGE_SLACK_RATIO * self.sizes().slack_bytes;
+
+        // Half a map has been written since the merge's newest input, enough to make the next full merge due.
         let tables = map.tables();
-        let sizes = self.sizes();
-        let is_outrun = |merge: &RunningMerge| {
-            let live = merge.live_bytes.max(self.snapshots.recorded().live_bytes);
-            let newer = &tables[tables.partition_point(|table| table.name().through <= merge.name.through)..];
-            // Runs that are killed never finish a merge, but each adds less than half the map beside it.
-            let is_overdue = || {
-                self.run.has_inherited(merge.name.through)
-                    && self.contents(map).superseded > live + 4 * sizes.slack_bytes
-            };
-            merge.is_full() && (record_bytes(newer) > live / 2 + 4 * sizes.slack_bytes || is_overdue())
-        };
-        // Without room for a merge, deletes must still reach their tables.
-        let most = if self.merges.is_running() { sizes.tables_max } else { 2 * sizes.tables_max };
-        // Until a repair nothing is merged, and one more table may be needed to make room in the log.
-        (tables.len() >= most
-            || self.merges.running.iter().any(is_outrun)
-            || self.flush_awaits_space(map, view))
-            && !self.awaits_repair()
+        let first_newer = tables.partition_point(|table| table.name().through <= merge.name.through);
+        if record_bytes(&tables[first_newer..]) > live_bytes / 2 + slack_bytes {
+            return true;
+        }
+
+        // A program that is killed again and again never finishes the merge, and may add less than half a map in each
+        // run. So for a merge that earlier runs have left, the superseded records of all runs count.
+        self.run.has_inherited(merge.name.through) && self.contents(map).superseded > live_bytes + slack_bytes
     }
 
     /// Notes that a flush waits for merges. The growth of the changes in memory alone may have made a merge due, so the
@@ -229,12 +265,17 @@ impl Tables {
         }
         self.merges.is_plan_current = true;
 
+        // A full merge comes first. While it waits for a running job, no other merge may begin, or there might always
+        // be a job to wait for.
         let urgency = self.urgency(map, view);
         let full = self.plan_full_merge(map, view, urgency);
-        if !self.merges.running.iter().any(RunningMerge::is_full) {
+        let is_full_merge_running = self.merges.running.iter().any(RunningMerge::is_full);
+        if !is_full_merge_running {
             if full.is_due && (full.fits || self.sweeps.will_free_space()) {
                 return Vec::from_iter(self.begin_full_merge(map, view, full));
             }
+
+            // A full merge would gain too little, or does not fit. Give up the requests for it.
             self.merges.write_lacks_space = false;
             if urgency == Urgency::Requested {
                 self.merges.full_merge_through = None;
@@ -242,6 +283,7 @@ impl Tables {
             }
         }
 
+        // Then come the merges by size.
         let mut jobs = Vec::new();
         while self.merges.running.len() < RUNNING_MERGES_MAX
             && let Some(tier) = self.next_tier(map, view)
@@ -249,15 +291,22 @@ impl Tables {
             jobs.extend(self.begin_merge(tier, full.tombstones, unpacked_bytes(tier), record_bytes(tier)));
         }
 
-        // No input tells an idle node that its disk has space again, or that a stream's receiver has caught up.
-        let lacks_space = full.is_due || self.recorded_tables(map).len() >= self.sizes().tables_max;
-        if lacks_space && !self.merges.is_running() {
+        self.schedule_next_plan(map, view, full);
+        jobs
+    }
+
+    /// Schedules a sweep, whose end leads to a new plan, if a merge waits for something that no input reports. Without
+    /// that, an idle node would never plan again.
+    fn schedule_next_plan(&mut self, map: &StateMachine, view: ReplicaView, full: FullMerge) {
+        let needs_merge = full.is_due || self.recorded_tables(map).len() >= self.sizes().tables_max;
+        if needs_merge && !self.merges.is_running() {
+            // The disk may have space again later.
             sometimes!("a merge found no room on the disk");
             self.sweeps.schedule();
         } else if view.is_streaming && full.dropped_bytes < self.contents(map).superseded {
+            // Tombstones are kept for a member that is catching up, and can be dropped once it has caught up.
             self.sweeps.schedule();
         }
-        jobs
     }
 
     /// Returns how urgently a full merge is needed.
@@ -282,7 +331,7 @@ impl Tables {
         // Wait for the other merges. Also wait for a sweep that frees space, if the merge would take the space of the
         // next flush.
         let delays_flush = full.output_bytes > self.budget_or_unlimited(map, view).free_beside_flush();
-        if self.merges.is_running() || delays_flush && self.sweeps.will_free_space() {
+        if self.merges.is_running() || (delays_flush && self.sweeps.will_free_space()) {
             return None;
         }
 
@@ -292,17 +341,27 @@ impl Tables {
 
     /// Returns the inputs of the next merge by size, or `None` if no tier is both due and fits on the disk.
     fn next_tier<'a>(&self, map: &'a StateMachine, view: ReplicaView) -> Option<&'a [Table]> {
+        // A tier begins after the inputs of the running merges, and has at least two tables.
         let tables = self.recorded_tables(map);
         let busy_through = self.merges.running.iter().map(|merge| merge.name.through).max().unwrap_or(0);
-        let first = tables.partition_point(|table| table.name().through <= busy_through);
+        let first_idle = tables.partition_point(|table| table.name().through <= busy_through);
+        let tiers = (first_idle..tables.len().saturating_sub(1)).map(|start| &tables[start..]);
+
+        // The output must fit on the disk, and a second merge must be short.
         let bound = if self.merges.is_running() { SECOND_CONCURRENT_MERGE_BYTES_MAX } else { u64::MAX };
         let bytes_max = bound.min(self.budget_or_unlimited(map, view).free_beside_flush());
-        let count = map.tables().len();
-        let most = self.sizes().tables_max;
-        let tiers = (first..tables.len().saturating_sub(1)).map(|at| &tables[at..]);
         let mut fitting = tiers.filter(|tier| unpacked_bytes(tier) <= bytes_max);
-        let due = fitting.clone().find(|tier| is_tier_due(tier, count >= most / 4 * 3));
-        if due.is_none() && count >= most { fitting.next_back() } else { due }
+
+        // Take the largest tier that is due. From three quarters of the limit on tables, tiers are due earlier.
+        let table_count = map.tables().len();
+        let tables_max = self.sizes().tables_max;
+        let is_crowded = table_count >= tables_max / 4 * 3;
+        if let Some(due) = fitting.clone().find(|tier| is_tier_due(tier, is_crowded)) {
+            return Some(due);
+        }
+
+        // At the limit, merge the smallest tier even though it is not due.
+        if table_count >= tables_max { fitting.next_back() } else { None }
     }
 
     /// Counts a merge of `inputs` as running, and returns its job, or `None` if there are no inputs. The output will
@@ -327,30 +386,34 @@ impl Tables {
         let merges = &mut self.merges;
         let ended: Vec<_> = merges.running.extract_if(.., |merge| merge.name.through == through).collect();
         if ended.iter().any(RunningMerge::is_full) {
-            merges.full_merge_failed = merged.is_none();
-            merges.write_lacks_space &= merged.is_none();
-            merges.full_merge_through.take_if(|wanted| wanted.0 <= through || merged.is_none());
+            merges.on_full_merge_ended(through, merged.is_some());
         }
         merges.invalidate_plan();
+
         if let Some(merged) = merged {
             merges.failures = Backoff::default();
             debug_assert!(
                 ended.iter().all(|merge| merged.record_bytes() <= merge.record_bytes),
                 "{ended:?}: {merged:?}"
             );
+
             let bytes = merged.file_bytes();
-            if self.adopt(map, merged) {
+            let is_adopted = self.adopt(map, merged);
+            if is_adopted {
                 sometimes!("tables were merged");
                 self.counters.merges += 1;
                 self.counters.merged_bytes += bytes;
             }
         } else {
+            // The usual cause is a lack of space, so measure the disk before the next attempt.
             merges.failures.begin_pause();
             self.sweeps.request();
         }
-        // After a snapshot has replaced the map, the inputs may have no other holder.
+
+        // If a leader's snapshot has replaced the map meanwhile, these may be the last handles of the inputs. Closing
+        // them can take long, so leave that to a sweep.
         for input in inputs {
-            if !map.tables().iter().any(|table| table.is(&input)) {
+            if !is_in_map(map, &input) {
                 self.sweeps.retire(input);
             }
         }
@@ -361,12 +424,19 @@ impl Tables {
 /// map is close to its limit on the number of tables.
 fn is_tier_due(tier: &[Table], is_crowded: bool) -> bool {
     let Some((oldest, newer)) = tier.split_first() else { return false };
-    let own = oldest.unpacked_bytes();
-    // A small table before much larger ones is not worth rewriting them.
-    let is_even = || newer.iter().all(|table| table.unpacked_bytes() <= own * (MERGE_TIER_SIZE_RATIO + 1));
-    unpacked_bytes(newer) >= own * DISJOINT_TABLES_MERGE_SIZE_RATIO && is_even()
-        || unpacked_bytes(newer) >= own * MERGE_TIER_SIZE_RATIO
-            && (is_crowded || three_key_ranges_overlap(tier))
+    let oldest_bytes = oldest.unpacked_bytes();
+    let newer_bytes = unpacked_bytes(newer);
+
+    // Many tables of similar size are merged even if their keys do not overlap. But one small table is no reason to
+    // rewrite much larger tables.
+    let similar_bytes_max = oldest_bytes * (MERGE_TIER_SIZE_RATIO + 1);
+    if newer_bytes >= oldest_bytes * DISJOINT_TABLES_MERGE_SIZE_RATIO
+        && newer.iter().all(|table| table.unpacked_bytes() <= similar_bytes_max)
+    {
+        return true;
+    }
+
+    newer_bytes >= oldest_bytes * MERGE_TIER_SIZE_RATIO && (is_crowded || three_key_ranges_overlap(tier))
 }
 
 /// Returns whether some key lies within three of the key ranges of `tables`, so that a read has to search several

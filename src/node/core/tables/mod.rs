@@ -94,8 +94,8 @@ use crate::kv::StateMachine;
 pub struct TablesConfig {
     /// The size limits. If they follow the node's memory, [`Tables::set_memory_limit`] replaces them.
     pub sizes: TableSizeLimits,
-    /// The log size in bytes at which a snapshot is due. `None` if the node takes no snapshots, so that a map in memory
-    /// never moves to tables.
+    /// The configured log size in bytes at which a snapshot is due. With `None`, a map in memory takes no regular
+    /// snapshots, and so never moves to tables.
     pub max_raft_state: Option<u64>,
     /// The time in which the scrub, a background check for damage, reads all tables once. `None` turns the scrub off.
     pub scrub_period: Option<Duration>,
@@ -223,9 +223,10 @@ impl Tables {
         self.count_merge_wait(now, map, view);
         self.merges.tick();
         self.sweeps.tick(now);
-        let step = self.next_scrub_job(now, map);
+
+        let scrub_job = self.next_scrub_job(now, map);
         self.watch_disk(map, view);
-        step
+        scrub_job
     }
 
     /// Returns whether a failed merge waits for its retry. The pause is counted in ticks, so the node must keep
@@ -237,7 +238,8 @@ impl Tables {
     /// Returns the ticks until a sweep or a step of the scrub may be due, or `None` if only an input can make either
     /// due.
     pub fn ticks_until_due(&self, map: &StateMachine) -> Option<u32> {
-        self.sweeps.ticks_until_due().into_iter().chain(self.ticks_until_scrub_step(map)).min()
+        let timers = [self.sweeps.ticks_until_due(), self.ticks_until_scrub_step(map)];
+        timers.into_iter().flatten().min()
     }
 
     /// Returns whether [`due_jobs`](Self::due_jobs) may return any job. This cheap check is almost always false for a
@@ -253,6 +255,11 @@ impl Tables {
         jobs.extend(self.next_merges(map, view));
         jobs
     }
+}
+
+/// Returns whether `table` is one of the tables of `map`.
+fn is_in_map(map: &StateMachine, table: &Table) -> bool {
+    map.tables().iter().any(|own| own.is(table))
 }
 
 /// Returns the total size of the files of `tables`.

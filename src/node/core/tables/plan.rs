@@ -128,24 +128,31 @@ impl Contents {
 
     /// Chooses the tombstones that a full merge keeps for members that lag.
     fn tombstones_to_keep(self, urgency: Urgency, view: ReplicaView) -> TombstonePolicy {
+        // No other member needs the tombstones, or all space is wanted.
         if view.is_sole_member || urgency == Urgency::Requested {
             return TombstonePolicy::DropAll;
         }
         let tolerated = self.tolerated_bytes(urgency);
         let is_low = urgency == Urgency::LowDisk;
 
-        // Without the tombstones since its stream, the receiver would be sent the whole map again and again. They go only if a
-        // low disk has nothing else to gain.
+        // A member that is being sent a stream of these tables needs every later tombstone, or it would be sent the
+        // whole map again and again. Drop them only if a low disk has too little else to gain.
         let gains_enough = self.superseded - self.kept_bytes(TombstonePolicy::KeepAll) > tolerated;
         if view.is_streaming && (gains_enough || !is_low) {
             return TombstonePolicy::KeepAll;
         }
+        if is_low {
+            return TombstonePolicy::DropAll;
+        }
 
-        let are_few =
-            |policy: &TombstonePolicy| self.kept_bytes(*policy) <= tolerated / KEPT_TOMBSTONES_DIVISOR;
-        match [TombstonePolicy::KeepAll, TombstonePolicy::KeepRecent].into_iter().find(are_few) {
-            Some(policy) if !is_low => policy,
-            Some(_) | None => TombstonePolicy::DropAll,
+        // Keep as many as stay well below the tolerated size. The oldest go first.
+        let kept_bytes_max = tolerated / KEPT_TOMBSTONES_DIVISOR;
+        if self.kept_bytes(TombstonePolicy::KeepAll) <= kept_bytes_max {
+            TombstonePolicy::KeepAll
+        } else if self.kept_bytes(TombstonePolicy::KeepRecent) <= kept_bytes_max {
+            TombstonePolicy::KeepRecent
+        } else {
+            TombstonePolicy::DropAll
         }
     }
 }
@@ -158,19 +165,31 @@ impl DiskBudget {
         urgency: Urgency,
         view: ReplicaView,
     ) -> FullMerge {
-        let plan = |is_due, tombstones| {
-            let dropped_bytes = contents.superseded - contents.kept_bytes(tombstones);
-            let output_bytes = contents.output_bytes(contents.records - dropped_bytes).min(contents.unpacked);
-            FullMerge { is_due, tombstones, dropped_bytes, output_bytes, fits: output_bytes <= self.free() }
-        };
-        let mut merge = plan(false, contents.tombstones_to_keep(urgency, view));
+        let mut merge = self.size_full_merge(contents, contents.tombstones_to_keep(urgency, view));
 
-        // Tombstones that are kept for a stream have no bound, and are no reason for a merge.
+        // The tombstones that are kept during a stream have no bound. They must not make a merge due that would keep
+        // them again.
         let excess = if view.is_streaming { merge.dropped_bytes } else { contents.superseded };
         merge.is_due = excess > contents.tolerated_bytes(urgency);
 
-        // This node needs its disk more than another member needs the tombstones.
-        if merge.is_due && !merge.fits { plan(true, TombstonePolicy::DropAll) } else { merge }
+        // If the output does not fit, this node needs its disk more than another member needs the tombstones.
+        if merge.is_due && !merge.fits {
+            return FullMerge { is_due: true, ..self.size_full_merge(contents, TombstonePolicy::DropAll) };
+        }
+        merge
+    }
+
+    /// Computes the sizes of a full merge that keeps the given `tombstones`. The returned merge is not marked as due.
+    fn size_full_merge(self, contents: Contents, tombstones: TombstonePolicy) -> FullMerge {
+        let dropped_bytes = contents.superseded - contents.kept_bytes(tombstones);
+        let output_bytes = contents.output_bytes(contents.records - dropped_bytes).min(contents.unpacked);
+        FullMerge {
+            is_due: false,
+            tombstones,
+            dropped_bytes,
+            output_bytes,
+            fits: output_bytes <= self.free(),
+        }
     }
 }
 

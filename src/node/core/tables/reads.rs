@@ -7,6 +7,8 @@
 //!    without waiting. The disk thus fetches all blocks concurrently.
 //! 2. The second pass repeats each unanswered query, and waits for its block.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use raftmap_storage::table::{DiskWaitPolicy, TableError};
 
@@ -65,20 +67,25 @@ impl ReadBatch {
     ///
     /// `read_ahead` is given the keys whose blocks could not be announced, and may load those blocks in another way.
     pub fn run(mut self, read_ahead: impl FnOnce(&StateMachine, Vec<Bytes>)) -> Vec<ReadOutcome> {
-        let mut room = ANSWER_BYTES_PER_JOB_MAX;
+        let mut bytes_left = ANSWER_BYTES_PER_JOB_MAX;
         let mut answers = vec![None; self.queries.len()];
+
+        // First pass. A single query gains nothing from it.
         if self.queries.len() > 1 {
-            let unannounced = self.announce(&mut answers, &mut room);
+            let unannounced = self.announce(&mut answers, &mut bytes_left);
             read_ahead(&self.state.map, unannounced);
         }
+
+        // The first pass never answers a query for a long value. Allow the second pass at least one query, or such a
+        // query could be skipped for ever.
+        bytes_left = bytes_left.max(1);
+
         let mut outcomes = Vec::with_capacity(answers.len());
-        // The announcing pass leaves out long values, which must not be skipped for ever.
-        room = room.max(1);
         for (query, answer) in self.queries.into_iter().zip(answers) {
             outcomes.push(match answer {
                 Some(answer) => ReadOutcome::Served(Ok(Some(answer))),
-                None if room == 0 => ReadOutcome::Skipped(query),
-                None => ReadOutcome::Served(serve(&self.state, &query, &mut room)),
+                None if bytes_left == 0 => ReadOutcome::Skipped(query),
+                None => ReadOutcome::Served(serve(&self.state, &query, &mut bytes_left)),
             });
         }
         outcomes
@@ -86,15 +93,15 @@ impl ReadBatch {
 
     /// Runs the first pass: fills in the `answers` that need no wait, and announces the blocks of the other queries.
     /// Returns the keys whose blocks could not be announced.
-    fn announce(&mut self, answers: &mut [Option<ResponseBody>], room: &mut usize) -> Vec<Bytes> {
+    fn announce(&mut self, answers: &mut [Option<ResponseBody>], bytes_left: &mut usize) -> Vec<Bytes> {
         let mut unannounced = Vec::new();
         self.state.map.set_disk_wait_policy(DiskWaitPolicy::Announcing);
 
         for (query, answer) in self.queries.iter().zip(answers) {
-            if *room == 0 {
+            if *bytes_left == 0 {
                 break;
             }
-            match (serve(&self.state, query, room), query) {
+            match (serve(&self.state, query, bytes_left), query) {
                 (Ok(served), _) => *answer = served,
                 (Err(TableError::NotCached), Query::Get { key }) => unannounced.push(key.clone()),
                 // The second pass repeats the query, and reports any real error.
@@ -107,14 +114,17 @@ impl ReadBatch {
     }
 }
 
-/// Runs one query, and subtracts the size of its answer from the bytes that the job has left.
-fn serve(state: &LentMap, query: &Query, room: &mut usize) -> ReadResult<Option<ResponseBody>> {
-    let answer = state.serve_query(query, Default::default)?;
-    *room = room.saturating_sub(match &answer {
+/// Runs one query, and subtracts the size of its answer from `bytes_left`.
+fn serve(state: &LentMap, query: &Query, bytes_left: &mut usize) -> ReadResult<Option<ResponseBody>> {
+    // A job has no clock, so it gives the age of its clone of the map as zero.
+    let answer = state.serve_query(query, || Duration::ZERO)?;
+
+    let answer_bytes = match &answer {
         Some(ResponseBody::Got { found: Some(found), .. }) => found.value.len(),
         Some(ResponseBody::Selected { selected, .. }) => selected.approximate_bytes_read(),
         Some(_) | None => 0,
-    });
+    };
+    *bytes_left = bytes_left.saturating_sub(answer_bytes);
     Ok(answer)
 }
 

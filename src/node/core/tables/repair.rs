@@ -24,7 +24,7 @@ use std::time::Duration;
 use raftmap_storage::table::Table;
 
 use super::damage::{TableDamage, TableFileOffset};
-use super::{ReplicaView, Tables};
+use super::{ReplicaView, Tables, is_in_map};
 use crate::kv::StateMachine;
 
 /// The shortest pause before a damaged block is read again.
@@ -52,8 +52,16 @@ pub(super) struct Repair {
     is_awaited: bool,
     /// How often damage was reported again since `damage` was found, usually by a failed recheck.
     rechecks: u32,
-    /// The block that a recheck has last found intact, and how often that has happened to this block.
-    relapses: Option<(TableFileOffset, u32)>,
+    /// The block that a recheck has last found intact.
+    healed: Option<HealedBlock>,
+}
+
+/// A block that was damaged, and that a recheck has then found intact.
+#[derive(Clone, Copy, Debug)]
+struct HealedBlock {
+    location: TableFileOffset,
+    /// How often that has happened to this block.
+    times: u32,
 }
 
 impl Repair {
@@ -64,9 +72,9 @@ impl Repair {
     }
 
     /// Returns how often `block` has been found intact after it was damaged.
-    fn relapses_at(&self, block: TableFileOffset) -> u32 {
-        match self.relapses {
-            Some((location, count)) if location == block => count,
+    fn times_healed(&self, block: TableFileOffset) -> u32 {
+        match self.healed {
+            Some(healed) if healed.location == block => healed.times,
             _ => 0,
         }
     }
@@ -77,10 +85,17 @@ impl Repair {
     /// Rechecks matter because the path to the disk may fail on all members at once, and then no leader could send a
     /// repair.
     pub(super) fn recheck_backoff(&self) -> Option<Duration> {
-        let KnownDamage { damage, .. } = self.damage.as_ref().filter(|known| !known.damage.is_missing)?;
-        let doubled = |times: u32| RECHECK_BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(times));
-        let usual = doubled(self.rechecks).min(RECHECK_BACKOFF_MAX);
-        Some(usual.max(doubled(self.relapses_at(damage.location))))
+        let damage = &self.damage.as_ref()?.damage;
+        if damage.is_missing {
+            return None;
+        }
+
+        let usual = doubled_pause(self.rechecks).min(RECHECK_BACKOFF_MAX);
+
+        // A block that keeps healing and relapsing would interrupt every repair. So each relapse gives the repair
+        // twice as long to finish.
+        let after_relapses = doubled_pause(self.times_healed(damage.location));
+        Some(usual.max(after_relapses))
     }
 
     /// Records that a recheck has found the damaged block intact. Returns whether that has cleared the damage.
@@ -91,9 +106,16 @@ impl Repair {
 
         sometimes!("a damaged block could be read again");
         tracing::warn!(damage = damage.description, "the table can be read again; check the disk");
-        self.relapses = Some((damage.location, self.relapses_at(damage.location).saturating_add(1)));
+
+        let times = self.times_healed(damage.location).saturating_add(1);
+        self.healed = Some(HealedBlock { location: damage.location, times });
         true
     }
+}
+
+/// Returns [`RECHECK_BACKOFF_MIN`], doubled the given number of times.
+fn doubled_pause(doublings: u32) -> Duration {
+    RECHECK_BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(doublings))
 }
 
 impl Tables {
@@ -102,14 +124,9 @@ impl Tables {
         self.repair.damage.as_ref().map(|known| &known.damage)
     }
 
-    /// Returns whether the known damage is only that this member has dropped its tables on purpose.
-    fn has_dropped_tables(&self) -> bool {
-        self.repair.damage.as_ref().is_some_and(|known| known.is_dropped)
-    }
-
     /// Returns whether a table is damaged. Tables that were dropped on purpose do not count.
     pub fn is_damaged(&self) -> bool {
-        self.damage().is_some() && !self.has_dropped_tables()
+        self.repair.damage.as_ref().is_some_and(|known| !known.is_dropped)
     }
 
     /// Returns whether the node serves nothing and applies nothing until a leader has replaced its map.
@@ -179,23 +196,29 @@ impl Tables {
         view: ReplicaView,
         others_have_room: impl FnOnce() -> bool,
     ) -> bool {
-        let was_damaged = !self.has_dropped_tables();
-        let is_replaced = |known: &mut KnownDamage| !map.tables().iter().any(|table| table.is(&known.table));
-        if let Some(KnownDamage { table, .. }) = self.repair.damage.take_if(is_replaced) {
-            sometimes!("a damaged table was replaced");
-            if was_damaged {
-                tracing::info!(table = %table.name(), "the damaged table is replaced");
-                self.counters.repairs += 1;
-            }
-            self.sweeps.retire(table);
-        }
-        let is_awaited = (self.repair.damage.is_some() || self.is_stuck(map, view, others_have_room))
-            && self.can_be_repaired(view);
+        self.forget_replaced_damage(map);
+
+        let needs_whole_map = self.repair.damage.is_some() || self.is_stuck(map, view, others_have_room);
+        let is_awaited = needs_whole_map && self.can_be_repaired(view);
         if is_awaited == self.repair.is_awaited {
             return false;
         }
+
         self.repair.is_awaited = is_awaited;
         self.merges.invalidate_plan();
         true
+    }
+
+    /// Forgets the known damage if its table has been replaced in the map, and leaves that table to a sweep.
+    fn forget_replaced_damage(&mut self, map: &StateMachine) {
+        let Some(known) = self.repair.damage.take_if(|known| !is_in_map(map, &known.table)) else { return };
+        sometimes!("a damaged table was replaced");
+
+        // Dropped tables say nothing against the disk, and do not count as a repair.
+        if !known.is_dropped {
+            tracing::info!(table = %known.table.name(), "the damaged table is replaced");
+            self.counters.repairs += 1;
+        }
+        self.sweeps.retire(known.table);
     }
 }

@@ -38,8 +38,14 @@ impl Run {
     /// Returns whether the end of the run waits for a merge of the tables up to the index `through`, whose output has
     /// at most `bytes`.
     fn awaits_merge(&self, through: u64, bytes: u64) -> bool {
-        let is_own_work = self.hands_over_at.is_none_or(|last| through <= last.0);
-        is_own_work && (bytes <= AWAITED_MERGE_BYTES_MAX || self.has_inherited(through))
+        // A host that hands over does not wait for the merge of later entries.
+        if let Some(last) = self.hands_over_at
+            && through > last.0
+        {
+            return false;
+        }
+
+        bytes <= AWAITED_MERGE_BYTES_MAX || self.has_inherited(through)
     }
 }
 
@@ -84,8 +90,16 @@ impl Tables {
     /// Returns whether the end of the run must still wait: for a snapshot to be recorded in the log, for a merge, or
     /// for the sweep that deletes the replaced tables.
     pub fn has_work_to_finish(&self, map: &StateMachine) -> bool {
-        self.snapshots.awaits_record() && self.config.max_raft_state.is_some() && self.awaits_next_snapshot()
-            || self.merges.promised_sizes().any(|(through, bytes)| self.run.awaits_merge(through, bytes))
-            || map.has_tables() && self.sweeps.is_pending()
+        // Without a configured log bound, the log may never record the snapshot.
+        let has_unrecorded_snapshot = self.snapshots.awaits_record() && self.config.max_raft_state.is_some();
+        if has_unrecorded_snapshot && self.awaits_next_snapshot() {
+            return true;
+        }
+
+        if self.merges.promised_sizes().any(|(through, bytes)| self.run.awaits_merge(through, bytes)) {
+            return true;
+        }
+
+        map.has_tables() && self.sweeps.is_pending()
     }
 }

@@ -89,14 +89,22 @@ struct ScrubStep {
 }
 
 impl ScrubResumeMark {
+    /// Returns whether a pass has begun, and has not ended yet.
+    fn is_in_pass(&self) -> bool {
+        self.through_index > 0
+    }
+
     /// Returns the offset at which the pass continues in `table`. Returns `None` if the pass has finished that table,
     /// or if the table is newer than the pass.
     fn resume_offset_in(&self, table: &Table) -> Option<u64> {
+        let name = table.name();
         let TableFileOffset { table: current, offset } = self.next;
-        match table.name() {
-            name if name == current => Some(offset).filter(|offset| *offset < table.file_bytes()),
-            name => (current.through < name.through && name.through <= self.through_index).then_some(0),
+        if name == current {
+            return if offset < table.file_bytes() { Some(offset) } else { None };
         }
+
+        let is_still_ahead = current.through < name.through && name.through <= self.through_index;
+        if is_still_ahead { Some(0) } else { None }
     }
 
     /// Returns the table and the offset that the pass reads next, or `None` if the pass is complete.
@@ -130,7 +138,12 @@ impl Tables {
 
     /// Returns the mark if it has changed since the last call. The caller stores the mark.
     pub fn take_scrub_mark(&mut self) -> Option<ScrubResumeMark> {
-        std::mem::take(&mut self.scrub.is_mark_dirty).then_some(self.scrub.mark)
+        if !self.scrub.is_mark_dirty {
+            return None;
+        }
+
+        self.scrub.is_mark_dirty = false;
+        Some(self.scrub.mark)
     }
 
     /// Returns the progress of the scrub, for metrics.
@@ -143,7 +156,7 @@ impl Tables {
         };
 
         // Between two passes, report the size of the next pass.
-        if mark.through_index == 0 {
+        if !mark.is_in_pass() {
             return ScrubProgress { total_bytes: file_bytes(map.tables()), ..progress };
         }
 
@@ -164,11 +177,15 @@ impl Tables {
         let Some(ScrubTiming { step_started_at, bytes, .. }) = self.scrub.timing else {
             return Some(Duration::ZERO);
         };
-        let pause = match bytes {
-            _ if self.damage().is_some() => self.repair.recheck_backoff()?,
-            _ if self.scrub.must_recheck_suspect => Duration::ZERO,
-            None => period / FIRST_SCRUB_STEP_PERIOD_DIVISOR,
-            Some(bytes) => share_of_period(period, bytes, file_bytes(map.tables())),
+
+        let pause = if self.damage().is_some() {
+            self.repair.recheck_backoff()?
+        } else if self.scrub.must_recheck_suspect {
+            Duration::ZERO
+        } else if let Some(bytes) = bytes {
+            share_of_period(period, bytes, file_bytes(map.tables()))
+        } else {
+            period / FIRST_SCRUB_STEP_PERIOD_DIVISOR
         };
         Some(step_started_at.saturating_add(pause))
     }
@@ -187,13 +204,16 @@ impl Tables {
         }
 
         self.scrub.now = now;
-        let begun = ScrubTiming { pass_ended_at: now, step_started_at: now, bytes: None };
-        let pass_ended_at = self.scrub.timing.get_or_insert(begun).pass_ended_at;
-        if now < self.next_scrub_time(map)? {
+        let fresh_timing = ScrubTiming { pass_ended_at: now, step_started_at: now, bytes: None };
+        let pass_ended_at = self.scrub.timing.get_or_insert(fresh_timing).pass_ended_at;
+
+        let due_at = self.next_scrub_time(map)?;
+        if now < due_at {
             return None;
         }
 
-        self.scrub.timing = Some(ScrubTiming { pass_ended_at, ..begun });
+        // A new step begins.
+        self.scrub.timing = Some(ScrubTiming { pass_ended_at, ..fresh_timing });
         self.scrub.must_recheck_suspect = false;
 
         let (table, step) = self.next_scrub_step(map)?;
@@ -209,21 +229,27 @@ impl Tables {
         if let Some(from) = self.scrub.mark.suspect
             && let Some(table) = tables.iter().find(|table| table.name() == from.table)
         {
+            // A step checks every block that begins in its range, so one byte covers the whole block.
             return Some((table, ScrubStep { from, bytes: 1, is_recheck: true }));
         }
-        // Until the replaced table is unlinked, a restart may still begin with it.
+
+        // Any suspect's table has been replaced. But until that table is unlinked, a restart may still begin with it,
+        // so the suspect is forgotten only then.
         if !self.snapshots.awaits_record() && !self.sweeps.is_pending() {
             self.scrub.mark.suspect = None;
         }
+
+        // Begin the next pass if the previous pass has nothing left to read.
         self.maybe_end_scrub_pass(map);
         let mark = &mut self.scrub.mark;
-        if mark.through_index == 0 {
+        if !mark.is_in_pass() {
             *mark = ScrubResumeMark {
                 through_index: tables.last()?.name().through,
                 suspect: mark.suspect,
                 ..ScrubResumeMark::default()
             };
         }
+
         let (table, offset) = mark.next_position_in(tables)?;
         let from = TableFileOffset { table: table.name(), offset };
         let bytes = self.sizes().scrub_bytes.min(table.file_bytes() - offset);
@@ -233,7 +259,7 @@ impl Tables {
     /// Ends the current pass if it has read all its tables.
     fn maybe_end_scrub_pass(&mut self, map: &StateMachine) {
         let Scrub { mark, now, timing, .. } = &mut self.scrub;
-        if mark.through_index == 0 || mark.next_position_in(map.tables()).is_some() {
+        if !mark.is_in_pass() || mark.next_position_in(map.tables()).is_some() {
             return;
         }
 
@@ -257,6 +283,7 @@ impl Tables {
         result: Result<(), TableError>,
     ) -> Option<ScrubFinding> {
         let ScrubStep { from, bytes, is_recheck } = self.scrub.running_step.take()?;
+
         if let Err(error) = result {
             let Some(damage) = TableDamage::from_read_error(&error) else {
                 tracing::warn!(error = chain(&error), "a table could not be scrubbed; trying again");
@@ -265,11 +292,20 @@ impl Tables {
             sometimes!("a scrub found damage");
             return Some(ScrubFinding::Damage(damage));
         }
+
         self.scrub.is_mark_dirty = true;
         if is_recheck {
-            self.scrub.mark.suspect.take_if(|suspect| *suspect == from)?;
-            return self.repair.on_block_intact().then_some(ScrubFinding::Healed);
+            // Another block may have become the suspect while the step was running.
+            if self.scrub.mark.suspect != Some(from) {
+                return None;
+            }
+
+            self.scrub.mark.suspect = None;
+            let is_healed = self.repair.on_block_intact();
+            return is_healed.then_some(ScrubFinding::Healed);
         }
+
+        // Advance the pass.
         self.scrub.mark.next = TableFileOffset { offset: from.offset + bytes, ..from };
         if let Some(timing) = &mut self.scrub.timing {
             timing.bytes = Some(bytes);

@@ -22,32 +22,85 @@ use crate::node::core::replica::automatic_quota;
 
 /// The memory share of a node that knows no limit on its memory, but finds tables in its directory.
 const UNLIMITED_SHARE_BYTES: u64 = 256 << 20;
-/// The largest size at which the tree is frozen. A larger tree would make a restart slow, and save few merges.
-const MEMTABLE_BYTES_MAX: u64 = 128 << 20;
-/// The lowest log bound that follows from a small memory.
-const LOG_BYTES_WITH_TABLES_MIN: u64 = 1 << 20;
-/// The most compacted log that is kept for a lagging member outside a transfer.
-const TRAILING_LOG_BYTES_MAX: u64 = 256 << 20;
-/// The upper limit of [`TableSizeLimits::slack_bytes`].
-const TOLERATED_SUPERSEDED_TABLE_BYTES_MAX: u64 = 16 << 20;
-/// The memory that a node needs for each thread that reads from tables. Each read may hold a response of two mebibytes,
-/// and its thread a heap of its own.
-const MEMORY_PER_READER_THREAD: u64 = 16 << 20;
-/// The block cache that is needed for each key in a batch of entries. The blocks that are read ahead for a batch must
-/// still be in the cache when the batch is applied.
-const CACHE_BYTES_PER_READ_AHEAD_KEY: u64 = 64 << 10;
-/// The most threads that read from tables for clients.
-const TABLE_READER_THREADS_MAX: usize = 16;
-/// The most reads that share a job. Only Linux can be told of blocks in advance. Elsewhere the reads of a job would
-/// wait for the disk one after another.
-const READS_PER_JOB_MAX: usize = if cfg!(target_os = "linux") { 64 } else { 1 };
-/// The number of tables at which flushes wait for merges. Each table holds a file descriptor.
-pub(super) const TABLES_MAX: usize = 96;
+
 /// The smallest memory share of a map, however many maps its process has. A smaller tree would be flushed after every
 /// few writes.
 const SHARE_BYTES_MIN: u64 = 768 << 10;
+
+/// A map moves to tables once it exceeds its memory share by one part in this many. That is more than locks may take
+/// beyond the quota, so a map within its automatic quota stays in memory.
+const MOVE_MARGIN_DIVISOR: u64 = 8;
+
+/// A memory share is this many times the size at which the tree is frozen. The share holds two trees, and each may grow
+/// to one and a half times that size.
+const SHARE_TO_TREE_RATIO: u64 = 3;
+
+/// The largest size at which the tree is frozen. A larger tree would make a restart slow, and save few merges.
+const TREE_BYTES_MAX: u64 = 128 << 20;
+
+/// The lookups in tables after which the tree is frozen. A restart has to repeat at most about this many.
+const LOOKUPS_PER_TREE_MAX: u64 = 16_384;
+
+/// The log bound is this many times the size of a tree, because the log holds the entries of both trees.
+const LOG_TO_TREE_RATIO: u64 = 2;
+
+/// The lowest log bound that follows from a small memory.
+const LOG_BYTES_WITH_TABLES_MIN: u64 = 1 << 20;
+
+/// The compacted log that is kept for a lagging member is this many times the size of a tree.
+const TRAILING_LOG_TO_TREE_RATIO: u64 = 8;
+
+/// The most compacted log that is kept for a lagging member outside a transfer.
+const TRAILING_LOG_BYTES_MAX: u64 = 256 << 20;
+
 /// The bytes of memory that are allowed for each index of the log that is kept for lagging members.
 const MEMORY_PER_LOG_INDEX: u64 = 16;
+
+/// The number of tables at which flushes wait for merges. Each table holds a file descriptor.
+pub(super) const TABLES_MAX: usize = 96;
+
+/// The upper limit of [`TableSizeLimits::slack_bytes`].
+const SLACK_BYTES_MAX: u64 = 16 << 20;
+
+/// The memory that a node needs for each thread that reads from tables. Each read may hold a response of two mebibytes,
+/// and its thread a heap of its own.
+const MEMORY_PER_READER_THREAD: u64 = 16 << 20;
+
+/// The fewest threads that read from tables for clients, however small the memory is.
+const TABLE_READER_THREADS_MIN: u64 = 2;
+
+/// The most threads that read from tables for clients.
+const TABLE_READER_THREADS_MAX: u64 = 16;
+
+/// The most reads that share a job. Only Linux can be told of blocks in advance. Elsewhere the reads of a job would
+/// wait for the disk one after another.
+const READS_PER_JOB_MAX: usize = if cfg!(target_os = "linux") { 64 } else { 1 };
+
+/// The block cache that is needed for each key in a batch of entries. The blocks that are read ahead for a batch must
+/// still be in the cache when the batch is applied.
+const CACHE_BYTES_PER_READ_AHEAD_KEY: u64 = 64 << 10;
+
+/// The lowest value of [`TableSizeLimits::batch_keys`].
+const BATCH_KEYS_MIN: u64 = 64;
+
+/// The highest value of [`TableSizeLimits::batch_keys`].
+const BATCH_KEYS_MAX: u64 = 1_024;
+
+/// One `append` or `clear` is allowed in a log entry for this many bytes of the tree. At a mebibyte each, the entry
+/// then fills a quarter of the tree.
+const TREE_BYTES_PER_AMPLIFYING_WRITE: u64 = 4 << 20;
+
+/// The lowest value of [`TableSizeLimits::amplifying_writes`].
+const AMPLIFYING_WRITES_MIN: u64 = 2;
+
+/// The highest value of [`TableSizeLimits::amplifying_writes`].
+const AMPLIFYING_WRITES_MAX: u64 = 16;
+
+/// The bytes that the scrub reads at once. It needs as much memory for them.
+const SCRUB_STEP_BYTES: u64 = 1 << 20;
+
+/// A limit that is never reached, and is still small enough to be multiplied without overflow.
+const NO_LIMIT: u64 = u64::MAX / 16;
 
 /// The size limits of a node's tables. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,30 +160,36 @@ impl TableSizeLimits {
 
     /// Returns the limits for a node with `memory` bytes in all, and a memory share of `share` bytes.
     fn for_share(memory: Option<u64>, share: u64) -> Self {
-        let tree_bytes = (share / 3).min(MEMTABLE_BYTES_MAX);
+        let tree_bytes = (share / SHARE_TO_TREE_RATIO).min(TREE_BYTES_MAX);
+        let map_bytes = match memory {
+            Some(_) => share + share / MOVE_MARGIN_DIVISOR,
+            None => u64::MAX,
+        };
+
+        let memory_bytes = memory.unwrap_or(u64::MAX);
+        let readers = memory_bytes / MEMORY_PER_READER_THREAD;
+        let batch_keys = share / CACHE_BYTES_PER_READ_AHEAD_KEY;
+        let amplifying_writes = tree_bytes / TREE_BYTES_PER_AMPLIFYING_WRITE;
+
         Self {
-            memory_bytes: memory.unwrap_or(u64::MAX),
-            // The margin exceeds what locks may take beyond the quota, so a map within its automatic quota stays in
-            // memory.
-            map_bytes: memory.map_or(u64::MAX, |_| share + share / 8),
+            memory_bytes,
+            map_bytes,
             tree_bytes,
-            lookups_max: 16_384,
-            log_bytes: (2 * tree_bytes).max(LOG_BYTES_WITH_TABLES_MIN),
-            trailing_bytes: (8 * tree_bytes).min(TRAILING_LOG_BYTES_MAX),
+            lookups_max: LOOKUPS_PER_TREE_MAX,
+            log_bytes: (LOG_TO_TREE_RATIO * tree_bytes).max(LOG_BYTES_WITH_TABLES_MIN),
+            trailing_bytes: (TRAILING_LOG_TO_TREE_RATIO * tree_bytes).min(TRAILING_LOG_BYTES_MAX),
             trailing_indexes: share / MEMORY_PER_LOG_INDEX,
             cache_bytes: share,
             ttl_bytes: share / 2,
             held_tree_bytes: share,
             block_bytes: TABLE_BLOCK_BYTES,
             tables_max: TABLES_MAX,
-            slack_bytes: tree_bytes.min(TOLERATED_SUPERSEDED_TABLE_BYTES_MAX),
-            readers: memory.map_or(TABLE_READER_THREADS_MAX, |it| {
-                (it / MEMORY_PER_READER_THREAD).clamp(2, TABLE_READER_THREADS_MAX as u64) as usize
-            }),
+            slack_bytes: tree_bytes.min(SLACK_BYTES_MAX),
+            readers: readers.clamp(TABLE_READER_THREADS_MIN, TABLE_READER_THREADS_MAX) as usize,
             reads_per_job: READS_PER_JOB_MAX,
-            batch_keys: (share / CACHE_BYTES_PER_READ_AHEAD_KEY).clamp(64, 1_024) as usize,
-            amplifying_writes: (tree_bytes >> 22).clamp(2, 16) as usize,
-            scrub_bytes: 1 << 20,
+            batch_keys: batch_keys.clamp(BATCH_KEYS_MIN, BATCH_KEYS_MAX) as usize,
+            amplifying_writes: amplifying_writes.clamp(AMPLIFYING_WRITES_MIN, AMPLIFYING_WRITES_MAX) as usize,
+            scrub_bytes: SCRUB_STEP_BYTES,
             follows_memory: memory.is_some(),
             merges_enabled: true,
         }
@@ -139,21 +198,36 @@ impl TableSizeLimits {
     /// Returns these limits, lowered to the `share` that a map has of its process.
     #[must_use]
     pub fn within_process(self, share: ProcessShare) -> Self {
-        let whole = Self { tables_max: self.tables_max.min(share.tables_max), ..self };
+        let own = Self { tables_max: self.tables_max.min(share.tables_max), ..self };
         if share.maps == 1 {
-            return whole;
+            return own;
         }
+
+        // `common` has the limits of all maps together, and `part` the limits for an equal part of their memory.
         let common = Self::for_memory(Some(share.memory_bytes.min(self.memory_bytes)));
         let part = Self::for_share(None, (common.cache_bytes / share.maps).max(SHARE_BYTES_MIN));
+
+        // A read-only map cannot flush, so only its cache can shrink.
         let cache_bytes = self.cache_bytes.min(part.cache_bytes);
         if !self.merges_enabled {
-            return Self { cache_bytes, ..whole };
+            return Self { cache_bytes, ..own };
         }
-        let map_bytes = if share.is_crowded { common.map_bytes / share.maps } else { common.map_bytes };
+
+        // The move to tables is permanent, so a map is held to its part only once all maps together are too large.
+        let map_bytes = if self.map_bytes == u64::MAX {
+            u64::MAX
+        } else if share.is_crowded {
+            common.map_bytes / share.maps
+        } else {
+            common.map_bytes
+        };
+
+        // TTLs get what the TTLs of the other maps leave, but at least an equal part.
         let ttl_bytes =
             common.ttl_bytes.saturating_sub(share.others_ttl_bytes).max(common.ttl_bytes / share.maps);
+
         Self {
-            map_bytes: if self.map_bytes == u64::MAX { u64::MAX } else { map_bytes },
+            map_bytes,
             ttl_bytes: self.ttl_bytes.min(ttl_bytes),
             cache_bytes,
             tree_bytes: self.tree_bytes.min(part.tree_bytes),
@@ -162,20 +236,22 @@ impl TableSizeLimits {
             slack_bytes: self.slack_bytes.min(part.slack_bytes),
             batch_keys: self.batch_keys.min(part.batch_keys),
             amplifying_writes: self.amplifying_writes.min(part.amplifying_writes),
-            ..whole
+            ..own
         }
     }
 
     /// Returns these limits, lowered to suit a disk with `capacity` bytes for tables.
     #[must_use]
     pub fn within_disk(self, capacity: u64) -> Self {
-        // The tree gets half of the log's bound, and must not round down to 0.
-        let log_bytes = DiskBudget::new(capacity).log_bound().max(2);
+        // The size of the tree follows the log bound, and must not round down to 0.
+        let log_bytes = DiskBudget::new(capacity).log_bound().max(LOG_TO_TREE_RATIO);
+        let tree_bytes = log_bytes / LOG_TO_TREE_RATIO;
+
         Self {
-            tree_bytes: self.tree_bytes.min(log_bytes / 2),
+            tree_bytes: self.tree_bytes.min(tree_bytes),
             log_bytes: self.log_bytes.min(log_bytes),
             trailing_bytes: self.trailing_bytes.min(log_bytes),
-            slack_bytes: self.slack_bytes.min(log_bytes / 2),
+            slack_bytes: self.slack_bytes.min(tree_bytes),
             ..self
         }
     }
@@ -190,13 +266,11 @@ impl TableSizeLimits {
     /// flush or a merge would free nothing.
     #[must_use]
     pub fn read_only(self) -> Self {
-        // This value is never reached, and is still small enough to be multiplied.
-        let [tree_bytes, lookups_max, log_bytes, slack_bytes] = [u64::MAX / 16; 4];
         Self {
-            tree_bytes,
-            lookups_max,
-            log_bytes,
-            slack_bytes,
+            tree_bytes: NO_LIMIT,
+            lookups_max: NO_LIMIT,
+            log_bytes: NO_LIMIT,
+            slack_bytes: NO_LIMIT,
             merges_enabled: false,
             ..self.without_moving_to_tables()
         }
@@ -208,6 +282,11 @@ impl TableSizeLimits {
 /// TTLs always get `half_share`, half of a memory share. While the pairs are small, TTLs get all that the pairs leave
 /// of a whole share. So a map that would fit in memory can have as many TTLs as it could have there.
 pub fn ttl_memory_limit(map: &StateMachine, half_share: u64) -> Option<u64> {
-    let pairs = map.footprint().saturating_sub(map.ttl_bytes());
-    (!map.allows_ttls_in_tables()).then(|| half_share.max(half_share.saturating_mul(2).saturating_sub(pairs)))
+    if map.allows_ttls_in_tables() {
+        return None;
+    }
+
+    let whole_share = half_share.saturating_mul(2);
+    let pair_bytes = map.footprint().saturating_sub(map.ttl_bytes());
+    Some(half_share.max(whole_share.saturating_sub(pair_bytes)))
 }

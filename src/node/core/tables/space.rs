@@ -61,7 +61,10 @@ impl Tables {
 
     /// Returns the budget of this node's disk, or `None` if the map is in memory or the size of the disk is unknown.
     pub fn budget(&self, map: &StateMachine, view: ReplicaView) -> Option<DiskBudget> {
-        (map.has_tables() && self.disk.capacity.is_some()).then(|| self.budget_or_unlimited(map, view))
+        if !map.has_tables() || self.disk.capacity.is_none() {
+            return None;
+        }
+        Some(self.budget_or_unlimited(map, view))
     }
 
     /// Returns the budget of this node's disk. If the size of the disk is unknown, everything fits into the budget.
@@ -98,18 +101,22 @@ impl Tables {
     /// Returns the rounded capacity from which the default quota is derived. Returns `None` if the capacity is unknown,
     /// or if the map may not move to tables.
     pub fn capacity_for_quota(&self, map: &StateMachine, view: ReplicaView) -> Option<u64> {
-        if self.are_allowed(map, view) {
-            DiskBudget::new(self.disk.capacity?).reported_capacity()
-        } else {
-            None
+        if !self.are_allowed(map, view) {
+            return None;
         }
+        DiskBudget::new(self.disk.capacity?).reported_capacity()
     }
 
     /// Schedules a measurement of the disk if the map of a cluster exceeds half the quota that this disk allows. The
     /// disk may then limit the whole cluster, and no write would show a follower that space has been freed.
     pub(super) fn watch_disk(&mut self, map: &StateMachine, view: ReplicaView) {
-        let is_near = |capacity| map.footprint() > DiskBudget::new(capacity).quota() / 2;
-        if !view.is_sole_member && self.capacity_for_quota(map, view).is_some_and(is_near) {
+        if view.is_sole_member {
+            return;
+        }
+        let Some(capacity) = self.capacity_for_quota(map, view) else { return };
+
+        let quota = DiskBudget::new(capacity).quota();
+        if map.footprint() > quota / 2 {
             self.sweeps.schedule();
         }
     }
@@ -191,23 +198,34 @@ impl Tables {
         is_connected: impl Fn(NodeId) -> bool,
         is_behind: impl Fn(NodeId) -> bool,
     ) -> Option<(NodeId, DiskBudget)> {
-        let capacity_if_low = |voter: NodeId| {
-            let report = report_of(voter);
-            report.is_low_on_space.then_some(report.disk_space.unwrap_or(0))
-        };
-        let voters = configuration.voters().chain(configuration.outgoing());
-        let (capacity, id) = voters.filter_map(|voter| Some((capacity_if_low(voter.id)?, voter.id))).max()?;
+        let (id, capacity) = largest_low_voter(configuration, &report_of)?;
+        let has_space = |voter: NodeId| is_connected(voter) && !report_of(voter).is_low_on_space;
 
-        // The end of a connection may be noticed seconds later, so a voter must also keep up.
-        let has_space = |voter: NodeId| is_connected(voter) && capacity_if_low(voter).is_none();
+        // A lost connection may go unnoticed for seconds, so a voter must also keep up to count here.
         if configuration.is_quorum(|voter| has_space(voter.id) && !is_behind(voter.id)) {
             return None;
         }
+
+        // The quorum has space, but includes a voter that is behind.
         if configuration.is_quorum(|voter| has_space(voter.id)) {
             return Some((id, DiskBudget::new(capacity)));
         }
 
+        // The follower must hold the merged map, the output of its next merge, and its log.
         let log_bound = self.sizes().within_disk(capacity).log_bytes;
         Some((id, self.budget_or_unlimited(map, view).under_load(capacity, log_bound)))
     }
+}
+
+/// Returns the voter with the largest disk among the voters that report low space, and the capacity of that disk. This
+/// voter is the closest to having enough space. A report without a capacity counts as 0.
+fn largest_low_voter(
+    configuration: &Configuration,
+    report_of: &impl Fn(NodeId) -> MemberTableReport,
+) -> Option<(NodeId, u64)> {
+    let voters = configuration.voters().chain(configuration.outgoing());
+    let low_voters = voters.filter(|voter| report_of(voter.id).is_low_on_space);
+    let (capacity, id) =
+        low_voters.map(|voter| (report_of(voter.id).disk_space.unwrap_or(0), voter.id)).max()?;
+    Some((id, capacity))
 }

@@ -51,13 +51,19 @@ impl Tables {
 
     /// Returns the report that this node sends to the other members.
     pub fn report(&self, map: &StateMachine, view: ReplicaView) -> MemberTableReport {
-        let is_sound = map.has_tables()
+        // The base is the log index after which this member can take changes. A base of 0 asks for the whole map.
+        let can_take_changes = map.has_tables()
             && self.damage().is_none()
             && !self.awaits_repair()
             && !self.wants_whole_map(map);
+        let base = if can_take_changes { self.base().unwrap_or_default().0 } else { 0 };
+
+        // A map that has moved to tables stays there, however small it becomes.
+        let map_bytes = if map.has_tables() { Some(0) } else { self.move_threshold() };
+
         MemberTableReport {
-            base: if is_sound { self.base().unwrap_or_default().0 } else { 0 },
-            map_bytes: if map.has_tables() { Some(0) } else { self.move_threshold() },
+            base,
+            map_bytes,
             disk_space: if view.cluster_allows_tables { self.capacity_for_quota(map, view) } else { None },
             is_low_on_space: self.is_low_on_space(map, view),
             damaged_at: self.awaits_repair().then(|| map.applied_index().0),
@@ -82,6 +88,7 @@ impl Tables {
             ..TableStatus::default()
         };
 
+        // All tables share one block cache and one directory, so any table can report on them.
         let Some(table) = map.tables().first() else { return counted };
 
         let bytes = file_bytes(map.tables());

@@ -84,13 +84,10 @@ impl Sweeps {
     /// Advances the timers by one tick, and requests a sweep if a timer calls for one.
     pub(super) fn tick(&mut self, now: Duration) {
         self.freed_ticks = self.freed_ticks.saturating_sub(1);
-        self.held_since = (self.held_count() > 0).then(|| self.held_since.unwrap_or(now));
-        let is_pinned = self.held_since.is_some_and(|since| now > since + PINNED_AFTER);
-        if std::mem::replace(&mut self.is_pinned, is_pinned) != is_pinned {
-            self.request();
-        }
+        self.update_pinned(now);
+
         match self.delay_ticks {
-            Some(..=1) => {
+            Some(0 | 1) => {
                 self.delay_ticks = None;
                 self.request();
             }
@@ -99,10 +96,30 @@ impl Sweeps {
         }
     }
 
+    /// Tracks for how long readers have held retired tables.
+    fn update_pinned(&mut self, now: Duration) {
+        if self.held_count() == 0 {
+            self.held_since = None;
+        } else if self.held_since.is_none() {
+            self.held_since = Some(now);
+        }
+
+        // Pinned tables change the space on which a merge can count. The end of a sweep leads to a new plan.
+        let is_pinned = self.held_since.is_some_and(|since| now > since + PINNED_AFTER);
+        if is_pinned != self.is_pinned {
+            self.is_pinned = is_pinned;
+            self.request();
+        }
+    }
+
     /// Returns the ticks until a sweep may be due, or `None` if only an input can make a sweep due.
     pub(super) fn ticks_until_due(&self) -> Option<u32> {
-        // A reader on another thread does not say when it lets go of a replaced table.
-        self.delay_ticks.or((!self.retired.is_empty()).then_some(SWEEP_DELAY_TICKS))
+        match self.delay_ticks {
+            Some(ticks) => Some(ticks),
+            None if self.retired.is_empty() => None,
+            // A reader on another thread does not say when it releases a retired table, so poll.
+            None => Some(SWEEP_DELAY_TICKS),
+        }
     }
 
     pub(super) fn retired(&self) -> &[Table] {
@@ -130,7 +147,8 @@ impl Sweeps {
 
     /// Returns whether a sweep is about to free the space of replaced tables.
     pub(super) fn will_free_space(&self) -> bool {
-        self.retired_bytes() > 0 && !self.is_pinned() || self.has_unlisted_tables
+        let will_close_tables = self.retired_bytes() > 0 && !self.is_pinned();
+        will_close_tables || self.has_unlisted_tables
     }
 
     /// Records that a leader's snapshot has replaced the map, and with it the map's tables.
@@ -141,6 +159,14 @@ impl Sweeps {
     /// Returns the number of retired tables that a reader still holds.
     fn held_count(&self) -> usize {
         self.retired.iter().filter(|table| table.is_shared()).count()
+    }
+
+    /// Returns whether a sweep should start: none is running, and a sweep was requested or could close a table.
+    fn is_due(&self) -> bool {
+        if self.is_running {
+            return false;
+        }
+        self.is_requested || self.held_count() < self.retired.len()
     }
 }
 
@@ -175,8 +201,14 @@ impl Tables {
     /// Returns whether readers hold too many retired tables, so that the replica should release a client's read
     /// snapshot.
     pub fn are_too_many_held(&self, map: &StateMachine, view: ReplicaView) -> bool {
+        // Each held table takes a file descriptor.
         let held = self.sweeps.held_count();
-        held > self.sizes().tables_max || held > 0 && self.sweeps.is_pinned && self.is_low_on_space(map, view)
+        if held > self.sizes().tables_max {
+            return true;
+        }
+
+        // Pinned tables take space that the disk needs.
+        held > 0 && self.sweeps.is_pinned && self.is_low_on_space(map, view)
     }
 
     /// Returns whether there are retired tables while a merge of all tables does not fit on the disk.
@@ -193,15 +225,21 @@ impl Tables {
     /// Returns the next sweep and counts it as running, or returns `None` if no sweep is due.
     pub(super) fn next_sweep(&mut self) -> Option<TableJob> {
         let sweeps = &mut self.sweeps;
-        let can_close_any = || sweeps.held_count() < sweeps.retired.len();
-        if sweeps.is_running || !sweeps.is_requested && !can_close_any() {
+        if !sweeps.is_due() {
             return None;
         }
         sweeps.is_requested = false;
         sweeps.is_running = true;
+
+        // Give the job the tables that no reader holds.
         let retired: Vec<Table> = sweeps.retired.extract_if(.., |table| !table.is_shared()).collect();
         sweeps.closing_bytes = file_bytes(&retired);
-        sweeps.has_unlisted_tables &= self.snapshots.awaits_record();
+
+        // Once the leader's snapshot is recorded, this sweep unlinks the tables of the map that it has replaced.
+        if !self.snapshots.awaits_record() {
+            sweeps.has_unlisted_tables = false;
+        }
+
         let recorded = self.snapshots.recorded();
         Some(TableJob::Sweep {
             recorded_index: recorded.index.0,
@@ -216,16 +254,20 @@ impl Tables {
     /// `is_complete` tells whether it has unlinked all obsolete tables.
     pub fn on_swept(&mut self, now: Duration, capacity: Option<u64>, is_complete: bool) {
         self.sweeps.is_running = false;
-        if std::mem::take(&mut self.sweeps.closing_bytes) > 0 {
+        if self.sweeps.closing_bytes > 0 {
+            self.sweeps.closing_bytes = 0;
             self.sweeps.freed_ticks = NO_SPACE_RETRY_TICKS;
         }
         if !is_complete {
             self.sweeps.schedule();
         }
+
+        // While the tables of a replaced map are still on the disk, the measurement is too low, and is ignored.
         if !self.sweeps.has_unlisted_tables {
             self.disk.measured_at = Some(now);
             self.set_capacity(capacity);
         }
+
         self.merges.invalidate_plan();
     }
 }

@@ -23,7 +23,7 @@ pub struct OutgoingSnapshotStream {
     pub(in crate::node) changes: MergedTableView,
     /// The open snapshot file, and the length of the whole stream in bytes. The first job to open the stream sets both.
     pub(in crate::node) opened: OnceLock<(SnapshotFileReader, u64)>,
-    /// The position of the encoding. `None` until the first records are read.
+    /// The position of the encoding. `None` until the first records are read, and after an error.
     pub(in crate::node) encoder: Mutex<Option<SnapshotStreamEncoder>>,
     /// The end of the furthest read so far, in bytes from the start of the stream.
     pub(in crate::node) furthest_offset: AtomicU64,
