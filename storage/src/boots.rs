@@ -1,8 +1,10 @@
-//! The boot counter: how often a node has started from this data directory, so that peers can tell its runs apart. No
-//! acknowledged data depends on it. If it is lost, the node counts on from [`LOST`].
+//! The boot counter, which counts how often a node has started from this data directory.
 //!
-//! `BOOT`: the count (8 bytes, little-endian), CRC-32 of them (4 bytes). Replaced as a whole: temporary file,
-//! sync, rename, directory sync.
+//! A node sends the count to its peers, so that they can tell its runs apart and notice a directory that was replaced
+//! by an older copy. No acknowledged data depends on the counter. If it is lost, the node continues from [`LOST`].
+//!
+//! The file `BOOT` holds the count (8 bytes, little-endian), followed by the CRC-32 of those bytes (4 bytes). It is
+//! replaced atomically at each increment.
 
 use std::io;
 use std::path::Path;
@@ -13,8 +15,9 @@ use crate::fs::{File, Fs, read_exact_at, write_all_at};
 /// The counter's file name.
 pub const FILE_NAME: &str = "BOOT";
 
-/// Increments the counter and returns it, from 1. An absent or unreadable counter starts over. On a full disk the file stays
-/// unchanged, since a full disk must not prevent a start.
+/// Increments the counter and returns the new count. An absent or unreadable counter starts over at 1.
+///
+/// On a full disk the file stays unchanged, because a full disk must not prevent a start.
 ///
 /// # Errors
 /// The new count could not be made durable.
@@ -22,18 +25,19 @@ pub fn increment_boot_count<F: Fs>(fs: &F, dir: &Path) -> io::Result<u64> {
     count_from(fs, dir, 1)
 }
 
-/// The counter as it stands, if it can be read.
+/// Returns the current count without incrementing it, or `None` if the counter cannot be read.
 pub fn read_current_boot_count<F: Fs>(fs: &F, dir: &Path) -> Option<u64> {
     read_boot_count(fs, &dir.join(FILE_NAME))
 }
 
-/// The count of a start whose counter was lost: higher than any real count, so that peers do not mistake it for an earlier start.
+/// The count for a start whose counter was lost. It is higher than any real count, so that peers do not mistake this
+/// start for an earlier start.
 pub const LOST: u64 = 1 << 32;
 
-/// As [`count`], but an absent or unreadable counter starts at `unknown`.
+/// Increments the counter like [`increment_boot_count`], but an absent or unreadable counter starts over at `unknown`.
 ///
 /// # Errors
-/// As [`count`].
+/// The new count could not be made durable.
 pub fn count_from<F: Fs>(fs: &F, dir: &Path, unknown: u64) -> io::Result<u64> {
     let path = dir.join(FILE_NAME);
     let boots = read_boot_count(fs, &path).map_or(unknown, |boots| boots.saturating_add(1));
@@ -44,22 +48,26 @@ pub fn count_from<F: Fs>(fs: &F, dir: &Path, unknown: u64) -> io::Result<u64> {
     Ok(boots)
 }
 
+/// Replaces the counter's file at `path`, atomically and durably.
 fn write_boot_count<F: Fs>(fs: &F, dir: &Path, path: &Path, boots: u64) -> io::Result<()> {
     let count = boots.to_le_bytes();
     let temp = fs.temp(dir)?;
     write_all_at(&temp, &count, 0)?;
     write_all_at(&temp, &crc32fast::hash(&count).to_le_bytes(), count.len() as u64)?;
+
     temp.sync_data()?;
     fs.persist(temp, path)?;
     fs.sync_dir(dir)
 }
 
+/// Reads the counter's file at `path`. Returns `None` if the file is absent, unreadable or corrupt.
 pub(crate) fn read_boot_count<F: Fs>(fs: &F, path: &Path) -> Option<u64> {
     let file = fs.open(path, false).ok()?;
     let mut count = [0; 8];
     let mut crc = [0; 4];
     read_exact_at(&file, &mut count, 0).ok()?;
     read_exact_at(&file, &mut crc, count.len() as u64).ok()?;
+
     (u32::from_le_bytes(crc) == crc32fast::hash(&count)).then(|| u64::from_le_bytes(count))
 }
 

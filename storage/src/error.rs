@@ -1,4 +1,8 @@
-//! The log's errors, with one variant for each way a caller would react.
+//! The errors of the write-ahead log.
+//!
+//! [`OpenError`] comes from opening or inspecting a data directory, [`StoreError`] from writing to an open log, and
+//! [`ReadError`] from reading an entry back. Each has one variant for each way in which a caller would react. Operators
+//! read the messages, so most of them end with advice.
 
 use std::fmt;
 use std::io;
@@ -8,7 +12,8 @@ use raftmap_process::error::{apply, debug_with_message};
 
 use crate::types::{ClusterId, Index, NodeId, Position};
 
-/// Advice to the operator of a damaged data directory. Emptying it would let a voter vote twice in the same term.
+/// The advice to the operator of a damaged data directory. Emptying the directory would let a voter vote twice in the
+/// same term.
 pub const ADVICE: &str = "keep the directory as it is and do not empty it: restore a private map from its backup, or \
                           salvage it with `restore::Found::restore_alone`; start a member of a cluster while the others \
                           serve, and it is rebuilt from them, or else see `raftmap::restore`";
@@ -17,13 +22,13 @@ pub const ADVICE: &str = "keep the directory as it is and do not empty it: resto
 #[doc(alias("Corruption"))]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// The file.
+    /// The damaged file.
     pub path: PathBuf,
-    /// Offset of the frame, header or chunk that fails verification.
+    /// The offset of the frame, header or chunk that fails verification.
     pub offset: u64,
     /// The affected entry, if it can still be identified.
     pub entry: Option<Position>,
-    /// Which check failed.
+    /// A description of the check that failed.
     pub what: String,
 }
 
@@ -41,7 +46,7 @@ impl fmt::Display for Damage {
 #[apply(debug_with_message)]
 #[derive(thiserror::Error)]
 pub enum OpenError {
-    /// Another open store holds the directory, in this process or another.
+    /// The directory is already open, in this process or another.
     #[error("{} is in use by {}", path.display(), describe_lock_holder(*pid))]
     InUse {
         /// The directory.
@@ -69,7 +74,7 @@ pub enum OpenError {
         /// The expected node.
         wanted_node: NodeId,
     },
-    /// A file has an unsupported format version.
+    /// A file has a format version that this program cannot read.
     #[error("{} has format version {found}, this program reads {supported}; use the program that wrote it", path.display())]
     Version {
         /// The file.
@@ -87,16 +92,17 @@ pub enum OpenError {
         /// The unsupported feature.
         what: &'static str,
     },
-    /// The directory has no NODE file, and no sign of a used log (offline checks only).
+    /// The directory holds no log: it lacks the identity file NODE, and shows no sign of earlier use. Only the offline
+    /// checks return this error, because opening creates a log.
     #[error("{} holds no log; check the path, and that its volume is mounted", path.display())]
     Empty {
         /// The directory.
         path: PathBuf,
     },
-    /// No disk space to create or repair the directory. Free some and open again.
+    /// The disk lacks the space to create or repair the directory. Free some space and open it again.
     #[error("no space left for {}; free disk space and start again", path.display())]
     NoSpace {
-        /// What was being written.
+        /// The file or directory that was being written.
         path: PathBuf,
     },
     /// An option is out of its range.
@@ -118,16 +124,18 @@ pub enum OpenError {
 }
 
 impl OpenError {
+    /// Creates the error for damage at `offset` of the file at `path`, where no entry can be identified.
     pub(crate) fn damaged(path: &Path, offset: u64, what: impl Into<String>) -> Self {
         Self::Damaged(Damage { path: path.to_owned(), offset, entry: None, what: what.into() })
     }
 
-    /// A frame of the segment at `path` is of a later format.
+    /// Creates the error for a segment that contains a frame of a later format.
     pub(crate) fn newer_frame_format_error(path: &Path) -> Self {
         Self::Unsupported { path: path.to_owned(), what: "a record format" }
     }
 
-    /// An adapter for `map_err`.
+    /// Returns an adapter for `map_err` that describes the failure of `op` on `path`. A full disk becomes
+    /// [`Self::NoSpace`].
     pub(crate) fn io<'a>(op: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> Self + 'a {
         move |source| match is_no_space(&source) {
             true => Self::NoSpace { path: path.to_owned() },
@@ -151,7 +159,7 @@ pub enum StoreError {
         op: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// Offset in the file; 0 for a directory.
+        /// The offset in the file, or 0 for a directory.
         offset: u64,
         /// The OS error.
         source: io::Error,
@@ -159,7 +167,7 @@ pub enum StoreError {
     /// An earlier call failed, and the failure is permanent.
     #[error("the log failed earlier ({first}); restart the node")]
     Failed {
-        /// The first failure.
+        /// The description of the first failure.
         first: String,
     },
     /// An entry exceeds the payload limit. Nothing was queued, and the log remains usable.
@@ -167,9 +175,9 @@ pub enum StoreError {
     TooLarge {
         /// The entry's index.
         index: Index,
-        /// Bytes of its payload.
+        /// The size of the entry's payload in bytes.
         len: u64,
-        /// Bytes allowed.
+        /// The payload limit in bytes.
         max: u64,
     },
     /// The batch is inconsistent with the batches queued before it: a bug in the caller. Nothing was queued.
@@ -194,15 +202,17 @@ pub enum ReadError {
         /// The requested entry.
         index: Index,
     },
-    /// The entry's bytes changed on disk after they were synced. The variant also stands for a read that failed for another
-    /// cause, such as a lack of memory, and its message then speaks of no damage.
+    /// The entry's bytes changed on disk after they were synced. This variant also reports a read that failed for
+    /// another cause, such as a lack of memory. The message then does not speak of damage.
     #[error("{}", describe_read_failure(.0))]
     Damaged(Damage),
 }
 
-/// How [`Damage::what`] begins in a [`ReadError`] whose bytes may be intact. That enum cannot get a variant for it.
+/// The prefix of [`Damage::what`] that marks a failed read whose bytes may be intact. [`ReadError`] is public and
+/// exhaustive, so it cannot get a variant for this case.
 pub(crate) const UNREADABLE_TEXT: &str = "the system refused a read";
 
+/// Returns the message of a [`ReadError::Damaged`], which speaks of damage only if the bytes are known to be lost.
 fn describe_read_failure(damage: &Damage) -> String {
     match damage.what.starts_with(UNREADABLE_TEXT) {
         true => format!("{damage}; fix the cause and start again"),
@@ -210,20 +220,24 @@ fn describe_read_failure(damage: &Damage) -> String {
     }
 }
 
-/// The text of an I/O error that has its own advice.
+/// The message of an I/O error that already includes advice for the operator.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct AdvisedIoError(pub(crate) String);
 
-/// `advice`, unless `source` has its own.
+/// Returns `advice`, or an empty string if the message of `source` already includes advice.
 pub(crate) fn advice_unless_explained(source: &io::Error, advice: &'static str) -> &'static str {
     if source.get_ref().is_some_and(|inner| inner.is::<AdvisedIoError>()) { "" } else { advice }
 }
 
-/// The same text reaches callers that share a map and callers that do not, so it states the rule, and advises only what holds for both.
+/// Describes the process that holds a directory's lock, and what to do about it.
+///
+/// The text reaches both callers that share a map between processes and callers that do not. It therefore states the
+/// rule for sharing, and advises only what is right for both.
 fn describe_lock_holder(pid: Option<u32>) -> String {
     const ADVICE: &str = "perhaps in another container; stop that process first: a map is open in several processes at once only if \
                           every one of them uses `OpenOptions::shared`";
+
     match pid {
         Some(pid) if pid == std::process::id() => {
             format!("this process ({pid}): share the handle that is open, or close it first")
@@ -233,7 +247,7 @@ fn describe_lock_holder(pid: Option<u32>) -> String {
     }
 }
 
-/// What to do after the log has failed with `source`.
+/// Returns the advice to the operator of a log that has failed with `source`.
 fn advice_after_log_failure(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::NotFound => {
@@ -243,14 +257,15 @@ fn advice_after_log_failure(source: &io::Error) -> &'static str {
     }
 }
 
-/// The process or the system is out of file descriptors. Only `open` fails this way, so the failed call had no effect.
+/// Returns whether the process or the system is out of file descriptors. Only `open` fails this way, so the failed call
+/// had no effect.
 pub(crate) fn is_out_of_file_descriptors(error: &io::Error) -> bool {
     const ENFILE: i32 = 23;
     const EMFILE: i32 = 24;
     matches!(error.raw_os_error(), Some(ENFILE | EMFILE))
 }
 
-/// The device is full, or a quota is exhausted.
+/// Returns whether the device is full or a disk quota is exhausted.
 pub(crate) fn is_no_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

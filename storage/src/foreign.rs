@@ -1,7 +1,12 @@
-//! Other programs' files under the names that a data directory needs.
+//! Detects *foreign* files: other programs' files under the names that a data directory needs.
 //!
-//! Until a directory holds a log, such a file is another program's, and the log must not be created: it would replace the file, or
-//! quarantine it. From then on, a file that fails its checks counts as damaged, unless it is text where the node writes none.
+//! A user may point a node at a directory that already has, for example, a file named `COMMIT`. The node must refuse
+//! such a directory, because it would overwrite the file, or move it away as part of a damaged log. On the other hand,
+//! the files of a damaged log must not be taken for foreign. Two rules decide:
+//!
+//! - In a directory that shows no sign of a log, every file with a reserved name is foreign.
+//! - In a directory with a log, a file that fails its checks counts as damaged. It is foreign only if it holds text
+//!   where the node writes binary data.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,7 +16,8 @@ use crate::fs::{File, Fs, LOCK, read_exact_at};
 use crate::lock_file::{self, LockFileContent};
 use crate::{aside, boots, names, node_file, segment, stop_mark};
 
-/// How the files of a data directory begin, but for `BOOT`, `DROPPED`, `FORGOT`, `LOCK` and the stop mark.
+/// The bytes with which the files of a data directory begin. `BOOT`, `DROPPED`, `FORGOT`, `LOCK` and the stop mark
+/// (`end-…`) have no such magic.
 const OWN_FILE_MAGICS: [&str; 12] = [
     "RAFTNODE",
     "RAFTMAP\x01",
@@ -27,41 +33,50 @@ const OWN_FILE_MAGICS: [&str; 12] = [
     "raftmap fenced",
 ];
 
-/// Another program's file in `dir` that a node would replace. The files of a damaged log are not foreign. Changes nothing.
+/// Returns the path of another program's file in `dir` that a node would replace, if there is any. The files of a
+/// damaged log do not count. Changes nothing.
 ///
 /// # Errors
-/// The directory exists, and cannot be listed.
+/// The directory exists but cannot be listed, or a suspect file cannot be opened for lack of permission or file
+/// descriptors.
 pub fn find_conflicting_foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option<PathBuf>, OpenError> {
     let listed = list_directory(fs, dir)?;
     if has_node_file(&listed) && has_segment(&listed) {
-        // A log may lack these, or be older than their names.
+        // A log may lack these files, or be older than the release that reserved their names.
         let is_binary = |name: &str| {
             name == boots::FILE_NAME || names::NODE_STATE_FILE_NAMES.contains(&name) && name != names::FENCED
         };
         let mut replaced = listed.iter().filter(|name| is_binary(name)).map(|name| dir.join(name));
         return Ok(replaced.find(|path| read_first_bytes(fs, path).is_some_and(|head| is_text(&head))));
     }
+
     let mut taken: Vec<&str> =
         listed.iter().map(String::as_str).filter(|name| names::is_reserved_name(name)).collect();
-    // The list has no directories, and on some file systems `node` is `NODE`.
+    // Also try to open the fixed names. The listing omits subdirectories, and on a file system that ignores case,
+    // `node` is `NODE`.
     let fixed = names::LOG_METADATA_FILE_NAMES
         .into_iter()
         .chain(names::NODE_STATE_FILE_NAMES)
         .chain([LOCK, aside::QUARANTINE_IN_PROGRESS_MARKER_FILE]);
     taken.extend(fixed.filter(|name| fs.open(&dir.join(name), false).is_ok()));
+
+    // Only a node writes a padded process id, and a crash can leave a node's lock file blank.
     match read_first_bytes(fs, &dir.join(LOCK)).as_deref().map(LockFileContent::of) {
         Some(LockFileContent::Padded(_)) => return Ok(None),
         Some(LockFileContent::Blank) => taken.retain(|name| *name != LOCK),
         Some(LockFileContent::Plain(_) | LockFileContent::Other) | None => {}
     }
     let Some(first) = taken.first() else { return Ok(None) };
+
+    // A single file with a node's content, or a quarantined log, shows that this is a data directory.
     let is_quarantine =
         |name| fs.list(&dir.join(name)).is_ok_and(|names| has_node_file(&names) || has_segment(&names));
     let is_ours = taken.iter().any(|name| has_raftmap_file_content(fs, &dir.join(name)))
         || [aside::DAMAGED, aside::QUARANTINE_STAGING_DIR].into_iter().any(is_quarantine);
+
     let path = dir.join(first);
     match (!is_ours).then(|| fs.open(&path, false)) {
-        // A file that could not be looked at may be ours.
+        // A file that could not be examined may be a node's own.
         Some(Err(error))
             if error.kind() == io::ErrorKind::PermissionDenied || is_out_of_file_descriptors(&error) =>
         {
@@ -71,7 +86,7 @@ pub fn find_conflicting_foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option
     }
 }
 
-/// Whether `dir` has a log, or a part of one. Changes nothing.
+/// Returns whether `dir` has a log, or a part of a log. Changes nothing.
 ///
 /// # Errors
 /// The directory exists, and cannot be listed.
@@ -79,6 +94,7 @@ pub fn has_log<F: Fs>(fs: &F, dir: &Path) -> Result<bool, OpenError> {
     list_directory(fs, dir).map(|listed| listed.iter().any(|name| names::is_data_dir_file_name(name)))
 }
 
+/// Lists the files in `dir`. A path that is missing or is not a directory has no files.
 fn list_directory<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
     match fs.list(dir) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
@@ -96,6 +112,7 @@ fn has_segment(names: &[String]) -> bool {
     names.iter().any(|name| segment::parse_file_name(name).is_some())
 }
 
+/// Returns whether the file at `path` was recognizably written by a node.
 fn has_raftmap_file_content<F: Fs>(fs: &F, path: &Path) -> bool {
     match path.file_name().and_then(|name| name.to_str()).unwrap_or_default() {
         boots::FILE_NAME => boots::read_boot_count(fs, path).is_some(),
@@ -104,12 +121,15 @@ fn has_raftmap_file_content<F: Fs>(fs: &F, path: &Path) -> bool {
     }
 }
 
-/// Whether `head` is how a file of a data directory begins.
+/// Returns whether `head` begins with the magic of a file of a data directory.
 pub(crate) fn has_own_magic(head: &[u8]) -> bool {
     OWN_FILE_MAGICS.iter().any(|magic| head.starts_with(magic.as_bytes()))
 }
 
-/// Each binary file of a node has zeros among its first bytes. One that was cut short before them still begins as a magic does.
+/// Returns whether the first bytes of a file are ASCII text, and so cannot belong to a node's binary file.
+///
+/// Each binary file of a node has zeros among its first bytes. A file that was cut short before those zeros is still
+/// the beginning of a magic, and does not count as text.
 fn is_text(head: &[u8]) -> bool {
     let is_cut_short = OWN_FILE_MAGICS.iter().any(|magic| magic.as_bytes().starts_with(head));
     head.len() > 1
@@ -117,6 +137,7 @@ fn is_text(head: &[u8]) -> bool {
         && head.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace())
 }
 
+/// Reads enough of a file's start to recognize a magic or a lock file. Returns `None` if the file cannot be read.
 fn read_first_bytes<F: Fs>(fs: &F, path: &Path) -> Option<Vec<u8>> {
     let file = fs.open(path, false).ok()?;
     let mut bytes = vec![0; file.len().ok()?.min(lock_file::LOCK_FILE_LEN as u64 + 1) as usize];

@@ -1,5 +1,8 @@
-//! The `FORGOT` marker: the data directory was rolled back, so peers remember more than it holds. It is a stale copy, or the disk
-//! lost data without leaving local evidence. While the file exists the directory counts as damaged; its text is the reason.
+//! The `FORGOT` marker, which records that a data directory has been rolled back.
+//!
+//! A directory may be an outdated (*stale*) copy, or its disk may have lost data without leaving local evidence. The
+//! log then looks intact, but peers remember votes or entries that it lacks. A node that learns this from a peer writes
+//! the marker, with the reason as its text. While the marker exists, the directory counts as damaged and does not open.
 
 use std::io;
 use std::path::Path;
@@ -7,11 +10,14 @@ use std::path::Path;
 use crate::error::OpenError;
 use crate::fs::{File, Fs, read_exact_at, write_all_at};
 
+/// The marker's file name.
 pub(crate) const NAME: &str = "FORGOT";
-/// Most bytes of the reason that are read back.
+/// The limit on the bytes of the reason that are read back.
 const STALE_REASON_BYTES_MAX: u64 = 1_024;
 
-/// Writes the marker with the reason `reason`, while the directory is open. If it is lost, peers will report the rollback again.
+/// Writes the marker with `reason` as its text. Call this while the directory is open.
+///
+/// The directory is not synced. If a crash loses the marker, peers will report the rollback again.
 ///
 /// # Errors
 /// Any I/O error.
@@ -22,7 +28,7 @@ pub fn write_stale_marker<F: Fs>(fs: &F, dir: &Path, reason: &str) -> io::Result
     fs.persist(temp, &dir.join(NAME)).map(|_| ())
 }
 
-/// The reason recorded in the marker; `None` if there is no marker.
+/// Returns the reason that is recorded in the marker, or `None` if there is no marker.
 ///
 /// # Errors
 /// Any I/O error.
@@ -31,12 +37,13 @@ pub fn read_stale_marker_reason<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?,
     };
+
     let mut reason = vec![0; file.len()?.min(STALE_REASON_BYTES_MAX) as usize];
     read_exact_at(&file, &mut reason, 0)?;
     Ok(Some(String::from_utf8_lossy(&reason).into_owned()))
 }
 
-/// Rejects a directory that has the marker as damaged.
+/// Returns [`OpenError::Damaged`], with the recorded reason, if the directory has the marker.
 pub(crate) fn refuse_if_marked_stale<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let path = dir.join(NAME);
     match read_stale_marker_reason(fs, dir).map_err(OpenError::io("read", &path))? {
@@ -45,6 +52,7 @@ pub(crate) fn refuse_if_marked_stale<F: Fs>(fs: &F, dir: &Path) -> Result<(), Op
     }
 }
 
+// The names of earlier releases.
 #[doc(hidden)]
 pub use self::read_stale_marker_reason as words;
 #[doc(hidden)]

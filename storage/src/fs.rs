@@ -1,7 +1,13 @@
-//! The file system abstraction. The log, its recovery and the snapshot files reach the disk only through these traits, so that
-//! the same code runs on the operating system ([`crate::os`]) and on a model disk that loses, keeps and tears unsynced writes.
+//! The file system abstraction.
 //!
-//! Nothing here retries: the caller must treat the effect of a failed call as unknown.
+//! The log, its recovery and the snapshot files reach the disk only through the traits [`Fs`] and [`File`]. The same
+//! code therefore runs on the operating system ([`crate::os`]) and, in crash tests, on a model disk that loses, keeps
+//! and tears unsynced writes.
+//!
+//! A new file is published atomically, in four steps: write it as a temporary file ([`Fs::temp`]), sync it
+//! ([`File::sync_data`]), rename it ([`Fs::persist`]), and sync the directory ([`Fs::sync_dir`]).
+//!
+//! The traits do not retry a failed call, and the caller must treat its effect as unknown.
 
 use std::fmt;
 use std::io;
@@ -13,53 +19,57 @@ use bytes::Bytes;
 
 use crate::kind::PathKind;
 
-/// A file's device and inode. They tell it from another file that has taken its name.
+/// A file's device and inode numbers, which distinguish it from another file that has taken its name.
 #[doc(hidden)]
 pub type Inode = (u64, u64);
 
 /// An open file with positioned reads and writes. Offsets are absolute; there is no cursor.
 #[expect(clippy::len_without_is_empty, reason = "a file's length is asked for, never whether it has one")]
 pub trait File: Send + Sync + 'static {
-    /// Bytes in the file.
+    /// Returns the file's size in bytes.
     fn len(&self) -> io::Result<u64>;
 
-    /// Reads up to `buf.len()` bytes at `offset`; 0 means the end of the file.
+    /// Reads up to `buf.len()` bytes at `offset`, and returns how many were read. Returns 0 at the end of the file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
 
-    /// Writes some of `buf` at `offset` and returns how much. Visible to readers at once, durable only after a sync.
+    /// Writes a prefix of `buf` at `offset`, and returns its length. The bytes are visible to readers at once, but
+    /// durable only after a sync.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize>;
 
-    /// `fdatasync`: everything written before this call is durable when it returns `Ok`. After an `Err` the state of those bytes
-    /// is unknown, even if a later call returns `Ok`.
+    /// Makes all earlier writes durable, as `fdatasync` does. After an error the state of those writes is unknown, even
+    /// if a later call succeeds.
     fn sync_data(&self) -> io::Result<()>;
 
-    /// Asks the operating system to forget its copy of these synced bytes, so that the next read goes to the disk. Only a hint.
+    /// Asks the operating system to drop a range of synced bytes from its page cache, so that the next read goes to the
+    /// disk. The request may be ignored.
     fn evict_from_page_cache(&self, _range: Range<u64>) {}
 
-    /// Fills `buf` from the page cache, if all of it is there. It does not wait for these bytes, but may ask the disk for them.
-    /// **That can block**, on a device whose queue is full or for the file system's own blocks.
+    /// Fills `buf` if the whole range is in the page cache, and returns whether it did. The call does not wait for
+    /// missing bytes, but may ask the disk for them. **That request can block**, on a device whose queue is full or
+    /// while the file system reads its own blocks.
     #[doc(hidden)]
     fn read_if_cached(&self, _buf: &mut [u8], _offset: u64) -> bool {
         false
     }
 
-    /// Asks the operating system to begin reading these bytes. `false`: it cannot.
+    /// Asks the operating system to begin reading a range in the background. Returns `false` if it cannot.
     #[doc(hidden)]
     fn announce_read(&self, _range: Range<u64>) -> bool {
         false
     }
 
-    /// `None`: this file system does not tell.
+    /// Returns the file's device and inode numbers, or `None` if this file system does not report them.
     #[doc(hidden)]
     fn inode(&self) -> Option<Inode> {
         None
     }
 
-    /// The whole file as one read-only slice, without copying. The file must not shrink or change while any part of the slice
-    /// exists.
+    /// Maps the whole file as one read-only slice, without copying. The file must not shrink or change while any part
+    /// of the slice exists.
     fn map(&self) -> io::Result<Bytes>;
 
-    /// As [`File::map`], but read range by range. Consumes the open file, so that no additional descriptor is needed.
+    /// Converts the file into a read-only view that is read range by range. Unlike [`File::map`], this consumes the
+    /// open file, so that the view needs no additional descriptor.
     fn mapped(self) -> io::Result<Arc<dyn MappedFile>>
     where
         Self: Sized,
@@ -71,13 +81,14 @@ pub trait File: Send + Sync + 'static {
 /// A read-only view of a file that is no longer written.
 #[expect(clippy::len_without_is_empty, reason = "as for files")]
 pub trait MappedFile: Send + Sync {
-    /// Bytes in the file.
+    /// Returns the file's size in bytes.
     fn len(&self) -> usize;
 
-    /// Reads up to `length` bytes from `offset` on. An unreadable range is an error, never a signal.
+    /// Reads up to `length` bytes from `offset` on. An unreadable range causes an error, never a signal such as
+    /// `SIGBUS`.
     fn read(&self, offset: usize, length: usize) -> io::Result<Bytes>;
 
-    /// As [`File::inode`].
+    /// Returns the file's device and inode numbers, or `None` if they are unknown.
     #[doc(hidden)]
     fn inode(&self) -> Option<Inode> {
         None
@@ -106,7 +117,7 @@ impl fmt::Debug for dyn MappedFile {
 /// The name of the lock file. It holds the lock holder's process id, for information only.
 pub const LOCK: &str = "LOCK";
 
-/// What a directory is locked for.
+/// The purpose for which a directory is locked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DirectoryLockMode {
@@ -128,11 +139,12 @@ pub enum LockError {
     Io(io::Error),
 }
 
-/// A file system, and the other host services that the store needs.
+/// A file system, together with the source of randomness that the store needs.
 pub trait Fs: Clone + Send + Sync + 'static {
     /// An open file under its final name.
     type File: File;
-    /// A temporary file (`tmp-…` in the same directory). Dropping it unpersisted removes it; a killed process leaves it behind.
+    /// A temporary file, named `tmp-…`, in the directory of its final name. Dropping the value removes the file, unless
+    /// it was persisted. A killed process leaves the file behind.
     type Temp: File;
     /// A lock that is held until the value is dropped.
     type Lock: Send + 'static;
@@ -140,26 +152,28 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// Creates `dir` and its parents, and syncs each into its parent.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
 
-    /// The names of the files in `dir`, sorted. Names that are not UTF-8 are converted lossily (they match none of ours).
+    /// Returns the sorted names of the files in `dir`. Names that are not UTF-8 are converted lossily, which is
+    /// harmless because a data directory uses no such name.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
-    /// Opens an existing file; `writable` or read-only.
+    /// Opens an existing file, for reading only unless `writable` is set.
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File>;
 
-    /// A new empty temporary file in `dir`, mode 0600, named `tmp-…`. Recovery deletes a leftover only if it has a name as
-    /// [`crate::os`] gives them.
+    /// Creates an empty temporary file in `dir`, with mode 0600 and a name of the form `tmp-…`. Recovery deletes a
+    /// leftover file only if it is named the way [`crate::os`] names them.
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp>;
 
     /// Renames `temp` to `to`, replacing any existing file. The caller must sync the file before and the directory after.
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File>;
 
-    /// The inverse of [`Fs::persist`]: renames a file to a new `tmp-…` name in its directory, and opens it for writing. The
-    /// caller must sync the directory before it writes. Without this method, segments are not recycled.
+    /// Renames a file to a new `tmp-…` name in its directory, and opens it for writing. This is the inverse of
+    /// [`Fs::persist`]. The caller must sync the directory before it writes. If this method is not implemented, the log
+    /// does not recycle its segments.
     fn retire(&self, _path: &Path) -> io::Result<Self::Temp> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Unlinks a file. Readers that have it open or mapped keep it.
+    /// Unlinks a file. Readers that have the file open or mapped can still read it.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
     /// Creates a hard link. The new name must not exist.
@@ -183,35 +197,38 @@ pub trait Fs: Clone + Send + Sync + 'static {
         self.lock(&dir.join(LOCK))
     }
 
-    /// Why synced data in `dir` may not survive a power cut, if a reason is known.
+    /// Returns the reason why even synced data in `dir` may not survive a power cut, if a reason is known.
     fn fleeting(&self, _dir: &Path) -> Option<String> {
         None
     }
 
-    /// A quota that may bound `dir`, and that [`available_space`](Self::available_space) does not show.
+    /// Describes a quota that may limit `dir` although [`available_space`](Self::available_space) does not show it.
     fn hidden_quota(&self, _dir: &Path) -> Option<String> {
         None
     }
 
-    /// Whether the file at `path` can also be reached by another name, so that a write to it would change a copy of its directory.
+    /// Returns whether the file at `path` can also be reached by another name. A write to such a file could change a
+    /// copy of its directory.
     #[doc(hidden)]
     fn has_other_name(&self, _path: &Path) -> bool {
         false
     }
 
-    /// What `path` is. `None`: there is nothing, or this file system cannot tell. Changes nothing.
+    /// Returns what kind of file or directory `path` is, without changing anything. Returns `None` if nothing exists
+    /// there, or if this file system cannot tell.
     fn path_kind(&self, _path: &Path) -> io::Result<Option<PathKind>> {
         Ok(None)
     }
 
-    /// Bytes that may still be written below `dir`; `u64::MAX` if the file system reports no limit.
+    /// Returns the bytes that may still be written below `dir`, or `u64::MAX` if the file system reports no limit.
     fn available_space(&self, dir: &Path) -> io::Result<u64>;
 
-    /// 16 random bytes for disk ids and salts; seeded in a model.
+    /// Returns 16 random bytes, for disk ids and checksum salts. A model disk derives them from its seed.
     fn entropy(&self) -> io::Result<[u8; 16]>;
 }
 
-/// Writes all of `buf` at `offset`. A write that makes no progress is an error, never a gap.
+/// Writes all of `buf` at `offset`, resuming after short and interrupted writes. A write that makes no progress fails
+/// with `WriteZero`.
 pub fn write_all_at(file: &impl File, mut buf: &[u8], mut offset: u64) -> io::Result<()> {
     while !buf.is_empty() {
         match file.write_at(buf, offset) {
@@ -227,7 +244,8 @@ pub fn write_all_at(file: &impl File, mut buf: &[u8], mut offset: u64) -> io::Re
     Ok(())
 }
 
-/// Fills `buf` from `offset`. A file that ends first is `UnexpectedEof`.
+/// Fills `buf` from `offset`, resuming after short and interrupted reads. Fails with `UnexpectedEof` if the file ends
+/// first.
 pub fn read_exact_at(file: &(impl File + ?Sized), mut buf: &mut [u8], mut offset: u64) -> io::Result<()> {
     while !buf.is_empty() {
         match file.read_at(buf, offset) {
@@ -243,7 +261,7 @@ pub fn read_exact_at(file: &(impl File + ?Sized), mut buf: &mut [u8], mut offset
     Ok(())
 }
 
-// Released names.
+// The names of earlier releases.
 #[doc(hidden)]
 pub use self::DirectoryLockMode as Claim;
 #[doc(hidden)]

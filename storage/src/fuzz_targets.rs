@@ -1,5 +1,14 @@
-//! The bodies of the fuzz targets in `fuzz/`. They live here so that `cargo test` runs the same code over the same corpora,
-//! without nightly. Each takes arbitrary bytes, and panics on a bug.
+//! The bodies of the fuzz targets in `fuzz/`.
+//!
+//! They live here so that `cargo test` runs the same code over the same corpora, without a nightly compiler. Each
+//! target takes arbitrary bytes, and panics on a bug.
+//!
+//! - [`fuzz_wal_frame_decoder`] tests the decoding of a single *frame*, one record of the log on disk.
+//! - [`fuzz_wal_recovery`] tests recovery on a whole directory, on an in-memory model disk.
+//!
+//! Random bytes almost never form a valid log. The second target therefore usually starts from a valid *template* log,
+//! and reads its input as a list of edits to that log's files. Most edits only *damage* the log. Others *forge* it:
+//! they also fix the checksums, and so may produce a different valid log.
 
 #![allow(clippy::panic, reason = "a fuzz target tells what is wrong by panicking")]
 
@@ -25,7 +34,7 @@ use crate::{Wal, WalOptions};
 
 /// Fuzzes the frame decoder: no input makes it panic, and every accepted frame encodes to the same bytes again.
 ///
-/// Input: salt (8 bytes), segment id (4), offset (4), then the file.
+/// The input holds the segment's salt (8 bytes), its id (4) and the frame's offset (4), followed by the file's content.
 pub fn fuzz_wal_frame_decoder(data: &[u8]) {
     let Some((head, file)) = data.split_first_chunk::<16>() else { return };
     let number = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
@@ -38,8 +47,10 @@ pub fn fuzz_wal_frame_decoder(data: &[u8]) {
     };
     let seed = ChecksumSeed::new(&header);
     let offset = u64::from(number(12)) % (file.len() as u64 + 1) / 8 * 8;
+
     assert_frame_round_trips(&seed, file, offset);
     record::highest_durable_lsn(&seed, file, offset);
+
     // Few inputs have valid checksums, so test again with the checksums fixed.
     let mut sealed = file.to_vec();
     if fix_frame_checksums(&seed, &mut sealed, offset) {
@@ -53,9 +64,11 @@ pub fn fuzz_wal_frame_decoder(data: &[u8]) {
     }
 }
 
+/// Asserts that the frame at `offset`, if it is valid, encodes to the same bytes again.
 fn assert_frame_round_trips(seed: &ChecksumSeed, file: &[u8], offset: u64) {
     let FrameReadResult::Valid(frame) = record::read_frame_at(seed, file, offset) else { return };
     let Ok(record_read) = frame.record() else { return };
+
     let mut again = Vec::new();
     record::encode_wal_frame(&record_read, frame.durable, seed, offset, &mut again);
     let start = offset as usize;
@@ -66,7 +79,8 @@ fn assert_frame_round_trips(seed: &ChecksumSeed, file: &[u8], offset: u64) {
     );
 }
 
-/// Turns the bytes at `offset` into a frame with valid checksums. Kind, span, index, term and payload stay unchanged.
+/// Turns the bytes at `offset` into a frame with valid checksums. The frame's kind, index, term and payload stay
+/// unchanged, as does an entry's number of indexes. Returns `false` if no header fits at `offset`, or if the kind is 0.
 fn fix_frame_checksums(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> bool {
     const FRAME_HEADER_LEN: usize = FRAME_HEADER as usize;
     let Some(frame) = file.get_mut(offset as usize..).filter(|frame| frame.len() >= FRAME_HEADER_LEN) else {
@@ -81,26 +95,33 @@ fn fix_frame_checksums(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> boo
         number.copy_from_slice(&header[at..at + 8]);
         u64::from_le_bytes(number)
     };
+
+    // Bring the payload's length within the file, and clear the padding.
     let length = (field(0) >> 32) as usize % (payload.len() / 8 * 8 + 1);
     let (payload, rest) = payload.split_at_mut(length);
     let padding = rest.len().min(length.next_multiple_of(8) - length);
     rest[..padding].fill(0);
+
     let crc = payload_crc(Position::new(field(8), field(16)), payload);
     let is_entry = record::kind_name(header[0]) == "ENTRY";
     header[if is_entry { 2 } else { 1 }..4].fill(0);
     header[4..8].copy_from_slice(&(length as u32).to_le_bytes());
     header[32..36].copy_from_slice(&crc.to_le_bytes());
+
     let crc = seed.header_crc(offset, &header[..36]);
     header[36..40].copy_from_slice(&crc.to_le_bytes());
     true
 }
 
-/// Fuzzes recovery on an arbitrary directory: no panic, and a second open and an earlier offline check must agree with it.
-/// If a template log was damaged but not forged, the opened log must hold every entry that a later intact frame proves durable.
-/// Returns the directory's size in bytes, for the memory check.
+/// Fuzzes recovery on an arbitrary directory. Returns the directory's size in bytes, for
+/// [`recovery_fuzz_memory_bound`].
 ///
-/// Input: the number of the log to begin with, then edits of 8 bytes each, see `apply_edit`. An odd number above
-/// 127 stands for an empty directory and files given raw, see `directory_from_fuzz_input`.
+/// Recovery must not panic, and both a second open and an earlier offline check must agree with it. If a template log
+/// was damaged but not forged, the opened log must hold every entry that a later intact frame proves durable.
+///
+/// The first byte of the input selects a template, and each following 8 bytes are an edit, see `apply_edit`. If the
+/// first byte is odd and above 127, the input instead holds the raw files of a directory, see
+/// `directory_from_fuzz_input`.
 pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
     let Some((&first, rest)) = data.split_first() else { return 0 };
     let (fs, damaged) = match first {
@@ -119,10 +140,13 @@ pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
             (fs, (!forged).then_some(template))
         }
     };
+
     let size = fs.used();
     let proven = damaged.map(|template| template.proven_durable(&fs)).unwrap_or_default();
     check_salvaged_entries_equal_written(&fs, damaged);
     let checked = verify(fs.fork_after_process_kill(), fuzz_directory(), |_| ());
+
+    // Recovery is idempotent, and its result survives a power cut.
     let once = open_and_read(&fs);
     let again = open_and_read(&fs.fork_after_process_kill());
     assert_eq!(once, again, "a second open finds another state");
@@ -131,11 +155,15 @@ pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
         open_and_read(&fs.fork_after_power_cut(PowerCutEffect::LoseAll)).is_ok(),
         "a power cut has changed the opened state"
     );
+
+    // No provably synced entry is lost.
     if let Ok((_, _, snapshot, entries)) = &once {
         let base = snapshot.map_or(Index(0), |snapshot| snapshot.position.index);
         let lost = proven.iter().find(|entry| entry.position.index > base && !entries.contains(entry));
         assert!(lost.is_none(), "{:?} is lost, although an intact frame proves that it was synced", lost);
     }
+
+    // The offline check agrees with recovery.
     match (checked, &once) {
         (Ok(sound), Ok(opened)) => {
             assert_eq!(
@@ -157,21 +185,25 @@ pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
         (Err(_), Ok(opened)) => assert_eq!(opened.1, Position::ZERO, "refused offline, opened with entries"),
         (Ok(_), Err(refused)) => panic!("passes the offline check, but does not open: {refused}"),
     }
+
     size
 }
 
-/// Checks that entries salvaged from a damaged log equal the written ones, unless they were replaced.
+/// Checks that the entries salvaged from `fs` equal those that were written. `damaged` is the template that `fs` was
+/// made from, unless the log was forged or given raw.
 fn check_salvaged_entries_equal_written(fs: &ModelFs, damaged: Option<&FuzzSeedWal>) {
     let Ok(mut found) = salvage(fs.fork_after_process_kill(), fuzz_directory(), OPEN_KEEPING_PAYLOAD_TAG)
     else {
         return;
     };
+
     let last = found.last(Index(u64::MAX));
     let mut read =
         |position: Position| found.entry(position.index).filter(|entry| entry.position == position);
     if let Some(entry) = read(last) {
         assert!(entry.is_intact(), "{entry:?}");
     }
+
     for entry in damaged.into_iter().flat_map(|template| &template.entries) {
         assert!(
             read(entry.position).is_none_or(|found| found == *entry),
@@ -181,14 +213,16 @@ fn check_salvaged_entries_equal_written(fs: &ModelFs, damaged: Option<&FuzzSeedW
     }
 }
 
-/// The memory that [`fuzz_wal_recovery`] may use for a directory of `directory` bytes: the model disk's copies, and the log's own. The
-/// fixed part covers the template logs, which are built once.
+/// Returns the bytes of memory that [`fuzz_wal_recovery`] may use for a directory of `directory` bytes. The bound
+/// allows for the model disk's copies and the log's own. The fixed part covers the template logs, which are built once.
 pub fn recovery_fuzz_memory_bound(directory: u64) -> u64 {
     32 * directory + 8 * 1024 * 1024
 }
 
+/// What recovery has found: the term and vote, the last entry, the snapshot, and the entries above the snapshot.
 type OpenedState = (HardState, Position, Option<crate::types::SnapshotId>, Vec<Entry>);
 
+/// Opens the log and reads all of its entries. Returns the error's message if the log does not open.
 fn open_and_read(fs: &ModelFs) -> Result<OpenedState, String> {
     let (wal, recovered, kept) = open_keeping(
         fs.clone(),
@@ -199,30 +233,36 @@ fn open_and_read(fs: &ModelFs) -> Result<OpenedState, String> {
     )
     .map_err(|error| error.to_string())?;
     drop(wal);
+
     let entries = every_entry(&recovered);
     let to_keep = entries.iter().filter(|entry| entry.payload.first() == Some(&OPEN_KEEPING_PAYLOAD_TAG));
     assert!(to_keep.eq(&kept), "kept {kept:?} of {entries:?}");
     Ok((recovered.hard_state, recovered.last, recovered.snapshot, entries))
 }
 
+/// Returns the entries above the snapshot, and asserts that each entry the log reports can be read.
 fn every_entry(recovered: &RecoveredLog) -> Vec<Entry> {
     let base = recovered.snapshot.map_or(0, |snapshot| snapshot.position.index.0);
     let read = |index| {
         let in_tail = recovered.tail.iter().find(|entry| entry.position.index == index).cloned();
         in_tail.or_else(|| crate::find(&recovered.sealed, index)?.entry(index).ok())
     };
-    // The earlier indexes of a span have length 0, and so has an empty entry.
+
+    // An entry that spans several indexes is yielded at the last of them. The earlier indexes have length 0, but so has
+    // an empty entry.
     let entries = (base + 1..).zip(&recovered.log).filter_map(|(index, meta)| {
         let entry = read(Index(index)).filter(|entry| entry.position.index.0 == index);
         assert!(entry.is_some() || meta.payload_len == 0, "entry {index} of an opened log is not there");
         entry
     });
     let entries: Vec<Entry> = entries.collect();
+
     assert!(recovered.log.is_empty() || entries.last().map(|entry| entry.position) == Some(recovered.last));
     entries
 }
 
-/// The first payload byte of entry 9 in each template log.
+/// The first payload byte of the entries that `open_keeping` is asked to collect. Entry 9 of each template log begins
+/// with it.
 const OPEN_KEEPING_PAYLOAD_TAG: u8 = 9;
 
 fn fuzz_directory() -> &'static Path {
@@ -237,7 +277,7 @@ fn fuzz_wal_options() -> WalOptions {
     WalOptions { segment_bytes: 8192, payload_max: 600, spares: 1, batch_bytes: 2048 }
 }
 
-/// The names that files in a directory may have.
+/// Maps a byte of input to the path of a file that the directory may have.
 fn file_name_for(number: u8) -> PathBuf {
     fuzz_directory().join(match number % 12 {
         0 => "NODE".to_owned(),
@@ -250,7 +290,8 @@ fn file_name_for(number: u8) -> PathBuf {
     })
 }
 
-/// An empty directory and files: name number, length (2 bytes), content; and so on.
+/// Builds a directory from raw input. Each file is given as a number for its name (1 byte), its length (2 bytes), and
+/// its content.
 fn directory_from_fuzz_input(mut data: &[u8]) -> ModelFs {
     let fs = ModelFs::new(1);
     while let Some(([number, low, high], rest)) = data.split_first_chunk::<3>() {
@@ -262,11 +303,13 @@ fn directory_from_fuzz_input(mut data: &[u8]) -> ModelFs {
     fs
 }
 
-/// Kinds of edits, and those that fix the checksums, which may produce a different valid log.
+/// The number of kinds of edits that `apply_edit` knows.
 const EDIT_KIND_COUNT: u8 = 10;
+/// The kinds of edits that fix checksums, and so may produce a different valid log.
 const CHECKSUM_FORGING_EDITS: [u8; 2] = [8, 9];
 
-/// One edit: what (1 byte), name number (1), value (2), offset (4).
+/// Applies one edit, which consists of its kind (1 byte), a number for the file's name (1), a value (2) and an offset
+/// (4).
 fn apply_edit(fs: &ModelFs, step: &[u8; 8]) {
     let [kind, number, low, high, at @ ..] = *step;
     let path = file_name_for(number);
@@ -274,6 +317,7 @@ fn apply_edit(fs: &ModelFs, step: &[u8; 8]) {
     let offset = u32::from_le_bytes(at) as usize;
     let Some(bytes) = fs.peek(&path) else { return };
     let offset = offset % (bytes.len() + 1);
+
     match kind % EDIT_KIND_COUNT {
         0 => drop(fs.flip(&path, offset, low)),
         1 => edit_file(fs, &path, |bytes| overwrite_bytes(bytes, offset, &[low])),
@@ -284,6 +328,7 @@ fn apply_edit(fs: &ModelFs, step: &[u8; 8]) {
         6 => fs.put(&file_name_for(low), bytes),
         7 => edit_file(fs, &path, |bytes| overwrite_bytes(bytes, offset, &vec![0; usize::from(value)])),
         8 => edit_file(fs, &path, |bytes| fix_checksums_in_segment(bytes, offset as u64 / 8 * 8)),
+        // Fix the checksum of a segment's header or of NODE. Both have it at offset 60.
         _ => edit_file(fs, &path, |bytes| {
             let crc = bytes.get(..60).map(crc32fast::hash).unwrap_or_default();
             overwrite_bytes(bytes, 60, &crc.to_le_bytes());
@@ -298,12 +343,14 @@ fn edit_file(fs: &ModelFs, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     });
 }
 
+/// Copies `new` to `offset` of `bytes`, as far as it fits.
 fn overwrite_bytes(bytes: &mut [u8], offset: usize, new: &[u8]) {
     let there = bytes.get_mut(offset..).unwrap_or_default();
     let length = there.len().min(new.len());
     there[..length].copy_from_slice(&new[..length]);
 }
 
+/// Fixes the checksums of the frame at `offset`, if `bytes` is a segment with a valid header.
 fn fix_checksums_in_segment(bytes: &mut [u8], offset: u64) {
     if let Ok(header) =
         SegmentHeader::decode(bytes.get(..segment::SEGMENT_HEADER_LEN as usize).unwrap_or_default())
@@ -312,13 +359,20 @@ fn fix_checksums_in_segment(bytes: &mut [u8], offset: u64) {
     }
 }
 
-/// The template logs: just created, a few entries, several segments with a snapshot, one that was killed, one that ends in a
-/// recycled segment and has a recycled spare, and one of spans.
+/// Returns the template logs, which are built once:
+///
+/// 0. a log that was just created;
+/// 1. a log with a few entries;
+/// 2. a log with several segments and a snapshot;
+/// 3. a log whose process was killed after a truncation;
+/// 4. a log that ends in a recycled segment, and has a recycled spare;
+/// 5. a log with entries that span several indexes.
 fn fuzz_seed_wals() -> &'static [FuzzSeedWal] {
     static TEMPLATES: OnceLock<Vec<FuzzSeedWal>> = OnceLock::new();
     let made = |fs: Option<ModelFs>| {
         FuzzSeedWal::of(fs.unwrap_or_else(|| panic!("a template log cannot be written")))
     };
+
     TEMPLATES.get_or_init(|| {
         (0..4)
             .map(build_fuzz_seed_wal)
@@ -328,7 +382,7 @@ fn fuzz_seed_wals() -> &'static [FuzzSeedWal] {
     })
 }
 
-/// A log, its entries, and the locations of its frames.
+/// A template log, with its entries and the locations of its frames.
 struct FuzzSeedWal {
     fs: ModelFs,
     entries: Vec<Entry>,
@@ -339,12 +393,14 @@ struct FuzzSeedWal {
 struct LocatedFrame {
     at: Lsn,
     bytes: Vec<u8>,
-    /// The entry it refers to.
+    /// The entry that the frame refers to.
     position: Position,
+    /// The LSN before which the frame proves everything synced.
     durable: Lsn,
 }
 
 impl FuzzSeedWal {
+    /// Reads the frames and entries of the intact log in `fs`.
     fn of(fs: ModelFs) -> Self {
         let mut frames = Vec::new();
         let show = |line| {
@@ -357,17 +413,19 @@ impl FuzzSeedWal {
             dump(fs.fork_after_process_kill(), fuzz_directory(), show).is_ok(),
             "a template log is intact"
         );
+
         let entries = open_and_read(&fs.fork_after_process_kill())
             .map_or_else(|error| panic!("{error}"), |opened| opened.3);
         Self { fs, entries, frames }
     }
 
-    /// The entries that a frame which is still intact in `fs` proves durable.
+    /// Returns the entries that are proven durable by a frame which is still intact in `fs`.
     fn proven_durable(&self, fs: &ModelFs) -> Vec<&Entry> {
         let intact = |frame: &&LocatedFrame| {
             bytes_at(fs, frame.at, frame.bytes.len() as u64).is_some_and(|bytes| bytes == frame.bytes)
         };
         let durable = self.frames.iter().filter(intact).map(|frame| frame.durable).max().unwrap_or_default();
+
         let on_disk = |entry: &&Entry| {
             let mut frames = self.frames.iter().filter(|frame| frame.position == entry.position);
             frames.any(|frame| frame.at.0 + frame.bytes.len() as u64 <= durable.0)
@@ -376,34 +434,40 @@ impl FuzzSeedWal {
     }
 }
 
+/// Returns `length` bytes of the log from the LSN `at` on, or `None` if the file is missing or too short.
 fn bytes_at(fs: &ModelFs, at: Lsn, length: u64) -> Option<Vec<u8>> {
     let bytes = fs.peek(&fuzz_directory().join(segment::file_name(at.segment_id())))?;
     let start = at.offset() as usize;
     bytes.get(start..start + length as usize).map(<[u8]>::to_vec)
 }
 
+/// Builds one of the templates 0 to 3. Like the builders below, it returns `None` if any call fails.
 fn build_fuzz_seed_wal(number: u64) -> Option<ModelFs> {
     let fs = ModelFs::new(number);
     let (mut wal, _) = open(fs.clone(), fuzz_directory(), fuzz_identity(), fuzz_wal_options()).ok()?;
+
     let entries = [0, 3, 20, 9][number as usize % 4];
     for index in 1..=entries {
         append(&mut wal, index)?;
         if index == 8 {
-            // One with a configuration, one without.
+            // One template has a snapshot with a configuration, and one has a snapshot without.
             mark_snapshot(&fs, &mut wal, index, if number == 2 { b"roster" } else { b"" })?;
         }
     }
+
     if number == 3 {
         wal.push(100, Batch { truncate: Some(Position::new(8, 1)), ..Batch::default() }).ok()?;
         let _ = wal.sync().ok()?;
         return Some(fs.fork_after_process_kill());
     }
+
     wal.sync_last_witness().ok()?;
     drop(wal);
     Some(fs.fork_after_power_cut(PowerCutEffect::LoseAll))
 }
 
-/// The segments have a second page of frames, which keeps its old bytes.
+/// Builds the template with recycled segments. Each segment has a second page of frames, because recycling clears only
+/// the first.
 fn wal_with_recycled_segments() -> Option<ModelFs> {
     let fs = ModelFs::new(4);
     let (mut wal, _) = open(
@@ -414,20 +478,24 @@ fn wal_with_recycled_segments() -> Option<ModelFs> {
     )
     .ok()?;
     wal.recycle_segments(u64::MAX);
+
     for index in 1..=56 {
         append(&mut wal, index)?;
         if index % 18 == 0 {
             mark_snapshot(&fs, &mut wal, index, b"")?;
         }
     }
+
     assert!(wal.counters().named().contains(&("log_segments_recycled", 2)));
     Some(fs.fork_after_process_kill())
 }
 
+/// Builds the template in which every entry but the first spans three indexes.
 fn wal_with_entries_spanning_several_indexes() -> Option<ModelFs> {
     let fs = ModelFs::new(5);
     let (mut wal, _) = open(fs.clone(), fuzz_directory(), fuzz_identity(), fuzz_wal_options()).ok()?;
     wal.allow_spans(|payload| if payload.first() > Some(&1) { 3 } else { 1 });
+
     for index in (1..=58).step_by(3) {
         append(&mut wal, index)?;
         if index == 7 {
@@ -437,6 +505,7 @@ fn wal_with_entries_spanning_several_indexes() -> Option<ModelFs> {
     Some(fs.fork_after_process_kill())
 }
 
+/// Durably appends an entry at `index`, whose payload repeats the index's low byte.
 fn append(wal: &mut Wal<ModelFs>, index: u64) -> Option<()> {
     let hard_state = (index == 1).then_some(HardState { term: Term(1), vote: Some(NodeId(1)) });
     let payload = Bytes::from(vec![index as u8; 40 * (index as usize % 15)]);
@@ -445,6 +514,7 @@ fn append(wal: &mut Wal<ModelFs>, index: u64) -> Option<()> {
     sync(wal)
 }
 
+/// Syncs and runs maintenance jobs until the queue is empty.
 fn sync(wal: &mut Wal<ModelFs>) -> Option<()> {
     while wal.queued() {
         let _ = wal.sync().ok()?;
@@ -455,6 +525,7 @@ fn sync(wal: &mut Wal<ModelFs>) -> Option<()> {
     Some(())
 }
 
+/// Writes a snapshot at `index` with the encoded configuration `roster`, and records it in the log.
 fn mark_snapshot(fs: &ModelFs, wal: &mut Wal<ModelFs>, index: u64, roster: &[u8]) -> Option<()> {
     let membership = StaticMembership { voters: [NodeId(1)].into() };
     let header = snapshot::SnapshotFileHeader {
@@ -465,6 +536,7 @@ fn mark_snapshot(fs: &ModelFs, wal: &mut Wal<ModelFs>, index: u64, roster: &[u8]
     let mut writer =
         snapshot::SnapshotFileWriter::with_roster(fs.clone(), fuzz_directory(), header, roster).ok()?;
     writer.write(b"content").ok()?;
+
     let mark = SnapshotMark { snapshot: writer.publish().ok()?, reset: false };
     wal.push(50 + index, Batch { snapshot: Some(mark), ..Batch::default() }).ok()?;
     sync(wal)

@@ -1,5 +1,10 @@
-//! What a path or a stream is, found out before it is read as a backup or a data directory. A file of another kind fails every
-//! checksum too, and must not be called damaged.
+//! Identifies what a path or a stream is, before it is read as a backup or a data directory.
+//!
+//! Users pass wrong paths: a compressed or encrypted backup, a single file of a data directory, or another database's
+//! dump. Such a file fails every checksum, but calling it damaged would mislead. So the file's kind is detected first,
+//! mostly from its first bytes, and the error says what the file is and what to do with it.
+//!
+//! This module classifies file contents. [`Fs::path_kind`] also classifies directories, links and pipes.
 
 use std::fmt;
 use std::io;
@@ -9,13 +14,13 @@ use crate::error::{AdvisedIoError, OpenError};
 use crate::fs::{File, Fs, read_exact_at};
 use crate::snapshot::{self, TrailerLocation};
 
-/// What a path leads to, or what some bytes are. Displays as the words that follow "it is".
+/// The kind of a file, directory or stream. It displays as words that complete "it is …".
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PathKind {
     /// A directory that has a log, a part of one, or its lock.
     DataDirectory,
-    /// A directory without a log, whose subdirectories of these names have one.
+    /// A directory without a log, whose subdirectories with these names have logs.
     DataDirectories(Vec<String>),
     /// A directory with the certificates of an identity or a CA.
     Certificates,
@@ -25,35 +30,35 @@ pub enum PathKind {
     Directory,
     /// A path through a symbolic link whose target, given here, does not exist.
     DanglingLink(PathBuf),
-    /// Standard input, a pipe or a device: it can be read only once, so its content is not looked at.
+    /// Standard input, a pipe or a device. It can be read only once, so its content is not examined.
     Stream,
     /// A backup, intact or not, of any format version.
     Backup,
-    /// The snapshot file of a data directory. It reads as a backup, without the writes in the directory's log.
+    /// The snapshot file of a data directory. It can be read as a backup, but lacks the writes in the directory's log.
     Snapshot,
     /// A backup that has gained or lost bytes before its end, or gained some after it.
     AlteredBackup,
-    /// A segment or a state file of a data directory.
+    /// A log segment or a state file of a data directory.
     PartOfDirectory,
     /// One table of a map that is larger than memory.
     Table,
     /// Anything that gzip has compressed.
     Gzip,
-    /// The output of this other compressor.
+    /// The output of the named compressor, which is not gzip.
     Compressed(&'static str),
-    /// An archive of this format.
+    /// An archive of the named format.
     Archive(&'static str),
-    /// The output of this encryption program.
+    /// The output of the named encryption program.
     Encrypted(&'static str),
     /// Anything in base64.
     Base64,
-    /// Pairs as JSON lines.
+    /// An export of a map's pairs as JSON lines.
     Export,
     /// A snapshot or database file of etcd.
     EtcdSnapshot,
     /// A file of another program, with this description.
     Foreign(&'static str),
-    /// No bytes.
+    /// A file without any bytes.
     Empty,
     /// Any other text.
     Text,
@@ -61,17 +66,19 @@ pub enum PathKind {
     Unknown,
 }
 
-/// Bytes of a file's end in which a backup's trailer is looked for, and of its start in which its magic is.
+/// The bytes at the end of a file that are searched for a backup's trailer, and at its start for a backup's magic.
 const BACKUP_SEARCH_BYTES: usize = 4096;
-/// Bytes of a file's end in which an intact trailer is looked for: a tape or `dd conv=sync` pads a backup to a whole block.
+/// The bytes at the end of a file that are searched for an intact trailer before padding. A tape or `dd conv=sync` pads
+/// a backup to a whole block.
 const TRAILING_PADDING_BYTES_MAX: usize = 4 << 20;
-/// The shortest first line that is taken for base64, and not for a word.
+/// The length of the shortest first line that counts as base64, and not as a word.
 const BASE64_LINE_MIN: usize = 60;
 
-/// The first bytes of each kind of file.
+/// The first bytes of each kind of file. The first match counts.
 const FILE_KIND_MAGICS: &[(&[u8], PathKind)] = &[
     (b"RAFTSNP", PathKind::Backup),
     (b"RAFTTBL", PathKind::Table),
+    // A backup that was converted to UTF-16.
     (b"\xff\xfeR\0A\0F\0T\0S\0N\0P\0", PathKind::AlteredBackup),
     (b"\x1f\x8b", PathKind::Gzip),
     (b"\x28\xb5\x2f\xfd", PathKind::Compressed("zstd")),
@@ -96,10 +103,11 @@ const FILE_KIND_MAGICS: &[(&[u8], PathKind)] = &[
 ];
 
 impl PathKind {
-    /// Bytes of a file's start that [`detect_from_first_bytes`](Self::detect_from_first_bytes) should be given.
+    /// The number of bytes from a file's start that [`detect_from_first_bytes`](Self::detect_from_first_bytes) should
+    /// be given.
     pub const DETECTION_PREFIX_BYTES: usize = 64 * 1024;
 
-    /// The kind of the file or stream that begins with `head`.
+    /// Returns the kind of the file or stream that begins with `head`.
     ///
     /// ```
     /// use raftmap_storage::PathKind;
@@ -108,24 +116,29 @@ impl PathKind {
     /// ```
     pub fn detect_from_first_bytes(head: &[u8]) -> Self {
         let has_at = |at: usize, magic: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(magic));
-        // An archive begins with the name of its first file, which may be anything.
+
+        // Test for tar first. An archive begins with the name of its first file, which may look like any magic.
         if (has_at(257, b"ustar\0") || has_at(257, b"ustar  \0")) && !has_at(0, &snapshot::SNAPSHOT_MAGIC) {
             return Self::Archive("tar");
         }
+
         if let Some((_, kind)) = FILE_KIND_MAGICS.iter().find(|(magic, _)| head.starts_with(magic)) {
             return kind.clone();
         }
+
+        // The remaining kinds have no fixed prefix.
         match head {
             [] => Self::Empty,
             [b'B', b'Z', b'h', ..] if has_at(4, b"1AY&SY") => Self::Compressed("bzip2"),
-            // The packet with the session key, for a passphrase or a public key: tag, length, version (RFC 9580, 4.2).
+            // An OpenPGP packet with the session key, for a passphrase or a public key: tag, length, version (RFC 9580,
+            // 4.2).
             [0x8c | 0xc3, _, 4..=6, ..]
             | [0x84 | 0xc1, _, 3 | 6, ..]
             | [0x85, _, _, 3, ..]
             | [0xc1, 192..=223, _, 3 | 6, ..] => Self::Encrypted("gpg"),
             _ if has_at(16, b"\xed\xda\x0c\xed") => Self::EtcdSnapshot,
             _ if crate::foreign::has_own_magic(head) && !is_text(head) => Self::PartOfDirectory,
-            // A login banner or a warning went into the same pipe.
+            // A backup that follows other output in the same pipe, such as a login banner or a warning.
             _ if head.windows(8).take(BACKUP_SEARCH_BYTES).any(|bytes| bytes == snapshot::SNAPSHOT_MAGIC) => {
                 Self::AlteredBackup
             }
@@ -135,7 +148,8 @@ impl PathKind {
         }
     }
 
-    /// The kind of an open file. Its end also counts: it shows a backup whose start is damaged, or whose length has changed.
+    /// Returns the kind of an open file, judged by its start and its end. The trailer at the end reveals a backup whose
+    /// start is damaged, or whose length has changed.
     ///
     /// # Errors
     /// The file's start cannot be read.
@@ -143,6 +157,7 @@ impl PathKind {
         let length = file.len()?;
         let mut head = vec![0; length.min(Self::DETECTION_PREFIX_BYTES as u64) as usize];
         read_exact_at(file, &mut head, 0)?;
+
         let tail = |bytes: usize| {
             let mut tail = vec![0; length.min(bytes as u64) as usize];
             let at = length - tail.len() as u64;
@@ -154,6 +169,9 @@ impl PathKind {
             }
             ending => ending,
         };
+
+        // A trailer records the file's length, so a moved trailer shows that bytes were added or lost. Only a later
+        // format may have bytes after its trailer.
         Ok(match (Self::detect_from_first_bytes(&head), ending) {
             (Self::Backup, _) if snapshot::is_later_snapshot(&head) => Self::Backup,
             (Self::Backup | Self::Text | Self::Unknown, TrailerLocation::Moved) => Self::AlteredBackup,
@@ -162,13 +180,14 @@ impl PathKind {
         })
     }
 
-    /// Whether this is a directory of any kind.
+    /// Returns whether this is a directory of any kind.
     pub fn is_directory(&self) -> bool {
         use PathKind::{Certificates, DataDirectories, DataDirectory, Directory, EtcdDirectory};
         matches!(self, DataDirectory | DataDirectories(_) | Certificates | EtcdDirectory | Directory)
     }
 
-    /// What to do with this where a backup or a data directory was wanted, and this is not it.
+    /// Returns advice for a user who gave a path of this kind where another kind, a backup or a data directory, was
+    /// expected.
     pub fn advice(&self) -> &'static str {
         match self {
             Self::DataDirectory => "`storage::verify` checks it, and `raftmap::restore` reads it",
@@ -193,7 +212,7 @@ impl PathKind {
         }
     }
 
-    /// The error for `dir`, which is of this kind and so cannot be used for `op`.
+    /// Returns the error for `dir`, which is of this kind and therefore cannot be used for `op`.
     #[doc(hidden)]
     pub fn wrong_kind_error(&self, op: &'static str, dir: &Path) -> OpenError {
         let why = AdvisedIoError(format!("it is {self}; {}", self.advice()));
@@ -235,7 +254,7 @@ impl fmt::Display for PathKind {
     }
 }
 
-/// Names what `dir` is, if it is known to be something else than a data directory.
+/// Fails with an error that names the kind of `dir`, if `dir` is known to be something other than a data directory.
 pub(crate) fn check_directory_kind(fs: &impl Fs, dir: &Path) -> Result<(), OpenError> {
     match fs.path_kind(dir) {
         // The calls that follow report an error more precisely.
@@ -244,13 +263,15 @@ pub(crate) fn check_directory_kind(fs: &impl Fs, dir: &Path) -> Result<(), OpenE
     }
 }
 
+/// Returns whether `head` consists of lines of base64, in the standard or the URL-safe alphabet.
 fn is_base64(head: &[u8]) -> bool {
     let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/-_=".contains(byte);
     head.get(..BASE64_LINE_MIN).is_some_and(|line| line.iter().all(is_digit))
         && head.iter().all(|byte| is_digit(byte) || b"\r\n".contains(byte))
 }
 
-/// The head may end within a character.
+/// Returns whether `head` is UTF-8 without zero bytes. It is only the start of a file, so it may end within a
+/// character.
 fn is_text(head: &[u8]) -> bool {
     !head.contains(&0) && std::str::from_utf8(head).err().is_none_or(|error| error.error_len().is_none())
 }

@@ -1,11 +1,18 @@
-//! raftmap's storage layer: the write-ahead log (term, vote and entries), snapshot files, tables and the data directory's lock.
+//! raftmap's storage layer. It keeps a node's durable state in a *data directory*: the write-ahead log (term, vote and
+//! entries), snapshot files, and the tables of a map that is larger than memory.
 //!
-//! This crate has no notion of Raft roles or the network. [`types`] holds the basic types that the whole project shares.
-//! `FORMAT.md` in the crate's root specifies the on-disk format.
+//! The crate knows nothing of Raft's roles or of the network, and starts no threads. [`types`] holds the basic types
+//! that the whole project shares. `FORMAT.md` in the crate's root specifies the on-disk format.
 //!
-//! [`open`] opens a data directory and returns a [`Wal`] and the [`RecoveredLog`] state. [`Wal::push`] queues batches, [`Wal::sync`]
-//! makes them durable, and older entries are read back from [`SealedSegment`]s. [`verify()`] and [`dump`] inspect a directory
-//! offline. The crate starts no threads.
+//! The log is a sequence of checksummed *frames*, stored in preallocated files called *segments*. It is used like this:
+//!
+//! 1. [`open`] locks a data directory and recovers its log. It returns the writer, a [`Wal`], and the [`RecoveredLog`]
+//!    state.
+//! 2. [`Wal::push`] queues a batch of writes, and [`Wal::sync`] makes the queued batches durable.
+//! 3. [`Wal::next_maintenance_job`] hands out background work, such as creating the next segment.
+//! 4. A full segment becomes a read-only [`SealedSegment`], from which older entries are read back.
+//!
+//! [`verify()`] and [`dump`] inspect a directory that is not open.
 //!
 //! ```
 //! use bytes::Bytes;

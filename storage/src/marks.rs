@@ -1,5 +1,8 @@
-//! Coverage marks for the simulator: `sometimes!("a log waited for a spare")` records on this thread that a rare branch was
-//! taken, and a long run fails if no simulation took it. Compiled only with the feature `model`.
+//! Coverage marks, which show that the simulator reaches the rare branches of the code.
+//!
+//! A rare branch contains a mark such as `sometimes!("a log waited for a spare")`, which records on the current thread
+//! that the branch was taken. The simulator collects the marks, and a long run fails if some mark was never reached.
+//! Without the feature `model`, the marks compile to nothing.
 
 /// Records that a rare branch was taken.
 #[cfg(feature = "model")]
@@ -21,7 +24,8 @@ macro_rules! sometimes {
 
 #[cfg(feature = "model")]
 thread_local! {
-    /// The texts of the `sometimes!` branches that this thread has taken. `None` until it first calls `drain_coverage_marks`.
+    /// The texts of the marks that this thread has reached. It is `None`, and nothing is recorded, until the thread
+    /// first calls `drain_coverage_marks`.
     static RECORDED: std::cell::RefCell<Option<Vec<&'static str>>> = const { std::cell::RefCell::new(None) };
 }
 

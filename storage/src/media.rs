@@ -1,5 +1,8 @@
-//! Which failed reads are evidence of damage: only those by which the disk or the file system says that the bytes are lost, as
-//! it does when a checksum of its own fails. A lack of memory, descriptors or permission says nothing about the file.
+//! Decides which failed reads are evidence of damage.
+//!
+//! A damaged directory is refused, and its member may be rebuilt, so the verdict needs evidence. A read counts as a
+//! *media error* only if the disk or the file system reports that the bytes are lost, as it does when one of its own
+//! checksums fails. A lack of memory, descriptors or permission says nothing about the file.
 
 use std::io;
 
@@ -7,7 +10,7 @@ use rustix::io::Errno;
 
 use crate::fs::{File, read_exact_at};
 
-/// A bad sector, and a failed check of a file system or an integrity layer.
+/// The error numbers that report a bad sector, or a failed check in a file system or an integrity layer.
 #[cfg(target_os = "linux")]
 const MEDIA_ERRNOS: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ, Errno::NODATA, Errno::UCLEAN];
 #[cfg(not(target_os = "linux"))]
@@ -26,14 +29,18 @@ impl From<io::Error> for ReadFailure {
     fn from(error: io::Error) -> Self {
         let is_lost = match Errno::from_io_error(&error) {
             Some(errno) => MEDIA_ERRNOS.contains(&errno),
-            // The file was cut short, or is not the operating system's.
+            // Without an error number, the file was cut short, or the error comes from a file system that is not the
+            // operating system's.
             None => matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::Other),
         };
         if is_lost { Self::Media(error) } else { Self::Other(error) }
     }
 }
 
-/// Fills `buf` from `offset`. Bytes count as lost only if a second read fails too: a path to the disk may be down for a moment.
+/// Fills `buf` from `offset`, and classifies a failure.
+///
+/// The bytes count as lost only if a second read fails too, because the connection to a disk may be down for a moment.
+/// If the second read succeeds, the first error is returned as [`ReadFailure::Other`].
 pub(crate) fn read_detecting_media_errors(
     file: &(impl File + ?Sized),
     buf: &mut [u8],

@@ -1,6 +1,11 @@
-//! The NODE file: the data directory's identity. It is published last when a directory is created, and rewritten with a
-//! later [`DataDirFormat`] once the directory may hold data that earlier readers do not support, so that they refuse to open it.
-//! While the log is empty, it may also be rewritten with another cluster or node.
+//! The NODE file, which holds a data directory's identity and format version.
+//!
+//! The identity consists of the cluster, the node, and a random *disk id* that distinguishes this directory from every
+//! other. NODE is published last when a directory is created, so its presence marks a complete directory.
+//!
+//! The file is only ever replaced as a whole. It gets a later [`DataDirFormat`] once the directory may hold data that
+//! earlier releases do not support, so that they refuse to open it. While the log is empty, NODE may also get another
+//! cluster or node.
 //!
 //! | offset | bytes | field          | note                        |
 //! |--------|-------|----------------|-----------------------------|
@@ -22,6 +27,7 @@ use crate::segment::IoFailure;
 use crate::types::{ClusterId, DiskId, NodeId};
 
 pub(crate) const NODE_FILE_NAME: &str = "NODE";
+/// The size of the file in bytes.
 const NODE_FILE_LEN: usize = 64;
 const NODE_FILE_MAGIC: [u8; 8] = *b"RAFTNODE";
 const FIRST_FORMAT_VERSION: u32 = DataDirFormat::First as u32;
@@ -31,15 +37,16 @@ const LATEST_FORMAT_VERSION: u32 = DataDirFormat::Fifth as u32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum DataDirFormat {
-    /// Every release reads it.
+    /// The original format, which every release reads.
     First = 1,
-    /// The log holds `keep` entries (see `open_keeping`), or a snapshot holds a configuration.
+    /// The log or a snapshot holds a cluster configuration. In the log, that is an entry of the kind that was passed to
+    /// `open_keeping`.
     Configurations = 2,
     /// The log holds entries that span several indexes, or may get them at any time.
     Spans = 3,
     /// The log or a snapshot may hold contents that release 0.3.0 of raftmap cannot apply.
     Fourth = 4,
-    /// The log may hold wide transactions, and tables may be compressed and hold TTLs.
+    /// The log may hold transactions of more than 1,024 parts, and tables may be compressed and hold TTLs.
     Fifth = 5,
 }
 
@@ -52,24 +59,27 @@ pub struct DataDirIdentity {
     pub node: NodeId,
 }
 
+/// The decoded content of the NODE file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NodeFile {
+    /// The number of the directory's [`DataDirFormat`].
     version: u32,
     pub(crate) disk: DiskId,
     pub(crate) identity: DataDirIdentity,
 }
 
 impl NodeFile {
-    /// A NODE file of format version 1.
+    /// Creates the content of a NODE file of format version 1.
     pub(crate) fn new(disk: DiskId, identity: DataDirIdentity) -> Self {
         Self { version: FIRST_FORMAT_VERSION, disk, identity }
     }
 
-    /// Whether the directory may hold what `format` has introduced.
+    /// Returns whether the directory may hold the kinds of data that `format` introduced.
     pub(crate) fn has_format_at_least(&self, format: DataDirFormat) -> bool {
         self.version >= format as u32
     }
 
+    /// Returns this content with its version raised to `format`, unless the version is already higher.
     pub(crate) fn with_format_at_least(self, format: DataDirFormat) -> Self {
         Self { version: self.version.max(format as u32), ..self }
     }
@@ -85,11 +95,13 @@ impl NodeFile {
         bytes[16..32].copy_from_slice(&self.disk.0);
         bytes[32..48].copy_from_slice(&self.identity.cluster.0);
         bytes[48..56].copy_from_slice(&self.identity.node.0.to_le_bytes());
+
         let crc = crc32fast::hash(&bytes[..60]);
         bytes[60..64].copy_from_slice(&crc.to_le_bytes());
         bytes
     }
 
+    /// Verifies and decodes the file's bytes. `path` serves only for error messages.
     fn decode(bytes: &[u8; NODE_FILE_LEN], path: &Path) -> Result<Self, OpenError> {
         let mut crc = [0; 4];
         crc.copy_from_slice(&bytes[60..64]);
@@ -99,6 +111,7 @@ impl NodeFile {
         if bytes[0..8] != NODE_FILE_MAGIC {
             return Err(OpenError::damaged(path, 0, "wrong magic"));
         }
+
         let mut version = [0; 4];
         version.copy_from_slice(&bytes[8..12]);
         let version = u32::from_le_bytes(version);
@@ -109,12 +122,14 @@ impl NodeFile {
                 supported: LATEST_FORMAT_VERSION,
             });
         }
+
         let mut disk = DiskId::default();
         let mut cluster = ClusterId::default();
         let mut node = [0; 8];
         disk.0.copy_from_slice(&bytes[16..32]);
         cluster.0.copy_from_slice(&bytes[32..48]);
         node.copy_from_slice(&bytes[48..56]);
+
         Ok(Self {
             version,
             disk,
@@ -123,7 +138,7 @@ impl NodeFile {
     }
 }
 
-/// Publishes the file: sync, rename, directory sync.
+/// Replaces or creates the NODE file, atomically and durably.
 pub(crate) fn write_node_file<F: Fs>(fs: &F, dir: &Path, node: &NodeFile) -> Result<(), IoFailure> {
     let path = dir.join(NODE_FILE_NAME);
     let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", &path))?;
@@ -133,8 +148,10 @@ pub(crate) fn write_node_file<F: Fs>(fs: &F, dir: &Path, node: &NodeFile) -> Res
     fs.sync_dir(dir).map_err(IoFailure::on_directory_change("sync", dir))
 }
 
-/// Upgrades NODE to at least `format`, so that earlier readers refuse the directory. If there is no space or no file descriptor
-/// for that, the next segment or open does it.
+/// Upgrades NODE to at least `format`, so that earlier releases refuse the directory.
+///
+/// A lack of space or of file descriptors is not an error. The upgrade is then tried again in the log's next segment,
+/// or at the next open.
 pub(crate) fn raise_directory_format<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -146,6 +163,7 @@ pub(crate) fn raise_directory_format<F: Fs>(
         true => write_node_file(fs, dir, &NodeFile { version, ..node }),
         false => Ok(()),
     });
+
     match raised {
         Err(failed) if failed.lacks_space() || is_out_of_file_descriptors(&failed.source) => {
             tracing::warn!(dir = %dir.display(), error = %failed.source, "cannot upgrade NODE to format version {version} yet, so older releases are not kept out");
@@ -155,12 +173,12 @@ pub(crate) fn raise_directory_format<F: Fs>(
     }
 }
 
-/// The disk id that the directory got when it was created, if it can be read.
+/// Returns the disk id that the directory got when it was created, or `None` if the id cannot be read.
 pub fn disk_of<F: Fs>(fs: &F, dir: &Path) -> Option<DiskId> {
     read_node_file(fs, dir).ok().map(|node| node.disk)
 }
 
-/// The cluster and the node that the directory belongs to. Takes no lock.
+/// Returns the cluster and the node that the directory belongs to, without locking the directory.
 ///
 /// # Errors
 /// NODE is missing, damaged or of a later format.
@@ -183,17 +201,20 @@ pub(crate) fn read_node_file<F: Fs>(fs: &F, dir: &Path) -> Result<NodeFile, Open
     if len < NODE_FILE_LEN as u64 {
         return Err(wrong_length());
     }
+
     let mut bytes = [0; NODE_FILE_LEN];
     read_exact_at(&file, &mut bytes, 0).map_err(OpenError::io("read", &path))?;
     match NodeFile::decode(&bytes, &path) {
-        // A later format may be longer.
+        // A later format may be longer, so an unknown version takes precedence over a wrong length.
         Ok(_) | Err(OpenError::Damaged(_)) if len > NODE_FILE_LEN as u64 => Err(wrong_length()),
         decoded => decoded,
     }
 }
 
-/// Reads NODE and checks that `dir` still has the id `disk`. An operator may have moved the directory from under a running node
-/// and created another at its path, whose files must not be replaced or unlinked.
+/// Reads NODE, and checks that `dir` still has the id `disk`.
+///
+/// An operator may have moved the directory away under a running node, and created another at the same path. The files
+/// of that other directory must not be replaced or unlinked.
 pub(crate) fn read_own_node_file<F: Fs>(fs: &F, dir: &Path, disk: DiskId) -> Result<NodeFile, IoFailure> {
     let failed = IoFailure::without_effect("verify the identity of", dir);
     match read_node_file(fs, dir) {

@@ -1,8 +1,12 @@
-//! A disk quota for a directory, on any file system: at the limit, writes that would extend a file fail as on a full disk. For
-//! machines where several directories share a disk and the system offers no quotas, and for full-disk tests.
+//! A disk quota for a directory, which works on any file system.
 //!
-//! There is no running total: whenever a file grows, the lengths of all files in its directory are added up. So foreign files
-//! count too, and deleting them frees room at once. Growth is rare, since the log writes into preallocated segments.
+//! [`QuotaFs`] wraps another [`Fs`]. At the limit, a write that would extend a file fails as it would on a full disk.
+//! This serves machines where several directories share a disk and the system offers no quotas, and tests of full
+//! disks.
+//!
+//! There is no running total. Whenever a file grows, the lengths of all files in its directory are added up. So other
+//! programs' files count too, and deleting them frees space at once. The sum is rarely needed, because the log writes
+//! into preallocated files.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,16 +22,18 @@ use crate::kind::PathKind;
 #[derive(Clone, Copy, Debug)]
 pub struct QuotaFs<F> {
     inner: F,
+    /// The quota of each directory, in bytes.
     bytes: u64,
 }
 
 impl<F: Fs> QuotaFs<F> {
-    /// Limits the sum of the file lengths in each directory to `bytes`.
+    /// Wraps `inner`, and limits the sum of the file lengths in each directory to `bytes`.
     pub fn new(inner: F, bytes: u64) -> Self {
         Self { inner, bytes }
     }
 
-    /// Bytes by which files in `dir` may still grow. Quarantined files count too.
+    /// Returns the bytes by which the files in `dir` may still grow. The files of a damaged log that were moved into a
+    /// subdirectory count too.
     fn bytes_left(&self, dir: &Path) -> io::Result<u64> {
         let aside = match self.bytes_used(&dir.join(DAMAGED)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
@@ -36,12 +42,13 @@ impl<F: Fs> QuotaFs<F> {
         Ok(self.bytes.saturating_sub(self.bytes_used(dir)?).saturating_sub(aside))
     }
 
+    /// Returns the sum of the file lengths in `dir`, without its subdirectories.
     fn bytes_used(&self, dir: &Path) -> io::Result<u64> {
         let mut taken = 0_u64;
         for name in self.inner.list(dir)? {
             match self.inner.open(&dir.join(name), false).and_then(|file| file.len()) {
                 Ok(length) => taken = taken.saturating_add(length),
-                // Gone since it was listed, or not ours.
+                // The file was deleted after the listing, or belongs to another user.
                 Err(error)
                     if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => {}
                 Err(error) => return Err(error),
@@ -50,6 +57,7 @@ impl<F: Fs> QuotaFs<F> {
         Ok(taken)
     }
 
+    /// Wraps the `file` at `path`, so that the quota of its directory applies to it.
     fn limit_file<T>(&self, file: T, path: &Path) -> QuotaFile<T, F> {
         let dir = path.parent().unwrap_or(Path::new(".")).to_owned();
         QuotaFile { file, fs: self.clone(), dir }
@@ -61,6 +69,7 @@ impl<F: Fs> QuotaFs<F> {
 pub struct QuotaFile<T, F> {
     file: T,
     fs: QuotaFs<F>,
+    /// The directory whose quota applies.
     dir: PathBuf,
 }
 
@@ -73,13 +82,14 @@ impl<T: File, F: Fs> File for QuotaFile<T, F> {
         self.file.read_at(buf, offset)
     }
 
-    /// Like a real disk: writes the part that fits, and fails only if nothing fits.
+    /// Writes the part of `buf` that fits, and fails only if nothing fits, as a real disk does.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
         let length = self.file.len()?;
         let end = offset.saturating_add(buf.len() as u64);
         if end <= length {
             return self.file.write_at(buf, offset);
         }
+
         let limit = length.saturating_add(self.fs.bytes_left(&self.dir)?);
         match usize::try_from(limit.saturating_sub(offset)).unwrap_or(usize::MAX).min(buf.len()) {
             0 if !buf.is_empty() => Err(io::ErrorKind::StorageFull.into()),
@@ -190,7 +200,7 @@ impl<F: Fs> Fs for QuotaFs<F> {
     }
 }
 
-// Released names.
+// The names of earlier releases.
 #[doc(hidden)]
 pub use self::QuotaFile as Bounded;
 #[doc(hidden)]

@@ -1,11 +1,14 @@
-//! Seeded pseudo-random numbers, the same on every machine and in every release. Not for secrets.
+//! Seeded pseudo-random numbers, for election timeouts, simulations, tests and load generators.
+//!
+//! A seed gives the same numbers on every machine and in every release, so a recorded seed always reproduces its run.
+//! The numbers are predictable, and must not be used for secrets.
 
-/// SplitMix64 (Steele, Lea, Flood 2014). The field is the state, initially the seed.
+/// The SplitMix64 generator (Steele, Lea, Flood 2014). The field is the state, which starts as the seed.
 #[derive(Clone, Debug)]
 pub struct SplitMix64(pub u64);
 
 impl SplitMix64 {
-    /// The next number, all 64 bits used.
+    /// Returns the next number, from the full range of `u64`.
     pub fn draw(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut mixed = self.0;
@@ -14,33 +17,37 @@ impl SplitMix64 {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`, as a remainder. A bound of 0 gives 0, and draws nothing.
+    /// Returns a number below `bound`, as the remainder of a draw. A bound of 0 gives 0, and draws nothing.
     #[inline]
     pub fn below(&mut self, bound: u64) -> u64 {
         if bound == 0 { 0 } else { self.draw() % bound }
     }
 
-    /// A number below `bound`, from the high bits of a draw; 0 for a bound of 0. The seeds that users give to `torture`, `demo`
-    /// and `bench` keep their meaning only with this formula.
+    /// Returns a number below `bound`, from the high bits of a draw. A bound of 0 gives 0.
+    ///
+    /// The seeds that users give to the commands `torture`, `demo` and `bench` keep their meaning only with this
+    /// formula.
     #[inline]
     pub fn scaled_below(&mut self, bound: u64) -> u64 {
         let wide = u128::from(self.draw()) * u128::from(bound);
         (wide >> 64) as u64
     }
 
-    /// True once in `n` times on average.
+    /// Returns `true` once in `n` calls on average.
     pub fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
 
-    /// One of `items`. It draws even if there are none.
+    /// Returns a random element of `items`, or `None` if it is empty. The generator advances in either case.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
         items.get(self.below(items.len().max(1) as u64) as usize)
     }
 }
 
-/// Knuth's linear congruential generator, for the tests whose seeds depend on it: known bugs must be found in the first worlds of
-/// the Raft core. A new test takes [`SplitMix64`].
+/// Knuth's linear congruential generator. The field is the state, which starts as the seed.
+///
+/// Some tests of the Raft core depend on this exact sequence, because their first seeds must find known bugs. New tests
+/// should use [`SplitMix64`].
 #[cfg(any(test, feature = "model"))]
 #[doc(hidden)]
 #[derive(Clone, Debug)]
@@ -48,18 +55,18 @@ pub struct Lcg(pub u64);
 
 #[cfg(any(test, feature = "model"))]
 impl Lcg {
-    /// One of `0..bound`. The low bits of the state are poor, and are not used.
+    /// Returns a number in `0..bound`. The low bits of the state are not very random, so they are not used.
     pub fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as usize % bound
     }
 
-    /// True in `chance` of a thousand times.
+    /// Returns `true` in `chance` of a thousand calls on average.
     pub fn per_mille(&mut self, chance: usize) -> bool {
         self.below(1_000) < chance
     }
 
-    /// One of `items`, which must not be empty.
+    /// Returns a random element of `items`, which must not be empty.
     pub fn pick<T: Copy>(&mut self, items: &[T]) -> T {
         items[self.below(items.len())]
     }

@@ -1,7 +1,11 @@
 //! The stop mark: an empty file whose name says where the log ended at its last orderly stop.
 //!
-//! A segment is written in place, so a copy that compares sizes and times may skip it. It cannot skip a new name. A log never
-//! ends before its last durable byte again, so every mark stays true, and none must be removed before the log goes on.
+//! The mark detects an incomplete copy of a data directory. The log's files are preallocated and written in place, so a
+//! tool that compares sizes and times may skip a file that has changed. The copy would then hold an older log that
+//! looks intact. But no tool skips a new name, and recovery refuses a log that ends before its mark.
+//!
+//! A log never shrinks below a byte that was durable, so every mark stays true. An old mark therefore need not be
+//! removed before the log continues.
 
 use std::path::Path;
 
@@ -12,12 +16,13 @@ use crate::types::DiskId;
 
 const PREFIX: &str = "end-";
 
+/// Returns the name of the mark for a log that ends at `end`, in the directory with the id `disk`. The name is
 /// `end-<disk id>-<LSN>`, in 32 and 16 hex digits.
 pub(crate) fn file_name(disk: DiskId, end: Lsn) -> String {
     format!("{PREFIX}{:032x}-{:016x}", u128::from_be_bytes(disk.0), end.0)
 }
 
-/// The inverse of [`file_name`].
+/// Returns the disk id and the LSN in a mark's name, or `None` for any name that [`file_name`] does not produce.
 pub(crate) fn parse_file_name(name: &str) -> Option<(DiskId, Lsn)> {
     let (disk, end) = name.strip_prefix(PREFIX)?.split_once('-')?;
     let disk = DiskId(u128::from_str_radix(disk, 16).ok()?.to_be_bytes());
@@ -25,20 +30,26 @@ pub(crate) fn parse_file_name(name: &str) -> Option<(DiskId, Lsn)> {
     (file_name(disk, end) == name).then_some((disk, end))
 }
 
-/// The furthest end that these files mark. An earlier release leaves the marks of a log behind that it quarantines.
+/// Returns the furthest end that any of the files `names` marks for the directory `disk`.
+///
+/// Marks with another disk id are ignored. An earlier release leaves them behind when it replaces a damaged log by a
+/// new log.
 pub(crate) fn furthest_end(names: &[String], disk: DiskId) -> Option<Lsn> {
     let marks = names.iter().filter_map(|name| parse_file_name(name));
     marks.filter(|(marked, _)| *marked == disk).map(|(_, end)| end).max()
 }
 
-/// Marks `end`, which is durable, and removes all other marks.
+/// Durably marks that the log reaches `end`, and removes all other marks. Everything before `end` must be durable.
 pub(crate) fn write<F: Fs>(fs: &F, dir: &Path, disk: DiskId, end: Lsn) -> Result<(), IoFailure> {
     let name = file_name(disk, end);
     let path = dir.join(&name);
     let names = fs.list(dir).map_err(IoFailure::without_effect("list", dir))?;
+
     let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", &path))?;
     temp.sync_data().map_err(IoFailure::without_effect("sync", &path))?;
     fs.persist(temp, &path).map_err(IoFailure::on_entry_change("name", &path))?;
+
+    // An older mark stays true, so a failure to remove it does no harm.
     for older in names.iter().filter(|other| **other != name && parse_file_name(other).is_some()) {
         let _stays_true = fs.remove(&dir.join(older));
     }

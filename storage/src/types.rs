@@ -1,5 +1,7 @@
-//! The basic types that the whole project shares: the leader, the disk, the network and the map all use the same ones. Nothing
-//! here does I/O.
+//! The basic types that the whole project shares: ids, log entries, and the batches that the log writes.
+//!
+//! The Raft core, the disk, the network and the map all use these types, so an entry passes between them without
+//! conversion. Nothing here does I/O.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,11 +17,13 @@ pub struct Term(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Index(pub u64);
 
-/// A member's id, chosen by the operator, at least 1. A replacement may reuse it, with another [`DiskId`].
+/// A member's id, which the operator chooses. It is at least 1. A member that replaces another may reuse the id, but
+/// has a different [`DiskId`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
-/// Identifies a cluster's first CA: 16 bytes that every member has in its certificate and in its data directory.
+/// The id of a cluster's first certificate authority. Every member has these 16 bytes in its certificate and in its
+/// data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 
@@ -28,8 +32,8 @@ pub struct ClusterId(pub [u8; 16]);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DiskId(pub [u8; 16]);
 
-/// An entry's id: its index and term. Two logs that share one are identical up to that entry (the Log Matching property, Raft
-/// paper 5.3).
+/// The id of a log entry: its index and term. Two logs that contain the same position are identical up to that entry
+/// (the Log Matching property, Raft paper 5.3).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Position {
     /// The entry's index.
@@ -43,33 +47,34 @@ pub struct Position {
 pub struct HardState {
     /// The latest term this node has seen. Never decreases.
     pub term: Term,
-    /// The candidate that has this node's vote in `term`, if any. Once set it stays for that term.
+    /// The candidate that has this node's vote in `term`, if any. A vote never changes within its term.
     pub vote: Option<NodeId>,
 }
 
-/// Bytes of a frame's header on disk; the payload follows, padded to [`FRAME_ALIGN`].
+/// The size in bytes of a frame's header. A frame is one record of the log on disk: a header, followed by a payload
+/// that is padded to a multiple of [`FRAME_ALIGN`].
 pub const FRAME_HEADER: u64 = 40;
 /// Frames begin at multiples of this many bytes.
 pub const FRAME_ALIGN: u64 = 8;
 
-/// Bytes that a payload of `payload_len` bytes takes in the log, header and padding included.
+/// Returns the bytes that a payload of `payload_len` bytes occupies in the log, including header and padding.
 pub const fn frame_len(payload_len: u64) -> u64 {
     FRAME_HEADER + payload_len.next_multiple_of(FRAME_ALIGN)
 }
 
-/// The most indexes that one entry spans.
+/// The largest number of log indexes that one [`Entry`] can span.
 pub const SPAN_MAX: u64 = 256;
 
 /// One entry of the replicated log. The leader computes `payload_crc` once, and it is verified at every hop: on arrival from a
 /// peer, when read back from disk, and before the entry is applied.
 ///
-/// An entry may span several consecutive indexes, of which its position has the last. It is written, replicated, committed and
-/// truncated as a whole.
+/// An entry that carries several writes is called a *span*. It has one consecutive index for each write, and its
+/// position holds the last of those indexes. A span is written, replicated, committed and truncated as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// The entry's index and term.
     pub position: Position,
-    /// The entry's data. Raft reads only its kind and its span, which come first.
+    /// The entry's data. Raft reads only the first bytes, which give the entry's kind and its number of indexes.
     pub payload: Bytes,
     /// CRC-32 of (index, term, payload): see [`payload_crc`].
     pub payload_crc: u32,
@@ -82,18 +87,18 @@ impl Entry {
         Self { position, payload, payload_crc }
     }
 
-    /// Whether the checksum still matches the index, term and payload.
+    /// Returns whether the checksum still matches the index, term and payload.
     pub fn is_intact(&self) -> bool {
         payload_crc(self.position, &self.payload) == self.payload_crc
     }
 
-    /// Bytes this entry takes in the log.
+    /// Returns the bytes that this entry occupies in the log.
     pub fn frame_len(&self) -> u64 {
         frame_len(self.payload.len() as u64)
     }
 }
 
-/// CRC-32 of index and term (8 little-endian bytes each), then the payload.
+/// Returns an entry's checksum: the CRC-32 of its index and term (8 little-endian bytes each), followed by its payload.
 pub fn payload_crc(position: Position, payload: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&position.index.0.to_le_bytes());
@@ -102,16 +107,17 @@ pub fn payload_crc(position: Position, payload: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// The metadata of one index: enough to look up its entry's term and size on disk without the payload.
+/// The metadata of one log index, which gives an entry's term and size without reading the payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryMeta {
     /// The term of the leader that created the entry.
     pub term: Term,
-    /// Bytes of its payload, without frame header and padding; 0 at all but the last of the indexes that the entry spans.
+    /// The payload's size in bytes, without frame header and padding. An entry that spans several indexes has its size
+    /// at the last index, and 0 at the others.
     pub payload_len: u32,
 }
 
-/// The cluster's members. Fixed by the bootstrap entry; snapshots carry them.
+/// The ids of a cluster's voters, as the bootstrap entry and snapshots record them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StaticMembership {
     /// The members that count towards a quorum, for elections and for replication.
@@ -123,49 +129,50 @@ pub struct StaticMembership {
 pub struct SnapshotId {
     /// The last entry whose effect the snapshot contains.
     pub position: Position,
-    /// Bytes of the whole file.
+    /// The size of the whole file in bytes.
     pub length: u64,
-    /// BLAKE3 of the file up to its trailer. Equal digests mean equal files.
+    /// The BLAKE3 hash of the file up to its trailer. Files with equal digests are equal.
     pub digest: [u8; 32],
 }
 
 /// A snapshot's record in the log: from this record on, the snapshot replaces all entries up to its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotMark {
-    /// The published file. It must be durable under its name before the mark is written.
+    /// The snapshot file, which must be durable under its final name before the mark is written.
     pub snapshot: SnapshotId,
-    /// Discard the whole log: the snapshot was installed from a leader, and the local entries did not match it.
+    /// Whether the whole log is discarded, because the snapshot came from a leader and the local entries did not match
+    /// it.
     pub reset: bool,
 }
 
-/// The writes that one `Ready` requires, applied in field order. Every prefix is a valid Raft state, so a crash may cut the batch
-/// at any frame.
+/// The writes that the Raft core requests in one step (one `Ready`). They are written in the order of the fields. Every
+/// prefix of that order is a valid Raft state, so a crash may cut the batch after any frame.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// New term or vote.
+    /// The new term or vote.
     pub hard_state: Option<HardState>,
     /// The log's new last entry: all entries above it are discarded. This is the only way to roll the log back.
     pub truncate: Option<Position>,
-    /// Contiguous entries that directly follow the last one.
+    /// Contiguous entries that directly follow the log's last entry.
     pub entries: Vec<Entry>,
-    /// A snapshot that becomes the current one.
+    /// A snapshot that becomes the log's current snapshot.
     pub snapshot: Option<SnapshotMark>,
 }
 
 impl Term {
-    /// The term after this one; saturates, so that a hostile number cannot overflow.
+    /// Returns the next term. The addition saturates, so that a hostile peer's number cannot overflow it.
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 }
 
 impl Index {
-    /// The next index.
+    /// Returns the next index, saturating at `u64::MAX`.
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
-    /// The previous index; 0 stays 0.
+    /// Returns the previous index, saturating at 0.
     pub fn prev(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
@@ -175,7 +182,7 @@ impl Position {
     /// The position before the first entry.
     pub const ZERO: Self = Self { index: Index(0), term: Term(0) };
 
-    /// The position of the entry at `index` in `term`.
+    /// Creates the position of the entry at `index` in `term`.
     pub const fn new(index: u64, term: u64) -> Self {
         Self { index: Index(index), term: Term(term) }
     }
@@ -199,13 +206,14 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// `index@term`, as in traces and messages.
+/// Formats the position as `index@term`.
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.index, self.term)
     }
 }
 
+/// Writes `bytes` as lower-case hexadecimal digits.
 fn hex(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
     bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
 }

@@ -1,20 +1,28 @@
-//! How much of its disk a data directory takes, and can take.
+//! Measures how much of its disk a data directory occupies, and how much it could occupy.
+//!
+//! A node derives its size limits from the disk's *capacity*: the free space plus the directory's own files. Unlike the
+//! free space alone, the capacity does not shrink as the map grows.
 
 use std::path::Path;
 
 use crate::fs::{File, Fs};
 use crate::names::is_data_dir_file_name;
 
-/// The bytes that the disk has for `dir`, which may not exist yet: those that are free, and those that it takes. Temporary
-/// files, and those that come or go meanwhile, can only make it less.
+/// Returns the bytes that the disk has for `dir`: the free space, plus what the directory already occupies. The
+/// directory need not exist yet. Returns `None` if the free space cannot be measured.
+///
+/// Temporary files, and files that appear or vanish during the call, can only lower the result.
 #[doc(hidden)]
 pub fn disk_capacity<F: Fs>(fs: &F, dir: &Path) -> Option<u64> {
+    // Measure the directory before and after the free space, and take the lower value, so that a file which changes in
+    // between is not counted twice.
     let before = stored_bytes(fs, dir);
     let free = dir.ancestors().find_map(|path| fs.available_space(path).ok())?;
     Some(free.saturating_add(before.min(stored_bytes(fs, dir))))
 }
 
-/// The bytes of the log, the snapshots and the tables in `dir`.
+/// Returns the total size in bytes of the log, the snapshots, the tables and the state files in `dir`. Files that
+/// cannot be opened count as empty.
 #[doc(hidden)]
 pub fn stored_bytes<F: Fs>(fs: &F, dir: &Path) -> u64 {
     let length = |name: &String| fs.open(&dir.join(name), false).and_then(|file| file.len()).unwrap_or(0);

@@ -1,4 +1,8 @@
-//! Offline inspection of a data directory: recovery's checks without its repairs, and a dump of the frames.
+//! Inspects a data directory that is not open, without changing it.
+//!
+//! [`verify`] runs the same checks as recovery, but none of its repairs, so it reports what opening the directory would
+//! report. It also reads the tables in full, which opening does not. [`dump`] lists the *frames* (records) in each
+//! *segment* (file) of the log, to help diagnose a damaged log.
 
 use std::path::{Path, PathBuf};
 
@@ -21,14 +25,15 @@ pub enum VerifiedLogFile {
     Segment {
         /// The file.
         path: PathBuf,
-        /// Its role in the log.
+        /// The segment's role in the log.
         part: SegmentRole,
     },
     /// A snapshot file.
     Snapshot {
         /// The file.
         path: PathBuf,
-        /// This is the current snapshot, which the log refers to. Others are unlinked at the next open.
+        /// Whether this is the current snapshot, which the log refers to. Other snapshots are unlinked at the next
+        /// open.
         in_force: bool,
     },
 }
@@ -39,20 +44,20 @@ pub enum VerifiedLogFile {
 pub struct VerifiedTableFile {
     /// The file.
     pub path: PathBuf,
-    /// The current snapshot needs it. Others are unlinked at the next open.
+    /// Whether the current snapshot needs this table. Other tables are unlinked at the next open.
     pub in_force: bool,
 }
 
 /// A segment's role in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SegmentRole {
-    /// Sealed: the log continues in the next segment.
+    /// The segment is complete, and the log continues in the next segment.
     Sealed,
-    /// The log ends in it.
+    /// The log ends in this segment.
     Tail,
-    /// Preallocated, not used yet.
+    /// The segment is preallocated, and not used yet.
     Spare,
-    /// Left over from a purge: unlinked at the next open.
+    /// The segment is left over from compaction, and is unlinked at the next open.
     Superfluous,
 }
 
@@ -65,15 +70,16 @@ pub struct VerifiedDirectorySummary {
     pub frames: u64,
     /// The last entry.
     pub last: Position,
-    /// Term and vote.
+    /// The current term and vote.
     pub hard_state: HardState,
     /// The current snapshot.
     pub snapshot: Option<SnapshotId>,
-    /// Bytes of the unacknowledged tail, which the next open drops. Not damage.
+    /// The size in bytes of the unacknowledged tail, which the next open drops. Such a tail is not damage.
     pub tail_bytes: u64,
 }
 
-/// Returns [`OpenError::InUse`], with the holder, if `dir` is open. Changes nothing, and waits at most 250 ms.
+/// Returns [`OpenError::InUse`], which names the lock's holder, if `dir` is open. Changes nothing, and waits at most
+/// 250 ms.
 pub fn in_use<F: Fs>(fs: &F, dir: &Path) -> Option<OpenError> {
     recover::take_lock(fs, dir, DirectoryLockMode::Look)
         .err()
@@ -84,8 +90,9 @@ pub fn in_use<F: Fs>(fs: &F, dir: &Path) -> Option<OpenError> {
 /// `report` for each intact segment and snapshot.
 ///
 /// # Errors
-/// The error that opening would return; [`OpenError::InUse`] if the directory is open; [`OpenError::Empty`] if it holds no log;
-/// [`OpenError::Io`], with its [`Kind`](crate::PathKind) in words, if it is something else than a data directory.
+/// The error that opening would return. In addition, [`OpenError::InUse`] if the directory is open, and
+/// [`OpenError::Empty`] if it holds no log. If `dir` is not a data directory, [`OpenError::Io`] with a message that
+/// names its [`PathKind`](crate::PathKind).
 pub fn verify<F: Fs>(
     fs: F,
     dir: &Path,
@@ -94,10 +101,10 @@ pub fn verify<F: Fs>(
     verify_with_tables(fs, dir, report, drop)
 }
 
-/// As [`verify`], and calls `report_table` for each intact table.
+/// Checks a directory like [`verify`], and also calls `report_table` for each intact table.
 ///
 /// # Errors
-/// As [`verify`].
+/// The errors of [`verify`].
 pub fn verify_with_tables<F: Fs>(
     fs: F,
     dir: &Path,
@@ -107,10 +114,10 @@ pub fn verify_with_tables<F: Fs>(
     verify_checking(fs, dir, LogCheck::keeping(None), report, report_table)
 }
 
-/// As [`verify_with_tables`], with one more check.
+/// Checks a directory like [`verify_with_tables`], and also runs the caller's `check`.
 ///
 /// # Errors
-/// As [`verify`], or that of the check.
+/// The errors of [`verify`], or the error of the check.
 #[doc(hidden)]
 pub fn verify_checking<F: Fs>(
     fs: F,
@@ -122,6 +129,8 @@ pub fn verify_checking<F: Fs>(
     kind::check_directory_kind(&fs, dir)?;
     let _lock = recover::take_lock(&fs, dir, DirectoryLockMode::Look)?;
     crate::forgot::refuse_if_marked_stale(&fs, dir)?;
+
+    // Verify the log, and report its segments.
     let survey = recover::survey_data_dir(&fs, dir)?;
     let walked = recover::walk_log(&fs, &survey, check.keep)?;
     recover::check_log_is_recoverable(&walked)?;
@@ -135,6 +144,8 @@ pub fn verify_checking<F: Fs>(
         };
         report(VerifiedLogFile::Segment { path: segment.path.clone(), part });
     }
+
+    // Verify the snapshots, and then the tables.
     let state = walked.replay.state;
     let roster = recover::verify_snapshot(&fs, dir, state.snapshot.as_ref())?;
     check.run(&survey, &walked, &roster)?;
@@ -142,6 +153,7 @@ pub fn verify_checking<F: Fs>(
     let position = state.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position);
     verify_tables(&fs, &survey, state.snapshot.as_ref(), report_table)
         .map_err(|error| OpenError::from_snapshot_error(error, dir, position))?;
+
     Ok(VerifiedDirectorySummary {
         identity: survey.node.identity,
         frames: walked.replay.frames,
@@ -152,7 +164,9 @@ pub fn verify_checking<F: Fs>(
     })
 }
 
-/// Damage in a snapshot that the log does not refer to is not an error: a crash may leave such a file.
+/// Reports the current snapshot, which has already been verified, and every other snapshot that is intact.
+///
+/// Damage in a snapshot that the log does not refer to is not an error, because a crash may leave such a file.
 fn report_snapshots<F: Fs>(
     fs: &F,
     survey: &DataDirSurvey,
@@ -168,7 +182,9 @@ fn report_snapshots<F: Fs>(
     }
 }
 
-/// Damage in a table that the snapshot does not need is not an error: no start reads that table.
+/// Verifies the tables that `snapshot` needs, and reports every table that is intact.
+///
+/// Damage in a table that the snapshot does not need is not an error, because no start reads that table.
 fn verify_tables<F: Fs>(
     fs: &F,
     survey: &DataDirSurvey,
@@ -177,10 +193,13 @@ fn verify_tables<F: Fs>(
 ) -> Result<(), SnapshotError> {
     let tables = TableDir::new(fs.clone(), &survey.dir, survey.node.disk, BlockCache::new(0));
     let names = tables.list()?;
-    // In an earlier format, a snapshot's content may begin with any bytes.
+
+    // A snapshot's first byte says whether it needs tables. But in a format that predates tables, that byte may have
+    // any value.
     if names.is_empty() && !survey.node.has_format_at_least(DataDirFormat::Fourth) {
         return Ok(());
     }
+
     let mut needed = Vec::new();
     if let Some(snapshot) = snapshot {
         let start =
@@ -190,6 +209,7 @@ fn verify_tables<F: Fs>(
         }
     }
     needed.iter().try_for_each(Table::verify)?;
+
     for name in names {
         let in_force = needed.iter().any(|table| table.name() == name);
         if in_force || tables.open(name).and_then(|table| table.verify()).is_ok() {
@@ -206,29 +226,31 @@ pub enum DumpLine {
     Segment {
         /// The file.
         path: PathBuf,
-        /// Its number.
+        /// The segment's number.
         id: u64,
-        /// Bytes of the file.
+        /// The size of the file in bytes.
         capacity: u64,
     },
     /// A frame with valid checksums, not checked against its neighbours.
     Frame {
-        /// Its LSN.
+        /// The frame's LSN.
         at: Lsn,
-        /// Its kind's name. `SPAN` is an entry with all indexes after the entry before it, up to `position`.
+        /// The name of the frame's kind. `SPAN` is an entry that has all indexes after the previous entry, up to
+        /// `position`.
         kind: &'static str,
-        /// The entry it refers to; 0@0 if none.
+        /// The entry that the frame refers to, or 0@0 if there is none.
         position: Position,
-        /// Bytes of its payload.
+        /// The size of the payload in bytes.
         payload_len: u64,
-        /// Its durable_lsn: everything before this LSN was synced when the frame was built.
+        /// Everything before this LSN was synced when the frame was built.
         durable: Lsn,
     },
-    /// No more frames in this segment.
+    /// The segment has no more valid frames.
     End {
-        /// Where they end.
+        /// The LSN at which the valid frames end.
         at: Lsn,
-        /// Why the bytes there are not a frame; `None` for zeros, the end of the file, or what an earlier use left in it.
+        /// Why the bytes there are not a frame. It is `None` for zeros, for the end of the file, and for bytes left
+        /// from the earlier use of a recycled file.
         what: Option<&'static str>,
     },
 }
@@ -236,14 +258,17 @@ pub enum DumpLine {
 /// Calls `show` for every frame of every segment, in order, up to the first invalid frame of each. Changes nothing.
 ///
 /// # Errors
-/// As [`verify`], but only for NODE, segment headers and later formats: a damaged frame is shown, and is not an error.
+/// The errors of [`verify`] that concern the directory, its identity file, segment headers and later formats. A damaged
+/// frame is shown, and is not an error.
 pub fn dump<F: Fs>(fs: F, dir: &Path, mut show: impl FnMut(DumpLine)) -> Result<(), OpenError> {
     kind::check_directory_kind(&fs, dir)?;
     let _lock = recover::take_lock(&fs, dir, DirectoryLockMode::Look)?;
     let survey = recover::survey_data_dir(&fs, dir)?;
+
     for &id in survey.segments.keys() {
         let segment = recover::load_segment(&fs, &survey, id)?;
         show(DumpLine::Segment { path: segment.path.clone(), id: id.0, capacity: segment.header.capacity });
+
         let mut offset = SEGMENT_HEADER_LEN;
         let what = loop {
             match record::read_frame_at(&segment.seed, &segment.bytes, offset) {

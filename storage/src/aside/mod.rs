@@ -1,12 +1,16 @@
-//! Quarantine of a damaged log: its files move into the subdirectory `damaged/`, so that a new log can be created in their place.
+//! Quarantines a damaged log: moves its files into the subdirectory `damaged/`, so that a new log can be created in
+//! their place.
 //!
-//! Each step may be interrupted and repeated:
+//! A member whose log is damaged is rebuilt from the other members, and the old files are kept for inspection. The move
+//! must be atomic across crashes, because a directory with only some of its files could pass for a shorter log. It
+//! therefore takes these steps, each of which may be interrupted and repeated:
 //!
-//! 1. hard-link every file into `damaged.part/`;
-//! 2. publish `ASIDE`, the commit point: before it the directory is unchanged, after it every open completes the remaining steps;
-//! 3. unlink the original names;
-//! 4. empty `damaged/` and link the files into it;
-//! 5. remove `ASIDE`, then `damaged.part/`.
+//! 1. Hard-link every file into the staging directory `damaged.part/`.
+//! 2. Publish the marker `ASIDE`. This is the commit point: before it the log is unchanged, and after it every open
+//!    completes the remaining steps.
+//! 3. Unlink the original names.
+//! 4. Empty `damaged/`, and link the files into it.
+//! 5. Remove `ASIDE`, and then `damaged.part/`.
 
 use std::io;
 use std::path::Path;
@@ -20,7 +24,7 @@ use crate::recover::take_lock;
 pub const DAMAGED: &str = "damaged";
 /// The staging directory of a quarantine in progress.
 pub(crate) const QUARANTINE_STAGING_DIR: &str = "damaged.part";
-/// Marks a quarantine in progress: while it exists, the other files must not be opened as a log.
+/// The file that marks a quarantine in progress. While it exists, the other files must not be opened as a log.
 pub(crate) const QUARANTINE_IN_PROGRESS_MARKER_FILE: &str = "ASIDE";
 
 /// Quarantines a log that does not open: moves its files into `damaged/`, where [`crate::verify()`] and [`crate::dump`] can
@@ -31,16 +35,21 @@ pub(crate) const QUARANTINE_IN_PROGRESS_MARKER_FILE: &str = "ASIDE";
 pub fn quarantine_log<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let _lock = take_lock(fs, dir, DirectoryLockMode::Write)?;
     resume_quarantine(fs, dir)?;
+
     let names = list_node_data_files(fs, dir)?;
     if names.is_empty() {
         return Ok(());
     }
+
+    // Stage the files, and commit the quarantine by publishing the marker.
     hard_link_files(fs, dir, &dir.join(QUARANTINE_STAGING_DIR), &names)?;
     let mark = dir.join(QUARANTINE_IN_PROGRESS_MARKER_FILE);
     let temp = fs.temp(dir).map_err(OpenError::io("make", &mark))?;
     temp.sync_data().map_err(OpenError::io("sync", &mark))?;
     fs.persist(temp, &mark).map_err(OpenError::io("name", &mark))?;
     fs.sync_dir(dir).map_err(OpenError::io("sync", dir))?;
+
+    // The remaining steps are the same as after a crash at this point.
     resume_quarantine(fs, dir)
 }
 
@@ -52,10 +61,12 @@ pub fn clear_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     remove_node_dir(fs, &dir.join(DAMAGED))
 }
 
-/// Completes an interrupted quarantine, or cleans up after it. The caller holds the directory's lock.
+/// Completes a quarantine that has been committed, and removes the staged files of any quarantine. The caller must hold
+/// the directory's lock.
 pub(crate) fn resume_quarantine<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let part = dir.join(QUARANTINE_STAGING_DIR);
     let damaged = dir.join(DAMAGED);
+
     // Without staged files, the marker is another program's file.
     if list_directory(fs, dir)?.iter().any(|name| name == QUARANTINE_IN_PROGRESS_MARKER_FILE)
         && !list_node_data_files(fs, &part)?.is_empty()
@@ -66,10 +77,11 @@ pub(crate) fn resume_quarantine<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenErr
         remove_files(fs, dir, &[QUARANTINE_IN_PROGRESS_MARKER_FILE.to_owned()])?;
         tracing::warn!(to = %damaged.display(), "quarantined the files of the log");
     }
+
     remove_node_dir(fs, &part)
 }
 
-/// Hard-links the files into `to`, durably.
+/// Durably hard-links the files `names` of the directory `from` into the directory `to`, which is created if necessary.
 fn hard_link_files<F: Fs>(fs: &F, from: &Path, to: &Path, names: &[String]) -> Result<(), OpenError> {
     fs.create_dir_all(to).map_err(OpenError::io("make", to))?;
     for name in names {
@@ -79,6 +91,7 @@ fn hard_link_files<F: Fs>(fs: &F, from: &Path, to: &Path, names: &[String]) -> R
     fs.sync_dir(to).map_err(OpenError::io("sync", to))
 }
 
+/// Durably unlinks the files `names` of `dir`.
 fn remove_files<F: Fs>(fs: &F, dir: &Path, names: &[String]) -> Result<(), OpenError> {
     for name in names {
         let path = dir.join(name);
@@ -87,12 +100,14 @@ fn remove_files<F: Fs>(fs: &F, dir: &Path, names: &[String]) -> Result<(), OpenE
     fs.sync_dir(dir).map_err(OpenError::io("sync", dir))
 }
 
-/// Removes a log's files from a directory, and then the directory if it had no others.
+/// Removes a log's files from `dir`, and then removes `dir` unless it holds other files. Does nothing if `dir` has no
+/// files of a log.
 fn remove_node_dir<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let names = list_node_data_files(fs, dir)?;
     if names.is_empty() {
         return Ok(());
     }
+
     remove_files(fs, dir, &names)?;
     fs.remove_dir(dir).map_err(OpenError::io("remove", dir))
 }
@@ -101,7 +116,8 @@ fn list_directory<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
     fs.list(dir).map_err(OpenError::io("list", dir))
 }
 
-/// The names of the log's files, and of the files that a node keeps beside the log. A missing directory has no files.
+/// Returns the names of the log's files in `dir`, including the state files that a node keeps beside the log. A missing
+/// directory has no files.
 fn list_node_data_files<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
     match fs.list(dir) {
         Ok(listed) => Ok(listed.into_iter().filter(|name| names::is_data_dir_file_name(name)).collect()),

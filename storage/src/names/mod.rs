@@ -1,32 +1,38 @@
-//! The names of the files that a node keeps beside its log. This crate does not read them, but treats them as part of the data
-//! directory and quarantines them with the log.
+//! The names of the files in a data directory.
+//!
+//! Besides the log, a node keeps small *state files* in its directory. This crate does not read them. It knows their
+//! names so that it can tell them from other programs' files, and move them away together with a damaged log (a
+//! *quarantine*). FORMAT.md specifies their content.
 
 pub(crate) mod temporary;
 
 use crate::fs::LOCK;
 use crate::{aside, boots, forgot, node_file, segment, snapshot, stop_mark, table};
 
-/// How the log time of a private map relates to the wall clock.
+/// The file that relates the wall clock to the time in the log of a private map (a map without a network).
 pub const LOG_CLOCK_FILE: &str = "CLOCK";
-/// The cluster id.
+/// The file that holds the cluster id.
 pub const CLUSTER: &str = "CLUSTER";
-/// The last entry that the node knew to be committed.
+/// The file that holds the last entry that the node knew to be committed.
 pub const COMMIT: &str = "COMMIT";
-/// Why the node must not start.
+/// The file that forbids the node to start, and gives the reason.
 pub const FENCED: &str = "FENCED";
-/// The lock that only the host of a shared map holds. It has the process id of the latest host, and does not make a directory used.
+/// The lock file of the process that runs a shared map (its *host*). It holds the process id of the latest host. This
+/// file alone does not make a directory count as used.
 pub const HOST_LOCK_FILE: &str = "RAFTMAP-HOST";
-/// The keys in the snapshot that belong to leases of a private map.
+/// The file that lists the keys in the snapshot that belong to leases of a private map.
 pub const LEASED_KEYS_FILE: &str = "LEASES";
-/// What a restored cluster was made from.
+/// The file that records what a restored cluster was made from.
 pub const RESTORE_LINEAGE_FILE: &str = "LINEAGE";
-/// A restore has begun, and has not yet written [`RESTORE_LINEAGE_FILE`]. The file is empty, and does not make a directory used.
+/// The empty file that marks a restore which has begun, but has not yet written [`RESTORE_LINEAGE_FILE`]. This file
+/// alone does not make a directory count as used.
 pub const RESTORE_MARKER_FILE: &str = "RAFTMAP-RESTORING";
-/// The data directories of the node's peers.
+/// The file that records what the node last knew of its peers' data directories.
 pub const PEERS: &str = "PEERS";
-/// How far the scrub of the tables has come.
+/// The file that records the progress of the scrub, which reads the tables in the background to find damage.
 pub const SCRUB_PROGRESS_FILE: &str = "SCRUB";
 
+/// The names of all state files.
 pub(crate) const NODE_STATE_FILE_NAMES: [&str; 8] = [
     LOG_CLOCK_FILE,
     CLUSTER,
@@ -37,13 +43,15 @@ pub(crate) const NODE_STATE_FILE_NAMES: [&str; 8] = [
     PEERS,
     SCRUB_PROGRESS_FILE,
 ];
+
 /// The state files that a node overwrites in place. It replaces the others by a rename.
 pub(crate) const OVERWRITTEN_STATE_FILE_NAMES: [&str; 3] = [LOG_CLOCK_FILE, COMMIT, SCRUB_PROGRESS_FILE];
-/// The fixed names of this crate's own files, but for the lock and the marker of a quarantine.
+
+/// The fixed names of this crate's own files, except for the lock file and the marker of a quarantine.
 pub(crate) const LOG_METADATA_FILE_NAMES: [&str; 4] =
     [node_file::NODE_FILE_NAME, boots::FILE_NAME, forgot::NAME, table::dropped::NAME];
 
-/// Whether `name` is that of a file of the log, or of one that a node keeps beside it.
+/// Returns whether `name` belongs to a file of the log, a snapshot, a table, or a state file of the node.
 pub fn is_data_dir_file_name(name: &str) -> bool {
     LOG_METADATA_FILE_NAMES.contains(&name)
         || NODE_STATE_FILE_NAMES.contains(&name)
@@ -53,7 +61,7 @@ pub fn is_data_dir_file_name(name: &str) -> bool {
         || stop_mark::parse_file_name(name).is_some()
 }
 
-/// Whether a data directory may need `name`, for such a file, its lock or a quarantine.
+/// Returns whether a data directory may need `name`: for one of its data files, for its lock, or for a quarantine.
 pub(crate) fn is_reserved_name(name: &str) -> bool {
     is_data_dir_file_name(name)
         || [LOCK, aside::QUARANTINE_IN_PROGRESS_MARKER_FILE, aside::DAMAGED, aside::QUARANTINE_STAGING_DIR]

@@ -1,8 +1,11 @@
-//! The names of temporary files: `tmp-`, a number in 16 hex digits, `-`, and a checksum of the number in 8. No other program's file
-//! has such a name by accident, so recovery deletes these by name.
+//! The names of temporary files, and how recovery recognizes those that a crash has left behind.
 //!
-//! Releases up to 0.3.0 used `tmp-` and six letters or digits, which `tmp-report` has too. Their leftovers are deleted only if the
-//! content proves what they are.
+//! Recovery must never delete another program's file. A temporary name therefore consists of `tmp-`, a number in 16 hex
+//! digits, `-`, and a checksum of the number in 8 hex digits. No other file has such a name by accident, so the name
+//! alone justifies deleting the file.
+//!
+//! Releases up to 0.3.0 used `tmp-` and six letters or digits, a pattern that a user's `tmp-report` matches too. A file
+//! with such a *legacy* name is deleted only if its content proves that it is a leftover.
 
 use std::path::Path;
 
@@ -13,6 +16,7 @@ use crate::types::DiskId;
 
 const TEMP_FILE_PREFIX: &str = "tmp-";
 
+/// Returns the name of the temporary file with this number.
 pub(crate) fn temp_file_name(number: u64) -> String {
     format!(
         "{TEMP_FILE_PREFIX}{number:016x}-{:08x}",
@@ -20,35 +24,47 @@ pub(crate) fn temp_file_name(number: u64) -> String {
     )
 }
 
+/// Returns whether [`temp_file_name`] produces this name for some number.
 fn is_temporary(found: &str) -> bool {
     let number =
         found.strip_prefix(TEMP_FILE_PREFIX).and_then(|rest| u64::from_str_radix(rest.get(..16)?, 16).ok());
     number.is_some_and(|number| temp_file_name(number) == found)
 }
 
-/// Whether the file is certainly a temporary file that was left in the data directory `dir`, whose id is `disk`.
+/// Returns whether the file `name` is certainly a temporary file that was left in the data directory `dir`, whose id is
+/// `disk`.
 pub(crate) fn is_leftover_temp_file(fs: &impl Fs, dir: &Path, name: &str, disk: DiskId) -> bool {
     is_temporary(name) || is_legacy_temp_file(fs, dir, name, disk) == Some(true)
 }
 
-/// Only large files are recognized: a purged segment, an unused one, and a snapshot without its end. A whole snapshot or a used
-/// segment may be an operator's copy.
+/// Returns `Some(true)` if the file is a leftover with a legacy name. Returns `None` if the name does not match, or if
+/// the file cannot be read or identified.
+///
+/// Only the large kinds of files are recognized: a segment (log file) that was kept for reuse after compaction, an
+/// unused segment, and a snapshot that lacks its trailer. A complete snapshot or a used segment may be an operator's
+/// copy, and stays.
 fn is_legacy_temp_file(fs: &impl Fs, dir: &Path, name: &str, disk: DiskId) -> Option<bool> {
+    // A segment that was kept for reuse has its old name after the six random characters.
     let (random, purged) = name.strip_prefix(TEMP_FILE_PREFIX)?.split_at_checked(6)?;
     let is_purged = segment::parse_file_name(purged).is_some();
     if !random.bytes().all(|byte| byte.is_ascii_alphanumeric()) || !is_purged && !purged.is_empty() {
         return None;
     }
+
     let file = fs.open(&dir.join(name), false).ok()?;
     let length = file.len().ok()?;
     let mut head = vec![0; length.min(2 * SEGMENT_HEADER_LEN) as usize];
     read_exact_at(&file, &mut head, 0).ok()?;
+
+    // A snapshot is a leftover only if it is incomplete.
     if head.starts_with(&snapshot::SNAPSHOT_MAGIC) {
         let mut end = [0; snapshot::TRAILER_MAGIC.len()];
         read_exact_at(&file, &mut end, length.saturating_sub(snapshot::SNAPSHOT_TRAILER_BYTES as u64))
             .ok()?;
         return Some(end != snapshot::TRAILER_MAGIC);
     }
+
+    // A segment must belong to this directory, and have been kept for reuse or hold no frames.
     let (header, frames) = head.split_at_checked(SEGMENT_HEADER_LEN as usize)?;
     Some(
         SegmentHeader::decode(header).ok()?.disk == disk

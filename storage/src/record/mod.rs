@@ -1,8 +1,12 @@
-//! The log's frames on disk: their encoding, and their verification when read back.
+//! The frames of the write-ahead log: how they are encoded, and how they are verified when read back.
+//!
+//! The log is stored in files called *segments*. A segment holds a sequence of *frames*, and each frame encodes one
+//! [`WalRecord`], such as a log entry or a vote. The writer calls [`encode_wal_frame`]. Readers take two steps:
+//! [`read_frame_at`] verifies the checksums, and [`WalFrame::record`] decodes the fields.
 //!
 //! | offset | bytes | field       | note                                                                  |
 //! |--------|-------|-------------|-----------------------------------------------------------------------|
-//! | 0      | 1     | kind        | see [`WalRecord`]; 0 where nothing was written                           |
+//! | 0      | 1     | kind        | see [`WalRecord`]; 0 where nothing was written                        |
 //! | 1      | 1     | earlier     | how many indexes before `index` an entry spans, else 0                |
 //! | 2      | 2     | reserved    | 0                                                                     |
 //! | 4      | 4     | payload_len | bytes of payload; checked against the file before use                 |
@@ -13,8 +17,12 @@
 //! | 36     | 4     | header_crc  | CRC-32 of salt, segment id, offset, bytes 0..36: bound to its place   |
 //! | 40     | n     | payload     | then zeros up to a multiple of 8                                      |
 //!
-//! Integers are little-endian. The header checksum covers salt, segment and offset, so a frame that was copied, misdirected or
-//! left over from another file or offset fails verification.
+//! Integers are little-endian. The header checksum covers the segment's random salt, its id and the frame's offset. A
+//! frame that was copied, misdirected or left over from another file or offset therefore fails verification.
+//!
+//! `durable_lsn` is a position in the log (an [`Lsn`]) up to which everything was synced. It makes each frame a
+//! *witness* for the bytes before that position. If those bytes later fail verification, recovery knows that they are
+//! damaged, and not merely torn by a crash.
 
 use std::ops::RangeInclusive;
 
@@ -25,52 +33,60 @@ use crate::types::{
     payload_crc,
 };
 
+// The sizes of the header, and of the payloads whose size is fixed.
 pub(crate) const FRAME_HEADER_BYTES: usize = FRAME_HEADER as usize;
 const SEGMENT_OPEN_PAYLOAD_BYTES: usize = 96;
 const HARD_STATE_PAYLOAD_BYTES: usize = 16;
 const SNAPSHOT_MARK_PAYLOAD_BYTES: usize = 48;
 const SEAL_RECORD_PAYLOAD_BYTES: usize = 8;
+
+// The sizes of whole frames in bytes, including header and padding.
 pub(crate) const SEGMENT_OPEN_FRAME_LEN: u64 = frame_len(SEGMENT_OPEN_PAYLOAD_BYTES as u64);
 pub(crate) const HARD_STATE_FRAME_LEN: u64 = frame_len(HARD_STATE_PAYLOAD_BYTES as u64);
 pub(crate) const TRUNCATE_FRAME_LEN: u64 = frame_len(0);
 pub(crate) const SNAPSHOT_MARK_FRAME_LEN: u64 = frame_len(SNAPSHOT_MARK_PAYLOAD_BYTES as u64);
 pub(crate) const SYNCED_FRAME_LEN: u64 = frame_len(0);
 pub(crate) const SEAL_FRAME_LEN: u64 = frame_len(SEAL_RECORD_PAYLOAD_BYTES as u64);
-/// Space kept free after every other frame, so that a witness can always be written and the segment sealed.
+
+/// The bytes that are reserved at the end of a segment, so that a SYNCED and a SEAL frame always fit.
 pub(crate) const SEGMENT_END_RESERVE_BYTES: u64 = SYNCED_FRAME_LEN + SEAL_FRAME_LEN;
 
 /// The first frame of a segment: the log's state at the start of the segment, so that replay needs no older segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentOpenRecord {
-    /// The end of the previous segment, after its SEAL; 0:0 in the first segment.
+    /// The end of the previous segment, after its SEAL frame. It is 0:0 in the first segment.
     pub(crate) previous: Lsn,
     /// The log's last entry.
     pub(crate) last: Position,
+    /// The current term and vote.
     pub(crate) hard_state: HardState,
+    /// The current snapshot, if any.
     pub(crate) snapshot: Option<SnapshotId>,
 }
 
-/// A decoded frame.
+/// The content of one frame. Each variant gives the name that FORMAT.md and the comments use for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WalRecord<'a> {
-    /// 1. First in its segment, and only there.
+    /// OPEN: the log's state at the start of a segment. It is the first frame of every segment, and occurs nowhere
+    /// else.
     Open(SegmentOpenRecord),
-    /// 2. New term or vote. The commit index is not kept: Raft does not need it, and a torn batch could contradict it.
+    /// HARDSTATE: a new term or vote. The commit index is not stored, because Raft does not need it and a torn batch
+    /// could contradict it.
     HardState(HardState),
-    /// 3. The log's new last entry: the only way to roll the log back.
+    /// TRUNCATE: the log's new last entry. This is the only way to roll the log back.
     Truncate(Position),
-    /// 4. The next entry. It spans `extra_indexes` indexes before that of its position.
+    /// ENTRY: the next log entry. Besides the index of its position, it spans the `extra_indexes` indexes before.
     Entry { position: Position, extra_indexes: u8, payload: &'a [u8], payload_crc: u32 },
-    /// 5. A snapshot replaces all entries up to its position.
+    /// SNAPSHOT: a snapshot file replaces all entries up to its position.
     Snapshot(SnapshotMark),
-    /// 6. A witness: carries only its durable_lsn.
+    /// SYNCED: a pure witness. It has no content, and only records that everything before it was synced.
     Synced,
-    /// 7. Last in its segment; the next one exists, durably.
+    /// SEAL: the last frame of a segment. The log continues in the segment `next`, whose file is already durable.
     Seal { next: SegmentId },
 }
 
 impl WalRecord<'_> {
-    /// The kind's number on disk.
+    /// Returns the number that stands for this kind of record on disk.
     pub(crate) fn kind(&self) -> u8 {
         match self {
             WalRecord::Open(_) => 1,
@@ -84,7 +100,7 @@ impl WalRecord<'_> {
     }
 }
 
-/// A kind's name, as in FORMAT.md.
+/// Returns the name that FORMAT.md gives to a kind of record.
 pub(crate) fn kind_name(kind: u8) -> &'static str {
     match kind {
         1 => "OPEN",
@@ -98,7 +114,8 @@ pub(crate) fn kind_name(kind: u8) -> &'static str {
     }
 }
 
-/// The per-file prefix of the header checksum (salt and segment id). Computed once per segment, cloned for each frame.
+/// The checksum state after a segment's salt and id, with which every header checksum in that segment begins. It is
+/// computed once per segment, and cloned for each frame.
 #[derive(Clone, Debug)]
 pub(crate) struct ChecksumSeed {
     segment: SegmentId,
@@ -113,6 +130,7 @@ impl ChecksumSeed {
         Self { segment: header.id, hasher }
     }
 
+    /// Returns the checksum of the frame header at `offset`. `fields` are the header's bytes before the checksum.
     pub(crate) fn header_crc(&self, offset: u64, fields: &[u8]) -> u32 {
         let mut hasher = self.hasher.clone();
         hasher.update(&offset.to_le_bytes());
@@ -121,7 +139,8 @@ impl ChecksumSeed {
     }
 }
 
-/// Appends `record` to `out`, encoded as the frame at `offset` of the file.
+/// Appends `record` to `out`, encoded as the frame at `offset` of the segment that `seed` belongs to. Everything before
+/// the LSN `durable` must already be synced.
 pub(crate) fn encode_wal_frame(
     record: &WalRecord<'_>,
     durable: Lsn,
@@ -129,6 +148,7 @@ pub(crate) fn encode_wal_frame(
     offset: u64,
     out: &mut Vec<u8>,
 ) {
+    // The header depends on the payload, so leave space for the header and encode the payload first.
     let start = out.len();
     out.resize(start + FRAME_HEADER_BYTES, 0);
     let (position, crc) = encode_payload(record, out);
@@ -136,6 +156,7 @@ pub(crate) fn encode_wal_frame(
     let crc = crc.unwrap_or_else(|| payload_crc(position, &out[start + FRAME_HEADER_BYTES..]));
     out.resize(start + frame_len(payload_len as u64) as usize, 0);
 
+    // Fill in the header. The module's documentation has the layout.
     let header = &mut out[start..start + FRAME_HEADER_BYTES];
     header[0] = record.kind();
     if let WalRecord::Entry { extra_indexes, .. } = record {
@@ -146,11 +167,13 @@ pub(crate) fn encode_wal_frame(
     header[16..24].copy_from_slice(&position.term.0.to_le_bytes());
     header[24..32].copy_from_slice(&durable.0.to_le_bytes());
     header[32..36].copy_from_slice(&crc.to_le_bytes());
+
     let header_crc = seed.header_crc(offset, &header[..36]);
     header[36..40].copy_from_slice(&header_crc.to_le_bytes());
 }
 
-/// Appends the payload to `out`. Returns the header's index and term, and the payload checksum if the record brings its own.
+/// Appends the payload of `record` to `out`. Returns the position for the frame's header, and the payload's checksum if
+/// the record already has one, as an entry does.
 fn encode_payload(record: &WalRecord<'_>, out: &mut Vec<u8>) -> (Position, Option<u32>) {
     match record {
         WalRecord::Open(open) => {
@@ -188,14 +211,19 @@ fn encode_payload(record: &WalRecord<'_>, out: &mut Vec<u8>) -> (Position, Optio
     }
 }
 
+/// The all-zero value that an OPEN record stores if the log has no snapshot.
 const NO_SNAPSHOT: SnapshotId = SnapshotId { position: Position::ZERO, length: 0, digest: [0; 32] };
+/// The flag that marks the vote field of an OPEN or HARDSTATE record as set.
 const HAS_VOTE_FLAG: u64 = 1;
+/// The flag that marks the snapshot fields of an OPEN record as set.
 const HAS_SNAPSHOT_FLAG: u64 = 2;
 
 fn put_u64(out: &mut Vec<u8>, number: u64) {
     out.extend_from_slice(&number.to_le_bytes());
 }
 
+/// Appends the vote, followed by the flags that say whether there is a vote and a snapshot. The term is stored
+/// elsewhere.
 fn put_hard_state(out: &mut Vec<u8>, hard_state: &HardState, snapshot: bool) {
     put_u64(out, hard_state.vote.map_or(0, |node| node.0));
     put_u64(
@@ -207,9 +235,13 @@ fn put_hard_state(out: &mut Vec<u8>, hard_state: &HardState, snapshot: bool) {
 /// A frame whose header and payload match their checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WalFrame<'a> {
+    /// The number of the record's kind, which may be unknown to this release.
     pub(crate) kind: u8,
+    /// The number of indexes that an entry spans before the index of `position`.
     pub(crate) extra_indexes: u8,
+    /// The entry that the frame refers to. Fields that do not apply are 0.
     pub(crate) position: Position,
+    /// Everything before this LSN was synced when the frame was built.
     pub(crate) durable: Lsn,
     pub(crate) payload: &'a [u8],
     pub(crate) payload_crc: u32,
@@ -218,13 +250,17 @@ pub(crate) struct WalFrame<'a> {
 /// The result of reading a frame at some offset of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FrameReadResult<'a> {
+    /// The frame is intact.
     Valid(WalFrame<'a>),
-    /// Never written: the header is all zeros.
+    /// Nothing was written here: the header is all zeros.
     Zero,
-    /// Neither valid nor zeros. `kind` and `position` are known if the header is intact.
+    /// The bytes are neither a valid frame nor zeros.
     Bad {
+        /// The number of the frame's kind, if the header is intact.
         kind: Option<u8>,
+        /// The position in the frame's header, if the header is intact.
         position: Option<Position>,
+        /// A description of the check that failed.
         what: &'static str,
     },
 }
@@ -234,8 +270,9 @@ pub(crate) fn read_frame_at<'a>(seed: &ChecksumSeed, file: &'a [u8], offset: u64
     read_frame(seed, usize::try_from(offset).ok().and_then(|at| file.get(at..)).unwrap_or_default(), offset)
 }
 
-/// As [`read_frame_at`], where `rest` is the available part of the file from `offset` on.
+/// Reads the frame at the start of `rest`, which is the available part of a segment from `offset` on.
 pub(crate) fn read_frame<'a>(seed: &ChecksumSeed, rest: &'a [u8], offset: u64) -> FrameReadResult<'a> {
+    // Verify the header first, because the payload's length cannot be trusted before that.
     let Some(header) = rest.first_chunk::<FRAME_HEADER_BYTES>() else {
         return match rest.iter().all(|&byte| byte == 0) {
             true => FrameReadResult::Zero,
@@ -252,6 +289,8 @@ pub(crate) fn read_frame<'a>(seed: &ChecksumSeed, rest: &'a [u8], offset: u64) -
             what: "the frame header does not match its checksum",
         };
     };
+
+    // Verify the payload and its padding.
     let bad = |what| FrameReadResult::Bad { kind: Some(fields.kind), position: Some(fields.position), what };
     let whole = fields.payload_len.next_multiple_of(FRAME_ALIGN as usize);
     let Some(padded) = rest.get(FRAME_HEADER_BYTES..).and_then(|behind| behind.get(..whole)) else {
@@ -264,15 +303,19 @@ pub(crate) fn read_frame<'a>(seed: &ChecksumSeed, rest: &'a [u8], offset: u64) -
     if padding.iter().any(|&byte| byte != 0) {
         return bad("the padding after the payload is not zero");
     }
+
     let FrameHeaderFields { kind, extra_indexes, position, durable, payload_crc, .. } = fields;
     FrameReadResult::Valid(WalFrame { kind, extra_indexes, position, durable, payload, payload_crc })
 }
 
-/// Whether the frame at `offset` has an intact header, and a kind or fields that this release never writes. It is neither torn nor
-/// damaged then. Only for the offset at which a frame must begin: other bytes may pass for a header by chance.
+/// Returns whether the frame at `offset` was written by a later release: its header is intact, but has a kind or fields
+/// that this release never writes. Such a frame is neither torn nor damaged.
+///
+/// Call this only for an offset at which a frame must begin, because other bytes may pass for a header by chance.
 pub(crate) fn is_later_frame(seed: &ChecksumSeed, file: &[u8], offset: u64) -> bool {
     let rest = usize::try_from(offset).ok().and_then(|at| file.get(at..)).unwrap_or_default();
     let Some(header) = rest.first_chunk::<FRAME_HEADER_BYTES>() else { return false };
+
     seed.header_crc(offset, &header[..36]) == le32(header, 36)
         && match read_frame(seed, rest, offset) {
             FrameReadResult::Valid(frame) => frame.record().is_err(),
@@ -284,23 +327,24 @@ pub(crate) fn is_later_frame(seed: &ChecksumSeed, file: &[u8], offset: u64) -> b
         }
 }
 
-/// The frame length that `header` claims, unverified.
+/// Returns the frame length that `header` claims, without verifying the header.
 pub(crate) fn frame_len_in_header(header: &[u8]) -> usize {
     header.first_chunk::<FRAME_HEADER_BYTES>().map_or(FRAME_HEADER_BYTES, |header| {
         (le32(header, 4) as usize).next_multiple_of(FRAME_ALIGN as usize).saturating_add(FRAME_HEADER_BYTES)
     })
 }
 
-/// The number of earlier indexes that `header` claims for its entry, unverified.
+/// Returns how many earlier indexes `header` claims for its entry, without verifying the header.
 pub(crate) fn extra_indexes_in_header(header: &[u8]) -> u8 {
     header.get(1).copied().unwrap_or(0)
 }
 
-/// The indexes of an entry at `position` that spans `extra_indexes` ones before it.
+/// Returns all indexes of an entry that ends at `position` and spans `extra_indexes` earlier indexes.
 pub(crate) fn indexes_of_entry(position: Position, extra_indexes: u8) -> RangeInclusive<u64> {
     position.index.0.saturating_sub(extra_indexes.into())..=position.index.0
 }
 
+/// The fields of a frame header that matches its checksum. The payload is not verified yet.
 struct FrameHeaderFields {
     kind: u8,
     extra_indexes: u8,
@@ -310,18 +354,20 @@ struct FrameHeaderFields {
     payload_crc: u32,
 }
 
+/// Decodes the frame header at `offset`. Returns `None` if the header is not intact.
 fn decode_header_fields(
     seed: &ChecksumSeed,
     header: &[u8; FRAME_HEADER_BYTES],
     offset: u64,
 ) -> Option<FrameHeaderFields> {
-    // Cheap tests first: recovery tries this at every eighth byte.
+    // Do the cheap tests first, because recovery tries to decode a header at every eighth byte.
     if header[0] == 0 || header[2..4] != [0; 2] {
         return None;
     }
     if seed.header_crc(offset, &header[..36]) != le32(header, 36) {
         return None;
     }
+
     Some(FrameHeaderFields {
         kind: header[0],
         extra_indexes: header[1],
@@ -332,32 +378,38 @@ fn decode_header_fields(
     })
 }
 
+/// Reads the little-endian `u32` at offset `at` of a frame header.
 fn le32(bytes: &[u8; FRAME_HEADER_BYTES], at: usize) -> u32 {
     let mut number = [0; 4];
     number.copy_from_slice(&bytes[at..at + 4]);
     u32::from_le_bytes(number)
 }
 
+/// Reads the little-endian `u64` at offset `at` of a frame header.
 fn le64(bytes: &[u8; FRAME_HEADER_BYTES], at: usize) -> u64 {
     let mut number = [0; 8];
     number.copy_from_slice(&bytes[at..at + 8]);
     u64::from_le_bytes(number)
 }
 
-/// The highest durable_lsn in any frame header of `file` from `offset` on, and that header's offset. A header alone is a valid
-/// witness: the writer knew what was synced, whether or not the payload reached the disk. A durable_lsn above the header's own
-/// LSN is ignored: such a "header" is payload bytes that match the checksum by chance.
+/// Returns the highest `durable_lsn` in any intact frame header of `file` from `offset` on, followed by that header's
+/// offset.
+///
+/// A header alone is a valid witness: the writer knew what was synced, whether or not the payload reached the disk.
 pub(crate) fn highest_durable_lsn(seed: &ChecksumSeed, file: &[u8], offset: u64) -> Option<(Lsn, u64)> {
     let is_witness = intact_headers(seed, file, offset).map(|(at, fields)| (fields.durable, at));
     is_witness.reduce(|highest, next| if highest.0 < next.0 { next } else { highest })
 }
 
-/// The end of the last frame from `offset` on whose header is intact, as that header claims it.
+/// Returns the offset at which the frames with intact headers from `offset` on end, according to those headers.
 pub(crate) fn last_intact_header_end(seed: &ChecksumSeed, file: &[u8], offset: u64) -> Option<u64> {
     intact_headers(seed, file, offset).map(|(at, fields)| at + frame_len(fields.payload_len as u64)).max()
 }
 
-/// Every intact frame header of `file` from `offset` on, with its offset.
+/// Searches every aligned offset of `file` from `offset` on, and yields each intact frame header with its offset.
+///
+/// A header whose `durable_lsn` is above its own LSN is skipped. The writer never produces such a header, so it
+/// consists of payload bytes that match the checksum by chance.
 fn intact_headers(
     seed: &ChecksumSeed,
     file: &[u8],
@@ -371,6 +423,7 @@ fn intact_headers(
                 next += 256;
                 continue;
             }
+
             let at = next as u64;
             next += FRAME_ALIGN as usize;
             if header[0] != 0
@@ -385,12 +438,13 @@ fn intact_headers(
 }
 
 impl<'a> WalFrame<'a> {
-    /// Bytes of the frame, padding included.
+    /// Returns the frame's size in bytes, including header and padding.
     pub(crate) fn len(&self) -> u64 {
         frame_len(self.payload.len() as u64)
     }
 
-    /// Decodes the frame. An error means valid checksums but invalid fields: a later format.
+    /// Decodes the frame's record. An error means that the checksums are valid but the fields are not, so the frame is
+    /// of a later format.
     pub(crate) fn record(&self) -> Result<WalRecord<'a>, String> {
         let wrong = || {
             format!(
@@ -399,6 +453,7 @@ impl<'a> WalFrame<'a> {
                 self.payload.len()
             )
         };
+
         match self.kind {
             kind if kind != 4 && self.extra_indexes > 0 => Err(wrong()),
             1 => decode_open(self.position, self.payload).map(WalRecord::Open).ok_or_else(wrong),
@@ -421,7 +476,8 @@ impl<'a> WalFrame<'a> {
     }
 }
 
-/// Takes fixed fields off the front of a payload.
+/// A cursor that takes fixed-size fields off the front of a payload. Its methods return `None` if the payload is too
+/// short.
 struct FieldReader<'a>(&'a [u8]);
 
 impl FieldReader<'_> {
@@ -435,7 +491,8 @@ impl FieldReader<'_> {
         self.bytes().map(u64::from_le_bytes)
     }
 
-    /// The vote, and whether the snapshot flag is set.
+    /// Takes the vote and the flags. Returns the vote and whether the snapshot flag is set, or `None` for values that
+    /// this release never writes.
     fn take_vote_field(&mut self) -> Option<(Option<NodeId>, bool)> {
         let vote = self.number()?;
         let flags = self.number()?;
@@ -446,6 +503,7 @@ impl FieldReader<'_> {
     }
 }
 
+/// Decodes the payload of an OPEN frame. `last` is the position in the frame's header.
 fn decode_open(last: Position, payload: &[u8]) -> Option<SegmentOpenRecord> {
     let mut take = FieldReader(payload);
     let previous = Lsn(take.number()?);
@@ -454,6 +512,7 @@ fn decode_open(last: Position, payload: &[u8]) -> Option<SegmentOpenRecord> {
     let position = Position { index: Index(take.number()?), term: Term(take.number()?) };
     let snapshot = SnapshotId { position, length: take.number()?, digest: take.bytes()? };
     let reserved = take.number()?;
+
     let sound = take.0.is_empty() && reserved == 0 && (has_snapshot || snapshot == NO_SNAPSHOT);
     sound.then_some(SegmentOpenRecord {
         previous,
@@ -463,12 +522,14 @@ fn decode_open(last: Position, payload: &[u8]) -> Option<SegmentOpenRecord> {
     })
 }
 
+/// Decodes the payload of a HARDSTATE frame. `term` is the term in the frame's header.
 fn decode_hard_state(term: Term, payload: &[u8]) -> Option<HardState> {
     let mut take = FieldReader(payload);
     let (vote, has_snapshot) = take.take_vote_field()?;
     (take.0.is_empty() && !has_snapshot).then_some(HardState { term, vote })
 }
 
+/// Decodes the payload of a SNAPSHOT frame. `position` is the position in the frame's header.
 fn decode_snapshot(position: Position, payload: &[u8]) -> Option<SnapshotMark> {
     let mut take = FieldReader(payload);
     let snapshot = SnapshotId { position, length: take.number()?, digest: take.bytes()? };
@@ -476,6 +537,7 @@ fn decode_snapshot(position: Position, payload: &[u8]) -> Option<SnapshotMark> {
     (take.0.is_empty() && flags <= 1).then_some(SnapshotMark { snapshot, reset: flags == 1 })
 }
 
+/// Decodes the payload of a SEAL frame.
 fn decode_seal(payload: &[u8]) -> Option<WalRecord<'static>> {
     let mut take = FieldReader(payload);
     let next = take.number()?;

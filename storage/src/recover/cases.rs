@@ -1,4 +1,13 @@
-//! Recovery's decision table for the log's end (clean end, torn tail or damage), with the scenario that leads to each case.
+//! Decides whether the place where a log's valid frames stop is a legitimate end, or damage.
+//!
+//! A crash can tear the last write, whose bytes were never synced or acknowledged, so recovery may drop them. But if
+//! *synced* bytes fail verification, acknowledged data is lost, and the directory must be refused. Both cases look
+//! alike at the place itself. The evidence lies in the frames after it: each frame is a *witness* that records how far
+//! the log was synced when the frame was built.
+//!
+//! [`decide_tail_repair`] classifies the end in three ways: what is there ([`LogEndFinding`]), where it is
+//! ([`LogEndPlace`]), and what the witnesses prove ([`DurabilityProof`]). [`decision_for`] is the table that maps these
+//! to a decision. FORMAT.md has the same table, and [`crate::record`] describes the frames OPEN, SYNCED and SEAL.
 
 use crate::error::{Damage, OpenError};
 use crate::record::kind_name;
@@ -10,16 +19,17 @@ use super::walk::{LogEndContent, WalkedLog};
 /// What was found after the last valid frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LogEndFinding {
-    /// Never written.
+    /// Zeros: nothing seems to have been written.
     Zero,
-    /// Written, but not a valid frame. In a recycled file it may be of an earlier use, and the end a clean one.
+    /// Bytes that are not a valid frame. In a recycled file they may be left from its earlier use, and the end may be
+    /// clean.
     Bad,
 }
 
 /// Where in its segment the log ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LogEndPlace {
-    /// Where a segment's OPEN belongs.
+    /// At the start of a segment, where the OPEN frame belongs.
     Start,
     /// After other frames of the same segment.
     Inside,
@@ -30,7 +40,7 @@ pub(super) enum LogEndPlace {
 pub(super) enum DurabilityProof {
     /// A frame after the end proves that bytes at the end were synced.
     ProvesSync,
-    /// A later segment has its OPEN, so this one was sealed durably.
+    /// A later segment has its OPEN frame, so the segment with the end must have been durably sealed.
     Begun,
     /// No frame proves a sync beyond the end, and some frames before the end have no witness yet.
     Unattested,
@@ -38,25 +48,27 @@ pub(super) enum DurabilityProof {
     Attested,
 }
 
+/// Whether recovery accepts the log's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RecoveryDecision {
-    /// Synced bytes are damaged.
+    /// Synced bytes are damaged, so the directory is refused.
     Refuse,
-    /// The log ends here.
+    /// The log ends here, and the repair writes the given witness.
     End(TailWitness),
 }
 
-/// What repair writes at the log's end.
+/// The witness that recovery writes at the log's end, to record that everything before it is synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TailWitness {
-    /// SYNCED: the last frames are intact but have no witness.
+    /// Write SYNCED, because the last frames are intact but have no witness.
     Attest,
-    /// OPEN: the segment has none yet.
+    /// Write OPEN, because the last segment has no frame yet.
     Open,
-    /// Nothing: the last frame is a witness already.
+    /// Write nothing, because the last frame is already a witness.
     Keep,
 }
 
+/// Returns the decision for one case. Each arm names the scenario that leads to its case.
 pub(super) fn decision_for(
     found: LogEndFinding,
     location: LogEndPlace,
@@ -69,12 +81,14 @@ pub(super) fn decision_for(
             LogEndPlace::Start | LogEndPlace::Inside,
             DurabilityProof::ProvesSync,
         ) => RecoveryDecision::Refuse,
+
         // OPEN is written only after the previous segment's SEAL is durable, so this segment's SEAL was lost.
         (
             LogEndFinding::Zero | LogEndFinding::Bad,
             LogEndPlace::Start | LogEndPlace::Inside,
             DurabilityProof::Begun,
         ) => RecoveryDecision::Refuse,
+
         // The crash came between the sync of the batch that ended with SEAL and the sync of the next one: OPEN was not
         // written yet, was lost in the cache, or is torn.
         (
@@ -82,18 +96,22 @@ pub(super) fn decision_for(
             LogEndPlace::Start,
             DurabilityProof::Unattested | DurabilityProof::Attested,
         ) => RecoveryDecision::End(TailWitness::Open),
+
         // A clean end whose SYNCED was lost in a power cut: the batch is complete, synced or not.
         (LogEndFinding::Zero, LogEndPlace::Inside, DurabilityProof::Unattested) => {
             RecoveryDecision::End(TailWitness::Attest)
         }
+
         // A crash in the middle of a batch. Its complete frames may stay: every prefix is a valid Raft state.
         (LogEndFinding::Bad, LogEndPlace::Inside, DurabilityProof::Unattested) => {
             RecoveryDecision::End(TailWitness::Attest)
         }
+
         // A clean end. Another SYNCED would let a crash loop fill the disk.
         (LogEndFinding::Zero, LogEndPlace::Inside, DurabilityProof::Attested) => {
             RecoveryDecision::End(TailWitness::Keep)
         }
+
         // A crash in the middle of a batch, of which no frame is complete.
         (LogEndFinding::Bad, LogEndPlace::Inside, DurabilityProof::Attested) => {
             RecoveryDecision::End(TailWitness::Keep)
@@ -101,7 +119,8 @@ pub(super) fn decision_for(
     }
 }
 
-/// Applies the decision table to a walked log; `Refuse` becomes the error.
+/// Decides how to repair the end of a log that has been read. Returns the witness to write there, or
+/// [`OpenError::Damaged`] if the log has lost synced data.
 pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailWitness, OpenError> {
     let found = match walked.at_end {
         LogEndContent::Zero => LogEndFinding::Zero,
@@ -120,10 +139,12 @@ pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailWitness, Open
     } else {
         DurabilityProof::Unattested
     };
+
     match decision_for(found, location, witness) {
         RecoveryDecision::Refuse => Err(OpenError::Damaged(damage_at_end(walked))),
         RecoveryDecision::End(ending) => {
             check_stop_mark(walked)?;
+
             match (found, location, ending) {
                 (LogEndFinding::Bad, LogEndPlace::Inside, _) => {
                     sometimes!("a log ended in the middle of a batch")
@@ -136,7 +157,8 @@ pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailWitness, Open
                 }
                 _ => {}
             }
-            // Checked last: damage also causes missing entries, and should be reported as the cause.
+
+            // Check for missing entries last. Damage also causes missing entries, and should be reported as the cause.
             walked
                 .replay
                 .check_complete()
@@ -146,6 +168,7 @@ pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailWitness, Open
     }
 }
 
+/// Checks that the log reaches at least as far as it did at its last orderly stop, see [`crate::stop_mark`].
 fn check_stop_mark(walked: &WalkedLog) -> Result<(), OpenError> {
     let Some(marked) = walked.marked_end.filter(|marked| *marked > walked.end) else { return Ok(()) };
     let what = format!(
@@ -155,6 +178,7 @@ fn check_stop_mark(walked: &WalkedLog) -> Result<(), OpenError> {
     Err(OpenError::damaged(&walked.tail.path, walked.end.offset(), what))
 }
 
+/// Describes the damage at the log's end: what was found there, and what proves that those bytes were synced.
 fn damage_at_end(walked: &WalkedLog) -> Damage {
     let (what, entry) = match &walked.at_end {
         LogEndContent::Zero => ("zeros instead of a frame".to_owned(), None),
@@ -164,12 +188,14 @@ fn damage_at_end(walked: &WalkedLog) -> Damage {
             (format!("{} frame: {what}", kind_name(*kind)), entry)
         }
     };
+
     let witness = match walked.witnessed {
         Some((durable, at)) if durable > walked.end => {
             format!("the frame at {at} proves that all before {durable} was synced")
         }
         Some(_) | None => format!("the later segment {} is in use", walked.newest),
     };
+
     let last = walked.replay.state.last;
     let what = format!("{what}, after entry {last}, in synced bytes ({witness})");
     Damage { path: walked.tail.path.clone(), offset: walked.end.offset(), entry, what }

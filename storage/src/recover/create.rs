@@ -1,4 +1,11 @@
-//! Creates the log in an unused directory. NODE is published last, so a directory without NODE has acknowledged nothing.
+//! Creates a new log in an unused directory.
+//!
+//! Creation takes two steps. First the log's first file (*segment*) is published, with the OPEN frame that begins every
+//! segment. Then the identity file NODE is published. Nothing is acknowledged before NODE is durable, so an interrupted
+//! creation can safely start over.
+//!
+//! The rest of this module tells an interrupted creation from a used directory that has lost files, which must never be
+//! overwritten.
 
 use std::path::Path;
 
@@ -26,7 +33,7 @@ const FIRST_OPEN_RECORD: SegmentOpenRecord = SegmentOpenRecord {
     snapshot: None,
 };
 
-/// Creates the first segment and NODE, unless they exist. Returns whether it created them.
+/// Creates the first segment and NODE, unless the directory already has a log. Returns whether it created them.
 pub(super) fn create_if_absent<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -43,6 +50,7 @@ pub(super) fn create_if_absent<F: Fs>(
         check_directory_is_unused(fs, dir, &names)?;
         DiskId(fs.entropy().map_err(OpenError::io("generate an id for", dir))?)
     };
+
     let salt = segment::random_checksum_salt(fs).map_err(OpenError::io("generate a salt for", dir))?;
     let header = SegmentHeader { disk, id: SegmentId::FIRST, salt, capacity: options.segment_bytes };
     let mut frame = Vec::new();
@@ -54,13 +62,17 @@ pub(super) fn create_if_absent<F: Fs>(
         &mut frame,
     );
     segment::create_segment(fs, dir, &header, &frame, &WalMaintenanceProgress::default())?;
+
     node_file::write_node_file(fs, dir, &NodeFile::new(disk, identity))?;
     Ok(true)
 }
 
-/// The disk id of a directory that has NODE and only the initial OPEN, so no open ever got as far as SYNCED. Such a directory is
-/// created again: if the directory sync after NODE failed, the visible names may not be on the disk, and no later sync would put
-/// them there. Renaming the files into place again does.
+/// Returns the disk id of a directory whose creation may be incomplete, or `None` if the directory must be opened as it
+/// is.
+///
+/// A directory that has NODE and only the initial OPEN frame has never been opened to the end, since that writes a
+/// SYNCED frame. The directory sync after NODE may have failed. The visible names may then be missing from the disk,
+/// and no later sync would put them there. Creating the files again renames them into place again, which does.
 fn incomplete_directory_id<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -71,10 +83,12 @@ fn incomplete_directory_id<F: Fs>(
     if node.identity != identity || names.iter().any(|name| snapshot::parse_file_name(name).is_some()) {
         return Ok(None);
     }
+
     let ids: Vec<SegmentId> = names.iter().filter_map(|name| segment::parse_file_name(name)).collect();
     if ids.first() != Some(&SegmentId::FIRST) {
         return Ok(None);
     }
+
     for id in ids {
         let (header, bytes) = read_segment(fs, &dir.join(segment::file_name(id)), id)?;
         let seed = ChecksumSeed::new(&header);
@@ -88,12 +102,13 @@ fn incomplete_directory_id<F: Fs>(
             FrameReadResult::Valid(_) => return Ok(None),
             FrameReadResult::Zero | FrameReadResult::Bad { .. } => false,
         };
+
         let behind = if id == SegmentId::FIRST {
             SEGMENT_HEADER_LEN + SEGMENT_OPEN_FRAME_LEN
         } else {
             SEGMENT_HEADER_LEN
         };
-        // The first test suffices for a directory in use; the second scans the whole file.
+        // The cheap first test suffices for a directory in use. The last test scans the whole file.
         let used = matches!(record::read_frame_at(&seed, &bytes, behind), FrameReadResult::Valid(_))
             || record::is_later_frame(&seed, &bytes, behind)
             || record::highest_durable_lsn(&seed, &bytes, behind).is_some();
@@ -101,11 +116,14 @@ fn incomplete_directory_id<F: Fs>(
             return Ok(None);
         }
     }
+
     Ok(Some(node.disk))
 }
 
-/// Without NODE, a first segment with only OPEN in it means that creation was interrupted. Any other file of ours means a
-/// used directory that has lost its NODE.
+/// Checks that a directory without NODE, whose files are `names`, has never been used.
+///
+/// A first segment with nothing but its OPEN frame is left from an interrupted creation. Any other file of a data
+/// directory shows a used directory that has lost its NODE, which is damage.
 pub(super) fn check_directory_is_unused<F: Fs>(
     fs: &F,
     dir: &Path,

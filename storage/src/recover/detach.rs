@@ -1,8 +1,11 @@
-//! Gives a directory its own copy of each file that is about to be written in place, if that file has another name.
+//! Gives a data directory its own copy of each file that will be written in place, if that file has another name.
 //!
-//! A copy that is made of links, as by `cp -al`, shares these files with its original. Without this step, a write to one directory
-//! would change the other, and leave it with a log that its other files do not match. All other files are only ever replaced or
-//! unlinked, which the other name does not notice.
+//! A copy that consists of links, as `cp -al` makes it, shares its files with the original directory. A write to a
+//! shared file would change both directories, and leave the other directory with a log that does not match its
+//! remaining files. Recovery therefore *detaches* such files before its first write.
+//!
+//! Only the log's last segment files and a few state files are written in place. All other files are only ever replaced
+//! or unlinked, which does not affect their other names.
 
 use std::path::{Path, PathBuf};
 
@@ -11,9 +14,10 @@ use crate::error::OpenError;
 use crate::fs::{File, Fs};
 use crate::{held, names};
 
-/// Replaces each such file by a copy, durably. A crash leaves either file under the name, and both have the same content.
+/// Durably replaces each linked file that will be written in place by a copy. A crash leaves the old or the new file
+/// under the name, and both have the same content.
 pub(super) fn detach_linked_files<F: Fs>(fs: &F, dir: &Path, walked: &WalkedLog) -> Result<(), OpenError> {
-    // A segment is copied from the bytes that recovery has checked.
+    // Copy a segment from the bytes that recovery has verified, not from a second read.
     for segment in walked.before_tail.iter().chain([&walked.tail]) {
         if fs.has_other_name(&segment.path) {
             replace(fs, dir, &segment.path, &segment.bytes)?;
@@ -22,7 +26,8 @@ pub(super) fn detach_linked_files<F: Fs>(fs: &F, dir: &Path, walked: &WalkedLog)
 
     let state_files: [PathBuf; 3] = names::OVERWRITTEN_STATE_FILE_NAMES.map(|name| dir.join(name));
     for path in state_files.iter().filter(|path| fs.has_other_name(path)) {
-        // None of these files is needed, and each is far below this length unless it is damaged.
+        // Each of these files is far below this length unless it is damaged. The node can do without them, so an
+        // unreadable file is replaced by an empty one.
         const STATE_FILE_BYTES_MAX: u64 = 1 << 20;
         let read = |file: F::File| held::read_bytes(&file, 0, file.len()?.min(STATE_FILE_BYTES_MAX) as usize);
         replace(fs, dir, path, &fs.open(path, false).and_then(read).unwrap_or_default())?;
@@ -30,6 +35,7 @@ pub(super) fn detach_linked_files<F: Fs>(fs: &F, dir: &Path, walked: &WalkedLog)
     Ok(())
 }
 
+/// Replaces the file at `path` by a new file with `content`, atomically and durably.
 fn replace<F: Fs>(fs: &F, dir: &Path, path: &Path, content: &[u8]) -> Result<(), OpenError> {
     let copy = || {
         let temp = fs.temp(dir)?;

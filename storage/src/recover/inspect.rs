@@ -1,4 +1,8 @@
-//! What an open has found before it changes anything, for checks that need more than this crate knows.
+//! Lets the caller inspect a recovered log, and refuse it, before recovery repairs anything.
+//!
+//! Some checks need knowledge that this crate lacks. For example, a snapshot beyond the log's last entry is harmless in
+//! a cluster, but shows lost data on a node that is its cluster's only member. The caller passes such a check as a
+//! [`LogCheck`]. Recovery runs it on an [`InspectedLog`] once the log and its snapshot are verified.
 
 use std::path::{Path, PathBuf};
 
@@ -7,44 +11,45 @@ use crate::error::OpenError;
 use crate::node_file::DataDirIdentity;
 use crate::types::{DiskId, Entry, Position, SnapshotId};
 
-/// An intact log.
+/// A summary of a log that recovery has verified, but not repaired yet.
 #[derive(Debug)]
 #[doc(hidden)]
 pub struct InspectedLog<'a> {
-    /// Its directory.
+    /// The data directory.
     pub dir: &'a Path,
-    /// Whose it is.
+    /// The cluster and node that the directory belongs to.
     pub identity: DataDirIdentity,
     /// The directory's id.
     pub disk: DiskId,
-    /// Its last entry.
+    /// The log's last entry.
     pub last: Position,
-    /// Its snapshot, which is verified.
+    /// The log's current snapshot, whose file has been verified.
     pub snapshot: Option<SnapshotId>,
-    /// The entries above the snapshot that were asked for.
+    /// The entries above the snapshot whose payload begins with the byte [`LogCheck::keep`].
     pub kept: &'a [Entry],
-    /// The encoded configuration in the snapshot; empty if there is none.
+    /// The encoded cluster configuration in the snapshot. It is empty if there is none.
     pub roster: &'a [u8],
-    /// A snapshot or a table that reaches beyond the last entry. The open would unlink it.
+    /// A snapshot or a table that reaches beyond the log's last entry, if any. Opening the directory would unlink it.
     pub file_beyond_end: Option<PathBuf>,
 }
 
-/// The first byte of the entries to keep, and a check that may refuse the directory.
+/// A caller's check of a recovered log, together with the kind of entries that the check needs.
 #[derive(Clone, Copy)]
 #[doc(hidden)]
 pub struct LogCheck<'a> {
-    /// See [`open_keeping`](super::open_keeping).
+    /// The first payload byte of the entries to collect, see [`open_keeping`](super::open_keeping).
     pub keep: Option<u8>,
-    /// Runs before any file is changed.
+    /// The check, which refuses the directory by returning an error. It runs before the log is repaired.
     pub check: &'a dyn Fn(&InspectedLog<'_>) -> Result<(), OpenError>,
 }
 
 impl LogCheck<'_> {
-    /// Accepts every intact log.
+    /// Returns a check that accepts every intact log, and only collects the entries that begin with `keep`.
     pub(crate) fn keeping(keep: Option<u8>) -> Self {
         Self { keep, check: &|_| Ok(()) }
     }
 
+    /// Runs the check on a log that has been read. `roster` is the encoded configuration in its snapshot.
     pub(crate) fn run(
         self,
         survey: &DataDirSurvey,

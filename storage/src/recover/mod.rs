@@ -1,18 +1,25 @@
-//! Recovery: lock the directory, verify the log and its snapshot, drop the unacknowledged tail, and start the writer.
+//! Recovery: opens a data directory, and brings its log into a state from which the writer can continue.
+//!
+//! The log is a sequence of checksummed *frames* in files called *segments*. The last run may have ended in a crash, so
+//! the log may have a *torn tail*: a partly written batch that was never synced or acknowledged. Recovery drops such a
+//! tail. If synced bytes are lost or altered, that is *damage*, and recovery refuses the directory.
 //!
 //! The order of the steps matters (FORMAT.md gives the reasons):
 //!
-//! 1. lock the directory;
-//! 2. read NODE and all segment headers, delete unfinished files ([`survey_data_dir`]);
-//! 3. sync the files before reading them: a killed process leaves bytes that are visible but not durable;
-//! 4. walk the frames from the log's start to the first offset without a valid frame ([`walk_log`]), replaying them ([`replay`]);
-//! 5. look for a witness after that offset (a frame that proves it was synced), to tell damage from a torn tail ([`cases`]);
-//! 6. sync the snapshot and verify it;
-//! 7. copy the files that have another name ([`detach`]); rewrite the tail, zero the rest of the segment, and write a witness
-//!    ([`repair`]);
-//! 8. only now unlink obsolete files.
+//! 1. Lock the directory, and [`create`] a log if there is none.
+//! 2. Read the identity file NODE and all segment headers ([`survey_data_dir`]), and delete leftover temporary files.
+//! 3. Sync the files before relying on them, because a killed process leaves bytes that are visible but not durable.
+//! 4. Walk the frames from the log's start to the first offset without a valid frame ([`walk_log`]), and [`replay`]
+//!    them.
+//! 5. Look after that offset for a *witness*, a frame that proves that the offset was synced. This tells damage from a
+//!    torn tail ([`cases`]).
+//! 6. Sync the snapshot and verify it.
+//! 7. Copy the files that are linked from elsewhere ([`detach`]). Then rewrite the tail, zero the rest of the segment,
+//!    and write a witness ([`repair`]).
+//! 8. Unlink obsolete files, which is safe only after the repair.
 //!
-//! Nothing up to step 6 changes what a later open would find. Recovery is idempotent: a crash at any step leads to the same log.
+//! Nothing up to step 6 changes what a later open would find in an existing log. Recovery is idempotent: a crash at any
+//! step leads to the same log.
 
 mod cases;
 mod create;
@@ -51,25 +58,28 @@ pub(crate) use walk::{WalkedLog, load_segment, walk_log};
 pub struct RecoveredLog {
     /// The directory's id.
     pub disk_id: DiskId,
-    /// This call created the log.
+    /// Whether this call created the log.
     pub fresh: bool,
-    /// Term and vote.
+    /// The current term and vote.
     pub hard_state: HardState,
-    /// The current snapshot; its file exists and was verified.
+    /// The current snapshot, whose file exists and has been verified.
     pub snapshot: Option<SnapshotId>,
-    /// Every index above the snapshot, the first at `snapshot.index + 1` (1 without one).
+    /// The metadata of every index above the snapshot. The first element is for the index after the snapshot, or for
+    /// index 1 without a snapshot.
     pub log: Vec<EntryMeta>,
-    /// The last entry; the snapshot's position where the log is empty.
+    /// The last entry, or the snapshot's position if no entry follows the snapshot.
     pub last: Position,
-    /// The entries of `log` that are in the active segment. The caller must keep them in memory.
+    /// The entries of `log` that are in the segment file still being written. They cannot be read back before that
+    /// segment is sealed, so the caller must keep them in memory.
     pub tail: Vec<Entry>,
     /// The sealed segments, oldest first. They hold every entry of `log` that is not in `tail` ([`crate::find`]).
     pub sealed: Vec<Arc<SealedSegment>>,
-    /// Bytes of the unacknowledged tail that recovery dropped.
+    /// The size in bytes of the unacknowledged tail that recovery dropped.
     pub dropped_tail_bytes: u64,
 }
 
-/// Opens the log in `dir`, creating it if there is none: takes the lock, verifies everything and repairs the tail.
+/// Opens the log in `dir`, and creates it if there is none. This locks the directory, verifies the log and its
+/// snapshot, and repairs the log's tail.
 ///
 /// # Errors
 /// See [`OpenError`]. No acknowledged data was modified, whatever the error.
@@ -83,13 +93,15 @@ pub fn open<F: Fs>(
         .map(|(wal, recovered, _)| (wal, recovered))
 }
 
-/// As [`open`], and also returns every entry above the snapshot whose payload begins with `keep`: with payloads, in order,
-/// including those in sealed segments.
+/// Opens the log like [`open`], and also returns every entry above the snapshot whose payload begins with the byte
+/// `keep`. The entries come in order and with their payloads, including those in sealed segments. raftmap uses this for
+/// its cluster configurations.
 ///
-/// Such entries require format version 2: NODE is upgraded before the first one is written, so older releases refuse the log.
+/// Such entries require format version 2. The directory is upgraded before the first of them is written, so older
+/// releases refuse the log.
 ///
 /// # Errors
-/// As [`open`].
+/// The errors of [`open`].
 pub fn open_keeping<F: Fs>(
     fs: F,
     dir: &Path,
@@ -100,10 +112,10 @@ pub fn open_keeping<F: Fs>(
     open_checking(fs, dir, identity, options, LogCheck::keeping(Some(keep)))
 }
 
-/// As [`open_keeping`], with one more check.
+/// Opens the log like [`open_keeping`], and lets `check` refuse the directory before the log is repaired.
 ///
 /// # Errors
-/// As [`open`], or that of the check.
+/// The errors of [`open`], or the error of the check.
 #[doc(hidden)]
 pub fn open_checking<F: Fs>(
     fs: F,
@@ -123,19 +135,26 @@ pub fn open_checking<F: Fs>(
             "acknowledged writes may be lost in a power cut or a restart: use a directory on a durable disk"
         );
     }
+
+    // Finish moving a damaged log aside, if that was interrupted. Refuse a directory that is known to be rolled back.
     aside::resume_quarantine(&fs, dir)?;
     forgot::refuse_if_marked_stale(&fs, dir)?;
     let fresh = create::create_if_absent(&fs, dir, identity, &options)?;
+
+    // Take an inventory of the files, and make what is visible durable.
     let survey = survey_data_dir(&fs, dir)?;
     survey.check_identity(identity)?;
     survey.remove_temp_files(&fs)?;
     survey.sync(&fs)?;
+
+    // Read the log, decide where it ends, and verify its snapshot.
     let mut walked = walk_log(&fs, &survey, keep)?;
     let ending = cases::decide_tail_repair(&walked)?;
     survey.sync_snapshot(&fs, walked.replay.state.snapshot.as_ref())?;
     let roster = verify_snapshot(&fs, dir, walked.replay.state.snapshot.as_ref())?;
     check.run(&survey, &walked, &roster)?;
 
+    // The directory is accepted. Repair the log's tail, and only then remove obsolete files.
     let dropped_tail_bytes = walked.bytes_after_end();
     let unrepaired_from = if dropped_tail_bytes == 0 {
         repair::unrepaired_offset(&walked, options.segment_bytes)
@@ -148,23 +167,27 @@ pub fn open_checking<F: Fs>(
     if dropped_tail_bytes > 0 {
         tracing::info!(dir = %dir.display(), "tail of {dropped_tail_bytes} unsynced bytes dropped");
     }
+
     let recovered = build_recovered(&fs, &survey, &walked, fresh, dropped_tail_bytes)?;
     let kept = std::mem::take(&mut walked.replay.kept);
+
+    // Catch up on an upgrade of the directory's format that an earlier run may have missed.
     if walked.replay.has_spans {
         node_file::raise_directory_format(&fs, dir, survey.node.disk, DataDirFormat::Spans)?;
     } else if !kept.is_empty() || !roster.is_empty() {
         node_file::raise_directory_format(&fs, dir, survey.node.disk, DataDirFormat::Configurations)?;
     }
+
     Ok((resume_wal(fs, options, keep, &survey, (walked, unrepaired_from), cleared, lock)?, recovered, kept))
 }
 
-/// The end of the log in a directory that the caller has locked. Changes nothing.
+/// Returns the LSN at which the log ends, without changing anything. The caller must have locked the directory.
 pub(crate) fn find_log_end<F: Fs>(fs: &F, dir: &Path) -> Result<Lsn, OpenError> {
     let walked = walk_log(fs, &survey_data_dir(fs, dir)?, None)?;
     check_log_is_recoverable(&walked).map(|()| walked.end)
 }
 
-/// Checks that a walked log is intact; the error is the one that [`open`] returns.
+/// Checks that a log which has been read is intact. The error is the same that [`open`] would return.
 pub(crate) fn check_log_is_recoverable(walked: &WalkedLog) -> Result<(), OpenError> {
     cases::decide_tail_repair(walked).map(|_| ())
 }
@@ -177,8 +200,8 @@ pub(crate) fn take_lock<F: Fs>(fs: &F, dir: &Path, claim: DirectoryLockMode) -> 
     })
 }
 
-/// Verifies that the snapshot that the log refers to exists and is intact, since the entries it covers are gone. Returns its
-/// encoded configuration; empty if it has none.
+/// Verifies that the log's snapshot exists and is intact, since the entries that it covers are gone. Returns the
+/// snapshot's encoded cluster configuration, which is empty if there is none.
 pub(crate) fn verify_snapshot<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -190,11 +213,13 @@ pub(crate) fn verify_snapshot<F: Fs>(
 }
 
 impl OpenError {
-    /// What it means for an open that the recorded snapshot at `position`, or one of its tables, cannot be read.
+    /// Converts a failure to read the log's snapshot at `position`, or one of that snapshot's tables, into the error
+    /// that opening `dir` reports.
     #[doc(hidden)]
     pub fn from_snapshot_error(error: SnapshotError, dir: &Path, position: Position) -> Self {
         let damaged =
             |path, offset, what: String| Self::Damaged(Damage { path, offset, entry: Some(position), what });
+
         match error {
             SnapshotError::Damaged { path, offset, what } => damaged(path, offset, what.to_owned()),
             SnapshotError::Unreadable { path, offset, source } => {
@@ -223,6 +248,8 @@ impl OpenError {
     }
 }
 
+/// Builds the state that is returned to the caller, and maps the sealed segments for reading. `fresh` says whether the
+/// log was just created.
 fn build_recovered<F: Fs>(
     fs: &F,
     survey: &DataDirSurvey,
@@ -231,6 +258,7 @@ fn build_recovered<F: Fs>(
     dropped_tail_bytes: u64,
 ) -> Result<RecoveredLog, OpenError> {
     let state = walked.replay.state;
+
     let mut sealed = Vec::new();
     for segment in walked.replay.segments.iter().filter(|segment| segment.id != walked.end.segment_id()) {
         let found = survey.segment(segment.id)?;
@@ -240,6 +268,7 @@ fn build_recovered<F: Fs>(
         let table = segment.table.clone();
         sealed.push(Arc::new(SealedSegment::new(path, segment.id, found.seed(), table, map)));
     }
+
     Ok(RecoveredLog {
         disk_id: survey.node.disk,
         fresh,
@@ -253,6 +282,8 @@ fn build_recovered<F: Fs>(
     })
 }
 
+/// Creates the writer for a repaired log. `unrepaired_from` is the offset at which the repair stopped zeroing the last
+/// segment, if it stopped before the end.
 fn resume_wal<F: Fs>(
     fs: F,
     options: WalOptions,
@@ -267,6 +298,8 @@ fn resume_wal<F: Fs>(
         let bytes = survey.segment(segment.id)?.header.capacity;
         live.push_back(LiveSegment { id: segment.id, bytes, before: segment.before });
     }
+
+    // The segment in which the log ends becomes the active segment.
     let WalkedLog { replay, end, durable, tail, .. } = walked;
     let found = survey.segment(tail.id)?;
     let table = replay.segments.last().map(|segment| segment.table.clone()).unwrap_or_default();
@@ -281,11 +314,15 @@ fn resume_wal<F: Fs>(
         holds_snapshot: replay.holds_snapshot,
         unrepaired_from,
     };
+
+    // Later segments are spares of an earlier run. Their names may exist only in the cache, so they are not used.
     let stale =
         survey.segments.range(tail.id.plus(1)..).map(|(&id, later)| (id, later.header.capacity)).collect();
-    // The first purge deletes whatever recovery could not.
+
+    // The writer's first purge deletes the obsolete files that recovery could not delete.
     let swept =
         if cleared == CleanupOutcome::Complete { replay.state.snapshot_position() } else { Position::ZERO };
+
     Ok(Wal::resume(RecoveredWalState {
         fs,
         dir: survey.dir.clone(),

@@ -1,11 +1,13 @@
-//! Gives a directory that was created, but never used, to another node or cluster.
+//! Reassigns a data directory that was created, but never used, to another node or cluster.
 //!
-//! NODE names a node and a cluster from the directory's first open on, and that open may have had a wrong id or a wrong secret. The
-//! names protect what the node has promised to others: its votes and its entries. A directory without any can safely change them.
+//! From its first open on, a directory's NODE file records an identity: a node and a cluster. That first open may have
+//! had a wrong node id or the wrong cluster's certificate. The identity exists to protect what the node has promised to
+//! others, namely its votes and its entries. A directory without any of those can safely change its identity.
 //!
-//! Only NODE is replaced, by one rename, so a crash leaves the same empty log under the old names or the new ones. The disk id
-//! stays, so the change can be undone: a cluster that has listed this directory, without its node ever hearing of that, finds it
-//! again once it has its old names back.
+//! Only NODE is replaced, by a single rename, so a crash leaves the same empty log under either the old or the new
+//! identity. The directory keeps its disk id, so the change can be undone. A cluster may have listed this directory as
+//! a member without the node ever hearing of it. That cluster recognizes the directory again once it has its old
+//! identity back.
 
 use std::path::Path;
 
@@ -16,8 +18,8 @@ use crate::node_file::{self, DataDirIdentity, NODE_FILE_NAME, NodeFile};
 use crate::types::{HardState, Position};
 use crate::{boots, names, segment, stop_mark};
 
-/// Makes `dir` the directory of `identity`, if it has no entry, snapshot, term or vote, and no file that records a cluster or a
-/// peer. Returns whether it did; otherwise nothing was changed.
+/// Assigns `dir` to `identity`, if the directory has no entry, snapshot, term or vote, and no file that records a
+/// cluster or a peer. Returns whether it did. If it returns `false`, nothing has changed.
 ///
 /// # Errors
 /// The directory is in use or damaged, or the disk has failed.
@@ -35,13 +37,14 @@ pub fn rebind_if_unused<F: Fs>(fs: &F, dir: &Path, identity: DataDirIdentity) ->
         return Ok(false);
     }
 
-    // A log that only looks empty because it is damaged may have held anything.
+    // A damaged log may only look empty, so the log must be intact.
     check_log_is_recoverable(&walked)?;
     node_file::write_node_file(fs, dir, &NodeFile::new(survey.node.disk, identity))?;
     Ok(true)
 }
 
-/// Whether a file of this name shows more than that a node was started and stopped. A name that is added later counts as such.
+/// Returns whether a file of this name shows that a node did more than start and stop. Every reserved name counts
+/// unless it is exempted here, so a kind of file that is added later counts by default.
 fn is_sign_of_use(name: &str) -> bool {
     let comes_with_any_start = [NODE_FILE_NAME, LOCK, boots::FILE_NAME].contains(&name)
         || segment::parse_file_name(name).is_some()

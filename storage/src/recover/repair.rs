@@ -1,11 +1,16 @@
-//! Repair of the log's tail: rewrite the bytes that recovery read, zero the rest of the segment, and only then write a witness.
+//! Repairs the tail of a log that recovery has accepted, and removes the files that the log no longer needs.
 //!
-//! After a failed sync the page cache may show bytes that the disk does not hold, or zeros where it holds data. So repair does
-//! not trust reads: it rewrites everything after the last proven sync from memory, and overwrites all the rest of the segment,
-//! whatever seems to be there. A dropped frame can then never reappear.
+//! After a failed sync, the page cache may show bytes that the disk does not hold, or zeros where the disk holds data.
+//! The repair therefore does not trust that the disk matches what recovery has read. It takes these steps:
 //!
-//! A segment that is larger than the log's first ones, and seems clean, is zeroed only that far. The log zeroes the rest before
-//! it gets there, so that a short run writes little.
+//! 1. Write the valid frames after the last proven sync again, from memory.
+//! 2. Overwrite the rest of the last segment (log file) with zeros, whatever seems to be there, and sync. A dropped
+//!    frame can then never reappear.
+//! 3. Only then write and sync a *witness*, a frame that records that everything before it is synced.
+//!
+//! A log whose segments grow is opened with a small segment size. If its last segment is larger and seems clean, step 2
+//! zeroes only that small size, so that a short run writes little. The writer zeroes the rest before the log gets
+//! there.
 
 use std::ops::Range;
 
@@ -21,27 +26,33 @@ use super::replay::ReplayedSegment;
 use super::survey::DataDirSurvey;
 use super::walk::{LoadedSegment, WalkedLog};
 
-/// The offset from which the last segment is left for the log to zero, if `bytes_max` do not reach its end.
+/// Returns the offset at which the repair stops if it zeroes only about `bytes_max` bytes after the log's end. Returns
+/// `None` if those bytes reach the end of the segment.
 pub(super) fn unrepaired_offset(walked: &WalkedLog, bytes_max: u64) -> Option<u64> {
     let offset = walked.end.offset().saturating_add(bytes_max).next_multiple_of(SEGMENT_HEADER_LEN);
     (offset < walked.tail.header.capacity).then_some(offset)
 }
 
-/// Repairs the log's tail. Afterwards `walked.end` is the LSN of the next frame, and all before `walked.durable` is durable.
+/// Repairs the log's tail, and ends it with the witness `ending`. Zeroing stops at `unrepaired_from`, if that is given.
+///
+/// Afterwards `walked.end` is the LSN of the next frame, and everything before `walked.durable` is durable.
 pub(super) fn apply_tail_repair<F: Fs>(
     fs: &F,
     walked: &mut WalkedLog,
     ending: TailWitness,
     unrepaired_from: Option<u64>,
 ) -> Result<(), OpenError> {
+    // If the last segment has no frame yet, the unproven frames are in the segment before it.
     if let Some(before) = &walked.before_tail {
         sometimes!("recovery rewrote the segment before the last");
-        // That segment is complete: it ends with SEAL.
+        // That segment ends with its SEAL frame, so there is nothing to zero.
         let from = first_unproven_offset(walked, before);
         let file = fs.open(&before.path, true).map_err(OpenError::io("open", &before.path))?;
         rewrite_segment_range(&file, before, from..walked.replay.last_content_end.offset())?;
         file.sync_data().map_err(OpenError::io("sync", &before.path))?;
     }
+
+    // Rewrite the unproven frames of the last segment, and zero what follows them.
     let tail = &walked.tail;
     let file = fs.open(&tail.path, true).map_err(OpenError::io("open", &tail.path))?;
     rewrite_segment_range(&file, tail, first_unproven_offset(walked, tail)..walked.end.offset())?;
@@ -49,10 +60,11 @@ pub(super) fn apply_tail_repair<F: Fs>(
         .map_err(OpenError::io("write", &tail.path))?;
     file.sync_data().map_err(OpenError::io("sync", &tail.path))?;
 
+    // Everything before the end is durable, so a witness may say so.
     let end = walked.end;
     let (record, witnessed) = match ending {
         TailWitness::Attest => (WalRecord::Synced, end),
-        // OPEN's durable_lsn is the end of the previous segment; this one holds nothing yet.
+        // An OPEN frame attests to the end of the previous segment, because its own segment holds nothing yet.
         TailWitness::Open => (WalRecord::Open(next_open_record(walked)), walked.replay.last_content_end),
         TailWitness::Keep => {
             walked.durable = end;
@@ -63,6 +75,8 @@ pub(super) fn apply_tail_repair<F: Fs>(
     record::encode_wal_frame(&record, witnessed, &tail.seed, end.offset(), &mut frame);
     write_all_at(&file, &frame, end.offset()).map_err(OpenError::io("write", &tail.path))?;
     file.sync_data().map_err(OpenError::io("sync", &tail.path))?;
+
+    // Account for the new frame as if the walk had found it.
     if let WalRecord::Open(open) = record {
         let before = open.last.index;
         walked.replay.segments.push(ReplayedSegment { id: tail.id, before, table: Default::default() });
@@ -73,7 +87,7 @@ pub(super) fn apply_tail_repair<F: Fs>(
     Ok(())
 }
 
-/// The offset in `segment` from which on no witness proves the bytes durable.
+/// Returns the offset in `segment` from which on no witness proves that the bytes are durable.
 fn first_unproven_offset(walked: &WalkedLog, segment: &LoadedSegment) -> u64 {
     match walked.durable.segment_id() == segment.id {
         true => walked.durable.offset(),
@@ -81,6 +95,7 @@ fn first_unproven_offset(walked: &WalkedLog, segment: &LoadedSegment) -> u64 {
     }
 }
 
+/// Returns the OPEN record for a segment that follows the last replayed frame.
 fn next_open_record(walked: &WalkedLog) -> SegmentOpenRecord {
     let state = walked.replay.state;
     SegmentOpenRecord {
@@ -91,6 +106,7 @@ fn next_open_record(walked: &WalkedLog) -> SegmentOpenRecord {
     }
 }
 
+/// Writes `range` of the in-memory copy of `segment` back to its file, without syncing.
 fn rewrite_segment_range(
     file: &impl File,
     segment: &LoadedSegment,
@@ -100,9 +116,10 @@ fn rewrite_segment_range(
     write_all_at(file, bytes, range.start).map_err(OpenError::io("write", &segment.path))
 }
 
-/// Unlinks segments left over from a purge, oldest first, and snapshots that the log does not refer to. Call it only after the
-/// log's end has its witness: until then a crash could leave a shorter log that needs them. Some file systems need space even to
-/// unlink; the result is then `CleanupOutcome::Partial`.
+/// Unlinks the segments before the log's start, oldest first, and the snapshots that the log does not refer to.
+///
+/// Call this only after the log's end has its witness. Until then, a crash could leave a shorter log that still needs
+/// those files. Some file systems need space even to unlink, and the result is then [`CleanupOutcome::Partial`].
 pub(super) fn remove_obsolete_files<F: Fs>(
     fs: &F,
     survey: &DataDirSurvey,
@@ -112,6 +129,7 @@ pub(super) fn remove_obsolete_files<F: Fs>(
     let in_force = walked.replay.state.snapshot.map(|snapshot| snapshot.position);
     let others = survey.snapshots.iter().filter(|&&position| Some(position) != in_force);
     let snapshots = others.map(|&position| survey.dir.join(snapshot::file_name(position)));
+
     let mut removed = false;
     let mut cleared = CleanupOutcome::Complete;
     for path in segments.chain(snapshots) {
@@ -126,6 +144,7 @@ pub(super) fn remove_obsolete_files<F: Fs>(
         sometimes!("recovery removed what a purge had left");
         removed = true;
     }
+
     if removed {
         fs.sync_dir(&survey.dir).map_err(OpenError::io("sync", &survey.dir))?;
     }
@@ -136,5 +155,6 @@ pub(super) fn remove_obsolete_files<F: Fs>(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CleanupOutcome {
     Complete,
+    /// The disk was too full to unlink, so some obsolete files remain.
     Partial,
 }

@@ -1,4 +1,12 @@
-//! Replays the log's frames: accumulates the log's state, and checks that each frame may follow the previous one.
+//! Replays the frames of a log to rebuild its state, and checks that each frame may follow the previous frame.
+//!
+//! A *frame* is one record of the log on disk, in a file called a *segment* ([`crate::record`] lists the kinds). The
+//! [walk](super::walk) verifies each frame's checksums, and then passes the frame to [`WalReplay::apply`]. A crash can
+//! only cut the sequence of frames short. Frames with valid checksums that contradict each other are therefore damage.
+//!
+//! The rules for terms, indexes and snapshots are in [`LogState`], which the writer uses too. This module adds the
+//! rules for the frames' layout, and collects what the node needs at startup: the term and size of each entry, and its
+//! offset in its segment.
 
 use bytes::Bytes;
 
@@ -9,56 +17,64 @@ use crate::segment::sealed::EntryOffsetTable;
 use crate::state::LogState;
 use crate::types::{Entry, EntryMeta, Index, Position, SnapshotMark};
 
-/// Everything replayed so far.
+/// The state that results from all frames replayed so far.
 #[derive(Debug, Default)]
 pub(crate) struct WalReplay {
+    /// The log's last entry, term, vote and snapshot.
     pub(crate) state: LogState,
-    /// The segments walked, oldest first.
+    /// The replayed segments, oldest first.
     pub(crate) segments: Vec<ReplayedSegment>,
-    /// Highest durable_lsn seen: everything before it was synced.
+    /// The highest `durable_lsn` of any replayed frame. Everything before this LSN was synced.
     pub(crate) durable: Lsn,
-    /// End of the last frame that is not SYNCED.
+    /// The end of the last frame other than SYNCED. A SYNCED frame only records a sync, and has no content.
     pub(crate) last_content_end: Lsn,
-    /// The last segment has a SNAPSHOT record.
+    /// Whether the last segment has a SNAPSHOT frame.
     pub(crate) holds_snapshot: bool,
+    /// The number of replayed frames.
     pub(crate) frames: u64,
     /// Entries whose payload begins with this byte are collected in `kept`.
     keep: Option<u8>,
     /// The collected entries above the snapshot, in order.
     pub(crate) kept: Vec<Entry>,
-    /// An entry has spanned several indexes.
+    /// Whether any replayed entry spans several indexes.
     pub(crate) has_spans: bool,
-    /// Metadata of the replayed indexes, contiguous from `first`. Those before the first replayed segment are not included.
+    /// The metadata of consecutive indexes, starting at `first`. Indexes before the first replayed segment are not
+    /// included.
     metas: Vec<EntryMeta>,
-    /// For each of `metas`, whether its entry ends at that index.
+    /// For each element of `metas`, whether an entry ends at that index. It is `false` at the earlier indexes of an
+    /// entry that spans several.
     ends: Vec<bool>,
+    /// The index that `metas[0]` belongs to.
     first: Index,
 }
 
-/// One segment, replayed.
+/// What the replay has learned about one segment.
 #[derive(Debug)]
 pub(crate) struct ReplayedSegment {
     pub(crate) id: SegmentId,
     /// The log's last index at the start of the segment.
     pub(crate) before: Index,
+    /// The offsets of the segment's entries.
     pub(crate) table: EntryOffsetTable,
 }
 
 /// Where the log continues after a frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NextReplayPosition {
+    /// At the next frame of the same segment.
     Frame,
+    /// At the start of this segment, because the frame was a SEAL.
     Segment(SegmentId),
 }
 
 impl WalReplay {
-    /// A replay that collects the entries whose payload begins with `keep`.
+    /// Creates a replay that collects the entries whose payload begins with the byte `keep`.
     pub(crate) fn collecting_entries_tagged(keep: Option<u8>) -> Self {
         Self { keep, ..Self::default() }
     }
 
-    /// Applies the frame at `offset` of the segment with `header`. An error names the violated rule: frames with valid checksums
-    /// that contradict each other are damage, not a torn write.
+    /// Applies the frame at `offset` of the segment with `header`, and returns where the log continues. An error
+    /// describes the rule that the frame violates.
     pub(crate) fn apply(
         &mut self,
         header: &SegmentHeader,
@@ -68,6 +84,7 @@ impl WalReplay {
         let at = header.id.at(offset);
         let record = frame.record()?;
         self.check_frame_sequence(header, at, frame, &record)?;
+
         let mut next = NextReplayPosition::Frame;
         match record {
             WalRecord::Open(open) => self.apply_segment_open(at, &open, frame.durable)?,
@@ -89,6 +106,7 @@ impl WalReplay {
                 next = NextReplayPosition::Segment(id);
             }
         }
+
         self.durable = frame.durable;
         self.frames += 1;
         match record {
@@ -100,11 +118,11 @@ impl WalReplay {
             | WalRecord::Snapshot(_)
             | WalRecord::Seal { .. } => self.last_content_end = Lsn(at.0 + frame.len()),
         }
+
         Ok(next)
     }
 
-    /// Checks the rules for every frame: OPEN comes first and only first, durable_lsn never decreases or exceeds the frame's own
-    /// LSN, and the space reserved for SYNCED and SEAL is free.
+    /// Checks the layout rules that hold for the frame at the LSN `at`, whatever its content.
     fn check_frame_sequence(
         &self,
         header: &SegmentHeader,
@@ -112,13 +130,18 @@ impl WalReplay {
         frame: &WalFrame<'_>,
         record: &WalRecord<'_>,
     ) -> Result<(), String> {
+        // OPEN is the first frame of each segment, and occurs nowhere else.
         let first = self.segments.last().is_none_or(|segment| segment.id != header.id);
         if first != matches!(record, WalRecord::Open(_)) {
             return Err("OPEN is the first frame of a segment, and no other is".to_owned());
         }
+
+        // `durable_lsn` never decreases, and a frame cannot attest to bytes after itself.
         if frame.durable < self.durable || frame.durable > at {
             return Err(format!("durable_lsn {} at {at}, after {}", frame.durable, self.durable));
         }
+
+        // The writer always leaves space to end the segment with SYNCED and SEAL.
         let reserve = match record {
             WalRecord::Seal { .. } => 0,
             WalRecord::Synced => record::SEAL_FRAME_LEN,
@@ -131,24 +154,30 @@ impl WalReplay {
         if at.offset() + frame.len() + reserve > header.capacity {
             return Err("a frame in the space reserved for SYNCED and SEAL".to_owned());
         }
+
+        // SYNCED is written directly after a sync, so it attests to everything before it.
         if matches!(record, WalRecord::Synced) && frame.durable != at {
             return Err(format!("SYNCED at {at} has durable_lsn {}", frame.durable));
         }
+
         Ok(())
     }
 
+    /// Begins a new segment with the OPEN record at the LSN `at`. `durable` is the `durable_lsn` of that frame.
     fn apply_segment_open(&mut self, at: Lsn, open: &SegmentOpenRecord, durable: Lsn) -> Result<(), String> {
         if durable != open.previous {
             return Err(format!("OPEN has durable_lsn {durable}, the prior SEAL ends at {}", open.previous));
         }
+
         let declared = LogState { last: open.last, hard_state: open.hard_state, snapshot: open.snapshot };
         if self.segments.is_empty() {
-            // The log begins here: there is nothing to compare with.
+            // The replay begins here, so the record is authoritative.
             self.state = declared;
             self.first = open.last.index.next();
         } else if declared != self.state || open.previous != self.last_content_end {
             return Err("OPEN differs from the log before it".to_owned());
         }
+
         self.holds_snapshot = false;
         let before = open.last.index;
         self.segments.push(ReplayedSegment {
@@ -159,6 +188,7 @@ impl WalReplay {
         Ok(())
     }
 
+    /// Appends the entry at `offset` of the current segment. It spans `extra_indexes` indexes before `position`.
     fn append(
         &mut self,
         position: Position,
@@ -168,35 +198,44 @@ impl WalReplay {
     ) -> Result<(), String> {
         self.state.append(position, extra_indexes)?;
         self.has_spans |= extra_indexes > 0;
+
+        // The payload's size is recorded at the entry's last index, and 0 at the earlier indexes.
         let term = position.term;
         let inner = self.metas.len() + usize::from(extra_indexes);
         self.metas.resize(inner, EntryMeta { term, payload_len: 0 });
         self.metas.push(EntryMeta { term, payload_len });
         self.ends.resize(inner, false);
         self.ends.push(true);
+
         self.current_offset_table()?.push(record::indexes_of_entry(position, extra_indexes), offset);
         Ok(())
     }
 
+    /// Removes the entries after `to`.
     fn truncate(&mut self, to: Position) -> Result<(), String> {
         self.check_replayed_position(to)?;
         self.state.truncate(to)?;
+
         self.metas.truncate(to.index.next().0.saturating_sub(self.first.0) as usize);
         self.ends.truncate(self.metas.len());
         // After a truncation to before the first replayed entry, `metas` starts at the next entry appended.
         self.first = self.first.min(to.index.next());
+
         self.kept.retain(|entry| entry.position.index <= to.index);
         self.current_offset_table()?.truncate(to.index);
         Ok(())
     }
 
+    /// Makes a snapshot the current snapshot. A mark with `reset` also discards all entries.
     fn apply_snapshot_mark(&mut self, mark: &SnapshotMark) -> Result<(), String> {
         if !mark.reset {
             self.check_replayed_position(mark.snapshot.position)?;
         }
         self.state.apply_snapshot_mark(mark)?;
+
         self.holds_snapshot = true;
         self.kept.retain(|entry| entry.position.index > mark.snapshot.position.index);
+
         if mark.reset {
             self.metas.clear();
             self.ends.clear();
@@ -207,7 +246,8 @@ impl WalReplay {
         Ok(())
     }
 
-    /// The offset table of the current segment. Its OPEN came first, see [`WalReplay::check_frame_sequence`].
+    /// Returns the offset table of the current segment. [`WalReplay::check_frame_sequence`] has ensured that an OPEN
+    /// frame began that segment.
     fn current_offset_table(&mut self) -> Result<&mut EntryOffsetTable, String> {
         let segment = self.segments.last_mut().ok_or("no OPEN before it")?;
         Ok(&mut segment.table)
@@ -235,7 +275,7 @@ impl WalReplay {
         }
     }
 
-    /// The entries above the snapshot.
+    /// Returns the metadata of the indexes above the snapshot.
     pub(crate) fn live_entries(&self) -> &[EntryMeta] {
         let skip = self.state.snapshot_position().index.next().0.saturating_sub(self.first.0) as usize;
         self.metas.get(skip..).unwrap_or_default()

@@ -1,4 +1,11 @@
-//! The inventory of a data directory: file names, NODE, and the header and first frame of each segment.
+//! Takes an inventory of a data directory, as the first step of recovery and of offline inspection.
+//!
+//! The survey sorts the directory's files by their names, and reads the identity file NODE. Of each *segment* (a file
+//! of the log) it reads only the header and the first frame. In a used segment that frame is an OPEN record, with the
+//! log's state at the start of the segment. The [walk](super::walk) chooses from these records where to begin reading
+//! the log.
+//!
+//! A segment gets its name only once its header is durable, so a bad header is always damage.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,16 +22,20 @@ use crate::table::TableName;
 use crate::types::{Index, Position, SnapshotId};
 use crate::{snapshot, stop_mark};
 
+/// The inventory of a data directory.
 #[derive(Debug)]
 pub(crate) struct DataDirSurvey {
     pub(crate) dir: PathBuf,
+    /// The content of the identity file.
     pub(crate) node: NodeFile,
     pub(crate) segments: BTreeMap<SegmentId, SurveyedSegment>,
+    /// The positions in the names of the snapshot files. The files are not verified.
     pub(crate) snapshots: Vec<Position>,
-    /// The snapshot or the table that reaches furthest, and its last index.
+    /// The last log index and the name of the snapshot or table that reaches furthest.
     pub(crate) furthest_file: Option<(Index, String)>,
-    /// Where the log ended at its last orderly stop.
+    /// Where the log ended at its last orderly stop, if a [stop mark](crate::stop_mark) records that.
     pub(crate) marked_end: Option<Lsn>,
+    /// The names of the temporary files that an earlier run left behind.
     unfinished: Vec<String>,
 }
 
@@ -38,12 +49,13 @@ pub(crate) struct SurveyedSegment {
 }
 
 impl SurveyedSegment {
+    /// Returns the state with which the checksums of this segment's frame headers begin.
     pub(crate) fn seed(&self) -> ChecksumSeed {
         ChecksumSeed::new(&self.header)
     }
 }
 
-/// Reads NODE, every header and every first frame. Changes nothing.
+/// Lists the directory, and reads NODE and the header and first frame of every segment. Changes nothing.
 pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey, OpenError> {
     let names = fs.list(dir).map_err(OpenError::io("list", dir))?;
     if !names.iter().any(|name| name == node_file::NODE_FILE_NAME) {
@@ -51,6 +63,7 @@ pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey
         return Err(OpenError::Empty { path: dir.to_owned() });
     }
     let node = node_file::read_node_file(fs, dir)?;
+
     let mut segments = BTreeMap::new();
     let mut snapshots = Vec::new();
     let mut unfinished = Vec::new();
@@ -69,6 +82,7 @@ pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey
             tracing::warn!(dir = %dir.display(), name, "unknown file ignored");
         }
     }
+
     Ok(DataDirSurvey {
         dir: dir.to_owned(),
         node,
@@ -80,25 +94,27 @@ pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey
     })
 }
 
-/// The last index in a snapshot or a table of this name.
+/// Returns the last log index that a snapshot or table of this name covers, or `None` for any other name.
 fn last_index_of(name: &str) -> Option<Index> {
     let of_table = || TableName::parse(name).map(|table| Index(table.through));
     snapshot::parse_file_name(name).map(|position| position.index).or_else(of_table)
 }
 
 impl DataDirSurvey {
-    /// The segment `id`. A missing one is damage.
+    /// Returns the segment `id`, which the log needs. A missing segment is therefore damage.
     pub(crate) fn segment(&self, id: SegmentId) -> Result<&SurveyedSegment, OpenError> {
         let missing =
             || OpenError::damaged(&self.dir.join(segment::file_name(id)), 0, "the segment is missing");
         self.segments.get(&id).ok_or_else(missing)
     }
 
+    /// Checks that the directory belongs to the `wanted` cluster and node.
     pub(super) fn check_identity(&self, wanted: DataDirIdentity) -> Result<(), OpenError> {
         let found = self.node.identity;
         if found == wanted {
             return Ok(());
         }
+
         Err(OpenError::WrongIdentity {
             path: self.dir.join(node_file::NODE_FILE_NAME),
             found_cluster: found.cluster,
@@ -108,8 +124,8 @@ impl DataDirSurvey {
         })
     }
 
-    /// Unlinks temporary files; nothing refers to them. If the file system needs space even to unlink, they stay until the next
-    /// open.
+    /// Unlinks the leftover temporary files, to which nothing refers. If the file system needs space even to unlink,
+    /// they stay until the next open.
     pub(super) fn remove_temp_files<F: Fs>(&self, fs: &F) -> Result<(), OpenError> {
         self.unfinished.iter().try_for_each(|name| {
             let path = self.dir.join(name);
@@ -123,8 +139,8 @@ impl DataDirSurvey {
         })
     }
 
-    /// Syncs every file before recovery relies on its content. A killed process leaves bytes in the page cache that are not
-    /// durable. So does copying or restoring a directory, which affects NODE too.
+    /// Syncs the segments, NODE and the directory before recovery relies on their content. A killed process leaves
+    /// bytes in the page cache that are not durable. So does copying or restoring a directory, which affects NODE too.
     pub(super) fn sync<F: Fs>(&self, fs: &F) -> Result<(), OpenError> {
         let node = self.dir.join(node_file::NODE_FILE_NAME);
         for path in self.segments.values().map(|segment| &segment.path).chain([&node]) {
@@ -151,6 +167,7 @@ fn sync_file<F: Fs>(fs: &F, path: &Path) -> Result<(), OpenError> {
     file.sync_data().map_err(OpenError::io("sync", path))
 }
 
+/// Reads the header and first frame of the segment `id`, and checks that the segment belongs to `node`'s directory.
 fn survey_segment<F: Fs>(
     fs: &F,
     path: PathBuf,
@@ -163,12 +180,15 @@ fn survey_segment<F: Fs>(
         let what = format!("made for directory {}, this one is {}", header.disk, node.disk);
         return Err(OpenError::damaged(&path, 0, what));
     }
+
     let mut head = vec![0; (SEGMENT_HEADER_LEN + record::SEGMENT_OPEN_FRAME_LEN) as usize];
     read_at(&file, &path, &mut head)?;
     if record::is_later_frame(&ChecksumSeed::new(&header), &head, SEGMENT_HEADER_LEN) {
         return Err(OpenError::newer_frame_format_error(&path));
     }
-    // The walk diagnoses a first frame that is not a valid OPEN. Here it only means that the log cannot start in this segment.
+
+    // A first frame other than a valid OPEN only means that the log cannot start in this segment. The walk decides
+    // later whether that is damage.
     let open = match record::read_frame_at(&ChecksumSeed::new(&header), &head, SEGMENT_HEADER_LEN) {
         FrameReadResult::Valid(frame) => match frame.record() {
             Ok(WalRecord::Open(open)) => Some(open),
@@ -179,12 +199,13 @@ fn survey_segment<F: Fs>(
     Ok(SurveyedSegment { path, header, open })
 }
 
-/// Reads the header of segment `id`, and checks the file's length against it.
+/// Reads the header of the segment `id`, and checks the file's name and length against it.
 fn read_header(file: &impl File, path: &Path, id: SegmentId) -> Result<SegmentHeader, OpenError> {
     let len = file.len().map_err(OpenError::io("read", path))?;
     if len < segment::SEGMENT_CAPACITY_MIN {
         return Err(OpenError::damaged(path, len, format!("{len} bytes is too short for a segment")));
     }
+
     let mut block = vec![0; SEGMENT_HEADER_LEN as usize];
     read_at(file, path, &mut block)?;
     let header = match SegmentHeader::decode(&block) {
@@ -198,6 +219,7 @@ fn read_header(file: &impl File, path: &Path, id: SegmentId) -> Result<SegmentHe
         }
         Err(SegmentHeaderError::Bad(what)) => return Err(OpenError::damaged(path, 0, what)),
     };
+
     if header.id != id {
         let what = format!("this is {}, under another name", segment::file_name(header.id));
         return Err(OpenError::damaged(path, 0, what));
@@ -206,10 +228,12 @@ fn read_header(file: &impl File, path: &Path, id: SegmentId) -> Result<SegmentHe
         let what = format!("{len} bytes long, but its header says {}", header.capacity);
         return Err(OpenError::damaged(path, len.min(header.capacity), what));
     }
+
     Ok(header)
 }
 
-/// Reads a whole segment. Allocates no more than the file's actual length.
+/// Reads a whole segment, and returns its header and all of its bytes. The header's capacity is checked first, so this
+/// allocates no more than the file's actual length.
 pub(super) fn read_segment<F: Fs>(
     fs: &F,
     path: &Path,
@@ -239,7 +263,8 @@ fn read_at(file: &impl File, path: &Path, buf: &mut [u8]) -> Result<(), OpenErro
     Ok(())
 }
 
-/// The offset of the sector that made a read fail.
+/// Finds the sector that made the read of `piece` at `offset` fail, by reading sector by sector. Returns that sector's
+/// offset, or `offset` if every sector can be read now.
 fn first_unreadable(file: &impl File, piece: &mut [u8], offset: u64) -> u64 {
     const BAD_SECTOR_PROBE_BYTES: usize = 512;
     let mut sectors =

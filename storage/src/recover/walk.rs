@@ -1,4 +1,17 @@
-//! Reads the log from its start to the first offset without a valid frame, then scans the rest for witnesses.
+//! Reads a log from its start to its end, and gathers the evidence by which recovery judges that end.
+//!
+//! The log is a sequence of checksummed *frames* in files called *segments*. Each used segment begins with an OPEN
+//! frame, which states the log's last entry and snapshot at that point. A SEAL frame leads on to the next segment.
+//! [`walk_log`] takes these steps, and changes nothing:
+//!
+//! 1. Find the current snapshot, from the newest segment that has an OPEN frame.
+//! 2. Choose the start: the newest segment before which the snapshot covers all entries.
+//! 3. [Replay](super::replay) the frames from there, up to the first offset without a valid frame. That offset is the
+//!    log's *end*.
+//! 4. Scan everything after the end for *witnesses*: intact frame headers, each of which records how far the log was
+//!    synced when it was written (its `durable_lsn`).
+//!
+//! [`super::cases`] then decides whether the end is the result of a crash or of damage.
 
 use std::path::PathBuf;
 
@@ -12,68 +25,75 @@ use crate::types::{Entry, Index, Position};
 use super::replay::{NextReplayPosition, WalReplay};
 use super::survey::{DataDirSurvey, read_segment};
 
-/// Bytes that a disk writes whole or not at all.
+/// The size in bytes of a sector, which a disk writes whole or not at all.
 const SECTOR_BYTES: u64 = 512;
 
-/// A log, read from its beginning to its end.
+/// A log that has been read from its start to its end.
 #[derive(Debug)]
 pub(crate) struct WalkedLog {
+    /// The state that results from the valid frames.
     pub(crate) replay: WalReplay,
-    /// The first segment walked: older ones are left over from a purge.
+    /// The first segment that was replayed. Older segments are obsolete, and only wait to be deleted.
     pub(crate) start: SegmentId,
+    /// The first LSN that holds no valid frame.
     pub(crate) end: Lsn,
-    /// Everything before this LSN is durable, once [`super::repair`] has run.
+    /// The LSN before which a replayed frame proves everything durable. [`super::repair`] advances it to the end.
     pub(crate) durable: Lsn,
     /// What was found at `end` instead of a frame.
     pub(crate) at_end: LogEndContent,
-    /// The highest durable_lsn in any frame after `end`, and that frame's LSN.
+    /// The highest `durable_lsn` in any frame after `end`, followed by that frame's own LSN.
     pub(crate) witnessed: Option<(Lsn, Lsn)>,
-    /// Where the log ended at its last orderly stop.
+    /// Where the log ended at its last orderly stop, if a [stop mark](crate::stop_mark) records that.
     pub(crate) marked_end: Option<Lsn>,
-    /// The highest segment that has a valid OPEN.
+    /// The highest segment that has a valid OPEN frame.
     pub(crate) newest: SegmentId,
     /// The segment that `end` is in.
     pub(crate) tail: LoadedSegment,
-    /// The segment before the tail, if the tail has no OPEN to prove it durable.
+    /// The segment before `tail`, if `tail` has no OPEN frame to prove that segment durable.
     pub(crate) before_tail: Option<LoadedSegment>,
 }
 
 /// What was found after the last valid frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LogEndContent {
-    /// Nothing was written.
+    /// Zeros: nothing seems to have been written.
     Zero,
     /// An invalid frame.
     Bad {
-        /// Known if the header is intact.
+        /// The number of the frame's kind, if the header is intact.
         kind: Option<u8>,
-        /// Known if the header is intact.
+        /// The position in the frame's header, if the header is intact.
         position: Option<Position>,
-        /// Which check failed.
+        /// A description of the check that failed.
         what: &'static str,
     },
 }
 
-/// A segment in memory. Repair writes back from this copy, never from a second read.
+/// A segment that has been read into memory. The repair writes back from this copy, never from a second read.
 #[derive(Debug)]
 pub(crate) struct LoadedSegment {
     pub(crate) id: SegmentId,
     pub(crate) path: PathBuf,
     pub(crate) header: SegmentHeader,
+    /// The state with which the checksums of this segment's frame headers begin.
     pub(crate) seed: ChecksumSeed,
+    /// The whole file, including the header block.
     pub(crate) bytes: Vec<u8>,
 }
 
 impl LoadedSegment {
-    /// Bytes from `offset`, where the valid frames end, up to the last non-zero byte that was written to this segment.
+    /// Returns the size of the torn write after `offset`, where the valid frames end: the bytes up to the last non-zero
+    /// byte that was written to this segment.
     pub(crate) fn written_bytes_after(&self, offset: u64) -> u64 {
         let mut end = self.bytes.len() as u64;
-        // In a recycled file only two things are surely not of an earlier use: the sector in which the last valid frame ends,
-        // which was written whole, and frames with an intact header.
+
+        // A recycled file still holds bytes of its earlier use. Only two things are certainly new: the sector in which
+        // the last valid frame ends, which was written whole, and frames with an intact header.
         if self.bytes.ends_with(&segment::REUSED_SEGMENT_STALE_TAIL_MARK) {
             let claimed = record::last_intact_header_end(&self.seed, &self.bytes, offset).unwrap_or(0);
             end = end.min(claimed.max(offset.next_multiple_of(SECTOR_BYTES)));
         }
+
         let mut behind = self.bytes.get(offset as usize..end as usize).unwrap_or_default();
         // Most of the rest is zeros: skip them in blocks.
         while let Some((before, _)) = behind.split_last_chunk().filter(|(_, last)| **last == [0; 256]) {
@@ -83,7 +103,7 @@ impl LoadedSegment {
     }
 }
 
-/// Walks the log, and keeps the entries whose payload begins with `keep`. Changes nothing.
+/// Reads the whole log without changing anything, and collects the entries whose payload begins with the byte `keep`.
 pub(crate) fn walk_log<F: Fs>(
     fs: &F,
     survey: &DataDirSurvey,
@@ -92,6 +112,8 @@ pub(crate) fn walk_log<F: Fs>(
     let newest = newest_opened_segment(survey)?;
     let newest_loaded = load_segment(fs, survey, newest)?;
     let start = first_segment_to_replay(fs, survey, &newest_loaded)?;
+
+    // Replay segment after segment. The newest segment is already in memory, and is not read twice.
     let mut cached = Some(newest_loaded);
     let mut replay = WalReplay::collecting_entries_tagged(keep);
     let mut before_tail = None;
@@ -109,12 +131,15 @@ pub(crate) fn walk_log<F: Fs>(
             SegmentEnd::At(offset, at_end) => break (segment, offset, at_end),
         }
     };
+
     let end = tail.id.at(offset);
     let durable = replay.durable.max(start.at(SEGMENT_HEADER_LEN));
-    // An OPEN proves that all of the previous segment is durable.
+
+    // If the last segment has its OPEN frame, that proves that all of the previous segment is durable.
     if offset != SEGMENT_HEADER_LEN {
         before_tail = None;
     }
+
     let witnessed = highest_durable_lsn(fs, survey, &tail, offset)?;
     Ok(WalkedLog {
         replay,
@@ -130,7 +155,8 @@ pub(crate) fn walk_log<F: Fs>(
     })
 }
 
-/// The highest segment that has a valid OPEN, which is where the log ends if nothing is damaged.
+/// Returns the highest segment that has a valid OPEN frame. An undamaged log ends in that segment, or at the start of
+/// the next.
 fn newest_opened_segment(survey: &DataDirSurvey) -> Result<SegmentId, OpenError> {
     let newest = survey.segments.iter().rev().find(|(_, segment)| segment.open.is_some());
     let none = || {
@@ -147,11 +173,12 @@ fn newest_opened_segment(survey: &DataDirSurvey) -> Result<SegmentId, OpenError>
     newest.map(|(&id, _)| id).ok_or_else(none)
 }
 
-/// The index of the current snapshot at the end of the newest segment (from its OPEN or a later SNAPSHOT record), and the offset
-/// at which the segment's valid frames of known kinds end.
+/// Scans the newest segment. Returns the index of the snapshot that is current at its end (from its OPEN or a later
+/// SNAPSHOT frame), followed by the offset at which its valid frames of known kinds end.
 fn log_extent(survey: &DataDirSurvey, newest: &LoadedSegment) -> (Index, u64) {
     let open = survey.segments.get(&newest.id).and_then(|segment| segment.open);
     let mut base = open.and_then(|open| open.snapshot).map_or(Index(0), |snapshot| snapshot.position.index);
+
     let mut offset = SEGMENT_HEADER_LEN;
     while let FrameReadResult::Valid(frame) = record::read_frame_at(&newest.seed, &newest.bytes, offset) {
         let Ok(record) = frame.record() else { break };
@@ -160,10 +187,11 @@ fn log_extent(survey: &DataDirSurvey, newest: &LoadedSegment) -> (Index, u64) {
         }
         offset += frame.len();
     }
+
     (base, offset)
 }
 
-/// Where replay starts: the newest segment for which the snapshot covers all earlier entries.
+/// Returns the segment at which the replay starts: the newest segment before which the snapshot covers all entries.
 fn first_segment_to_replay<F: Fs>(
     fs: &F,
     survey: &DataDirSurvey,
@@ -176,21 +204,26 @@ fn first_segment_to_replay<F: Fs>(
     if let Some((&id, _)) = begins {
         return Ok(id);
     }
+
+    // No segment can start the log. Find out why, in order to report the right error.
     if record::is_later_frame(&newest.seed, &newest.bytes, end) {
         return Err(OpenError::newer_frame_format_error(&newest.path));
     }
-    // If the valid frames end before the synced bytes do, the SNAPSHOT record may be after the damage, which the walk will
-    // report.
+
+    // If the valid frames end before the synced bytes do, damage may hide a newer SNAPSHOT frame. Start in this
+    // segment, so that the walk reports that damage.
     let witnessed = highest_durable_lsn(fs, survey, newest, end)?;
     if witnessed.is_some_and(|(durable, _)| durable > newest.id.at(end)) {
         return Ok(newest.id);
     }
-    // Either an OPEN on the way is damaged, or the file before the oldest is gone.
+
+    // Either the OPEN frame of an older segment is damaged, or the segment before the oldest is gone.
     let unopened = survey.segments.range(..newest.id).rev().find(|(_, segment)| segment.open.is_none());
     if let Some((_, segment)) = unopened {
         let what = "the segment does not begin with a valid OPEN, and no older segment can start the log";
         return Err(OpenError::damaged(&segment.path, SEGMENT_HEADER_LEN, what));
     }
+
     let oldest = survey.segments.first_key_value().map_or(newest.id, |(&id, _)| id);
     let path = survey.dir.join(segment::file_name(SegmentId(oldest.0.saturating_sub(1))));
     let what = format!(
@@ -210,13 +243,15 @@ pub(crate) fn load_segment<F: Fs>(
     Ok(LoadedSegment { id, path, header, seed: ChecksumSeed::new(&header), bytes })
 }
 
+/// How the valid frames of one segment end.
 enum SegmentEnd {
-    /// With SEAL: the log continues in the given segment.
+    /// With a SEAL frame: the log continues in the given segment.
     Sealed(SegmentId),
-    /// At this offset, which holds no valid frame.
+    /// At the given offset, which holds the given content instead of a valid frame.
     At(u64, LogEndContent),
 }
 
+/// Replays the valid frames of one segment, and returns how they end.
 fn walk_segment(replay: &mut WalReplay, segment: &LoadedSegment) -> Result<SegmentEnd, OpenError> {
     let is_later = |offset| record::is_later_frame(&segment.seed, &segment.bytes, offset);
     let mut offset = SEGMENT_HEADER_LEN;
@@ -231,6 +266,7 @@ fn walk_segment(replay: &mut WalReplay, segment: &LoadedSegment) -> Result<Segme
                 return Ok(SegmentEnd::At(offset, LogEndContent::Bad { kind, position, what }));
             }
         };
+
         let next = replay.apply(&segment.header, offset, &frame).map_err(|what| {
             if is_later(offset) {
                 return OpenError::newer_frame_format_error(&segment.path);
@@ -239,6 +275,7 @@ fn walk_segment(replay: &mut WalReplay, segment: &LoadedSegment) -> Result<Segme
             let what = format!("{} frame does not follow: {what}", kind_name(frame.kind));
             OpenError::Damaged(Damage { path: segment.path.clone(), offset, entry, what })
         })?;
+
         match next {
             NextReplayPosition::Frame => offset += frame.len(),
             NextReplayPosition::Segment(id) => return Ok(SegmentEnd::Sealed(id)),
@@ -246,7 +283,8 @@ fn walk_segment(replay: &mut WalReplay, segment: &LoadedSegment) -> Result<Segme
     }
 }
 
-/// Scans every aligned offset after the end, in this and all later segments, for the frame with the highest durable_lsn.
+/// Scans every aligned offset from `offset` of `tail` on, and all later segments, for the strongest witness. Returns
+/// its `durable_lsn`, followed by its own LSN.
 fn highest_durable_lsn<F: Fs>(
     fs: &F,
     survey: &DataDirSurvey,
@@ -255,6 +293,7 @@ fn highest_durable_lsn<F: Fs>(
 ) -> Result<Option<(Lsn, Lsn)>, OpenError> {
     let in_tail = record::highest_durable_lsn(&tail.seed, &tail.bytes, offset);
     let mut highest = in_tail.map(|(durable, at)| (durable, tail.id.at(at)));
+
     for &id in survey.segments.range(tail.id.plus(1)..).map(|(id, _)| id) {
         let later = load_segment(fs, survey, id)?;
         let found = record::highest_durable_lsn(&later.seed, &later.bytes, SEGMENT_HEADER_LEN);
@@ -265,17 +304,18 @@ fn highest_durable_lsn<F: Fs>(
 }
 
 impl WalkedLog {
-    /// Whether there are only SYNCED frames between the last proven sync and the end.
+    /// Returns whether a witness proves every frame with content durable, so that only SYNCED frames lie between the
+    /// last proven sync and the end.
     pub(crate) fn is_wholly_proven(&self) -> bool {
         self.replay.last_content_end <= self.durable
     }
 
-    /// Bytes after the log's end that were written to this segment.
+    /// Returns the size in bytes of the torn write after the log's end.
     pub(crate) fn bytes_after_end(&self) -> u64 {
         self.tail.written_bytes_after(self.end.offset())
     }
 
-    /// The entries above `base` in the last segment, with copies of their payloads.
+    /// Returns the entries above `base` in the last segment, with copies of their payloads.
     pub(crate) fn tail_entries(&self, base: Index) -> Result<Vec<Entry>, OpenError> {
         let table = self.replay.segments.last().filter(|segment| segment.id == self.tail.id);
         let entries = table.into_iter().flat_map(|segment| segment.table.entries());
@@ -287,7 +327,7 @@ impl WalkedLog {
                     payload: bytes::Bytes::copy_from_slice(frame.payload),
                     payload_crc: frame.payload_crc,
                 }),
-                // It was valid a moment ago, in the same memory.
+                // The replay found this frame valid, in the same memory.
                 FrameReadResult::Valid(_) | FrameReadResult::Zero | FrameReadResult::Bad { .. } => {
                     Err(OpenError::damaged(&self.tail.path, offset, "changed in memory while it was read"))
                 }
@@ -296,4 +336,5 @@ impl WalkedLog {
     }
 }
 
+// Even the smallest valid segment is longer than its header and its OPEN frame.
 const _: () = assert!(SEGMENT_HEADER_LEN + SEGMENT_OPEN_FRAME_LEN < segment::SEGMENT_CAPACITY_MIN);

@@ -1,8 +1,16 @@
-//! Salvages the readable part of a log, damaged or not, for a restore that takes from each log what the others have lost.
+//! Salvages the readable part of a log, damaged or not. A restore uses this to take from each member's log what the
+//! others have lost.
 //!
-//! An intact log is read up to its end. In a damaged log, every frame that verifies at its offset is used. A gap may have held a
-//! truncation and new entries, so a log with gaps is split into [`ContiguousLogRun`]s. Entries of one piece were in the log
-//! together, in that order; for entries of different pieces that is unknown.
+//! Recovery refuses a log at its first damage, but [`salvage`] reads on. The log consists of *frames* (checksummed
+//! records) in files called *segments*, and a frame's checksum is bound to its offset. So after a gap, the scan can try
+//! every aligned offset until a frame verifies again. An intact log is read only up to its end.
+//!
+//! A gap may have held a truncation and new entries. A log with gaps is therefore split into *runs*
+//! ([`ContiguousLogRun`]). The entries of one run were in the log together, in that order. For entries of different
+//! runs, that is unknown. For example, if entries 1 to 5 and 9 to 12 survive, the gap may have truncated the log to 3,
+//! and entry 9 would then follow a different entry 5.
+//!
+//! The scan records only where each entry is. [`SalvagedLog::entry`] reads a payload on demand.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,32 +31,40 @@ use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::snapshot;
 use crate::types::{DiskId, Entry, Index, Position, Term};
 
-/// The readable part of an offline log. Holds the directory's lock until it is dropped, and changes nothing in the directory.
+/// The readable part of a log that is not open. The value holds the directory's lock until it is dropped, and changes
+/// nothing in the directory.
 pub struct SalvagedLog<F: Fs> {
     fs: F,
     dir: PathBuf,
     identity: Option<DataDirIdentity>,
     disk: Option<DiskId>,
+    /// The damage for which recovery would refuse the log, if any.
     damage: Option<Damage>,
+    /// The highest term in any frame.
     term: Term,
+    /// The entry at each index that is known to be in the log.
     entries: BTreeMap<Index, WrittenEntry>,
-    /// The piece that is being read.
+    /// The run that the scan is in.
     piece: ContiguousLogRun,
+    /// The number of runs that the scan has begun after a gap, from which it derives the next run's id.
     pieces: u64,
+    /// The LSN at which the next frame begins, unless there is a gap.
     next: Lsn,
-    /// Frames that may have been entries are lost after the last known entry.
+    /// Whether frames that may have been entries are lost after the last known entry.
     has_lost_end: bool,
-    /// The segment that the last SEAL leads to, until it is found.
+    /// The segment that the last SEAL frame leads to, until the scan finds that segment.
     sealed_to: Option<SegmentId>,
-    /// Why an entry that may be intact was not read. It is only stored and taken, so a panic leaves it whole.
+    /// The error that kept a possibly intact entry from being read. It is only stored and taken, so a panic cannot
+    /// leave it inconsistent.
     failure: AssertUnwindSafe<Option<OpenError>>,
+    /// The entries whose payload begins with the `keep` byte.
     kept: Vec<Entry>,
-    /// Caches the segment from which the last entry was read.
+    /// The id, checksum seed and bytes of the segment from which the last entry was read.
     loaded: Option<(SegmentId, ChecksumSeed, Vec<u8>)>,
     _lock: F::Lock,
 }
 
-/// Identifies a range of a log without gaps.
+/// Identifies a part of a salvaged log that has no gaps. Its entries were in the log together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ContiguousLogRun(u64);
 
@@ -56,12 +72,14 @@ pub struct ContiguousLogRun(u64);
 #[derive(Clone, Copy, Debug)]
 struct WrittenEntry {
     term: Term,
+    /// The run that the entry belongs to.
     piece: ContiguousLogRun,
-    /// The frame's LSN; `None` if the entry cannot be read.
+    /// The LSN of the entry's frame, or `None` if the entry cannot be read.
     at: Option<Lsn>,
 }
 
-/// Scans the log in `dir`. Entries whose payload begins with `keep` are loaded at once, see [`SalvagedLog::kept`].
+/// Scans the log in `dir` for everything that is still readable. Entries whose payload begins with the byte `keep` are
+/// loaded at once, see [`SalvagedLog::kept`].
 ///
 /// # Errors
 /// [`OpenError::InUse`], [`OpenError::Empty`], [`OpenError::Version`], [`OpenError::Unsupported`] and [`OpenError::Io`], never
@@ -69,16 +87,20 @@ struct WrittenEntry {
 pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, OpenError> {
     crate::kind::check_directory_kind(&fs, dir)?;
     let lock = recover::take_lock(&fs, dir, DirectoryLockMode::Look)?;
+
     let names = fs.list(dir).map_err(OpenError::io("list", dir))?;
     let ids: Vec<SegmentId> = names.iter().filter_map(|name| segment::parse_file_name(name)).collect();
     if ids.is_empty() && !names.iter().any(|name| snapshot::parse_file_name(name).is_some()) {
         return Err(OpenError::Empty { path: dir.to_owned() });
     }
+
+    // After the end of an intact log lies only an unacknowledged write. A damaged log has no known end.
     let (end, damage) = match recover::find_log_end(&fs, dir) {
         Ok(end) => (end, None),
         Err(OpenError::Damaged(damage)) => (Lsn(u64::MAX), Some(damage)),
         Err(error) => return Err(error),
     };
+
     let node = node_file::read_node_file(&fs, dir).ok();
     let (identity, disk) = node.map(|node| (node.identity, node.disk)).unzip();
     let dir = dir.to_owned();
@@ -107,6 +129,7 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, Ope
         loaded,
         _lock: lock,
     };
+
     for id in ids {
         if let Some((header, bytes)) = load_segment(&log.fs, &log.dir, id)? {
             log.sealed_to.take_if(|next| *next == id);
@@ -114,78 +137,87 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, Ope
             log.scan(id, &ChecksumSeed::new(&header), &bytes, end, keep)?;
         }
     }
+
+    // The mark of an orderly stop may show that the log once went on beyond the last frame that was found.
     log.has_lost_end |=
         log.disk.and_then(|disk| crate::stop_mark::furthest_end(&names, disk)) > Some(log.next);
     Ok(log)
 }
 
 impl<F: Fs> SalvagedLog<F> {
-    /// The cluster and node that the log belongs to; `None` if NODE is lost.
+    /// Returns the cluster and node that the log belongs to, or `None` if the identity file NODE is lost.
     pub fn identity(&self) -> Option<DataDirIdentity> {
         self.identity
     }
 
-    /// The id of the data directory: from `NODE`, or else from a segment's header.
+    /// Returns the id of the data directory, from NODE or else from a segment's header.
     pub fn disk(&self) -> Option<DiskId> {
         self.disk
     }
 
-    /// The index of every entry known to be in the log, in order, including entries whose frames are lost or unreadable.
+    /// Returns every index that is known to be in the log, in order. This includes entries whose frames are lost or
+    /// unreadable.
     pub fn indexes(&self) -> Vec<Index> {
         self.entries.keys().copied().collect()
     }
 
-    /// Why the log would not open. A damaged snapshot is detected only when it is read.
+    /// Returns the damage for which the log would not open, if any. Damage to a snapshot is not included, and is
+    /// detected only when the snapshot is read.
     pub fn damage(&self) -> Option<&Damage> {
         self.damage.as_ref()
     }
 
-    /// Whether damage may have destroyed entries after the [`last`](Self::last) one, together with every trace of their indexes.
+    /// Returns whether damage may have destroyed entries after the [`last`](Self::last) known entry, together with
+    /// every trace of their indexes.
     pub fn may_have_lost_tail_entries(&self) -> bool {
         self.damage.is_some() && (self.has_lost_end || self.sealed_to.is_some())
     }
 
-    /// The error, if [`entry_from_frame`](Self::entry) has returned `None` for a cause other than damage, such as a lack of memory.
+    /// Takes the error for which [`entry`](Self::entry) has returned `None`, if the cause was not damage but, for
+    /// example, a lack of memory.
     pub fn take_non_corruption_error(&mut self) -> Option<OpenError> {
         self.failure.take()
     }
 
-    /// The highest term found in the log.
+    /// Returns the highest term found in the log.
     pub fn term(&self) -> Term {
         self.term
     }
 
-    /// The last entry up to index `limit` that is known to be in the log, even if its frame is lost or unreadable.
+    /// Returns the last entry up to index `limit` that is known to be in the log, even if its frame is lost or
+    /// unreadable. Returns [`Position::ZERO`] if there is none.
     pub fn last(&self, limit: Index) -> Position {
         let last = self.entries.range(..=limit).next_back();
         last.map_or(Position::ZERO, |(index, place)| Position { index: *index, term: place.term })
     }
 
-    /// The term and the piece of the entry at `index`, even if the entry itself cannot be read.
+    /// Returns the term and the run of the entry at `index`, even if the entry itself cannot be read.
     pub fn place(&self, index: Index) -> Option<(Term, ContiguousLogRun)> {
         self.entries.get(&index).map(|place| (place.term, place.piece))
     }
 
-    /// The entries whose payload begins with the `keep` byte, in order.
+    /// Returns the entries whose payload begins with the `keep` byte that [`salvage`] was given, in order.
     pub fn kept(&self) -> &[Entry] {
         &self.kept
     }
 
-    /// The snapshot files in the directory, intact or not, newest first.
+    /// Returns the paths of the snapshot files in the directory, intact or not, newest first.
     pub fn snapshots(&self) -> Result<Vec<PathBuf>, OpenError> {
         let names = self.fs.list(&self.dir).map_err(OpenError::io("list", &self.dir))?;
         let snapshots = names.into_iter().filter(|name| snapshot::parse_file_name(name).is_some());
         Ok(snapshots.rev().map(|name| self.dir.join(name)).collect())
     }
 
-    /// The entry that spans `index`, if it can be read.
+    /// Reads the entry that spans `index`. Returns `None` if the entry is unknown or cannot be read.
     pub fn entry(&mut self, index: Index) -> Option<Entry> {
         let at = self.entries.get(&index)?.at?;
+
         if self.loaded.as_ref().is_none_or(|(id, ..)| *id != at.segment_id()) {
             let loaded = load_segment(&self.fs, &self.dir, at.segment_id());
             let (header, bytes) = loaded.map_err(|error| *self.failure = Some(error)).ok()??;
             self.loaded = Some((at.segment_id(), ChecksumSeed::new(&header), bytes));
         }
+
         let (_, seed, bytes) = self.loaded.as_ref()?;
         match record::read_frame_at(seed, bytes, at.offset()) {
             FrameReadResult::Valid(frame)
@@ -197,7 +229,7 @@ impl<F: Fs> SalvagedLog<F> {
         }
     }
 
-    /// Processes every frame of a segment before `end`, and skips the damage between them.
+    /// Records every frame of the segment `id` that begins before `end`, and skips the damage between the frames.
     fn scan(
         &mut self,
         id: SegmentId,
@@ -214,6 +246,7 @@ impl<F: Fs> SalvagedLog<F> {
             {
                 return Err(OpenError::newer_frame_format_error(&self.dir.join(segment::file_name(id))));
             }
+
             let rest = bytes.get(offset as usize..).unwrap_or_default();
             offset += match record::read_frame_at(seed, bytes, offset) {
                 FrameReadResult::Valid(frame) => {
@@ -236,35 +269,44 @@ impl<F: Fs> SalvagedLog<F> {
         Ok(())
     }
 
-    /// Starts a new piece if there is a gap before the frame at `at`.
+    /// Advances the scan over the frame of `len` bytes at `at`, and starts a new run if there is a gap before that
+    /// frame.
     fn start_new_run(&mut self, at: Lsn, len: u64, record: Option<WalRecord<'_>>) {
         let follows = match record {
             Some(WalRecord::Open(open)) => open.previous == self.next,
             _ => at == self.next,
         };
+
         if !follows {
-            // No entry is as short as SYNCED.
+            // A gap that fits no more than a SYNCED frame cannot have held an entry.
             self.has_lost_end |= at.0.saturating_sub(self.next.0) > record::SYNCED_FRAME_LEN;
             self.pieces += 1;
             self.piece = ContiguousLogRun(self.pieces);
         }
+
         self.next = Lsn(at.0 + len);
     }
 
+    /// Applies the valid frame at `at` to the salvaged state.
     fn record_frame(&mut self, at: Lsn, frame: &WalFrame<'_>, keep: u8) {
         match frame.record() {
             Ok(WalRecord::Open(open)) => {
                 self.term = self.term.max(open.hard_state.term);
                 self.truncate(open.last.index);
-                // Two logs that share an entry agree on everything before it (Log Matching), and so do two pieces of one log.
+
+                // Two logs that share an entry agree on everything before it (Log Matching), and so do two runs of one
+                // log. If the segment follows a known entry, it therefore continues that entry's run.
                 if let Some(place) = self.entries.get(&open.last.index).filter(|it| it.term == open.last.term)
                 {
                     self.piece = place.piece;
                 }
+
                 if let Some(snapshot) = open.snapshot {
                     self.note_position(snapshot.position);
                 }
                 self.note_position(open.last);
+
+                // OPEN states the log's last entry, so no later entry can be lost in an earlier gap.
                 self.has_lost_end = false;
                 self.sealed_to = None;
             }
@@ -287,13 +329,16 @@ impl<F: Fs> SalvagedLog<F> {
         }
     }
 
-    /// Records an entry, which replaces all entries from its first index on: the TRUNCATE frame before it may be lost.
+    /// Records an entry whose frame is at `at`, or is unreadable if that is `None`. The entry replaces all entries from
+    /// its first index on, because the TRUNCATE frame before it may be lost.
     fn record_entry_replacing_suffix(&mut self, position: Position, extra_indexes: u8, at: Option<Lsn>) {
         let indexes = record::indexes_of_entry(position, extra_indexes);
         self.truncate(Index(*indexes.start()).prev());
         self.term = self.term.max(position.term);
+
         let place = WrittenEntry { term: position.term, piece: self.piece, at };
         self.entries.extend(indexes.map(|index| (Index(index), place)));
+
         self.has_lost_end = false;
         self.sealed_to = None;
     }
@@ -309,6 +354,7 @@ impl<F: Fs> SalvagedLog<F> {
         }
     }
 
+    /// Forgets the entries above `last`.
     fn truncate(&mut self, last: Index) {
         if self.entries.last_key_value().is_some_and(|(index, _)| *index > last) {
             self.entries.split_off(&last.next());
@@ -317,7 +363,7 @@ impl<F: Fs> SalvagedLog<F> {
     }
 }
 
-/// The scan's step: frames are aligned to it.
+/// The bytes by which the scan advances through a gap. Frames begin only at multiples of this.
 const FRAME_SCAN_STEP_BYTES: u64 = crate::types::FRAME_ALIGN;
 
 fn entry_from_frame(frame: &WalFrame<'_>) -> Entry {
@@ -326,7 +372,8 @@ fn entry_from_frame(frame: &WalFrame<'_>) -> Entry {
     Entry { position, payload: Bytes::copy_from_slice(frame.payload), payload_crc }
 }
 
-/// Loads a segment, with zeros for lost sectors. `None` if its header is lost, and with it the salt that its frames need.
+/// Loads a segment, with zeros in place of lost sectors. Returns `None` if the file or its header is lost. The frames
+/// cannot be verified without the salt in the header.
 fn load_segment<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -344,21 +391,25 @@ fn load_segment<F: Fs>(
             }
         },
     };
+
     let Some(block) = bytes.get_mut(..SEGMENT_HEADER_LEN as usize) else { return Ok(None) };
     // The rest of the header block is padding: ignore damage there.
     block[segment::HEADER_FIELDS_LEN..].fill(0);
     Ok(SegmentHeader::decode(block).ok().filter(|header| header.id == id).map(|header| (header, bytes)))
 }
 
-/// The whole file, with zeros for lost sectors; nothing if it is too long for a segment.
+/// Reads the whole file, with zeros in place of lost sectors. Returns no bytes if the file is too long to be a segment.
 fn read_lossy(file: &impl File) -> io::Result<Vec<u8>> {
     let is_lost = |buf: &mut [u8], at| match media::read_detecting_media_errors(file, buf, at) {
         Ok(()) => Ok(false),
         Err(ReadFailure::Media(_)) => Ok(true),
         Err(ReadFailure::Other(error)) => Err(error),
     };
+
     let length = Some(file.len()?).filter(|length| *length <= segment::SEGMENT_CAPACITY_MAX);
     let mut bytes = vec![0; length.unwrap_or(0) as usize];
+
+    // Read in large chunks, and fall back to single sectors only in a chunk that fails.
     for (part, at) in bytes.chunks_mut(SALVAGE_READ_CHUNK_BYTES).zip((0..).step_by(SALVAGE_READ_CHUNK_BYTES))
     {
         if is_lost(part, at)? {
@@ -374,7 +425,9 @@ fn read_lossy(file: &impl File) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// The size in bytes of one read from a segment.
 const SALVAGE_READ_CHUNK_BYTES: usize = 1 << 20;
+/// The size in bytes of a sector, the smallest unit that a disk can lose.
 const SALVAGE_SECTOR_BYTES: usize = 512;
 
 impl<F: Fs> fmt::Debug for SalvagedLog<F> {

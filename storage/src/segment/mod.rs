@@ -1,7 +1,14 @@
 //! Segment files: their names, their header block, and how they are created and recycled.
 //!
-//! A segment is renamed into place only after its header and zero fill are durable, so a named segment is never incomplete: a bad
-//! header, or a length other than the header's capacity, is damage.
+//! The write-ahead log is stored in a sequence of fixed-size files called *segments*. A segment begins as a *spare*,
+//! which is preallocated and empty. It then becomes the *active* segment, to which the writer appends frames
+//! ([`crate::record`]). When it is full it is [`sealed`], and only read from then on. Once a snapshot covers its
+//! entries, the file is deleted or *recycled* as a new spare.
+//!
+//! A segment gets its name only after its header and its zero fill are durable, so a named segment is never incomplete.
+//! A bad header, or a length other than the header's capacity, is therefore damage.
+//!
+//! The first block of the file is the header:
 //!
 //! | offset | bytes | field          | note                                                       |
 //! |--------|-------|----------------|------------------------------------------------------------|
@@ -29,46 +36,53 @@ use crate::record;
 use crate::types::{DiskId, frame_len};
 use crate::wal::WalMaintenanceProgress;
 
-/// The format this code writes and reads.
+/// The version of the segment format that this code writes and reads.
 pub(crate) const SEGMENT_FORMAT_VERSION: u32 = 1;
-/// Bytes before the first frame.
+/// The size in bytes of the header block, which is also the offset of the first frame.
 pub(crate) const SEGMENT_HEADER_LEN: u64 = 4096;
-/// Bytes of the header block that hold fields.
+/// The bytes at the start of the header block that hold fields. The rest of the block is zeros.
 pub(crate) const HEADER_FIELDS_LEN: usize = 64;
 const SEGMENT_MAGIC: [u8; 8] = *b"RAFTMAP\x01";
-/// Exclusive upper bound of segment ids, so that an id and an offset fit into 64 bits.
+/// The exclusive upper bound of segment ids, so that an id and an offset together fit into the 64 bits of an LSN.
 pub(crate) const SEGMENT_ID_LIMIT: SegmentId = SegmentId(1 << 32);
-/// The largest segment; offsets must fit 32 bits with room to spare.
+/// The size in bytes of the largest valid segment. It keeps offsets well within the 32 bits that an LSN has for them.
 pub(crate) const SEGMENT_CAPACITY_MAX: u64 = 1 << 30;
-/// The smallest valid segment: header, OPEN, and the space reserved for SYNCED and SEAL.
+/// The size in bytes of the smallest valid segment: the header, the OPEN frame that begins every segment, and the space
+/// reserved for the SYNCED and SEAL frames that end it.
 pub(crate) const SEGMENT_CAPACITY_MIN: u64 =
     SEGMENT_HEADER_LEN + record::SEGMENT_OPEN_FRAME_LEN + record::SEGMENT_END_RESERVE_BYTES;
-/// The last bytes of a recycled file, until the log overwrites them: what follows the frames may be of an earlier use.
+/// The last bytes of a recycled file, until the log overwrites them. They tell recovery that the bytes after the last
+/// frame may be left from the file's earlier use.
 pub(crate) const REUSED_SEGMENT_STALE_TAIL_MARK: [u8; 8] = *b"RECYCLED";
-/// Zeros are written in pieces of this many bytes. Linux caches each piece as one folio, and a small write to a large folio costs
-/// more CPU time at every sync.
+/// The size in bytes of each write that fills a segment with zeros. Linux caches each write as one folio, and a later
+/// small write to a large folio costs more CPU time at every sync.
 const ZERO_FILL_CHUNK_BYTES: usize = 64 << 10;
 
+/// The fields of a segment's header block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
+    /// The id of the data directory that the segment belongs to.
     pub(crate) disk: DiskId,
     pub(crate) id: SegmentId,
+    /// A random number that is mixed into the checksum of every frame header in this file.
     pub(crate) salt: u64,
+    /// The size of the whole file in bytes.
     pub(crate) capacity: u64,
 }
 
 /// Why a header block was rejected.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum SegmentHeaderError {
-    /// Written by another version of this format.
+    /// The header is intact, but has this other format version.
     Version(u32),
-    /// Intact, with values that only a later version writes.
+    /// The header is intact, but has values that only a later version writes.
     Later,
-    /// Corrupt.
+    /// The header is corrupt, for the given reason.
     Bad(&'static str),
 }
 
 impl SegmentHeader {
+    /// Encodes the fields, without the zeros that complete the header block.
     pub(crate) fn encode(&self) -> [u8; HEADER_FIELDS_LEN] {
         let mut block = [0; HEADER_FIELDS_LEN];
         block[0..8].copy_from_slice(&SEGMENT_MAGIC);
@@ -78,12 +92,13 @@ impl SegmentHeader {
         block[32..40].copy_from_slice(&self.id.0.to_le_bytes());
         block[40..48].copy_from_slice(&self.salt.to_le_bytes());
         block[48..56].copy_from_slice(&self.capacity.to_le_bytes());
+
         let crc = crc32fast::hash(&block[..60]);
         block[60..64].copy_from_slice(&crc.to_le_bytes());
         block
     }
 
-    /// Reads the header block: `SEGMENT_HEADER_LEN` bytes.
+    /// Decodes and verifies a header block of `SEGMENT_HEADER_LEN` bytes.
     pub(crate) fn decode(block: &[u8]) -> Result<Self, SegmentHeaderError> {
         let Some((fields, rest)) = block.split_first_chunk::<HEADER_FIELDS_LEN>() else {
             return Err(SegmentHeaderError::Bad("the file is shorter than a segment header"));
@@ -94,6 +109,7 @@ impl SegmentHeader {
         if fields[0..7] != SEGMENT_MAGIC[0..7] {
             return Err(SegmentHeaderError::Bad("this is not a segment: wrong magic"));
         }
+
         // Check the version before the other fields: a later version may have moved them.
         if u32_at(fields, 8) != SEGMENT_FORMAT_VERSION {
             return Err(SegmentHeaderError::Version(u32_at(fields, 8)));
@@ -104,15 +120,18 @@ impl SegmentHeader {
         {
             return Err(SegmentHeaderError::Later);
         }
+
         if *rest != [0; SEGMENT_HEADER_LEN as usize - HEADER_FIELDS_LEN] {
             return Err(SegmentHeaderError::Bad("the segment header is not followed by zeros"));
         }
+
         let mut disk = DiskId::default();
         disk.0.copy_from_slice(&fields[16..32]);
         let id = SegmentId(u64_at(fields, 32));
         let salt = u64_at(fields, 40);
         let capacity = u64_at(fields, 48);
         let header = Self { disk, id, salt, capacity };
+
         let sized = (SEGMENT_CAPACITY_MIN..=SEGMENT_CAPACITY_MAX).contains(&header.capacity)
             && header.capacity.is_multiple_of(8);
         match sized && (SegmentId::FIRST..SEGMENT_ID_LIMIT).contains(&header.id) {
@@ -121,36 +140,39 @@ impl SegmentHeader {
         }
     }
 
-    /// The offset by which frames must end. The space after it is reserved for SYNCED and SEAL.
+    /// Returns the offset by which ordinary frames must end. The space after it is reserved for SYNCED and SEAL.
     pub(crate) fn frames_end(&self) -> u64 {
         self.capacity - record::SEGMENT_END_RESERVE_BYTES
     }
 }
 
+/// Reads the little-endian `u32` at offset `at` of a header.
 fn u32_at(fields: &[u8; HEADER_FIELDS_LEN], at: usize) -> u32 {
     let mut bytes = [0; 4];
     bytes.copy_from_slice(&fields[at..at + 4]);
     u32::from_le_bytes(bytes)
 }
 
+/// Reads the little-endian `u64` at offset `at` of a header.
 fn u64_at(fields: &[u8; HEADER_FIELDS_LEN], at: usize) -> u64 {
     let mut bytes = [0; 8];
     bytes.copy_from_slice(&fields[at..at + 8]);
     u64::from_le_bytes(bytes)
 }
 
+/// Returns the file name of the segment `id`.
 pub(crate) fn file_name(id: SegmentId) -> String {
     format!("seg-{:016x}.wal", id.0)
 }
 
-/// The inverse of [`file_name`]; `None` for any name that it does not produce.
+/// Returns the id in a segment's file name, or `None` for any name that [`file_name`] does not produce.
 pub(crate) fn parse_file_name(name: &str) -> Option<SegmentId> {
     let digits = name.strip_prefix("seg-")?.strip_suffix(".wal")?;
     let id = SegmentId(u64::from_str_radix(digits, 16).ok()?);
     ((SegmentId::FIRST..SEGMENT_ID_LIMIT).contains(&id) && file_name(id) == name).then_some(id)
 }
 
-/// The smallest segment size that fits an entry of `payload_max` bytes besides the mandatory frames.
+/// Returns the smallest segment size that fits an entry of `payload_max` bytes besides the mandatory frames.
 pub(crate) fn segment_capacity_for(payload_max: u32) -> u64 {
     (SEGMENT_CAPACITY_MIN + frame_len(u64::from(payload_max))).next_multiple_of(SEGMENT_HEADER_LEN)
 }
@@ -158,30 +180,34 @@ pub(crate) fn segment_capacity_for(payload_max: u32) -> u64 {
 /// A failed file system call, with its operation and path.
 #[derive(Debug)]
 pub(crate) struct IoFailure {
+    /// The operation, as a verb that completes "cannot … this path".
     pub(crate) op: &'static str,
     pub(crate) path: PathBuf,
     pub(crate) source: io::Error,
-    /// Names in the directory may have changed, durably or not.
+    /// Whether the call may have changed names in the directory, durably or not.
     pub(crate) directory_unknown: bool,
 }
 
 impl IoFailure {
-    /// A failure that left the directory unchanged: of a read, or on a temporary file.
+    /// Returns an adapter for `map_err`, for a call whose failure leaves the directory unchanged: a read, or any call
+    /// on a temporary file.
     pub(crate) fn without_effect(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self { op, path: path.to_owned(), source, directory_unknown: false }
     }
 
-    /// A failure while directory entries were changing.
+    /// Returns an adapter for `map_err`, for a call whose failure leaves the directory in an unknown state.
     pub(crate) fn on_directory_change(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self { op, path: path.to_owned(), source, directory_unknown: true }
     }
 
-    /// A failed change of a single name. If the cause is lack of space, nothing has changed.
+    /// Returns an adapter for `map_err`, for a call that changes a single name. If that call fails for lack of space,
+    /// nothing has changed. After any other failure the directory's state is unknown.
     pub(crate) fn on_entry_change(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self { op, path: path.to_owned(), directory_unknown: !is_no_space(&source), source }
     }
 
-    /// Whether the call may be retried once there is space. A failed directory sync may never be, whatever its cause.
+    /// Returns whether the call failed for lack of space, and may be retried once there is space. A failed directory
+    /// sync may never be retried, whatever its cause.
     pub(crate) fn lacks_space(&self) -> bool {
         is_no_space(&self.source) && !self.directory_unknown
     }
@@ -193,7 +219,8 @@ impl From<IoFailure> for OpenError {
     }
 }
 
-/// Creates a segment durably: header, then `frames`, then zeros up to its capacity. Replaces any file of the same name.
+/// Durably creates a segment that holds `header`, the encoded `frames`, and zeros up to its capacity. Replaces any file
+/// of the same name.
 pub(crate) fn create_segment<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -203,17 +230,21 @@ pub(crate) fn create_segment<F: Fs>(
 ) -> Result<F::File, IoFailure> {
     let path = dir.join(file_name(header.id));
     let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", &path))?;
+
     let mut head = vec![0; SEGMENT_HEADER_LEN as usize];
     head[..HEADER_FIELDS_LEN].copy_from_slice(&header.encode());
     head.extend_from_slice(frames);
     write_all_at(&temp, &head, 0).map_err(IoFailure::without_effect("write", &path))?;
     fill_zeros(&temp, head.len() as u64..header.capacity, Some(progress))
         .map_err(IoFailure::without_effect("write", &path))?;
+
     rename_into_place(fs, dir, temp, &path)
 }
 
-/// Makes a segment durably of `temp`, a purged segment whose old name is durably gone. `header` differs from the file's old one
-/// in its id alone, which is what makes every old frame fail its checksum (FORMAT.md has the proof).
+/// Durably turns `temp`, a compacted segment whose old name is durably gone, into a new spare.
+///
+/// The old frames stay in the file. `header` must differ from the file's old header only in its id, which makes every
+/// old frame fail its checksum (FORMAT.md has the proof).
 pub(crate) fn recycle_segment<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -221,20 +252,23 @@ pub(crate) fn recycle_segment<F: Fs>(
     temp: F::Temp,
 ) -> Result<F::File, IoFailure> {
     let path = dir.join(file_name(header.id));
-    // The block after the header is cleared too: a spare has zeros where OPEN belongs.
+
+    // Clear the block after the header too, because a spare has zeros where its OPEN frame will go.
     let mut head = vec![0; 2 * SEGMENT_HEADER_LEN as usize];
     head[..HEADER_FIELDS_LEN].copy_from_slice(&header.encode());
     write_all_at(&temp, &head, 0).map_err(IoFailure::without_effect("write", &path))?;
+
     write_all_at(
         &temp,
         &REUSED_SEGMENT_STALE_TAIL_MARK,
         header.capacity - REUSED_SEGMENT_STALE_TAIL_MARK.len() as u64,
     )
     .map_err(IoFailure::without_effect("write", &path))?;
+
     rename_into_place(fs, dir, temp, &path)
 }
 
-/// Gives a segment its name once its content is durable.
+/// Makes the content of `temp` durable, renames the file to `path`, and makes that name durable.
 fn rename_into_place<F: Fs>(fs: &F, dir: &Path, temp: F::Temp, path: &Path) -> Result<F::File, IoFailure> {
     temp.sync_data().map_err(IoFailure::without_effect("sync", path))?;
     let file = fs.persist(temp, path).map_err(IoFailure::on_entry_change("name", path))?;
@@ -242,14 +276,18 @@ fn rename_into_place<F: Fs>(fs: &F, dir: &Path, temp: F::Temp, path: &Path) -> R
     Ok(file)
 }
 
-/// A random per-file salt for frame checksums, so that frames of another file never verify, even with the same segment id.
+/// Draws the salt for a new file's frame checksums. With it, frames of another file fail verification even if that file
+/// had the same segment id.
 pub(crate) fn random_checksum_salt<F: Fs>(fs: &F) -> io::Result<u64> {
     let [a, b, c, d, e, f, g, h, ..] = fs.entropy()?;
     Ok(u64::from_le_bytes([a, b, c, d, e, f, g, h]))
 }
 
-/// Writes real zeros over `range`: a hole, or blocks that are merely reserved, would cost a journal commit when the log syncs
-/// them later. With a `progress`, the zeros are synced in steps.
+/// Writes real zeros over `range`. A hole, or blocks that are merely reserved, would cost a journal commit when the log
+/// later writes and syncs them.
+///
+/// If `progress` is given, the zeros are synced in steps, so that one long sync does not delay the log's own syncs. The
+/// caller does the final sync.
 pub(crate) fn fill_zeros(
     file: &impl File,
     range: Range<u64>,
@@ -258,11 +296,13 @@ pub(crate) fn fill_zeros(
     let Range { start: mut from, end: to } = range;
     let zeros = vec![0; ZERO_FILL_CHUNK_BYTES.min(to.saturating_sub(from) as usize)];
     let mut unsynced = 0;
+
     while from < to {
         let step = zeros.len().min((to - from) as usize);
         write_all_at(file, &zeros[..step], from)?;
         from += step as u64;
         unsynced += step;
+
         if let Some(progress) = progress
             && from < to
             && unsynced >= progress.sync_interval_bytes()

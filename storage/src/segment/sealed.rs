@@ -1,4 +1,11 @@
-//! Reads entries back from sealed segments, through a read-only map.
+//! Reads entries back from sealed segments.
+//!
+//! A *segment* is one file of the write-ahead log, and it is *sealed* when the log moves on to the next file. A sealed
+//! segment never changes, so any thread can read it through a read-only map. This lets a node evict older entries from
+//! memory, and read them back when they are needed, for example by a follower that lags.
+//!
+//! [`find`] selects the segment that holds an index. The segment looks up the entry's offset in its
+//! [`EntryOffsetTable`], reads the frame (the entry's record on disk), and verifies its checksums.
 
 use std::fmt;
 use std::io;
@@ -15,18 +22,21 @@ use crate::media::ReadFailure;
 use crate::record::{self, ChecksumSeed, FrameReadResult, WalRecord, read_frame};
 use crate::types::{Entry, Index};
 
-/// Read-ahead for consecutive entries, since each read is a system call.
+/// The bytes that are read at once for consecutive entries, because each read is a system call.
 const READ_AHEAD_BYTES: usize = 64 * 1024;
 
-/// The offset of the entry at each index in one segment. Entries that a later frame of the same segment truncated are not included.
+/// Maps each log index in one segment to the file offset of its entry. An entry that spans several indexes has the same
+/// offset at each of them. Entries that a later frame of the same segment truncated are not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EntryOffsetTable {
+    /// The index that `offsets[0]` belongs to. It has no meaning while `offsets` is empty.
     first: Index,
+    /// The offsets of consecutive indexes.
     offsets: Vec<u32>,
 }
 
 impl EntryOffsetTable {
-    /// Records the next entry's offset.
+    /// Records that the next entry, which spans `indexes`, is stored at `offset`.
     pub(crate) fn push(&mut self, indexes: RangeInclusive<u64>, offset: u64) {
         if self.offsets.is_empty() {
             self.first = Index(*indexes.start());
@@ -43,41 +53,46 @@ impl EntryOffsetTable {
         self.offsets.clear();
     }
 
+    /// Returns the offset of the entry that spans `index`, or `None` if the segment does not hold it.
     pub(crate) fn offset(&self, index: Index) -> Option<u64> {
         let at = usize::try_from(index.0.checked_sub(self.first.0)?).ok()?;
         self.offsets.get(at).map(|&offset| u64::from(offset))
     }
 
-    /// Each entry's last index, and its offset.
+    /// Yields the last index and the offset of each entry.
     pub(crate) fn entries(&self) -> impl Iterator<Item = (Index, u64)> + '_ {
         let all = (0..).zip(&self.offsets).map(|(at, &offset)| (Index(self.first.0 + at), u64::from(offset)));
         all.filter(|(index, _)| !self.entry_spans_next_index(*index))
     }
 
-    /// Whether the entry at `index` also spans the next index.
+    /// Returns whether the entry at `index` also spans the next index.
     fn entry_spans_next_index(&self, index: Index) -> bool {
         let next = index.0.checked_add(1).and_then(|next| self.offset(Index(next)));
         next.is_some() && next == self.offset(index)
     }
 }
 
-/// One sealed segment, mapped. Cheap to share; stays readable after a purge has unlinked its file, which is not recycled
-/// while this exists.
+/// A file of the log that is no longer written, mapped for reading.
 ///
-/// Segments may overlap after a truncation: of several that hold an index, the newest is authoritative, see [`find`]. A segment
-/// whose last entry is not above the current snapshot is obsolete.
+/// The value is cheap to share. It stays readable after compaction has unlinked its file, and the file is not recycled
+/// while the value exists.
+///
+/// After a truncation, several segments may hold the same index. The newest of them is authoritative, see [`find`]. A
+/// segment whose last entry is not above the current snapshot is obsolete.
 pub struct SealedSegment {
     path: PathBuf,
     id: SegmentId,
+    /// The state with which the checksums of this segment's frame headers begin.
     seed: ChecksumSeed,
     table: EntryOffsetTable,
-    /// No slice of it may outlive `self`: entries are copied out.
+    /// The file's content. No slice of it may outlive `self`, so entries are copied out.
     file: Arc<dyn MappedFile>,
-    /// Declared after `file`, and so dropped after it.
+    /// A token that shows the writer whether the file is still mapped. It is declared after `file`, so that it is
+    /// dropped after `file`.
     mapping: Arc<()>,
 }
 
-// The file is only read, so a panic leaves no broken state; `dyn Mapped` does not declare that.
+// The file is only read, so a panic leaves no broken state. The compiler cannot infer that for a `dyn MappedFile`.
 impl std::panic::UnwindSafe for SealedSegment {}
 impl std::panic::RefUnwindSafe for SealedSegment {}
 
@@ -96,22 +111,23 @@ impl SealedSegment {
         &*self.file
     }
 
-    /// A reference that is dead once the file is no longer mapped.
+    /// Returns a weak reference that dies when the file is no longer mapped, and so may be recycled.
     pub(crate) fn weak_mapping_token(&self) -> Weak<()> {
         Arc::downgrade(&self.mapping)
     }
 
-    /// The segment's number; later ones are greater.
+    /// Returns the segment's number. Later segments have greater numbers.
     pub fn id(&self) -> u64 {
         self.id.0
     }
 
-    /// The file.
+    /// Returns the path of the segment's file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The first entry in it; above [`SealedSegment::last`] where it holds none.
+    /// Returns the first index in the segment. If the segment holds no entry, the result is above
+    /// [`SealedSegment::last`].
     pub fn first(&self) -> Index {
         match self.table.offsets.is_empty() {
             true => Index(1),
@@ -119,7 +135,7 @@ impl SealedSegment {
         }
     }
 
-    /// The last entry in it; 0 where it holds none.
+    /// Returns the last index in the segment, or 0 if it holds no entry.
     pub fn last(&self) -> Index {
         match self.table.offsets.len() as u64 {
             0 => Index(0),
@@ -127,12 +143,12 @@ impl SealedSegment {
         }
     }
 
-    /// Whether the segment holds entry `index`.
+    /// Returns whether the segment holds the entry at `index`.
     pub fn holds(&self, index: Index) -> bool {
         self.table.offset(index).is_some()
     }
 
-    /// The frame at `offset`, with the length that its header claims, or up to the end of the file.
+    /// Reads the unverified frame at `offset`: as many bytes as its header claims, or up to the end of the file.
     fn frame(&self, offset: usize) -> io::Result<Bytes> {
         let header = self.file.read(offset, record::FRAME_HEADER_BYTES)?;
         self.file.read(offset, record::frame_len_in_header(&header))
@@ -146,23 +162,28 @@ impl SealedSegment {
         self.verified_entry(index, |offset| self.frame(offset))
     }
 
-    /// As [`SealedSegment::entry`] for each entry in the range, with fewer reads.
+    /// Reads and verifies each entry in the range like [`SealedSegment::entry`], but with fewer reads from the disk.
     pub fn entries(
         &self,
         indexes: RangeInclusive<Index>,
     ) -> impl Iterator<Item = Result<Entry, ReadError>> + '_ {
         let mut start = 0;
         let mut ahead = Ok(Bytes::new());
+
+        // Yield an entry that spans several indexes only once.
         let last = indexes.end().0;
         let is_last_of_entry =
             move |index: &u64| *index == last || !self.table.entry_spans_next_index(Index(*index));
+
         (indexes.start().0..=last).filter(is_last_of_entry).map(move |index| {
             self.verified_entry(Index(index), |offset| {
-                // If read-ahead fails, read frame by frame: a bad sector must not fail earlier entries, or be retried for each.
+                // After a failed read-ahead, read frame by frame. A bad sector must not fail the entries before it, and
+                // must not be tried again for each of them.
                 let Ok(bytes) = &ahead else { return self.frame(offset) };
                 if let Some(frame) = offset.checked_sub(start).and_then(|at| buffered_frame(bytes, at)) {
                     return Ok(frame);
                 }
+
                 start = offset;
                 ahead = self.file.read(offset, READ_AHEAD_BYTES);
                 let frame = ahead.as_ref().ok().and_then(|bytes| buffered_frame(bytes, 0));
@@ -171,7 +192,7 @@ impl SealedSegment {
         })
     }
 
-    /// Verifies and decodes entry `index` from the bytes that `frame_at` returns for its offset.
+    /// Verifies and decodes the entry at `index`. `frame_at` is given the entry's offset, and reads its frame.
     fn verified_entry(
         &self,
         index: Index,
@@ -182,6 +203,7 @@ impl SealedSegment {
         let damaged = |entry, what: String| {
             Err(ReadError::Damaged(Damage { path: self.path.clone(), offset, entry, what }))
         };
+
         let bytes = match frame_at(offset as usize).map_err(ReadFailure::from) {
             Ok(bytes) => bytes,
             Err(ReadFailure::Media(error)) => {
@@ -191,11 +213,14 @@ impl SealedSegment {
                 return damaged(None, format!("{UNREADABLE_TEXT} of entry {index}: {error}"));
             }
         };
+
         let frame = match read_frame(&self.seed, &bytes, offset) {
             FrameReadResult::Valid(frame) => frame,
             FrameReadResult::Zero => return damaged(None, format!("zeros instead of entry {index}")),
             FrameReadResult::Bad { position, what, .. } => return damaged(position, what.to_owned()),
         };
+
+        // The frame is intact, but must also be the requested entry.
         match frame.record() {
             Ok(WalRecord::Entry { position, extra_indexes, payload, payload_crc })
                 if record::indexes_of_entry(position, extra_indexes).contains(&index.0) =>
@@ -209,7 +234,7 @@ impl SealedSegment {
     }
 }
 
-/// The frame at `at`, if `bytes` contains all of its claimed length.
+/// Returns the frame at offset `at` of `bytes`, if `bytes` contains all of its claimed length.
 fn buffered_frame(bytes: &Bytes, at: usize) -> Option<Bytes> {
     let rest = bytes.get(at..)?;
     let length = record::frame_len_in_header(rest.get(..record::FRAME_HEADER_BYTES)?);
@@ -227,7 +252,8 @@ impl fmt::Debug for SealedSegment {
     }
 }
 
-/// The segment with the current version of entry `index`: the newest that holds it. `sealed` must be ordered oldest first.
+/// Returns the segment with the current version of the entry at `index`, which is the newest segment that holds the
+/// index. `sealed` must be ordered oldest first.
 pub fn find(sealed: &[Arc<SealedSegment>], index: Index) -> Option<&Arc<SealedSegment>> {
     sealed.iter().rev().find(|segment| segment.holds(index))
 }

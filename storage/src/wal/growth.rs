@@ -1,8 +1,9 @@
-//! The size of the next segment, and when it is created.
+//! Decides how large the log's next segment file is, and when it is created.
 //!
-//! By default every segment has [`WalOptions::segment_bytes`], and the spares are created at once. A *growing* log begins with a
-//! small segment, doubles the size with each new one, and creates a spare only when the active segment is about to fill up. So a
-//! short run with few writes creates no file.
+//! By default every segment has [`WalOptions::segment_bytes`], and the *spares* (preallocated empty segments) are
+//! created at once. That is wasteful for a short run with few writes. A *growing* log therefore begins with a small
+//! segment, doubles the size with each new segment, and creates a spare only when the active segment is about to fill
+//! up. A short run then creates no file at all.
 
 use std::ops::RangeInclusive;
 
@@ -12,72 +13,87 @@ use crate::fs::Fs;
 use crate::options::WalOptions;
 use crate::segment::{SEGMENT_CAPACITY_MIN, SEGMENT_HEADER_LEN};
 
-/// A growing log wants a spare at the latest when its active segment has this little room.
+/// A growing log requests a spare at the latest when fewer than this many bytes are free in its active segment.
 const SPARE_TRIGGER_ROOM_BYTES: u64 = 2 * VOTE_RESERVE_BYTES;
 
-/// A hard state, a no-op and a configuration of one member, each with its witness, take less than this.
+/// An upper bound on the bytes that an election writes: a hard state, a no-op and a configuration of one member, each
+/// followed by the frame that records its sync.
 const ELECTION_RESERVE_BYTES: u64 = 1_024;
 
+/// The state of a growing log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SegmentSizeDoubling {
-    /// The size of the smallest segment.
+    /// The size of the smallest segment, in bytes.
     pub(super) least: u64,
-    /// The bytes that the log had written when it last shrank. What it has written since predicts what it will write.
+    /// The log's count of written bytes when growth was enabled, or when space was last reclaimed. The bytes written
+    /// since then predict how much more the log will write.
     pub(super) since: u64,
 }
 
 impl<F: Fs> Wal<F> {
-    /// Lets the segments double in size, from that with which the log was opened up to that of `options`, which replace the
-    /// log's. Queued frames that need a larger segment get one. Open the log with [`WalOptions::with_initial_segment_bytes`].
+    /// Lets each new segment double in size, from the size with which the log was opened up to the size in `options`.
+    /// Queued frames that need a larger segment get one sooner. `options` replaces the log's settings.
+    ///
+    /// Open the log with [`WalOptions::with_initial_segment_bytes`] before calling this.
     ///
     /// # Errors
-    /// [`OpenError::Options`], or the disk does not tell its free space.
+    /// [`OpenError::Options`] for invalid settings, or an I/O error if the free disk space cannot be measured.
     pub fn enable_segment_growth_up_to(&mut self, options: WalOptions) -> Result<(), OpenError> {
         options.validate()?;
+
         let least = self.options.segment_bytes.min(options.segment_bytes);
         self.growth = Some(SegmentSizeDoubling { least, since: self.counters.bytes });
         self.options = options;
+
         self.free =
             self.fs.available_space(&self.dir).map_err(OpenError::io("get the free space of", &self.dir))?;
         Ok(())
     }
 
-    /// Whether the frames of an election fit the files that the log has now.
+    /// Returns whether the frames of an election fit into the log's existing files.
     pub fn has_room_for_election(&self) -> bool {
         self.room() >= ELECTION_RESERVE_BYTES || !self.spares.is_empty()
     }
 
-    /// Whether the log is to have its spares now.
+    /// Returns whether the log needs its spares now. A log that does not grow always needs them.
     pub(super) fn wants_spare(&self) -> bool {
         let Some(SegmentSizeDoubling { since, .. }) = self.growth else { return true };
+
         let expected = 2 * (self.counters.bytes - since) + self.queue.bytes() + SPARE_TRIGGER_ROOM_BYTES;
-        // Only a new spare shows that a full disk has room again.
+
+        // Only the creation of a spare shows that a full disk has free space again.
         self.room() < expected || self.no_space != NoSpaceState::Fine || self.is_reclaim_rotation_requested()
     }
 
-    /// The sizes that the next spare may have: the end of the range, or less if the disk is short of space.
+    /// Returns the range of sizes for the next spare. The spare gets the largest size, unless the disk is short of
+    /// space.
     pub(super) fn next_capacity(&self) -> RangeInclusive<u64> {
         let most = self.options.segment_bytes;
         let Some(SegmentSizeDoubling { least, .. }) = self.growth else { return most..=most };
+
+        // The segment must fit the queued frames, if the active segment cannot take them all.
         let waiting = if self.queue.bytes() > self.room() { self.queue.bytes() } else { 0 };
         let needed = (SEGMENT_CAPACITY_MIN + waiting).next_multiple_of(SEGMENT_HEADER_LEN).clamp(least, most);
+
+        // Double the size of the newest segment, unless the caller wants to shrink the log.
         let last = self.spares.back().map_or(self.active.header.capacity, |spare| spare.header.capacity);
         let doubled = if self.is_reclaim_rotation_requested() {
             least
         } else {
             (2 * last).next_multiple_of(SEGMENT_HEADER_LEN)
         };
+
         needed..=doubled.clamp(needed, most)
     }
 
-    /// The size of the smallest segment that this log creates.
+    /// Returns the size in bytes of the smallest segment that this log creates.
     pub(super) fn capacity_min(&self) -> u64 {
         self.growth.map_or(self.options.segment_bytes, |growth| growth.least)
     }
 }
 
-/// The size of a new spare on a disk with `free` bytes. It takes more than a quarter of them only if it must: a snapshot needs
-/// space too.
+/// Picks one of `sizes` for a new spare on a disk with `free` bytes. The spare takes more than a quarter of the free
+/// space only if it must, because a snapshot needs space too.
 pub(super) fn capacity_within(sizes: &RangeInclusive<u64>, free: u64) -> u64 {
     (free / 4 / SEGMENT_HEADER_LEN * SEGMENT_HEADER_LEN).clamp(*sizes.start(), *sizes.end())
 }

@@ -1,6 +1,19 @@
-//! Segment maintenance, off the writer's thread: preallocating spare segments, and purging files that a snapshot made obsolete.
+//! The log's background work: creating and deleting segment files without blocking the writer.
 //!
-//! At most one maintenance job runs at a time, so spares appear in order and each directory sync completes before the next rename.
+//! There are two main jobs. One creates a *spare*, a preallocated empty segment in which the log continues when the
+//! active segment is full. The other is a *purge*, which removes the segments and snapshot files that the current
+//! snapshot has made obsolete. A purge may keep some segments for reuse as spares, see [`super::recycle`].
+//!
+//! Each job takes three steps:
+//!
+//! 1. [`Wal::next_maintenance_job`] plans the job, on the writer's thread.
+//! 2. [`WalMaintenanceJob::run`] does the I/O, on any thread.
+//! 3. [`Wal::finish_maintenance_job`] records the outcome, on the writer's thread.
+//!
+//! At most one job runs at a time, so spares appear in order and each directory sync completes before the next rename.
+//!
+//! A *stale* spare is one that an earlier run left behind, or that this run has given up. The log never writes to it:
+//! the file is either replaced by a new spare of the same name, or unlinked.
 
 use std::collections::VecDeque;
 use std::io;
@@ -18,8 +31,8 @@ use crate::segment::{self, IoFailure, SEGMENT_ID_LIMIT, SegmentHeader};
 use crate::snapshot;
 use crate::types::{DiskId, Position};
 
-/// One job of background segment maintenance: it preallocates a segment or deletes compacted files. Run it on any thread and pass
-/// the outcome to [`Wal::finish_maintenance_job`].
+/// One job of the log's background maintenance, which preallocates a segment or deletes compacted files. Run it on any
+/// thread, and pass the outcome to [`Wal::finish_maintenance_job`].
 #[doc(alias("SegmentMaintenance"))]
 #[must_use]
 pub struct WalMaintenanceJob<F: Fs> {
@@ -27,22 +40,25 @@ pub struct WalMaintenanceJob<F: Fs> {
     context: WalMaintenanceContext<F>,
 }
 
-/// The directory in which a maintenance job works, and what the maintenance job shares with the log.
+/// The directory in which a job works, and the state that the job shares with the log.
 struct WalMaintenanceContext<F: Fs> {
     fs: F,
     dir: PathBuf,
+    /// The id of the directory, by which a job verifies that the directory has not been replaced.
     disk: DiskId,
     held: crate::held::HeldFiles,
     latch: FailureLatch,
     progress: Arc<WalMaintenanceProgress>,
-    /// Held while the maintenance job runs, even when the log is dropped meanwhile.
+    /// Keeps the directory locked while the job runs, even if the log is dropped in the meantime.
     _lock: Arc<Mutex<F::Lock>>,
 }
 
+/// What a job has to do.
 enum WalMaintenanceWork<F: Fs> {
-    /// Create the segment `id`, replacing any file that an earlier run left under its name.
+    /// Create the spare `id` with one of `sizes`, replacing any stale spare of that name.
     Spare { id: SegmentId, sizes: RangeInclusive<u64>, source: SpareSegmentSource<F> },
-    /// Unlink or keep the segments before `start`, oldest first, and unlink the snapshot files below `base`.
+    /// Remove the segments before `start`, oldest first, and the snapshot files below `base`. The segments in `keep`
+    /// are kept for reuse, and the other files are unlinked.
     Purge { start: SegmentId, base: Position, keep: RecyclePlan },
     /// Unlink segments that were kept for reuse.
     Release(VecDeque<RecyclableSegment<F>>),
@@ -50,7 +66,7 @@ enum WalMaintenanceWork<F: Fs> {
     Discard(SegmentId),
 }
 
-/// What the outstanding maintenance job does.
+/// Whether a running job creates a file or deletes files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WalMaintenanceKind {
     Creating,
@@ -62,50 +78,61 @@ pub(super) enum WalMaintenanceKind {
 pub struct WalMaintenanceOutcome<F: Fs>(OutcomeKind<F>);
 
 enum OutcomeKind<F: Fs> {
+    /// A spare was created.
     Spare {
         spare: SpareSegment<F>,
-        /// Free bytes on the disk afterwards.
+        /// The free bytes on the disk after the spare was created.
         free: u64,
+        /// Whether the spare reuses the file of a purged segment.
         recycled: bool,
     },
-    /// No space for a spare, even after unlinking the stale spare `unlinked` of an earlier run.
+    /// The disk has no space for a spare.
     NoRoom {
+        /// The stale spare that was unlinked in the attempt, if any.
         unlinked: Option<SegmentId>,
     },
+    /// A purge has ended, possibly early.
     Purged {
         /// The oldest segment that may remain.
         start: SegmentId,
-        /// No snapshot file below this position remains; `None` if the purge was interrupted.
+        /// No snapshot file below this position remains. It is `None` if the purge was interrupted.
         base: Option<Position>,
+        /// The segments that were kept for reuse.
         kept: Vec<RecyclableSegment<F>>,
     },
+    /// The segments that had been kept for reuse were unlinked.
     Released,
+    /// This stale spare was unlinked.
     Discarded(SegmentId),
-    /// The file system needs free space even to unlink.
+    /// A file could not be deleted, because the file system needs free space even to unlink.
     NotPurged,
-    /// A transient shortage of another resource; nothing was done.
+    /// The job was postponed by a transient shortage of another resource, such as file descriptors.
     PutOff,
 }
 
 impl<F: Fs> WalMaintenanceOutcome<F> {
-    /// Whether the maintenance job failed for lack of disk space: call [`Wal::retry_maintenance`] after a while.
+    /// Returns whether the job failed for lack of disk space. If so, call [`Wal::retry_maintenance`] after a while.
     pub fn no_space(&self) -> bool {
         matches!(self.0, OutcomeKind::NoRoom { .. } | OutcomeKind::NotPurged)
     }
 
-    /// Whether the job was postponed by a transient shortage, such as of file descriptors: call [`Wal::retry_maintenance`] soon.
+    /// Returns whether the job was postponed by a transient shortage, such as of file descriptors. If so, call
+    /// [`Wal::retry_maintenance`] soon.
     pub fn is_put_off(&self) -> bool {
         matches!(self.0, OutcomeKind::PutOff)
     }
 }
 
 impl<F: Fs> Wal<F> {
-    /// The next maintenance job to run, if any; `None` while another maintenance job is outstanding.
+    /// Returns the next maintenance job to run. Returns `None` if there is nothing to do now, or if the previous job
+    /// has not been finished yet.
     pub fn next_maintenance_job(&mut self) -> Option<WalMaintenanceJob<F>> {
         if self.running_maintenance_job.is_some() || self.is_maintenance_deferred || self.latch.is_set() {
             return None;
         }
         self.release_unneeded_files();
+
+        // A purge comes first because it frees space, unless the writer is blocked until it gets a spare.
         let work = match self.progress.is_awaited() {
             true => self.plan_spare_segment_creation().or_else(|| self.plan_segment_purge()),
             false => self.plan_segment_purge().or_else(|| self.plan_spare_segment_creation()),
@@ -113,12 +140,14 @@ impl<F: Fs> Wal<F> {
         let work = work
             .or_else(|| self.plan_unlinking_surplus_segments())
             .or_else(|| self.plan_stale_spare_removal())?;
+
         self.running_maintenance_job = Some(match work {
             WalMaintenanceWork::Spare { .. } => WalMaintenanceKind::Creating,
             WalMaintenanceWork::Purge { .. }
             | WalMaintenanceWork::Release(_)
             | WalMaintenanceWork::Discard(_) => WalMaintenanceKind::Deleting,
         });
+
         let lock = Arc::clone(&self.lock);
         let context = WalMaintenanceContext {
             fs: self.fs.clone(),
@@ -132,19 +161,22 @@ impl<F: Fs> Wal<F> {
         Some(WalMaintenanceJob { work, context })
     }
 
-    /// Records a maintenance job's outcome.
+    /// Records the outcome of a maintenance job, which allows the next job to start.
     ///
     /// # Errors
-    /// [`StoreError::Failed`] after a failure.
+    /// [`StoreError::Failed`] if the log has failed.
     pub fn finish_maintenance_job(&mut self, done: WalMaintenanceOutcome<F>) -> Result<(), StoreError> {
         self.latch.check()?;
         self.running_maintenance_job = None;
+
         match done.0 {
             OutcomeKind::Spare { spare, free, recycled } => {
                 self.stale.retain(|&(id, _)| id != spare.header.id);
                 self.spares.push_back(spare);
                 (self.no_space, self.free) = (NoSpaceState::Fine, free.saturating_add(self.pool.bytes()));
                 self.counters.segments_recycled += u64::from(recycled);
+
+                // The disk is nearly full, so give back the space of the segments that are kept for reuse.
                 if free < self.recycle_reserve() {
                     self.release_kept_segments();
                 }
@@ -169,6 +201,7 @@ impl<F: Fs> Wal<F> {
         Ok(())
     }
 
+    /// Allows another attempt to create a spare, if the last attempt found the disk full.
     fn on_space_freed(&mut self) {
         if self.no_space == NoSpaceState::Wait {
             sometimes!("a purge freed space for a spare segment");
@@ -176,10 +209,12 @@ impl<F: Fs> Wal<F> {
         }
     }
 
+    /// Plans to unlink the segments that are kept for reuse, if they are no longer wanted.
     fn plan_unlinking_surplus_segments(&mut self) -> Option<WalMaintenanceWork<F>> {
         self.pool.take_surplus().map(WalMaintenanceWork::Release)
     }
 
+    /// Plans the next spare, if the log needs one and is not waiting for disk space.
     fn plan_spare_segment_creation(&mut self) -> Option<WalMaintenanceWork<F>> {
         let id = self.active.header.id.plus(1 + self.spares.len() as u64);
         let wanted = self.spares.len() < self.options.spares
@@ -191,23 +226,24 @@ impl<F: Fs> Wal<F> {
         })
     }
 
-    /// Every open would read a stale spare that no new one replaces.
+    /// Plans to unlink the newest stale spare, if no new spare is about to replace it. Otherwise every later open would
+    /// have to read the file.
     fn plan_stale_spare_removal(&self) -> Option<WalMaintenanceWork<F>> {
         if self.wants_spare() || self.purge_waits {
             return None;
         }
+
         let &(id, _) = self.stale.iter().max()?;
         Some(WalMaintenanceWork::Discard(id))
     }
 
-    /// A segment may be deleted once recovery would start after it: at the newest segment from which on the log has every entry
-    /// above the snapshot, and whose OPEN is durable. Relying on an unsynced OPEN could leave a log without a start after a power
-    /// cut.
+    /// Plans a purge, if the current snapshot has made any file obsolete.
     fn plan_segment_purge(&self) -> Option<WalMaintenanceWork<F>> {
         if self.purge_waits {
             return None;
         }
         let start = self.oldest_segment_to_keep(self.durable)?;
+
         self.release_segments_before(start);
         Some(WalMaintenanceWork::Purge {
             start,
@@ -216,13 +252,19 @@ impl<F: Fs> Wal<F> {
         })
     }
 
-    /// The oldest segment to keep once all before `durable` is durable, if any file is obsolete then.
+    /// Returns the oldest segment that recovery needs once everything before `durable` is synced. Returns `None` if a
+    /// purge would then have no file to remove.
+    ///
+    /// Recovery starts at the newest segment from which on the log has every entry above the snapshot. The OPEN frame
+    /// that begins this segment must be durable. Otherwise a power cut could lose that frame, and leave a log without a
+    /// start.
     pub(super) fn oldest_segment_to_keep(&self, durable: Lsn) -> Option<SegmentId> {
         let base = self.settled.snapshot_position();
         let starts = |segment: &&super::LiveSegment| {
             segment.before <= base.index && segment.open_record_lsn() < durable
         };
         let start = self.live.iter().rev().find(starts)?.id;
+
         let wanted = self.live.front().is_some_and(|oldest| oldest.id < start) || self.swept != base;
         wanted.then_some(start)
     }
@@ -239,6 +281,7 @@ impl<F: Fs> WalMaintenanceJob<F> {
 }
 
 impl<F: Fs> WalMaintenanceContext<F> {
+    /// Does the work. A transient shortage postpones the job, and any other error fails the log.
     fn run(&self, work: WalMaintenanceWork<F>) -> Result<WalMaintenanceOutcome<F>, StoreError> {
         self.latch.check()?;
         let done = self.held.check_same_directory(&self.fs, &self.dir, self.disk).and_then(|()| match work {
@@ -247,6 +290,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
             WalMaintenanceWork::Release(kept) => self.unlink_recyclable_segments(kept),
             WalMaintenanceWork::Discard(id) => self.unlink_stale_spare(id),
         });
+
         match done {
             Err(failed) if is_transient_shortage(&failed) => {
                 let IoFailure { op, path, source, .. } = failed;
@@ -258,8 +302,10 @@ impl<F: Fs> WalMaintenanceContext<F> {
         }
     }
 
-    /// Creates a spare. On a full disk it unlinks the stale spare of the same name and retries: at startup that may be the only
-    /// space.
+    /// Provides the spare `id`, by recycling a purged segment or by creating a new file.
+    ///
+    /// On a full disk this unlinks the stale spare of the same name and tries again, because at startup that file may
+    /// hold the only usable space.
     fn provide_spare_segment(
         &self,
         id: SegmentId,
@@ -270,13 +316,14 @@ impl<F: Fs> WalMaintenanceContext<F> {
             SpareSegmentSource::New => {}
             SpareSegmentSource::Replacing(kept) => drop(kept),
             SpareSegmentSource::Recycled(kept) => match self.recycle(id, kept) {
-                // The file is unlinked now, which may be the space for a new one.
+                // The failed attempt has unlinked the file, which may free the space for a new file.
                 Err(failed) if failed.lacks_space() => {}
-                // An operator has deleted what looked like a leftover.
+                // An operator has deleted the kept file, which looks like a leftover.
                 Err(failed) if failed.op == "name" && failed.source.kind() == io::ErrorKind::NotFound => {}
                 done => return done,
             },
         }
+
         let mut unlinked = None;
         loop {
             match self.make_spare(id, sizes) {
@@ -288,7 +335,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
         }
     }
 
-    /// Unlinks the file that an earlier run left under a segment's name. Returns whether there was one.
+    /// Durably unlinks the stale spare `id`, to free its space. Returns whether a file was unlinked.
     fn unlink_leftover(&self, id: SegmentId) -> Result<bool, IoFailure> {
         match self.unlink(&self.dir.join(segment::file_name(id))) {
             Ok(true) => sometimes!("a spare segment of an earlier run was unlinked"),
@@ -296,19 +343,23 @@ impl<F: Fs> WalMaintenanceContext<F> {
             Err(failed) if failed.lacks_space() => return Ok(false),
             Err(failed) => return Err(failed),
         }
+
         self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
         Ok(true)
     }
 
+    /// Durably unlinks the stale spare `id`, which no new spare will replace.
     fn unlink_stale_spare(&self, id: SegmentId) -> Result<OutcomeKind<F>, IoFailure> {
         match self.unlink(&self.dir.join(segment::file_name(id))) {
             Err(failed) if failed.lacks_space() => return Ok(OutcomeKind::NotPurged),
             gone => gone?,
         };
+
         self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
         Ok(OutcomeKind::Discarded(id))
     }
 
+    /// Creates the spare `id` as a new file, with one of `sizes` that depends on the free disk space.
     fn make_spare(&self, id: SegmentId, sizes: &RangeInclusive<u64>) -> Result<OutcomeKind<F>, IoFailure> {
         let failed = |op| IoFailure::without_effect(op, &self.dir);
         let free = self.free_bytes()?;
@@ -316,12 +367,14 @@ impl<F: Fs> WalMaintenanceContext<F> {
         let Some(free) = free.checked_sub(capacity) else {
             return Err(failed("make a segment in")(io::ErrorKind::StorageFull.into()));
         };
+
         let salt = segment::random_checksum_salt(&self.fs).map_err(failed("generate a salt for"))?;
         let header = SegmentHeader { disk: self.disk, id, salt, capacity };
         let file = segment::create_segment(&self.fs, &self.dir, &header, &[], &self.progress)?;
         Ok(OutcomeKind::Spare { spare: SpareSegment { header, file }, free, recycled: false })
     }
 
+    /// Turns a purged segment into the spare `id`.
     fn recycle(
         &self,
         id: SegmentId,
@@ -340,6 +393,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
             .map_err(IoFailure::without_effect("get the free space of", &self.dir))
     }
 
+    /// Durably unlinks segments that were kept for reuse. Each is a temporary file, so dropping it unlinks it.
     fn unlink_recyclable_segments(
         &self,
         kept: VecDeque<RecyclableSegment<F>>,
@@ -348,24 +402,30 @@ impl<F: Fs> WalMaintenanceContext<F> {
             drop(file);
             self.progress.record_step();
         }
+
         self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
         Ok(OutcomeKind::Released)
     }
 
-    /// Unlinks or keeps the files one by one. Stops early, after at least one, if the writer is waiting for a spare. Kept files
-    /// reach the pool only after the directory sync: a crash must not bring back the old name of a file with a new header.
+    /// Removes the segments before `start` and the snapshot files below `base`, one by one. The segments in `keep` are
+    /// renamed for reuse, and the other files are unlinked.
+    ///
+    /// If the writer is waiting for a spare, the purge stops early, but only after it has removed at least one file.
     fn purge(
         &self,
         start: SegmentId,
         base: Position,
         mut keep: RecyclePlan,
     ) -> Result<OutcomeKind<F>, IoFailure> {
+        // A nearly full disk keeps nothing.
         if !keep.segments.is_empty() && self.free_bytes()? < keep.free_min {
             keep.segments.clear();
         }
+
         let names = self.fs.list(&self.dir).map_err(IoFailure::without_effect("list", &self.dir))?;
         let passed = |name: &&String| segment::parse_file_name(name).is_some_and(|id| id < start);
         let old = |name: &&String| snapshot::parse_file_name(name).is_some_and(|at| at.index < base.index);
+
         let mut reached = start;
         let mut swept = Some(base);
         let mut kept = Vec::new();
@@ -377,6 +437,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
                 swept = None;
                 break;
             }
+
             let used = keep.segments.iter().find(|used| Some(used.header.id) == id);
             match self.keep_or_unlink(&self.dir.join(name), used) {
                 Err(failed) if failed.lacks_space() => return Ok(OutcomeKind::NotPurged),
@@ -384,11 +445,15 @@ impl<F: Fs> WalMaintenanceContext<F> {
             }
             self.progress.record_step();
         }
+
+        // Kept files may be reused only after this sync. Otherwise a crash could bring back the old name of a file that
+        // already has a new header.
         self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
         Ok(OutcomeKind::Purged { start: reached, base: swept, kept })
     }
 
-    /// Keeps the file if it is `used` and can be renamed.
+    /// Removes the file at `path` from the log. If the file is a candidate for reuse and can be renamed to a temporary
+    /// name, it is returned. Otherwise it is unlinked.
     fn keep_or_unlink(
         &self,
         path: &Path,
@@ -397,17 +462,18 @@ impl<F: Fs> WalMaintenanceContext<F> {
         if let Some(used) = used {
             match self.fs.retire(path) {
                 Ok(file) => return Ok(Some(RecyclableSegment { used: used.clone(), file })),
-                // These failures have renamed nothing.
+                // These failures have renamed nothing, so fall back to unlinking the file.
                 Err(error) if is_no_space(&error) || is_out_of_file_descriptors(&error) => {}
                 Err(error)
                     if matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::NotFound) => {}
                 Err(error) => return Err(IoFailure::on_directory_change("rename", path)(error)),
             }
         }
+
         self.unlink(path).map(|_| None)
     }
 
-    /// Returns whether the file existed.
+    /// Unlinks a file without syncing the directory, and returns whether the file existed.
     fn unlink(&self, path: &Path) -> Result<bool, IoFailure> {
         match self.fs.remove(path) {
             Ok(()) => Ok(true),
@@ -419,8 +485,10 @@ impl<F: Fs> WalMaintenanceContext<F> {
     }
 }
 
-/// Whether the call failed on a transient shortage and had no effect. Descriptors run out only when a file or directory is
-/// opened, before anything is changed. The effect of a sync or rename that failed on any other shortage is unknown.
+/// Returns whether a call failed because of a transient shortage and can safely be retried.
+///
+/// File descriptors run out only when a file or directory is opened, before the call has changed anything. After any
+/// other shortage, the effect of a sync or rename is unknown.
 pub(super) fn is_transient_shortage(failed: &IoFailure) -> bool {
     let passing = [io::ErrorKind::OutOfMemory, io::ErrorKind::Interrupted, io::ErrorKind::WouldBlock];
     is_out_of_file_descriptors(&failed.source)

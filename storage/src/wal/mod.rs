@@ -1,16 +1,30 @@
-//! The writer of the write-ahead log. It queues batches, group-commits as many as fit with one write and one fdatasync, and
-//! reports what is durable.
+//! The writer of the write-ahead log, which makes Raft's term, vote and entries durable.
 //!
-//! One thread owns the log. Preallocating segments (*spares*) and deleting compacted ones (a *purge*) are [`WalMaintenanceJob`]s that any
-//! thread may run, so a segment rotation costs the writer no more than any other batch. Invariants:
+//! The log is a sequence of checksummed *frames* ([`crate::record`]) in preallocated files called *segments*
+//! ([`crate::segment`]). A position in the log is an [`Lsn`]. Recovery creates the writer, a [`Wal`], and a single
+//! thread owns it. A batch takes these steps:
 //!
-//! 1. `durable` advances in one place, after a successful fdatasync, and only over the bytes that it covered.
-//! 2. Before a batch is reported durable, a *witness* is written (not synced) after it: a frame that records the sync, SYNCED or
+//! 1. [`Wal::push`] validates the batch and queues its frames.
+//! 2. [`Wal::sync`] appends as many queued frames as fit to the *active* segment, with one write and one fdatasync
+//!    (group commit).
+//! 3. `sync` then writes a *witness*, a frame that records how far the log is synced, and reports the batch as durable.
+//!    With the witness, recovery can tell damage to synced bytes from a write that a crash has torn.
+//! 4. When the active segment is full, the write ends with a SEAL frame. The log *rotates* to a *spare*, a preallocated
+//!    empty segment, which it begins with an OPEN frame.
+//! 5. Once a snapshot covers all entries of a sealed segment, a *purge* removes that segment.
+//!
+//! Creating spares and purging are [`WalMaintenanceJob`]s that any thread may run, so a rotation costs the writer no
+//! more than any other batch.
+//!
+//! The writer maintains these invariants:
+//!
+//! 1. `durable` advances in one place, after a successful fdatasync, and only over the bytes that the sync covered.
+//! 2. A witness is written, though not synced, before a batch is reported durable. The witness is a SYNCED frame, or
 //!    the next segment's OPEN. So a killed process leaves no acknowledged byte without a witness.
-//! 3. After every frame there is room for SYNCED and SEAL.
-//! 4. The first failed write or sync is fatal, except for an in-place write that finds no space, as it can on a copy-on-write
-//!    file system. Those bytes were neither synced nor acknowledged, and the retry writes the same bytes at the same offset. So
-//!    any part of them that a crash leaves is an ordinary torn tail.
+//! 3. The end of each segment is reserved, so that SYNCED and SEAL always fit.
+//! 4. The first failed write or sync is fatal. The exception is a write inside a segment that finds no space, as it can
+//!    on a copy-on-write file system. Its bytes were neither synced nor acknowledged, and the retry writes the same
+//!    bytes at the same offset. So whatever part of them a crash leaves is an ordinary torn write.
 
 mod growth;
 mod latch;
@@ -53,9 +67,11 @@ use recycle::SegmentRecyclePool;
 use upkeep::Upkeep;
 use write::PendingWalWrite;
 
-/// A disk with room for this many more segments is not nearly full: no node accepts more than that before it writes.
+/// A disk counts as nearly full if it lacks the space for this many more segments. No node accepts more entries than
+/// that before it writes them.
 const AMPLE_SPACE_SEGMENTS: u64 = 8;
-/// Bytes reserved for hard states and no-ops once the log accepts no other entries: enough for a few dozen elections.
+/// The bytes that stay reserved for hard states and no-ops once the log accepts no other entries. They suffice for a
+/// few dozen elections.
 const VOTE_RESERVE_BYTES: u64 = 4096;
 
 /// A write-ahead log, open for writing. Dropping it releases the directory at once and without flushing, as a kill would. For a
@@ -64,58 +80,74 @@ pub struct Wal<F: Fs> {
     fs: F,
     dir: PathBuf,
     options: WalOptions,
-    /// `None`: all new segments have one size.
+    /// The state of a log whose segments grow, or `None` if all new segments have the same size.
     growth: Option<SegmentSizeDoubling>,
+    /// The progress of the step that [`Wal::begin_space_reclaim`] has requested, if any.
     reclaiming: Option<SpaceReclaimState>,
-    /// The first payload byte of entries that require [`DataDirFormat::Configurations`].
+    /// The first payload byte of configuration entries, which require [`DataDirFormat::Configurations`].
     keep: Option<u8>,
-    /// The format that one of those entries announces.
+    /// Returns the directory format that the payload of a configuration entry requires.
     announced_by: fn(&[u8]) -> DataDirFormat,
-    /// The newest format that an entry has required in this segment. Each segment checks NODE again, in case an upgrade failed.
+    /// The newest directory format that an entry has required in the active segment. It is reset at each rotation, so
+    /// that a failed upgrade of the NODE file is tried again.
     format: DataDirFormat,
+    /// The id of the data directory.
     disk: DiskId,
+    /// The content of the directory's identity file, NODE, as recovery read it.
     node_at_open: NodeFile,
+    /// The files that are kept readable, so that they can be written again if another program deletes them.
     held: HeldFiles,
-    /// `None`: files that are deleted stay so.
+    /// The state for writing deleted files again, or `None` until [`Wal::hold_files`] enables that.
     upkeep: Option<Upkeep>,
+    /// Records the first I/O failure, after which the log accepts no more writes.
     latch: FailureLatch,
+
     active: ActiveSegment<F>,
-    /// The segments that recovery would replay, oldest first, the active one last.
+    /// The segments that recovery would replay, oldest first. The last is the active segment.
     live: VecDeque<LiveSegment>,
     /// Preallocated segments, with consecutive ids that follow the active segment's.
     spares: VecDeque<SpareSegment<F>>,
-    /// Spares that an earlier run left or this one gave up, with their sizes. Each is unlinked, or recreated before it is used.
+    /// The ids and sizes of the spares that an earlier run left behind, or that this run has given up. Each of these
+    /// files is unlinked, or created again before it is used.
     stale: Vec<(SegmentId, u64)>,
     /// Purged segments that are kept for reuse.
     pool: SegmentRecyclePool<F>,
+
     queue: WalWriteQueue,
-    /// The state after the last frame that left the queue.
+    /// The log's state after the last frame that has left the queue.
     written: LogState,
-    /// The state after the last frame that is durable and has its witness. Purges are based on it.
+    /// The log's state after the last frame that is durable and has its witness. Purges are based on this state.
     settled: LogState,
     /// A write that found no space and must be retried.
     unfinished: Option<PendingWalWrite>,
     /// Every frame before this LSN is durable.
     durable: Lsn,
-    /// The witness after `durable` is not synced yet.
+    /// Whether the witness after `durable` has yet to be synced.
     unsynced_witness: bool,
-    /// Reused for every write. Belongs to the unfinished one, if there is one.
+    /// The encoded frames of the current write. While a write is `unfinished`, the buffer holds the bytes to retry.
     buffer: Vec<u8>,
+    /// The kind of the maintenance job that has been handed out and not finished yet, if any.
     running_maintenance_job: Option<maintenance::WalMaintenanceKind>,
+    /// The state that is shared with a running maintenance job.
     progress: Arc<WalMaintenanceProgress>,
     /// The number of maintenance job steps that [`Wal::has_maintenance_progressed`] has reported.
     steps_reported: u64,
+    /// Whether the last attempt to create a spare found disk space.
     no_space: NoSpaceState,
-    /// Free bytes on the disk after the last spare was created, kept segments counted as free; 0 before the first.
+    /// The free bytes on the disk after the last spare was created, or 0 before the first spare. Segments that are kept
+    /// for reuse count as free.
     free: u64,
-    /// The last purge found no space to unlink; the next one waits for [`Wal::retry_maintenance`].
+    /// Whether the last purge lacked the space to unlink. The next purge then waits for [`Wal::retry_maintenance`].
     purge_waits: bool,
-    /// A maintenance job met a transient resource shortage; all maintenance jobs wait for [`Wal::retry_maintenance`].
+    /// Whether a maintenance job met a transient shortage of resources. All jobs then wait for
+    /// [`Wal::retry_maintenance`].
     is_maintenance_deferred: bool,
     /// Snapshot files below this position have been unlinked.
     swept: Position,
+
     counters: WalCounters,
-    /// Shared with maintenance jobs, so that the directory stays locked until a running maintenance job has finished.
+    /// The directory's lock. It is shared with maintenance jobs, so that the directory stays locked until a running job
+    /// has finished.
     lock: Arc<Mutex<F::Lock>>,
 }
 
@@ -124,34 +156,39 @@ pub(crate) struct ActiveSegment<F: Fs> {
     pub(crate) header: SegmentHeader,
     pub(crate) path: PathBuf,
     pub(crate) file: F::File,
+    /// The state with which the checksums of this segment's frame headers begin.
     pub(crate) seed: ChecksumSeed,
     /// The offset of the next frame.
     pub(crate) offset: u64,
+    /// The offsets of the entries in this segment, for reading them back once it is sealed.
     pub(crate) table: EntryOffsetTable,
-    /// Bytes of the largest frame written since the segment became active.
+    /// The size in bytes of the largest frame written since the segment became active.
     pub(crate) largest: u64,
-    /// The segment has a SNAPSHOT record, so rotating early lets the segments before it be purged.
+    /// Whether the segment has a SNAPSHOT frame. If so, an early rotation allows the compacted segments to be purged.
     pub(crate) holds_snapshot: bool,
-    /// The offset from which recovery has left the segment to be zeroed, before the log gets there.
+    /// The offset at which recovery stopped zeroing the segment. The writer must zero the rest before the log gets
+    /// there. It is `None` if nothing is left to zero.
     pub(crate) unrepaired_from: Option<u64>,
 }
 
-/// What purging needs to know of a segment.
+/// A segment that recovery would replay, with the facts that decide when it can be purged.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LiveSegment {
     pub(crate) id: SegmentId,
+    /// The size of the file in bytes.
     pub(crate) bytes: u64,
     /// The log's last index at the start of the segment.
     pub(crate) before: Index,
 }
 
 impl LiveSegment {
+    /// Returns the LSN of the segment's first frame, its OPEN.
     fn open_record_lsn(&self) -> Lsn {
         self.id.at(SEGMENT_HEADER_LEN)
     }
 }
 
-/// An empty segment, durable under its name.
+/// An empty, preallocated segment that is durable under its final name.
 pub(crate) struct SpareSegment<F: Fs> {
     header: SegmentHeader,
     file: F::File,
@@ -160,14 +197,16 @@ pub(crate) struct SpareSegment<F: Fs> {
 /// Whether the last attempt to create a spare found disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NoSpaceState {
+    /// The attempt succeeded, or there has been no attempt yet.
     Fine,
-    /// No space; the next attempt waits for [`Wal::retry_maintenance`] or a purge.
+    /// The disk was full. The next attempt waits for [`Wal::retry_maintenance`] or a purge.
     Wait,
-    /// No space; a retry is allowed now.
+    /// The disk was full, but another attempt is allowed now.
     Retry,
 }
 
-/// A shared handle on the directory's lock, see [`Wal::guard`].
+/// A shared handle that keeps a data directory locked, for code that writes other files than the log. See
+/// [`Wal::guard`].
 pub struct DirGuard<F: Fs> {
     fs: F,
     dir: PathBuf,
@@ -185,20 +224,23 @@ impl<F: Fs> DirGuard<F> {
         self.check_same_directory().map_err(|failed| failed.source)
     }
 
+    /// Does the check of [`Self::check`], and keeps the failed operation and its path in the error.
     pub(crate) fn check_same_directory(&self) -> Result<(), IoFailure> {
         self.held.check_same_directory(&self.fs, &self.dir, self.disk)
     }
 
-    /// Has the small file `name` written again with `content` if another program deletes it.
+    /// Remembers the `content` of the small file `name`, so that the file is written again if another program deletes
+    /// it.
     #[doc(hidden)]
     pub fn hold_small_file(&self, name: &str, content: Vec<u8>) {
         self.held.hold(name.into(), Arc::new(bytes::Bytes::from(content)));
     }
 
-    /// Runs `replace`, which gives the small file `name` this `content`, and then [holds](Self::hold_small_file) that.
+    /// Runs `replace`, which must give the small file `name` this `content`, and then [holds](Self::hold_small_file)
+    /// the new content. No deleted file is written again in between, so the old content cannot overwrite the new.
     ///
     /// # Errors
-    /// Those of `replace`.
+    /// The error that `replace` returns.
     #[doc(hidden)]
     pub fn replace_small_file(
         &self,
@@ -210,7 +252,8 @@ impl<F: Fs> DirGuard<F> {
         replace().inspect(|()| self.hold_small_file(name, content.into()))
     }
 
-    /// Upgrades the directory to at least `format` now, as [`Wal::set_format_upgrade_callback`] does before an entry.
+    /// Upgrades the directory to at least `format`, so that releases that do not know this format refuse to open it.
+    /// The log does the same by itself before an entry that needs it, see [`Wal::set_format_upgrade_callback`].
     ///
     /// # Errors
     /// The disk has failed, or the directory was replaced.
@@ -220,8 +263,10 @@ impl<F: Fs> DirGuard<F> {
             .map_err(|IoFailure { op, path, source, .. }| SnapshotError::Io { op, path, source })
     }
 
-    /// Gives the directory to another cluster, durably. The log must have neither an entry nor a snapshot. `false`: there is no
-    /// space or no file descriptor for that now, and nothing has changed.
+    /// Durably assigns the directory to another cluster. The log must have neither an entry nor a snapshot.
+    ///
+    /// Returns `false` if disk space or another resource, such as file descriptors, is short at the moment. Nothing has
+    /// changed in that case.
     ///
     /// # Errors
     /// The disk has failed, or the directory was replaced.
@@ -235,7 +280,8 @@ impl<F: Fs> DirGuard<F> {
         }
     }
 
-    /// As `check_same_directory`, and also upgrades NODE to format version 2. Call it before publishing a version 2 file.
+    /// Checks that the directory has not been replaced, and upgrades it to format version 2. Call this before
+    /// publishing a snapshot file of version 2.
     pub(crate) fn require_format_2(&self) -> Result<(), IoFailure> {
         self.held.raise_format(&self.fs, &self.dir, self.disk, DataDirFormat::Configurations)
     }
@@ -252,27 +298,32 @@ impl<F: Fs> Clone for DirGuard<F> {
 #[derive(Debug, Default)]
 #[must_use]
 pub struct WalSyncOutcome {
-    /// The highest batch number that is now fully durable, with all before it; `None` if it did not advance.
+    /// The number of the last batch that this call has made fully durable. All earlier batches are durable too. It is
+    /// `None` if no batch was completed.
     pub through: Option<u64>,
-    /// A segment that was just sealed: its entries can be read back from it.
+    /// The segment that this call has sealed, if any. Its entries can now be read back from the file.
     pub sealed: Option<Arc<SealedSegment>>,
-    /// The disk responded: it completed a write and a sync (possibly of part of a batch), or reported that it is full.
+    /// Whether the disk responded: it completed a write and a sync (possibly of part of a batch), or reported that it
+    /// is full.
     pub answered: bool,
-    /// The next queued frame does not fit and no spare is ready: run the next maintenance job, then call `sync` again. With
-    /// [`Wal::no_space`] this lasts until space is freed; call `sync` periodically to probe whether the disk still responds.
+    /// Whether the next queued frame does not fit and no spare segment is ready. If so, run the next maintenance job,
+    /// and then call `sync` again. While [`Wal::no_space`] is true, the wait lasts until space is freed. Call `sync`
+    /// periodically then, to probe whether the disk still responds.
     pub waiting_for_spare: bool,
 }
 
-/// The state that recovery passes to the writer.
+/// The state that recovery passes to the writer. The fields initialize those of [`Wal`] that have the same name.
 pub(crate) struct RecoveredWalState<F: Fs> {
     pub(crate) fs: F,
     pub(crate) dir: PathBuf,
     pub(crate) options: WalOptions,
     pub(crate) keep: Option<u8>,
+    /// The content of the directory's identity file.
     pub(crate) node: NodeFile,
     pub(crate) active: ActiveSegment<F>,
     pub(crate) live: VecDeque<LiveSegment>,
     pub(crate) stale: Vec<(SegmentId, u64)>,
+    /// The log's state after its last frame.
     pub(crate) state: LogState,
     pub(crate) durable: Lsn,
     pub(crate) swept: Position,
@@ -280,6 +331,7 @@ pub(crate) struct RecoveredWalState<F: Fs> {
 }
 
 impl<F: Fs> Wal<F> {
+    /// Creates the writer, which continues the log where recovery has left it.
     pub(crate) fn resume(from: RecoveredWalState<F>) -> Self {
         Self {
             fs: from.fs,
@@ -320,26 +372,32 @@ impl<F: Fs> Wal<F> {
         }
     }
 
-    /// Queues a batch. The caller must bound the queue's length. [`WalSyncOutcome::through`] reports `number` once the batch is durable.
+    /// Queues a batch for [`Wal::sync`], which reports `number` in [`WalSyncOutcome::through`] once the batch is
+    /// durable. The caller must bound the queue's length.
     ///
     /// # Errors
-    /// [`StoreError::TooLarge`] and [`StoreError::OutOfOrder`] refuse the batch and change nothing;
-    /// [`StoreError::Failed`] after a failure.
+    /// [`StoreError::TooLarge`] and [`StoreError::OutOfOrder`] refuse the batch and change nothing. [`StoreError::Io`]
+    /// if the directory's format cannot be upgraded for an entry, and [`StoreError::Failed`] if the log has failed
+    /// earlier.
     pub fn push(&mut self, number: u64, batch: Batch) -> Result<(), StoreError> {
         self.latch.check()?;
+
         let format =
             batch.entries.iter().map(|entry| self.format_of(entry)).fold(self.format, DataDirFormat::max);
         self.queue.push(number, batch, self.options.payload_max)?;
+
+        // Upgrade the directory before the entries are written, so that an older release refuses to open it.
         if format > self.format {
             self.format = format;
             self.held
                 .raise_format(&self.fs, &self.dir, self.disk, format)
                 .map_err(|IoFailure { op, path, source, .. }| self.latch.fail(op, &path, 0, source))?;
         }
+
         Ok(())
     }
 
-    /// The oldest format whose readers know this entry.
+    /// Returns the oldest directory format whose readers understand this entry.
     fn format_of(&self, Entry { payload, .. }: &Entry) -> DataDirFormat {
         if (self.queue.span_of)(payload) > 1 {
             DataDirFormat::Spans
@@ -350,19 +408,23 @@ impl<F: Fs> Wal<F> {
         }
     }
 
-    /// Accepts entries that span several indexes. `span_of` gives a payload's number of indexes, from 1 to
+    /// Allows entries that span several log indexes. `span_of` returns the number of indexes for a payload, from 1 to
     /// [`SPAN_MAX`](crate::types::SPAN_MAX). The first such entry upgrades the directory to format version 3.
     pub fn allow_spans(&mut self, span_of: fn(&[u8]) -> u64) {
         self.queue.span_of = span_of;
     }
 
-    /// Before a kept entry (see [`open_keeping`](crate::open_keeping)) is written, upgrades the directory to the format that
-    /// `announced_by` gives for it, so that no earlier reader runs on a log that is about to get entries of that format.
+    /// Sets the function that returns the directory format which a configuration entry announces. A configuration entry
+    /// is one that [`open_keeping`](crate::open_keeping) would return.
+    ///
+    /// The log upgrades the directory to that format before it writes the entry. So no older release runs on a log that
+    /// is about to get entries which that release cannot read.
     pub fn set_format_upgrade_callback(&mut self, announced_by: fn(&[u8]) -> DataDirFormat) {
         self.announced_by = announced_by;
     }
 
-    /// Raises the payload limit to `payload_max` bytes, at most 256 MiB; never lowers it. New segments fit such a payload.
+    /// Raises the payload limit to `payload_max` bytes, but not above 256 MiB. The limit is never lowered. New segments
+    /// are large enough for such a payload.
     pub fn raise_payload_limit(&mut self, payload_max: u32) {
         let WalOptions { payload_max: before, segment_bytes, .. } = &mut self.options;
         *before = payload_max.min(ENTRY_PAYLOAD_BYTES_MAX).max(*before);
@@ -375,13 +437,13 @@ impl<F: Fs> Wal<F> {
         self.raise_payload_limit(payload_max);
     }
 
-    /// Whether anything waits for [`Wal::sync`].
+    /// Returns whether any work is waiting for [`Wal::sync`].
     pub fn queued(&self) -> bool {
         !self.queue.is_empty() || self.unfinished.is_some() || self.is_reclaim_rotation_ready()
     }
 
-    /// Allows a job that found no space to be retried. Call it about twice a second after [`WalMaintenanceOutcome::no_space`]. A purge that
-    /// frees space triggers a retry at once.
+    /// Allows a maintenance job that found no space or was postponed to be tried again. Call this about twice a second
+    /// after [`WalMaintenanceOutcome::no_space`]. A purge that frees space triggers a retry by itself.
     pub fn retry_maintenance(&mut self) {
         self.purge_waits = false;
         self.is_maintenance_deferred = false;
@@ -391,20 +453,27 @@ impl<F: Fs> Wal<F> {
         }
     }
 
-    /// Whether the disk is full: no spare is left and none could be created, or a write found no space. Reject proposals then;
-    /// hard states still go into the rest of the active segment (see [`Wal::room`]).
+    /// Returns whether the disk is full: no spare segment is left and none could be created, a write found no space, or
+    /// a deleted file could not be written again.
+    ///
+    /// The caller should reject proposals then. Hard states still go into the rest of the active segment, see
+    /// [`Wal::room`].
     pub fn no_space(&self) -> bool {
         self.no_space != NoSpaceState::Fine && self.spares.is_empty()
             || self.unfinished.is_some()
             || self.lacks_file()
     }
 
-    /// On a nearly full disk, the frame bytes that are sure to fit into the allocated segments, not counting the queue. `None` if
-    /// the disk has room for plenty more segments. Accept no more than this: a vote cannot overtake entries that wait for space.
+    /// Returns how many bytes of frames are sure to fit into the segments that already exist, if the disk is nearly
+    /// full. Queued frames are not subtracted. Returns `None` if the disk has space for plenty more segments.
     ///
-    /// A [growing](Wal::enable_segment_growth_up_to) log always gives these bytes. It looks at the disk too seldom to promise more.
+    /// The caller must accept no more entries than this, because a vote cannot overtake entries that wait for space.
+    ///
+    /// A [growing](Wal::enable_segment_growth_up_to) log always returns `Some`. It measures the disk too seldom to
+    /// promise more.
     pub fn preallocated_bytes_if_nearly_full(&self) -> Option<u64> {
-        // Only the last segment counts. Any other may be sealed early, for a frame that does not fit or after a snapshot.
+        // Only the last segment counts. Any other segment may be sealed early, for a frame that does not fit or after a
+        // snapshot.
         let last = self.spares.back().map(|spare| spare.header.capacity - segment::SEGMENT_CAPACITY_MIN);
         let is_nearly_full = self.free / self.options.segment_bytes < AMPLE_SPACE_SEGMENTS;
         (is_nearly_full || self.growth.is_some())
@@ -417,19 +486,21 @@ impl<F: Fs> Wal<F> {
         self.preallocated_bytes_if_nearly_full()
     }
 
-    /// Whether an entry may wait for the next segment: that is ready, or the disk is not known to lack the space for it.
+    /// Returns whether an entry may wait for the next segment. That is so if a spare is ready, or if the disk is not
+    /// known to lack the space for one.
     pub fn expects_spare(&self) -> bool {
         let lacks_space = self.no_space() || (1..self.capacity_min()).contains(&self.free);
         !self.spares.is_empty() || !lacks_space
     }
 
-    /// Free bytes on the disk after the last segment was created; 0 before the first. Segments kept for reuse count as free.
+    /// Returns the free bytes on the disk after the last segment was created, or 0 before the first. Segments that are
+    /// kept for reuse count as free.
     pub fn free_bytes(&self) -> u64 {
         self.free
     }
 
-    /// Whether the running maintenance job has made progress since the last call. While the log waits for a spare to be created, this shows
-    /// that the disk still works.
+    /// Returns whether the running maintenance job has made progress since the last call. While the log waits for a
+    /// spare, progress shows that the disk still works.
     pub fn has_maintenance_progressed(&mut self) -> bool {
         let steps = self.progress.steps();
         std::mem::replace(&mut self.steps_reported, steps) != steps
@@ -459,12 +530,13 @@ impl<F: Fs> Wal<F> {
         self.has_maintenance_progressed()
     }
 
-    /// Bytes of frames that still fit into the active segment, the queue not subtracted.
+    /// Returns how many bytes of frames still fit into the active segment. Queued frames are not subtracted.
     pub fn room(&self) -> u64 {
         self.active.header.frames_end().saturating_sub(self.active.offset)
     }
 
-    /// The directory's disk usage in bytes: segments in use, spares, segments kept for reuse and the current snapshot.
+    /// Returns the bytes that the log occupies on disk: the segments in use, the spares, the segments kept for reuse,
+    /// and the current snapshot.
     pub fn disk_bytes(&self) -> u64 {
         let live: u64 = self.live.iter().map(|segment| segment.bytes).sum();
         let spares: u64 = self.spares.iter().map(|spare| spare.header.capacity).sum();
@@ -473,13 +545,13 @@ impl<F: Fs> Wal<F> {
         live + spares + stale + self.pool.bytes() + snapshot
     }
 
-    /// Bytes of the purged segments that are kept for reuse.
+    /// Returns the total size in bytes of the purged segments that are kept for reuse.
     pub fn kept_bytes(&self) -> u64 {
         self.pool.bytes()
     }
 
-    /// Bytes of frames that recovery would replay, which is what compaction would free. Hard states and truncations count too, so
-    /// a log that grows by them alone is seen to grow.
+    /// Returns the bytes of frames that recovery would replay, which is what compaction could free. Hard states and
+    /// truncations count too, so the result also shows a log that grows by those alone.
     pub fn log_bytes(&self) -> u64 {
         let sealed: u64 = self
             .live
@@ -491,35 +563,35 @@ impl<F: Fs> Wal<F> {
         sealed + (self.active.offset - SEGMENT_HEADER_LEN)
     }
 
-    /// A guard that keeps the directory locked while it exists, even after the log is dropped. For other writers to the
-    /// directory.
+    /// Returns a guard that keeps the directory locked while it exists, even after the log is dropped. Other code that
+    /// writes to the directory should hold a guard.
     pub fn guard(&self) -> DirGuard<F> {
         let fs = self.fs.clone();
         let dir = self.dir.clone();
         DirGuard { fs, dir, disk: self.disk, held: self.held.clone(), _lock: self.lock.clone() }
     }
 
-    /// This directory's id.
+    /// Returns the id of the data directory.
     pub fn disk_id(&self) -> DiskId {
         self.disk
     }
 
-    /// The directory.
+    /// Returns the path of the data directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Everything before this LSN is durable.
+    /// Returns the LSN before which everything is durable.
     pub fn durable(&self) -> Lsn {
         self.durable
     }
 
-    /// Counters since the log was opened.
+    /// Returns the main counters since the log was opened.
     pub fn stats(&self) -> Stats {
         self.counters.stats()
     }
 
-    /// All counters, to be read by name.
+    /// Returns all counters since the log was opened. [`WalCounters::named`] lists them.
     pub fn counters(&self) -> WalCounters {
         self.counters
     }

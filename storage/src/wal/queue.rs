@@ -1,4 +1,9 @@
-//! The write queue: batches are validated on arrival and split into single frames.
+//! The queue of frames that wait to be written to the log.
+//!
+//! A *frame* is one record of the log on disk. `Wal::push` splits each batch into one [`QueuedWalOp`] per frame, so
+//! that `Wal::sync` can end a write after any frame. The queue validates a batch on arrival with the rules of
+//! [`LogState`], which recovery applies too. The writer therefore never produces a sequence of frames that those rules
+//! would reject.
 
 use std::collections::VecDeque;
 
@@ -7,18 +12,20 @@ use crate::record::{HARD_STATE_FRAME_LEN, SNAPSHOT_MARK_FRAME_LEN, TRUNCATE_FRAM
 use crate::state::LogState;
 use crate::types::{Batch, Entry, HardState, Position, SnapshotMark};
 
-/// One frame to be written. `Nothing` is an empty batch, which has no frame but still causes a sync.
+/// One frame that waits to be written.
 #[derive(Debug)]
 pub(super) enum QueuedWalOp {
     HardState(HardState),
     Truncate(Position),
-    /// With the number of earlier indexes that it spans.
+    /// An entry, and the number of indexes that it spans before the index of its position.
     Entry(Entry, u8),
     Snapshot(SnapshotMark),
+    /// An empty batch, which has no frame but still causes a sync.
     Nothing,
 }
 
 impl QueuedWalOp {
+    /// Returns the record to encode, or `None` for an empty batch.
     pub(super) fn record(&self) -> Option<WalRecord<'_>> {
         match self {
             QueuedWalOp::HardState(hard_state) => Some(WalRecord::HardState(*hard_state)),
@@ -31,6 +38,7 @@ impl QueuedWalOp {
         }
     }
 
+    /// Returns the size in bytes of the encoded frame.
     pub(super) fn frame_len(&self) -> u64 {
         match self {
             QueuedWalOp::HardState(_) => HARD_STATE_FRAME_LEN,
@@ -41,6 +49,7 @@ impl QueuedWalOp {
         }
     }
 
+    /// Applies the operation to `state`. An error describes why the operation may not follow that state.
     pub(super) fn apply(&self, state: &mut LogState) -> Result<(), String> {
         match self {
             QueuedWalOp::HardState(hard_state) => state.set_hard_state(*hard_state),
@@ -52,24 +61,25 @@ impl QueuedWalOp {
     }
 }
 
-/// Frames in write order.
+/// The frames that wait to be written, in write order.
 pub(super) struct WalWriteQueue {
-    /// The last frame of each batch carries the batch number.
+    /// The queued operations. The last operation of each batch carries the batch's number.
     ops: VecDeque<(QueuedWalOp, Option<u64>)>,
-    /// The length of all queued frames.
+    /// The total size of the queued frames, in bytes.
     bytes: u64,
     /// The log's state after the last queued frame.
     planned: LogState,
-    /// The number of indexes that an entry with this payload spans.
+    /// Returns the number of log indexes that an entry with the given payload spans.
     pub(super) span_of: fn(&[u8]) -> u64,
 }
 
 impl WalWriteQueue {
+    /// Creates an empty queue for a log that is in `state`.
     pub(super) fn new(state: LogState) -> Self {
         Self { ops: VecDeque::new(), bytes: 0, planned: state, span_of: |_| 1 }
     }
 
-    /// Queues the whole batch, or nothing on error.
+    /// Validates a batch and queues all of it. After an error, nothing is queued.
     pub(super) fn push(&mut self, number: u64, batch: Batch, payload_max: u32) -> Result<(), StoreError> {
         let too_large =
             batch.entries.iter().find(|entry| entry.payload.len() as u64 > u64::from(payload_max));
@@ -78,6 +88,8 @@ impl WalWriteQueue {
             let max = u64::from(payload_max);
             return Err(StoreError::TooLarge { index: position.index, len, max });
         }
+
+        // Validate the operations one by one, and roll back the whole batch if any of them does not follow.
         let before = self.ops.len();
         let planned = self.planned;
         let mut ops = batch_to_ops(batch, self.span_of).peekable();
@@ -87,10 +99,14 @@ impl WalWriteQueue {
                 self.planned = planned;
                 return Err(StoreError::OutOfOrder { number, what });
             }
+
             let ends = ops.peek().is_none().then_some(number);
             self.ops.push_back((op, ends));
         }
+
         self.bytes += self.ops.range(before..).map(|(op, _)| op.frame_len()).sum::<u64>();
+
+        // An empty batch needs a placeholder to carry its number.
         if self.ops.len() == before {
             self.ops.push_back((QueuedWalOp::Nothing, Some(number)));
         }
@@ -101,6 +117,7 @@ impl WalWriteQueue {
         self.ops.is_empty()
     }
 
+    /// Returns the total size of the queued frames, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -109,17 +126,19 @@ impl WalWriteQueue {
         self.ops.front().map(|(op, _)| op)
     }
 
+    /// Removes the first operation. Returns it with the number of its batch, if it is the last of that batch.
     pub(super) fn pop_with_batch_number(&mut self) -> Option<(QueuedWalOp, Option<u64>)> {
         self.ops.pop_front().inspect(|(op, _)| self.bytes -= op.frame_len())
     }
 }
 
-/// A batch's frames. In this order every prefix is a valid Raft state.
+/// Splits a batch into its operations, in an order in which every prefix is a valid Raft state.
 fn batch_to_ops(batch: Batch, span_of: fn(&[u8]) -> u64) -> impl Iterator<Item = QueuedWalOp> {
     let Batch { hard_state, truncate, entries, snapshot } = batch;
     let head = hard_state.map(QueuedWalOp::HardState).into_iter().chain(truncate.map(QueuedWalOp::Truncate));
     let entries = entries.into_iter().map(move |entry| {
-        // With a span out of range the entry does not follow the one before it, and is refused for that.
+        // If the number of indexes is out of range, assume a single index. The entry then fails to follow its
+        // predecessor, and is refused for that.
         let extra_indexes = u8::try_from(span_of(&entry.payload).wrapping_sub(1)).unwrap_or(0);
         QueuedWalOp::Entry(entry, extra_indexes)
     });

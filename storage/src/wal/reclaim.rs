@@ -1,14 +1,25 @@
-//! Giving disk space back on request. A purge deletes only whole segments, and never the active one. So the owner first has the
-//! log rotate, then records a snapshot of all entries before the new segment, and then waits for the purge.
+//! Shrinks the log's files on request, to give disk space back to the system.
+//!
+//! The log is stored in files called *segments*. A *purge* deletes only whole segments that a snapshot covers, and
+//! never the active segment, which may be large. To shrink the log as far as possible, its owner therefore takes three
+//! steps:
+//!
+//! 1. It requests [`SpaceReclaimStep::Rotate`], so that the log continues in a new, small segment.
+//! 2. It records a snapshot of all entries before that segment.
+//! 3. It requests [`SpaceReclaimStep::Purge`], and waits until the older files are gone.
+//!
+//! This module only tracks the request. The log's ordinary syncs and maintenance jobs do the work. A rotation needs a
+//! *spare*, a preallocated empty segment, which a maintenance job creates.
 
 use super::{NoSpaceState, Wal};
 use crate::fs::Fs;
 
-/// A step of giving disk space back: see [`Wal::begin_space_reclaim`].
+/// A step of giving disk space back, see [`Wal::begin_space_reclaim`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SpaceReclaimStep {
-    /// Continues the log in a new segment of the smallest size, unless the active one is that small and has no entry.
+    /// Continues the log in a new segment of the smallest size, unless the active segment is that small and has no
+    /// entry.
     Rotate,
     /// Deletes the segments and snapshots that the current snapshot has made obsolete, the segments that are kept for reuse, and
     /// the spares that a growing log does not need yet.
@@ -19,33 +30,38 @@ pub enum SpaceReclaimStep {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SpaceReclaimOutcome {
-    /// It is done.
+    /// The step is complete.
     Done,
-    /// The disk lacks the space for it.
+    /// The disk lacks the space for the step.
     NoSpace,
-    /// Another resource is short, such as file descriptors.
+    /// The step was abandoned because another resource is short, such as file descriptors.
     PutOff,
 }
 
-/// How far the requested step has come.
+/// The progress of a requested step. A rotation passes through `Clearing`, `Sealing` and `Rotated`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SpaceReclaimState {
-    /// Spares above the smallest size are to be given up, as soon as no maintenance job or write uses them.
+    /// Spares above the smallest size will be given up as soon as no maintenance job or write uses them.
     Clearing,
     /// The next write seals the active segment, once there is a spare.
     Sealing,
+    /// The rotation is complete, but has not been reported yet.
     Rotated,
+    /// Maintenance jobs are deleting the files that the log does not need.
     Purging,
 }
 
 impl<F: Fs> Wal<F> {
-    /// Begins a step, in place of any earlier one. Syncs and maintenance jobs carry it out, and
-    /// [`Wal::take_space_reclaim_outcome`] reports its end.
+    /// Begins a step of giving disk space back, and abandons any earlier step. Later syncs and maintenance jobs carry
+    /// the step out, and [`Wal::take_space_reclaim_outcome`] reports its end.
     pub fn begin_space_reclaim(&mut self, step: SpaceReclaimStep) {
         self.retry_maintenance();
+
+        // A growing log predicts its need for a spare from its recent writes. Start that count again.
         if let Some(growth) = &mut self.growth {
             growth.since = self.counters.bytes;
         }
+
         let is_fresh = self.active.header.capacity <= self.capacity_min()
             && self.live.back().is_some_and(|active| active.before == self.written.last.index);
         self.reclaiming = Some(match step {
@@ -55,7 +71,8 @@ impl<F: Fs> Wal<F> {
         });
     }
 
-    /// `Some`, once, when the step has ended. It does not wait for a shortage to pass.
+    /// Returns the outcome of the requested step, once, when the step has ended. Otherwise returns `None`. A shortage
+    /// of space or of another resource ends the step at once.
     pub fn take_space_reclaim_outcome(&mut self) -> Option<SpaceReclaimOutcome> {
         let outcome = match self.reclaiming? {
             SpaceReclaimState::Rotated => SpaceReclaimOutcome::Done,
@@ -70,11 +87,12 @@ impl<F: Fs> Wal<F> {
                 return None;
             }
         };
+
         self.reclaiming = None;
         Some(outcome)
     }
 
-    /// Whether there are files to delete, now or once the active segment's OPEN is durable.
+    /// Returns whether a purge has files to delete, now or once everything written so far is synced.
     fn has_files_to_delete(&self) -> bool {
         let has_spares =
             self.running_maintenance_job.is_some() || !self.spares.is_empty() || !self.stale.is_empty();
@@ -84,22 +102,25 @@ impl<F: Fs> Wal<F> {
             || has_spares && !self.wants_spare()
     }
 
-    /// Whether the next spare is for a requested rotation.
+    /// Returns whether a requested rotation is waiting to seal the active segment. The next spare is then for that
+    /// rotation.
     pub(super) fn is_reclaim_rotation_requested(&self) -> bool {
         self.reclaiming == Some(SpaceReclaimState::Sealing)
     }
 
-    /// Whether a requested rotation waits only for a write.
+    /// Returns whether a requested rotation has its spare, and waits only for a write.
     pub(super) fn is_reclaim_rotation_ready(&self) -> bool {
         self.is_reclaim_rotation_requested() && !self.spares.is_empty()
     }
 
-    /// Gives up the files that the step has no use for. Call it while no maintenance job runs.
+    /// Gives up the files that the requested step does not need, so that maintenance jobs unlink or replace them. Call
+    /// this only while no maintenance job runs.
     pub(super) fn release_unneeded_files(&mut self) {
-        // An unfinished write may have sealed the active segment, and so named the next one.
+        // An unfinished write may end with a SEAL frame that names the first spare, so that spare must stay.
         if self.unfinished.is_some() {
             return;
         }
+
         let gives_up_spares = match self.reclaiming {
             Some(SpaceReclaimState::Clearing) => {
                 self.reclaiming = Some(SpaceReclaimState::Sealing);
@@ -112,6 +133,7 @@ impl<F: Fs> Wal<F> {
             }
             Some(SpaceReclaimState::Sealing | SpaceReclaimState::Rotated) | None => false,
         };
+
         if gives_up_spares {
             self.stale.extend(self.spares.drain(..).map(|spare| (spare.header.id, spare.header.capacity)));
         }

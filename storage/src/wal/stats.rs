@@ -1,16 +1,20 @@
-//! The log's counters.
+//! The counters that a log keeps for metrics and tests.
+//!
+//! [`WalCounters`] holds all counters, and lists them by name. [`Stats`] exposes a fixed subset as public fields. One
+//! macro generates both types from the list at the end of this file.
 
-/// Defines one counter per line. Users may destructure [`Stats`], so `fields` is frozen: add new counters to `named`.
+/// Defines [`Stats`] and [`WalCounters`]. The counters under `fields` appear in both types, and those under `named`
+/// only in `WalCounters`. Users may destructure `Stats`, so `fields` must not change: add new counters to `named`.
 macro_rules! counters {
     (
         fields { $($(#[$doc:meta])* $name:ident,)* }
         named { $($(#[$named_doc:meta])* $named:ident,)* }
     ) => {
-        /// Counters since the log was opened.
+        /// The main counters of a log since it was opened.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Stats { $($(#[$doc])* pub $name: u64,)* }
 
-        /// All counters since the log was opened.
+        /// All counters of a log since it was opened.
         #[derive(Clone, Copy, Debug, Default)]
         pub struct WalCounters {
             $(pub(super) $name: u64,)*
@@ -22,7 +26,7 @@ macro_rules! counters {
                 Stats { $($name: self.$name,)* }
             }
 
-            /// Every counter with its name, which begins with `log_`.
+            /// Returns the name and the value of every counter. Each name begins with `log_`.
             pub fn named(&self) -> Vec<(&'static str, u64)> {
                 vec![
                     $((concat!("log_", stringify!($name)), self.$name),)*
@@ -35,21 +39,21 @@ macro_rules! counters {
 
 counters! {
     fields {
-        /// Writes of one or more batches, or of a part of one.
+        /// The number of synced writes. Each carries one or more batches, or a part of a batch.
         batches,
-        /// fdatasyncs for them: always equal to `batches`.
+        /// The number of fdatasyncs for those writes, which always equals `batches`.
         syncs,
-        /// fdatasyncs that made the last witness of an idle log durable.
+        /// The number of fdatasyncs in an idle log, each for the frame that records the previous sync (its *witness*).
         idle_syncs,
-        /// Segments sealed.
+        /// The number of segments that were sealed.
         rotations,
-        /// Bytes written, witnesses included, spares not.
+        /// The bytes of frames written, including witnesses. The zeros that fill new segments do not count.
         bytes,
     }
     named {
-        /// In-place writes that found no disk space.
+        /// The number of writes inside a segment that found no disk space.
         writes_without_room,
-        /// Spares made of a purged segment, without writing zeros.
+        /// The number of purged segments that were reused as spares.
         segments_recycled,
     }
 }

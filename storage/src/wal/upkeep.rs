@@ -1,5 +1,12 @@
-//! Keeps the directory of an open log whole: files that another program has deleted or replaced are written again, and an orderly stop
-//! leaves its [mark](crate::stop_mark).
+//! Keeps the directory of an open log complete, and closes the log in order.
+//!
+//! Another program, such as a cleaner of temporary files, may delete or replace a file under a running node. The node
+//! would not notice until its next start, when the data is gone. So the log *holds* each file that it needs: it keeps
+//! the file open or mapped ([`crate::held`]). The caller regularly calls [`Wal::rewrite_missing_files`], which writes
+//! any lost file again from the held content.
+//!
+//! [`Wal::close`] does that check a last time, and leaves a [stop mark](crate::stop_mark) that records where the log
+//! ends.
 
 use std::io;
 use std::sync::Arc;
@@ -19,11 +26,14 @@ use crate::{snapshot, stop_mark};
 
 /// The state of a log that [holds its files](Wal::hold_files).
 pub(super) struct Upkeep {
+    /// The snapshot whose file is held.
     snapshot: Option<SnapshotId>,
-    /// A file is missing, and could not be written again yet.
+    /// Whether a file is missing and could not be written again yet.
     lacks_file: bool,
 }
 
+/// Presents a sealed segment as a file that can be held. Holding the whole segment also keeps its file from being
+/// recycled.
 struct HeldSegment(Arc<SealedSegment>);
 
 impl MappedFile for HeldSegment {
@@ -41,8 +51,9 @@ impl MappedFile for HeldSegment {
 }
 
 impl<F: Fs> Wal<F> {
-    /// Keeps every file that the log needs readable, for [`rewrite_missing_files`](Self::rewrite_missing_files). That takes one
-    /// more descriptor. `sealed` are the segments that the open has returned.
+    /// Keeps every file that the log needs readable from now on, for
+    /// [`rewrite_missing_files`](Self::rewrite_missing_files). That takes one more file descriptor, for the snapshot.
+    /// `sealed` are the segments that opening the log has returned.
     #[doc(hidden)]
     pub fn hold_files(&mut self, sealed: &[Arc<SealedSegment>]) {
         self.upkeep = Some(Upkeep { snapshot: None, lacks_file: false });
@@ -53,48 +64,54 @@ impl<F: Fs> Wal<F> {
         self.hold_snapshot();
     }
 
+    /// Holds a sealed segment, if this log holds its files.
     pub(super) fn hold_segment(&self, sealed: &Arc<SealedSegment>) {
         if self.upkeep.is_some() {
             self.held.hold(segment::file_name(SegmentId(sealed.id())), Arc::new(HeldSegment(sealed.clone())));
         }
     }
 
-    /// Releases the segments before `start`, which a purge is about to remove.
+    /// Stops holding the segments before `start`, which are about to be deleted as obsolete.
     pub(super) fn release_segments_before(&self, start: SegmentId) {
         self.held.release(|name| segment::parse_file_name(name).is_some_and(|id| id < start));
     }
 
-    /// Follows the snapshot whose record is durable.
+    /// Holds the file of the snapshot that the log has durably recorded, in place of the previous snapshot's file.
     pub(super) fn hold_snapshot(&mut self) {
         let recorded = self.settled.snapshot;
         let Some(upkeep) = self.upkeep.as_mut().filter(|upkeep| upkeep.snapshot != recorded) else { return };
+
         self.held.release(|name| snapshot::parse_file_name(name).is_some());
         let Some(id) = recorded else { return };
         let name = snapshot::file_name(id.position);
-        // After a failure, the next write tries again.
+
+        // If the file cannot be opened, the next write tries again.
         if let Ok(file) = self.fs.open(&self.dir.join(&name), false) {
             self.held.hold(name, Arc::new(OpenFile { file: Arc::new(file), length: id.length }));
             upkeep.snapshot = recorded;
         }
     }
 
-    /// Whether a file is missing that could not be written again yet. The log [has no space](Self::no_space) meanwhile.
+    /// Returns whether a file is missing and could not be written again yet. The log reports [no space](Self::no_space)
+    /// in the meantime.
     #[doc(hidden)]
     pub fn lacks_file(&self) -> bool {
         self.upkeep.as_ref().is_some_and(|upkeep| upkeep.lacks_file)
     }
 
-    /// Writes the held files again that another program has deleted or replaced, the directory's tables included. Usually
-    /// that only opens each of them.
+    /// Writes again each held file that another program has deleted or replaced, including the directory's tables.
+    /// Usually nothing is lost, and the call only opens each file by its name.
     ///
     /// # Errors
-    /// [`StoreError::Io`]: the directory was emptied or replaced, or the disk has failed. That is final.
+    /// [`StoreError::Io`] if the directory was emptied or replaced, or if the disk has failed. That failure is
+    /// permanent.
     #[doc(hidden)]
     pub fn rewrite_missing_files(&mut self) -> Result<(), StoreError> {
         self.latch.check()?;
         if self.upkeep.is_none() {
             return Ok(());
         }
+
         let lacks_file = match self.rewrite_lost_files() {
             Ok(()) => false,
             Err(failed) if failed.lacks_space() || is_transient_shortage(&failed) => {
@@ -109,18 +126,22 @@ impl<F: Fs> Wal<F> {
             }
             Err(IoFailure { op, path, source, .. }) => return Err(self.latch.fail(op, &path, 0, source)),
         };
+
         if let Some(upkeep) = &mut self.upkeep {
             upkeep.lacks_file = lacks_file;
         }
         Ok(())
     }
 
+    /// Checks the directory's identity, and then writes again every file that is lost.
     fn rewrite_lost_files(&mut self) -> Result<(), IoFailure> {
         match self.held.check_same_directory(&self.fs, &self.dir, self.disk) {
-            // Nothing is known to be lost, and the next check may have a descriptor.
+            // No file is known to be lost, so leave the check to the next call.
             Err(failed) if is_transient_shortage(&failed) && !self.lacks_file() => return Ok(()),
             checked => checked?,
         }
+
+        // The writer has the spares and the active segment open itself, and must continue in the new files.
         let spares = self.spares.iter_mut().map(|spare| (spare.header, &mut spare.file));
         for (header, file) in spares.chain([(self.active.header, &mut self.active.file)]) {
             let path = self.dir.join(segment::file_name(header.id));
@@ -129,21 +150,25 @@ impl<F: Fs> Wal<F> {
                 *file = held::rewrite(&self.fs, &self.dir, &path, header.capacity, read)?;
             }
         }
+
         self.held.rewrite(&self.fs, &self.dir, &self.held.lost_names(&self.fs, &self.dir))
     }
 
-    /// Ends a run in order: syncs the last witness, and marks where the log ends, so that no later open takes a part of it
-    /// for the whole.
+    /// Closes the log in order. This syncs the last frame, and marks where the log ends, so that no later open mistakes
+    /// a part of the log for the whole.
     ///
     /// # Errors
-    /// As [`Wal::sync`]. Also if a file that was deleted cannot be written again.
+    /// The errors of [`Wal::sync`], or [`StoreError::Io`] if a deleted file cannot be written again.
     pub fn close(&mut self) -> Result<(), StoreError> {
         self.sync_last_witness()?;
+
         self.rewrite_missing_files()?;
         if self.lacks_file() {
             let source = io::ErrorKind::StorageFull.into();
             return Err(self.latch.fail("write again a deleted file in", &self.dir, 0, source));
         }
+
+        // The log is durable without the mark, so a failure here is only a warning.
         let marked = self
             .held
             .check_same_directory(&self.fs, &self.dir, self.disk)

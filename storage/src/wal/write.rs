@@ -1,4 +1,15 @@
-//! One write of the log: filling the buffer from the queue, the fdatasync, the witness after it, and segment rotation.
+//! The write path of the log: how [`Wal::sync`] turns queued frames into durable bytes.
+//!
+//! The [parent module](super) explains frames, segments and spares. One call takes these steps:
+//!
+//! 1. [`Wal::fill_buffer`] encodes as many queued frames as fit. If the active segment should end there, it adds a SEAL
+//!    frame that names the next segment.
+//! 2. The buffer is appended to the active segment, and the file is synced. The frames are now durable.
+//! 3. A *witness* is written, but not synced: a frame that proves to recovery that the earlier bytes were synced. It is
+//!    a SYNCED frame, or after a SEAL the OPEN frame of the next segment, which then becomes the active segment.
+//!
+//! On a copy-on-write file system, even a write inside a preallocated segment can find the disk full. The
+//! [`PendingWalWrite`] is then kept together with the buffer, and the next call resumes at the step that failed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,27 +24,30 @@ use crate::segment::sealed::{EntryOffsetTable, SealedSegment};
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::types::FRAME_ALIGN;
 
-/// The page cache's unit of I/O. A segment's length is a multiple of it.
+/// The size in bytes of a page, the page cache's unit of I/O. A segment's length is a multiple of it.
 const PAGE_BYTES: u64 = SEGMENT_HEADER_LEN;
 
 /// What [`Wal::fill_buffer`] put into the buffer, and how far the write has progressed.
 #[derive(Default)]
 pub(super) struct PendingWalWrite {
+    /// The number of the last batch that this write completes, if any.
     through: Option<u64>,
-    /// The queue's next frame does not fit into this segment.
+    /// Whether the queue's next frame does not fit into the active segment.
     blocked: bool,
-    /// The write ends with SEAL, and the log continues in the next spare.
+    /// Whether the write ends with SEAL, so that the log continues in the next spare.
     seals: bool,
-    /// The write is synced. The buffer now holds its witness.
+    /// Whether the write is synced. If so, the buffer holds the write's witness.
     durable: bool,
     /// The segment that the write sealed.
     sealed: Option<Arc<SealedSegment>>,
 }
 
 impl<F: Fs> Wal<F> {
-    /// Writes and syncs as much of the queue as fits into one write, in order: one positioned write, one fdatasync. A batch may
-    /// be split between two calls. With an empty queue this does nothing. An empty batch does cause a sync: it takes no space and
-    /// probes whether the disk still responds.
+    /// Makes as much of the queue durable as fits into one write, in order, with one positioned write and one
+    /// fdatasync. A batch may be split between two calls.
+    ///
+    /// With an empty queue this does nothing. An empty batch does cause a sync, which takes no space and probes whether
+    /// the disk still responds.
     ///
     /// # Errors
     /// [`StoreError::Io`], and [`StoreError::Failed`] on every later call: what reached the disk is unknown.
@@ -43,6 +57,7 @@ impl<F: Fs> Wal<F> {
             Some(write) => write,
             None => self.fill_buffer(),
         };
+
         let mut synced = WalSyncOutcome { waiting_for_spare: write.blocked, ..WalSyncOutcome::default() };
         if self.buffer.is_empty() {
             // On a full disk nothing can be written, so only this probe shows whether the disk still responds.
@@ -65,20 +80,24 @@ impl<F: Fs> Wal<F> {
                 synced.waiting_for_spare = true;
             }
         }
+
         self.progress.set_awaited(synced.waiting_for_spare);
         Ok(synced)
     }
 
-    /// Syncs the last witness. Call it after about 50 ms without a batch, and at a clean shutdown. Does nothing while a write is
-    /// waiting for space, since that write brings its own witness.
+    /// Syncs the last *witness*, the frame that [`Wal::sync`] writes after each sync to record it. Call this after
+    /// about 50 ms without a batch, and at a clean shutdown.
+    ///
+    /// Does nothing while a write is waiting for space, because that write brings its own witness.
     ///
     /// # Errors
-    /// As [`Wal::sync`].
+    /// The errors of [`Wal::sync`].
     pub fn sync_last_witness(&mut self) -> Result<(), StoreError> {
         self.latch.check()?;
         if !self.unsynced_witness || self.unfinished.is_some() {
             return Ok(());
         }
+
         self.sync_active()?;
         self.unsynced_witness = false;
         self.counters.idle_syncs += 1;
@@ -95,22 +114,27 @@ impl<F: Fs> Wal<F> {
     fn fill_buffer(&mut self) -> PendingWalWrite {
         self.buffer.clear();
         let mut filled = PendingWalWrite::default();
+
         while let Some(op) = self.queue.front() {
             let len = op.frame_len();
+
             // The segment is full. The space after `frames_end` is reserved for SYNCED and SEAL.
             if len > 0 && self.next_frame_offset() + len > self.active.header.frames_end() {
                 sometimes!("a segment had no room for the next frame");
                 filled.blocked = true;
                 break;
             }
-            // The write is full. A frame larger than any write goes alone.
+
+            // The write has reached its size limit. A single frame that exceeds the limit is written alone.
             if !self.buffer.is_empty() && self.buffer.len() as u64 + len > self.options.batch_bytes as u64 {
                 sometimes!("the log's queue exceeded the size of one write");
                 break;
             }
+
             self.active.largest = self.active.largest.max(len);
             self.encode_next_queued_op(&mut filled.through);
         }
+
         // SEAL names the next segment, so sealing needs a spare. Until there is one, a blocked frame waits.
         if (filled.blocked
             || self.wants_rotation()
@@ -122,15 +146,17 @@ impl<F: Fs> Wal<F> {
             record::encode_wal_frame(&seal, self.durable, &self.active.seed, end, &mut self.buffer);
             filled.seals = true;
         }
+
         filled
     }
 
-    /// The offset of the next frame.
+    /// Returns the offset in the active segment of the frame that will follow those in the buffer.
     fn next_frame_offset(&self) -> u64 {
         self.active.offset + self.buffer.len() as u64
     }
 
-    /// Moves the queue's first operation into the buffer.
+    /// Moves the queue's first operation into the buffer. If that completes a batch, stores the batch's number in
+    /// `through`.
     fn encode_next_queued_op(&mut self, through: &mut Option<u64>) {
         let Some((op, ends)) = self.queue.pop_with_batch_number() else { return };
         let offset = self.next_frame_offset();
@@ -138,8 +164,11 @@ impl<F: Fs> Wal<F> {
         if let Some(record) = op.record() {
             record::encode_wal_frame(&record, self.durable, &active.seed, offset, &mut self.buffer);
         }
+
         let followed = op.apply(&mut self.written);
         assert!(followed.is_ok(), "checked when it was queued: {followed:?}");
+
+        // Keep track of where the segment's entries are, for reading them back later.
         match op {
             QueuedWalOp::Entry(entry, extra_indexes) => {
                 active.table.push(record::indexes_of_entry(entry.position, extra_indexes), offset)
@@ -153,12 +182,16 @@ impl<F: Fs> Wal<F> {
             }
             QueuedWalOp::HardState(_) | QueuedWalOp::Nothing => {}
         }
+
         *through = ends.or(*through);
     }
 
-    /// Whether to seal the segment early. One reason: a frame like the largest so far would not fit, and if the next batch found
-    /// that out, SEAL would need a sync of its own. The other: the segment has a SNAPSHOT record and is half full, so rotating
-    /// lets the compacted segments be purged.
+    /// Returns whether the current write should seal the segment although no frame is blocked yet. There are two
+    /// reasons:
+    ///
+    /// - The segment is nearly full: a frame like the largest so far would not fit. If only the next batch found that
+    ///   out, SEAL would need a sync of its own.
+    /// - The segment has a SNAPSHOT frame and is half full. Rotating allows the compacted segments to be purged.
     fn wants_rotation(&self) -> bool {
         let SegmentHeader { capacity, .. } = self.active.header;
         let likely = self.active.largest.min(capacity / 8);
@@ -168,8 +201,8 @@ impl<F: Fs> Wal<F> {
         !self.buffer.is_empty() && (nearly_full || half_used)
     }
 
-    /// Performs the write, the sync and the witness. Returns `false` if the file system has no space; the next call resumes
-    /// there.
+    /// Writes the buffer, syncs it, and writes the witness. Returns `false` if the file system has no space. Another
+    /// call with the same `write` then resumes at the step that failed.
     fn perform_write(&mut self, write: &mut PendingWalWrite) -> Result<bool, StoreError> {
         // A write that is retried after a full disk may be durable already and lack only its witness.
         if !write.durable {
@@ -182,6 +215,7 @@ impl<F: Fs> Wal<F> {
             write.durable = true;
             self.encode_witness(write.seals);
         }
+
         // After a SEAL, the next segment's OPEN is the witness.
         if write.seals {
             write.sealed = self.rotate()?;
@@ -195,7 +229,8 @@ impl<F: Fs> Wal<F> {
         Ok(attested)
     }
 
-    /// Probes the disk: writes zeros after the log's end, and syncs. "No space" also counts as a response.
+    /// Probes whether the disk responds, by writing zeros after the log's end and syncing. A report of a full disk also
+    /// counts as a response.
     fn probe_disk(&mut self) -> Result<(), StoreError> {
         self.buffer.resize(FRAME_ALIGN as usize, 0);
         let ActiveSegment { file, path, offset, .. } = &self.active;
@@ -213,6 +248,7 @@ impl<F: Fs> Wal<F> {
         if !self.finish_repair_before(self.next_frame_offset())? {
             return Ok(false);
         }
+
         let ActiveSegment { file, path, offset, .. } = &mut self.active;
         let placed = write_unless_full(file, path, &mut self.buffer, *offset, &self.latch)?;
         if placed {
@@ -222,22 +258,25 @@ impl<F: Fs> Wal<F> {
         Ok(placed)
     }
 
-    /// Zeroes what recovery has left of the segment, if the log is about to end there: a frame that was dropped could follow the
-    /// new ones. Returns `false` if there is no space.
+    /// Zeroes the part of the active segment that recovery has left unrepaired, if a write that ends at `end` comes
+    /// within a page of that part. Otherwise an old frame that recovery dropped could reappear after the new frames.
+    /// Returns `false` if there is no space.
     fn finish_repair_before(&mut self, end: u64) -> Result<bool, StoreError> {
         let ActiveSegment { file, path, header, unrepaired_from, .. } = &mut self.active;
         let Some(from) = unrepaired_from.filter(|from| end + PAGE_BYTES > *from) else { return Ok(true) };
         sometimes!("a write finished the repair of its segment");
+
         match segment::fill_zeros(file, from..header.capacity, None) {
             Err(error) if is_no_space(&error) => return Ok(false),
             filled => filled.map_err(|source| self.latch.fail("write", path, from, source))?,
         }
         file.sync_data().map_err(|source| self.latch.fail("sync", path, from, source))?;
+
         *unrepaired_from = None;
         Ok(true)
     }
 
-    /// Syncs the active segment: the only place where `durable` moves.
+    /// Syncs the active segment. This is the only place where `durable` advances.
     fn sync_active(&mut self) -> Result<(), StoreError> {
         let ActiveSegment { path, file, offset, .. } = &self.active;
         file.sync_data().map_err(|source| self.latch.fail("sync", path, *offset, source))?;
@@ -245,11 +284,13 @@ impl<F: Fs> Wal<F> {
         Ok(())
     }
 
-    /// Encodes the witness that lets recovery after a kill prove the last sync: SYNCED, or the next segment's OPEN after a SEAL.
+    /// Replaces the buffer's content by the witness for the last sync: the next segment's OPEN if the write has
+    /// `sealed` the active segment, and SYNCED otherwise.
     fn encode_witness(&mut self, sealed: bool) {
         self.buffer.clear();
         let durable = self.durable;
         let state = &self.written;
+
         match self.spares.front().filter(|_| sealed) {
             Some(SpareSegment { header, .. }) => {
                 let last = state.last;
@@ -272,19 +313,22 @@ impl<F: Fs> Wal<F> {
         }
     }
 
-    /// Writes OPEN into the next spare and makes that the active segment. `None` if there is no space for the OPEN.
+    /// Writes the OPEN frame in the buffer into the next spare, and makes that spare the active segment. Returns the
+    /// segment that was sealed, or `None` if there is no space for the frame.
     fn rotate(&mut self) -> Result<Option<Arc<SealedSegment>>, StoreError> {
         let Some(SpareSegment { header, file }) = self.spares.front() else { return Ok(None) };
         let path = self.dir.join(segment::file_name(header.id));
         if !write_unless_full(file, &path, &mut self.buffer, SEGMENT_HEADER_LEN, &self.latch)? {
             return Ok(None);
         }
+
         let Some(SpareSegment { header, file }) = self.spares.pop_front() else { return Ok(None) };
         self.counters.bytes += self.buffer.len() as u64;
         self.counters.rotations += 1;
         if self.is_reclaim_rotation_requested() {
             self.reclaiming = Some(SpaceReclaimState::Rotated);
         }
+
         self.live.push_back(LiveSegment {
             id: header.id,
             bytes: header.capacity,
@@ -302,7 +346,10 @@ impl<F: Fs> Wal<F> {
             unrepaired_from: None,
         };
         let full = std::mem::replace(&mut self.active, next);
+
+        // The next entry that needs a later format checks the directory again, in case an upgrade has failed.
         self.format = crate::node_file::DataDirFormat::First;
+
         let map = full.file.mapped().map_err(|source| self.latch.fail("map", &full.path, 0, source))?;
         let sealed = SealedSegment::new(full.path, full.header.id, full.seed, full.table, map);
         self.pool.on_sealed(full.header, &sealed);
@@ -312,10 +359,12 @@ impl<F: Fs> Wal<F> {
     }
 }
 
-/// Writes all of `bytes`. Returns `false` if there is no space; the same bytes may then be retried at the same offset.
+/// Writes all of `bytes` at `offset`. Returns `false` if there is no space, in which case the same bytes may be retried
+/// at the same offset.
 ///
-/// The write is padded with zeros to the end of the page. A partial write to an uncached page would have to read the
-/// page first, and queue behind other reads on this disk. The first page was written just before.
+/// The write is padded with zeros to the end of its last page. To write only a part of an uncached page, the kernel
+/// would first have to read the page, and wait behind other reads on this disk. The write's first page needs no such
+/// care, because the previous write has left it in the cache.
 fn write_unless_full(
     file: &impl File,
     path: &Path,
@@ -325,10 +374,11 @@ fn write_unless_full(
 ) -> Result<bool, StoreError> {
     let length = bytes.len();
     let end = offset + length as u64;
-    // Not `resize`, which an unoptimised build does byte by byte.
+    // `resize` would be simpler, but an unoptimized build does that byte by byte.
     bytes.extend_from_slice(&[0; PAGE_BYTES as usize][..(end.next_multiple_of(PAGE_BYTES) - end) as usize]);
     let written = write_all_at(file, bytes, offset);
     bytes.truncate(length);
+
     match written {
         Ok(()) => Ok(true),
         Err(error) if is_no_space(&error) => {
