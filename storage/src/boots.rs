@@ -40,7 +40,11 @@ pub const LOST: u64 = 1 << 32;
 /// The new count could not be made durable.
 pub fn count_from<F: Fs>(fs: &F, dir: &Path, unknown: u64) -> io::Result<u64> {
     let path = dir.join(FILE_NAME);
-    let boots = read_boot_count(fs, &path).map_or(unknown, |boots| boots.saturating_add(1));
+    let boots = match read_boot_count(fs, &path) {
+        Some(previous) => previous.saturating_add(1),
+        None => unknown,
+    };
+
     match write_boot_count(fs, dir, &path, boots) {
         Err(error) if is_no_space(&error) => tracing::warn!(boots, "no space to update the boot counter"),
         written => written?,
@@ -68,7 +72,10 @@ pub(crate) fn read_boot_count<F: Fs>(fs: &F, path: &Path) -> Option<u64> {
     read_exact_at(&file, &mut count, 0).ok()?;
     read_exact_at(&file, &mut crc, count.len() as u64).ok()?;
 
-    (u32::from_le_bytes(crc) == crc32fast::hash(&count)).then(|| u64::from_le_bytes(count))
+    if u32::from_le_bytes(crc) != crc32fast::hash(&count) {
+        return None;
+    }
+    Some(u64::from_le_bytes(count))
 }
 
 #[doc(hidden)]

@@ -227,7 +227,10 @@ pub(crate) struct AdvisedIoError(pub(crate) String);
 
 /// Returns `advice`, or an empty string if the message of `source` already includes advice.
 pub(crate) fn advice_unless_explained(source: &io::Error, advice: &'static str) -> &'static str {
-    if source.get_ref().is_some_and(|inner| inner.is::<AdvisedIoError>()) { "" } else { advice }
+    match source.get_ref() {
+        Some(inner) if inner.is::<AdvisedIoError>() => "",
+        Some(_) | None => advice,
+    }
 }
 
 /// Describes the process that holds a directory's lock, and what to do about it.

@@ -42,14 +42,37 @@ const OWN_FILE_MAGICS: [&str; 12] = [
 pub fn find_conflicting_foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option<PathBuf>, OpenError> {
     let listed = list_directory(fs, dir)?;
     if has_node_file(&listed) && has_segment(&listed) {
-        // A log may lack these files, or be older than the release that reserved their names.
-        let is_binary = |name: &str| {
-            name == boots::FILE_NAME || names::NODE_STATE_FILE_NAMES.contains(&name) && name != names::FENCED
-        };
-        let mut replaced = listed.iter().filter(|name| is_binary(name)).map(|name| dir.join(name));
-        return Ok(replaced.find(|path| read_first_bytes(fs, path).is_some_and(|head| is_text(&head))));
+        return Ok(find_text_under_binary_name(fs, dir, &listed));
     }
+    find_foreign_file_without_log(fs, dir, &listed)
+}
 
+/// Looks for a foreign file in a directory that has a log. The log may lack `BOOT` or a state file, or be older
+/// than the release that reserved the file's name, so another program may have taken that name.
+fn find_text_under_binary_name<F: Fs>(fs: &F, dir: &Path, listed: &[String]) -> Option<PathBuf> {
+    for name in listed.iter().filter(|name| is_binary_state_file(name)) {
+        let path = dir.join(name);
+        if let Some(head) = read_first_bytes(fs, &path)
+            && is_text(&head)
+        {
+            return Some(path);
+        }
+    }
+    None
+}
+
+/// Returns whether `name` is a small file that a node writes in binary. `FENCED` holds text.
+fn is_binary_state_file(name: &str) -> bool {
+    name == boots::FILE_NAME || (names::NODE_STATE_FILE_NAMES.contains(&name) && name != names::FENCED)
+}
+
+/// Looks for a foreign file in a directory that lacks `NODE` or segments. Such a directory may still be a node's,
+/// with a log that is damaged or was never completed.
+fn find_foreign_file_without_log<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    listed: &[String],
+) -> Result<Option<PathBuf>, OpenError> {
     let mut taken: Vec<&str> =
         listed.iter().map(String::as_str).filter(|name| names::is_reserved_name(name)).collect();
     // Also try to open the fixed names. The listing omits subdirectories, and on a file system that ignores case,
@@ -69,21 +92,28 @@ pub fn find_conflicting_foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option
     let Some(first) = taken.first() else { return Ok(None) };
 
     // A single file with a node's content, or a quarantined log, shows that this is a data directory.
-    let is_quarantine =
-        |name| fs.list(&dir.join(name)).is_ok_and(|names| has_node_file(&names) || has_segment(&names));
-    let is_ours = taken.iter().any(|name| has_raftmap_file_content(fs, &dir.join(name)))
-        || [aside::DAMAGED, aside::QUARANTINE_STAGING_DIR].into_iter().any(is_quarantine);
+    let is_data_directory = taken.iter().any(|name| has_raftmap_file_content(fs, &dir.join(name)))
+        || has_quarantined_log(fs, &dir.join(aside::DAMAGED))
+        || has_quarantined_log(fs, &dir.join(aside::QUARANTINE_STAGING_DIR));
+    if is_data_directory {
+        return Ok(None);
+    }
 
     let path = dir.join(first);
-    match (!is_ours).then(|| fs.open(&path, false)) {
+    match fs.open(&path, false) {
         // A file that could not be examined may be a node's own.
-        Some(Err(error))
+        Err(error)
             if error.kind() == io::ErrorKind::PermissionDenied || is_out_of_file_descriptors(&error) =>
         {
             Err(OpenError::io("open", &path)(error))
         }
-        opened => Ok(opened.map(|_| path)),
+        Ok(_) | Err(_) => Ok(Some(path)),
     }
+}
+
+/// Returns whether the subdirectory `dir` holds files of a damaged log that was moved there.
+fn has_quarantined_log<F: Fs>(fs: &F, dir: &Path) -> bool {
+    fs.list(dir).is_ok_and(|names| has_node_file(&names) || has_segment(&names))
 }
 
 /// Returns whether `dir` has a log, or a part of a log. Changes nothing.
@@ -140,6 +170,8 @@ fn is_text(head: &[u8]) -> bool {
 /// Reads enough of a file's start to recognize a magic or a lock file. Returns `None` if the file cannot be read.
 fn read_first_bytes<F: Fs>(fs: &F, path: &Path) -> Option<Vec<u8>> {
     let file = fs.open(path, false).ok()?;
-    let mut bytes = vec![0; file.len().ok()?.min(lock_file::LOCK_FILE_LEN as u64 + 1) as usize];
-    read_exact_at(&file, &mut bytes, 0).ok().map(|()| bytes)
+    let length = file.len().ok()?.min(lock_file::LOCK_FILE_LEN as u64 + 1);
+    let mut bytes = vec![0; length as usize];
+    read_exact_at(&file, &mut bytes, 0).ok()?;
+    Some(bytes)
 }

@@ -17,6 +17,7 @@ use std::sync::OnceLock;
 
 use bytes::Bytes;
 
+use crate::error::OpenError;
 use crate::lsn::{Lsn, SegmentId};
 use crate::model::{ModelFs, PowerCutEffect};
 use crate::node_file::DataDirIdentity;
@@ -29,7 +30,7 @@ use crate::types::{
     Batch, ClusterId, DiskId, Entry, FRAME_HEADER, HardState, Index, NodeId, Position, SnapshotMark,
     StaticMembership, Term, frame_len, payload_crc,
 };
-use crate::verify::{DumpLine, dump, verify};
+use crate::verify::{DumpLine, VerifiedDirectorySummary, dump, verify};
 use crate::{Wal, WalOptions};
 
 /// Fuzzes the frame decoder: no input makes it panic, and every accepted frame encodes to the same bytes again.
@@ -103,7 +104,7 @@ fn fix_frame_checksums(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> boo
     rest[..padding].fill(0);
 
     let crc = payload_crc(Position::new(field(8), field(16)), payload);
-    let is_entry = record::kind_name(header[0]) == "ENTRY";
+    let is_entry = header[0] == record::KIND_ENTRY;
     header[if is_entry { 2 } else { 1 }..4].fill(0);
     header[4..8].copy_from_slice(&(length as u32).to_le_bytes());
     header[32..36].copy_from_slice(&crc.to_le_bytes());
@@ -126,19 +127,7 @@ pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
     let Some((&first, rest)) = data.split_first() else { return 0 };
     let (fs, damaged) = match first {
         128.. if first % 2 == 1 => (directory_from_fuzz_input(rest), None),
-        _ => {
-            let templates = fuzz_seed_wals();
-            let template = &templates[usize::from(first) % templates.len()];
-            let fs = template.fs.fork_after_process_kill();
-            let steps = rest.as_chunks::<8>().0;
-            let steps = &steps[..steps.len().min(64)];
-            for step in steps.iter() {
-                apply_edit(&fs, step);
-            }
-            let forged =
-                steps.iter().any(|[kind, ..]| CHECKSUM_FORGING_EDITS.contains(&(kind % EDIT_KIND_COUNT)));
-            (fs, (!forged).then_some(template))
-        }
+        _ => edit_template(first, rest),
     };
 
     let size = fs.used();
@@ -157,18 +146,43 @@ pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
     );
 
     // No provably synced entry is lost.
-    if let Ok((_, _, snapshot, entries)) = &once {
+    if let Ok(OpenedState { snapshot, entries, .. }) = &once {
         let base = snapshot.map_or(Index(0), |snapshot| snapshot.position.index);
         let lost = proven.iter().find(|entry| entry.position.index > base && !entries.contains(entry));
         assert!(lost.is_none(), "{:?} is lost, although an intact frame proves that it was synced", lost);
     }
 
-    // The offline check agrees with recovery.
-    match (checked, &once) {
+    assert_offline_check_agrees(checked, &once);
+    size
+}
+
+/// Copies the template that `number` selects, and applies the edits in `input` to the copy. Returns the copy,
+/// and the template unless an edit may have forged the log.
+fn edit_template(number: u8, input: &[u8]) -> (ModelFs, Option<&'static FuzzSeedWal>) {
+    let templates = fuzz_seed_wals();
+    let template = &templates[usize::from(number) % templates.len()];
+    let fs = template.fs.fork_after_process_kill();
+
+    let edits = input.as_chunks::<8>().0;
+    let edits = &edits[..edits.len().min(EDITS_MAX)];
+    for edit in edits {
+        apply_edit(&fs, edit);
+    }
+
+    let is_forged = edits.iter().any(|[kind, ..]| CHECKSUM_FORGING_EDITS.contains(&(kind % EDIT_KIND_COUNT)));
+    if is_forged { (fs, None) } else { (fs, Some(template)) }
+}
+
+/// Asserts that the offline check of a directory has the same result as opening it.
+fn assert_offline_check_agrees(
+    checked: Result<VerifiedDirectorySummary, OpenError>,
+    opened: &Result<OpenedState, String>,
+) {
+    match (checked, opened) {
         (Ok(sound), Ok(opened)) => {
             assert_eq!(
                 (sound.hard_state, sound.last, sound.snapshot),
-                (opened.0, opened.1, opened.2),
+                (opened.hard_state, opened.last, opened.snapshot),
                 "the offline check finds another log"
             );
         }
@@ -182,11 +196,11 @@ pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
             );
         }
         // The directory is empty or its creation was interrupted: opening creates the log.
-        (Err(_), Ok(opened)) => assert_eq!(opened.1, Position::ZERO, "refused offline, opened with entries"),
+        (Err(_), Ok(opened)) => {
+            assert_eq!(opened.last, Position::ZERO, "refused offline, opened with entries")
+        }
         (Ok(_), Err(refused)) => panic!("passes the offline check, but does not open: {refused}"),
     }
-
-    size
 }
 
 /// Checks that the entries salvaged from `fs` equal those that were written. `damaged` is the template that `fs` was
@@ -219,8 +233,15 @@ pub fn recovery_fuzz_memory_bound(directory: u64) -> u64 {
     32 * directory + 8 * 1024 * 1024
 }
 
-/// What recovery has found: the term and vote, the last entry, the snapshot, and the entries above the snapshot.
-type OpenedState = (HardState, Position, Option<crate::types::SnapshotId>, Vec<Entry>);
+/// What recovery has found in a directory.
+#[derive(Debug, PartialEq)]
+struct OpenedState {
+    hard_state: HardState,
+    last: Position,
+    snapshot: Option<crate::types::SnapshotId>,
+    /// The entries above the snapshot.
+    entries: Vec<Entry>,
+}
 
 /// Opens the log and reads all of its entries. Returns the error's message if the log does not open.
 fn open_and_read(fs: &ModelFs) -> Result<OpenedState, String> {
@@ -237,7 +258,8 @@ fn open_and_read(fs: &ModelFs) -> Result<OpenedState, String> {
     let entries = every_entry(&recovered);
     let to_keep = entries.iter().filter(|entry| entry.payload.first() == Some(&OPEN_KEEPING_PAYLOAD_TAG));
     assert!(to_keep.eq(&kept), "kept {kept:?} of {entries:?}");
-    Ok((recovered.hard_state, recovered.last, recovered.snapshot, entries))
+    let RecoveredLog { hard_state, last, snapshot, .. } = recovered;
+    Ok(OpenedState { hard_state, last, snapshot, entries })
 }
 
 /// Returns the entries above the snapshot, and asserts that each entry the log reports can be read.
@@ -303,6 +325,8 @@ fn directory_from_fuzz_input(mut data: &[u8]) -> ModelFs {
     fs
 }
 
+/// The number of edits that one input can make. The rest of the input is ignored.
+const EDITS_MAX: usize = 64;
 /// The number of kinds of edits that `apply_edit` knows.
 const EDIT_KIND_COUNT: u8 = 10;
 /// The kinds of edits that fix checksums, and so may produce a different valid log.
@@ -415,7 +439,7 @@ impl FuzzSeedWal {
         );
 
         let entries = open_and_read(&fs.fork_after_process_kill())
-            .map_or_else(|error| panic!("{error}"), |opened| opened.3);
+            .map_or_else(|error| panic!("{error}"), |opened| opened.entries);
         Self { fs, entries, frames }
     }
 

@@ -82,7 +82,8 @@ impl HeldFiles {
 
         // A directory that has also lost all segments was emptied on purpose, and stays empty.
         let listed = fs.list(dir).map_err(IoFailure::without_effect("list", dir))?;
-        if !listed.iter().any(|name| segment::parse_file_name(name).is_some()) {
+        let has_segments = listed.iter().any(|name| segment::parse_file_name(name).is_some());
+        if !has_segments {
             return Err(failed);
         }
 
@@ -159,7 +160,9 @@ impl HeldFiles {
 
             // Hold the new file from now on, or its different inode would make it look lost. A copy in memory has no
             // inode, and stays.
-            if let Some(held) = self.files().get_mut(name).filter(|held| held.inode().is_some()) {
+            if let Some(held) = self.files().get_mut(name)
+                && held.inode().is_some()
+            {
                 *held = Arc::new(OpenFile { file, length });
             }
         }
@@ -169,8 +172,12 @@ impl HeldFiles {
     /// Returns the held content of `name`, if that file is held and lost.
     fn lost_file(&self, fs: &impl Fs, dir: &Path, name: &str) -> Option<Arc<dyn MappedFile>> {
         let inode = self.files().get(name)?.inode();
+        if !is_lost(fs, &dir.join(name), inode) {
+            return None;
+        }
+
         // Look the file up again, because its owner may have released and unlinked it in the meantime.
-        if is_lost(fs, &dir.join(name), inode) { self.files().get(name).cloned() } else { None }
+        self.files().get(name).cloned()
     }
 
     fn node(&self) -> MutexGuard<'_, Option<NodeFile>> {
@@ -186,7 +193,10 @@ impl HeldFiles {
 /// right file.
 pub(crate) fn is_lost(fs: &impl Fs, path: &Path, inode: Option<Inode>) -> bool {
     match fs.open(path, false) {
-        Ok(file) => file.inode().zip(inode).is_some_and(|(found, held)| found != held),
+        Ok(file) => match (file.inode(), inode) {
+            (Some(found), Some(held)) => found != held,
+            (None, _) | (_, None) => false,
+        },
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     }
 }

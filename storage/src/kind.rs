@@ -74,6 +74,9 @@ const TRAILING_PADDING_BYTES_MAX: usize = 4 << 20;
 /// The length of the shortest first line that counts as base64, and not as a word.
 const BASE64_LINE_MIN: usize = 60;
 
+/// The offset of the magic in the header of a tar archive.
+const TAR_MAGIC_OFFSET: usize = 257;
+
 /// The first bytes of each kind of file. The first match counts.
 const FILE_KIND_MAGICS: &[(&[u8], PathKind)] = &[
     (b"RAFTSNP", PathKind::Backup),
@@ -118,7 +121,8 @@ impl PathKind {
         let has_at = |at: usize, magic: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(magic));
 
         // Test for tar first. An archive begins with the name of its first file, which may look like any magic.
-        if (has_at(257, b"ustar\0") || has_at(257, b"ustar  \0")) && !has_at(0, &snapshot::SNAPSHOT_MAGIC) {
+        let has_tar_magic = has_at(TAR_MAGIC_OFFSET, b"ustar\0") || has_at(TAR_MAGIC_OFFSET, b"ustar  \0");
+        if has_tar_magic && !has_at(0, &snapshot::SNAPSHOT_MAGIC) {
             return Self::Archive("tar");
         }
 
@@ -158,21 +162,18 @@ impl PathKind {
         let mut head = vec![0; length.min(Self::DETECTION_PREFIX_BYTES as u64) as usize];
         read_exact_at(file, &mut head, 0)?;
 
-        let tail = |bytes: usize| {
-            let mut tail = vec![0; length.min(bytes as u64) as usize];
-            let at = length - tail.len() as u64;
-            read_exact_at(file, &mut tail, at).map(|()| tail).unwrap_or_default()
-        };
-        let ending = match TrailerLocation::of(&tail(BACKUP_SEARCH_BYTES), length) {
+        let trailer = match TrailerLocation::of(&read_tail(file, length, BACKUP_SEARCH_BYTES), length) {
+            // A backup without a trailer near its end may have been padded.
             TrailerLocation::Absent if head.starts_with(&snapshot::SNAPSHOT_MAGIC) => {
-                TrailerLocation::find_before_padding(&tail(TRAILING_PADDING_BYTES_MAX), length)
+                let long_tail = read_tail(file, length, TRAILING_PADDING_BYTES_MAX);
+                TrailerLocation::find_before_padding(&long_tail, length)
             }
-            ending => ending,
+            trailer => trailer,
         };
 
         // A trailer records the file's length, so a moved trailer shows that bytes were added or lost. Only a later
         // format may have bytes after its trailer.
-        Ok(match (Self::detect_from_first_bytes(&head), ending) {
+        Ok(match (Self::detect_from_first_bytes(&head), trailer) {
             (Self::Backup, _) if snapshot::is_later_snapshot(&head) => Self::Backup,
             (Self::Backup | Self::Text | Self::Unknown, TrailerLocation::Moved) => Self::AlteredBackup,
             (_, TrailerLocation::InPlace) => Self::Backup,
@@ -263,17 +264,35 @@ pub(crate) fn check_directory_kind(fs: &impl Fs, dir: &Path) -> Result<(), OpenE
     }
 }
 
+/// Reads up to `bytes_max` bytes from the end of a file of `length` bytes. Returns no bytes if the read fails.
+fn read_tail(file: &impl File, length: u64, bytes_max: usize) -> Vec<u8> {
+    let mut tail = vec![0; length.min(bytes_max as u64) as usize];
+    let offset = length - tail.len() as u64;
+    match read_exact_at(file, &mut tail, offset) {
+        Ok(()) => tail,
+        Err(_) => Vec::new(),
+    }
+}
+
 /// Returns whether `head` consists of lines of base64, in the standard or the URL-safe alphabet.
 fn is_base64(head: &[u8]) -> bool {
     let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/-_=".contains(byte);
-    head.get(..BASE64_LINE_MIN).is_some_and(|line| line.iter().all(is_digit))
-        && head.iter().all(|byte| is_digit(byte) || b"\r\n".contains(byte))
+    let Some(first_line) = head.get(..BASE64_LINE_MIN) else { return false };
+    first_line.iter().all(is_digit) && head.iter().all(|byte| is_digit(byte) || b"\r\n".contains(byte))
 }
 
 /// Returns whether `head` is UTF-8 without zero bytes. It is only the start of a file, so it may end within a
 /// character.
 fn is_text(head: &[u8]) -> bool {
-    !head.contains(&0) && std::str::from_utf8(head).err().is_none_or(|error| error.error_len().is_none())
+    if head.contains(&0) {
+        return false;
+    }
+
+    match std::str::from_utf8(head) {
+        Ok(_) => true,
+        // An error without a length means that the last character is incomplete.
+        Err(error) => error.error_len().is_none(),
+    }
 }
 
 #[cfg(test)]

@@ -46,11 +46,13 @@ pub(crate) fn read_detecting_media_errors(
     buf: &mut [u8],
     offset: u64,
 ) -> Result<(), ReadFailure> {
-    match read_exact_at(file, buf, offset).map_err(ReadFailure::from) {
-        Err(ReadFailure::Media(first)) => {
-            Err(read_exact_at(file, buf, offset)
-                .map_or_else(ReadFailure::from, |()| ReadFailure::Other(first)))
-        }
-        other => other,
+    let first_error = match read_exact_at(file, buf, offset).map_err(ReadFailure::from) {
+        Err(ReadFailure::Media(error)) => error,
+        other => return other,
+    };
+
+    match read_exact_at(file, buf, offset) {
+        Ok(()) => Err(ReadFailure::Other(first_error)),
+        Err(second_error) => Err(ReadFailure::from(second_error)),
     }
 }

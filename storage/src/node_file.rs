@@ -159,10 +159,11 @@ pub(crate) fn raise_directory_format<F: Fs>(
     format: DataDirFormat,
 ) -> Result<(), IoFailure> {
     let version = format as u32;
-    let raised = read_own_node_file(fs, dir, disk).and_then(|node| match node.version < version {
-        true => write_node_file(fs, dir, &NodeFile { version, ..node }),
-        false => Ok(()),
-    });
+    let raised = match read_own_node_file(fs, dir, disk) {
+        Ok(node) if node.version < version => write_node_file(fs, dir, &NodeFile { version, ..node }),
+        Ok(_) => Ok(()),
+        Err(failed) => Err(failed),
+    };
 
     match raised {
         Err(failed) if failed.lacks_space() || is_out_of_file_descriptors(&failed.source) => {

@@ -11,6 +11,10 @@ use crate::segment;
 const SEGMENT_BYTES_MIN: u64 = 64 * 1024;
 /// The largest segment size, in bytes, that [`segment_bytes`] chooses unless a single entry needs more.
 const SEGMENT_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// The number of segments into which the log's size bound is divided, so that compaction can free the log in parts.
+const SEGMENTS_PER_LOG_BOUND: u64 = 4;
+/// The default of [`WalOptions::batch_bytes`].
+const DEFAULT_BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// The upper limit of [`WalOptions::spares`].
 const SPARE_SEGMENTS_MAX: usize = 8;
 /// The upper limit of [`WalOptions::payload_max`], in bytes.
@@ -21,9 +25,12 @@ pub(crate) const ENTRY_PAYLOAD_BYTES_MAX: u32 = 256 * 1024 * 1024;
 /// The size is a quarter of the bound, between 64 KiB and 16 MiB, but always enough for one entry of `payload_max`
 /// bytes.
 pub fn segment_bytes(max_raft_state: Option<u64>, payload_max: u32) -> u64 {
-    let share = max_raft_state
-        .map_or(SEGMENT_BYTES_MAX, |bound| (bound / 4).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX));
-    share.max(segment::segment_capacity_for(payload_max)).next_multiple_of(segment::SEGMENT_HEADER_LEN)
+    let preferred = match max_raft_state {
+        Some(bound) => (bound / SEGMENTS_PER_LOG_BOUND).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX),
+        None => SEGMENT_BYTES_MAX,
+    };
+    let needed = segment::segment_capacity_for(payload_max);
+    preferred.max(needed).next_multiple_of(segment::SEGMENT_HEADER_LEN)
 }
 
 /// The settings of a log. They may differ between members, and between restarts on the same directory.
@@ -46,7 +53,7 @@ impl WalOptions {
     /// `payload_max` bytes.
     pub fn new(max_raft_state: Option<u64>, payload_max: u32) -> Self {
         let segment_bytes = segment_bytes(max_raft_state, payload_max);
-        Self { segment_bytes, payload_max, spares: 1, batch_bytes: 4 * 1024 * 1024 }
+        Self { segment_bytes, payload_max, spares: 1, batch_bytes: DEFAULT_BATCH_BYTES }
     }
 
     /// Returns these settings with segments of about `segment_bytes`, for opening a log that starts small. The payload
@@ -75,9 +82,9 @@ impl WalOptions {
 
         let min = segment::segment_capacity_for(self.payload_max);
         let max = segment::SEGMENT_CAPACITY_MAX;
-        if !(min..=max).contains(&self.segment_bytes)
-            || !self.segment_bytes.is_multiple_of(segment::SEGMENT_HEADER_LEN)
-        {
+        let is_valid_size = (min..=max).contains(&self.segment_bytes)
+            && self.segment_bytes.is_multiple_of(segment::SEGMENT_HEADER_LEN);
+        if !is_valid_size {
             let given = self.segment_bytes;
             return refuse(format!("segment_bytes is {given}, use a multiple of 4096 from {min} to {max}"));
         }

@@ -91,10 +91,11 @@ impl<T: File, F: Fs> File for QuotaFile<T, F> {
         }
 
         let limit = length.saturating_add(self.fs.bytes_left(&self.dir)?);
-        match usize::try_from(limit.saturating_sub(offset)).unwrap_or(usize::MAX).min(buf.len()) {
-            0 if !buf.is_empty() => Err(io::ErrorKind::StorageFull.into()),
-            fits => self.file.write_at(buf.get(..fits).unwrap_or_default(), offset),
+        let allowed = usize::try_from(limit.saturating_sub(offset)).unwrap_or(usize::MAX);
+        if allowed == 0 && !buf.is_empty() {
+            return Err(io::ErrorKind::StorageFull.into());
         }
+        self.file.write_at(&buf[..allowed.min(buf.len())], offset)
     }
 
     fn sync_data(&self) -> io::Result<()> {

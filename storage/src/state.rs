@@ -51,7 +51,8 @@ impl LogState {
 
         // This state knows the terms of only two entries. Any other entry's term is at most the last term.
         let known = [self.last, self.snapshot_position()].into_iter().find(|known| known.index == to.index);
-        if known.is_some_and(|known| known.term != to.term) || to.term > self.last.term {
+        let contradicts_known_entry = known.is_some_and(|known| known.term != to.term);
+        if contradicts_known_entry || to.term > self.last.term {
             return Err(format!("truncation to {to}, which is not in the log"));
         }
 
@@ -62,7 +63,8 @@ impl LogState {
     /// Appends an entry that spans `extra_indexes` indexes before its own. The entry must directly follow the last
     /// entry, and its term must lie between that entry's term and the current term.
     pub(crate) fn append(&mut self, entry: Position, extra_indexes: u8) -> Result<(), String> {
-        if self.last.index.0.checked_add(1 + u64::from(extra_indexes)) != Some(entry.index.0) {
+        let expected_index = self.last.index.0.checked_add(1 + u64::from(extra_indexes));
+        if expected_index != Some(entry.index.0) {
             return Err(format!("entry {entry} after {}", self.last));
         }
         if entry.term < self.last.term || entry.term > self.hard_state.term {
@@ -79,10 +81,8 @@ impl LogState {
     /// Unless the mark resets the log, the snapshot's position must be an entry of the log.
     pub(crate) fn apply_snapshot_mark(&mut self, mark: &SnapshotMark) -> Result<(), String> {
         let to = mark.snapshot.position;
-        if to.index < self.snapshot_position().index
-            || to.term < self.snapshot_position().term
-            || to.index.0 == 0
-        {
+        let previous = self.snapshot_position();
+        if to.index < previous.index || to.term < previous.term || to.index.0 == 0 {
             return Err(format!("snapshot of {to} after the snapshot of {}", self.snapshot_position()));
         }
         if to.term > self.hard_state.term {
@@ -90,8 +90,9 @@ impl LogState {
         }
 
         if !mark.reset {
-            let beyond = to.index > self.last.index || to.term > self.last.term;
-            if beyond || (to.index == self.last.index && to.term != self.last.term) {
+            let is_beyond_log = to.index > self.last.index || to.term > self.last.term;
+            let contradicts_last_entry = to.index == self.last.index && to.term != self.last.term;
+            if is_beyond_log || contradicts_last_entry {
                 return Err(format!("snapshot of {to}, which is not in the log up to {}", self.last));
             }
         }

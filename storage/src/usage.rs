@@ -18,7 +18,8 @@ pub fn disk_capacity<F: Fs>(fs: &F, dir: &Path) -> Option<u64> {
     // between is not counted twice.
     let before = stored_bytes(fs, dir);
     let free = dir.ancestors().find_map(|path| fs.available_space(path).ok())?;
-    Some(free.saturating_add(before.min(stored_bytes(fs, dir))))
+    let after = stored_bytes(fs, dir);
+    Some(free.saturating_add(before.min(after)))
 }
 
 /// Returns the total size in bytes of the log, the snapshots, the tables and the state files in `dir`. Files that

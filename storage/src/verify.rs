@@ -11,7 +11,7 @@ use crate::fs::{DirectoryLockMode, Fs};
 use crate::lsn::Lsn;
 use crate::node_file::{DataDirFormat, DataDirIdentity};
 use crate::record::{self, FrameReadResult, kind_name};
-use crate::recover::{self, DataDirSurvey, LogCheck};
+use crate::recover::{self, DataDirSurvey, LogCheck, WalkedLog};
 use crate::segment::SEGMENT_HEADER_LEN;
 use crate::snapshot::{SnapshotError, SnapshotFileReader};
 use crate::table::{self, BlockCache, Table, TableDir};
@@ -81,9 +81,10 @@ pub struct VerifiedDirectorySummary {
 /// Returns [`OpenError::InUse`], which names the lock's holder, if `dir` is open. Changes nothing, and waits at most
 /// 250 ms.
 pub fn in_use<F: Fs>(fs: &F, dir: &Path) -> Option<OpenError> {
-    recover::take_lock(fs, dir, DirectoryLockMode::Look)
-        .err()
-        .filter(|error| matches!(error, OpenError::InUse { .. }))
+    match recover::take_lock(fs, dir, DirectoryLockMode::Look) {
+        Err(error @ OpenError::InUse { .. }) => Some(error),
+        Ok(_) | Err(_) => None,
+    }
 }
 
 /// Checks a directory as [`crate::open`] does, without changing it, and also reads every byte of its snapshot's tables. Calls
@@ -134,23 +135,14 @@ pub fn verify_checking<F: Fs>(
     let survey = recover::survey_data_dir(&fs, dir)?;
     let walked = recover::walk_log(&fs, &survey, check.keep)?;
     recover::check_log_is_recoverable(&walked)?;
-    let end = walked.end.segment_id();
-    for (&id, segment) in &survey.segments {
-        let part = match id {
-            _ if id < walked.start => SegmentRole::Superfluous,
-            _ if id < end => SegmentRole::Sealed,
-            _ if id == end => SegmentRole::Tail,
-            _ => SegmentRole::Spare,
-        };
-        report(VerifiedLogFile::Segment { path: segment.path.clone(), part });
-    }
+    report_segments(&survey, &walked, &mut report);
 
     // Verify the snapshots, and then the tables.
     let state = walked.replay.state;
     let roster = recover::verify_snapshot(&fs, dir, state.snapshot.as_ref())?;
     check.run(&survey, &walked, &roster)?;
     report_snapshots(&fs, &survey, state.snapshot.as_ref(), &mut report);
-    let position = state.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position);
+    let position = state.snapshot_position();
     verify_tables(&fs, &survey, state.snapshot.as_ref(), report_table)
         .map_err(|error| OpenError::from_snapshot_error(error, dir, position))?;
 
@@ -162,6 +154,20 @@ pub fn verify_checking<F: Fs>(
         snapshot: state.snapshot,
         tail_bytes: walked.bytes_after_end(),
     })
+}
+
+/// Reports each segment of an intact log with its role.
+fn report_segments(survey: &DataDirSurvey, walked: &WalkedLog, report: &mut impl FnMut(VerifiedLogFile)) {
+    let tail = walked.end.segment_id();
+    for (&id, segment) in &survey.segments {
+        let role = match id {
+            _ if id < walked.start => SegmentRole::Superfluous,
+            _ if id < tail => SegmentRole::Sealed,
+            _ if id == tail => SegmentRole::Tail,
+            _ => SegmentRole::Spare,
+        };
+        report(VerifiedLogFile::Segment { path: segment.path.clone(), part: role });
+    }
 }
 
 /// Reports the current snapshot, which has already been verified, and every other snapshot that is intact.
@@ -202,9 +208,9 @@ fn verify_tables<F: Fs>(
 
     let mut needed = Vec::new();
     if let Some(snapshot) = snapshot {
-        let start =
+        let first_chunk =
             SnapshotFileReader::open_verified(fs, &survey.dir, snapshot)?.content().next().transpose()?;
-        if start.is_some_and(|start| table::snapshot_needs_tables(&start)) {
+        if first_chunk.is_some_and(|chunk| table::snapshot_needs_tables(&chunk)) {
             needed = tables.open_snapshot_tables(snapshot.position.index.0)?;
         }
     }
@@ -212,7 +218,8 @@ fn verify_tables<F: Fs>(
 
     for name in names {
         let in_force = needed.iter().any(|table| table.name() == name);
-        if in_force || tables.open(name).and_then(|table| table.verify()).is_ok() {
+        let is_intact = in_force || tables.open(name).and_then(|table| table.verify()).is_ok();
+        if is_intact {
             report(VerifiedTableFile { path: survey.dir.join(name.to_string()), in_force });
         }
     }
@@ -289,7 +296,8 @@ pub fn dump<F: Fs>(fs: F, dir: &Path, mut show: impl FnMut(DumpLine)) -> Result<
                     break Some("a record of a later format");
                 }
                 FrameReadResult::Bad { what, .. } => {
-                    break (segment.written_bytes_after(offset) > 0).then_some(what);
+                    let is_left_from_earlier_use = segment.written_bytes_after(offset) == 0;
+                    break if is_left_from_earlier_use { None } else { Some(what) };
                 }
             }
         };

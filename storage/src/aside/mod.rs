@@ -64,21 +64,21 @@ pub fn clear_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
 /// Completes a quarantine that has been committed, and removes the staged files of any quarantine. The caller must hold
 /// the directory's lock.
 pub(crate) fn resume_quarantine<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
-    let part = dir.join(QUARANTINE_STAGING_DIR);
+    let staging = dir.join(QUARANTINE_STAGING_DIR);
     let damaged = dir.join(DAMAGED);
 
     // Without staged files, the marker is another program's file.
-    if list_directory(fs, dir)?.iter().any(|name| name == QUARANTINE_IN_PROGRESS_MARKER_FILE)
-        && !list_node_data_files(fs, &part)?.is_empty()
-    {
+    let has_marker = list_directory(fs, dir)?.iter().any(|name| name == QUARANTINE_IN_PROGRESS_MARKER_FILE);
+    let is_committed = has_marker && !list_node_data_files(fs, &staging)?.is_empty();
+    if is_committed {
         remove_files(fs, dir, &list_node_data_files(fs, dir)?)?;
         remove_node_dir(fs, &damaged)?;
-        hard_link_files(fs, &part, &damaged, &list_node_data_files(fs, &part)?)?;
+        hard_link_files(fs, &staging, &damaged, &list_node_data_files(fs, &staging)?)?;
         remove_files(fs, dir, &[QUARANTINE_IN_PROGRESS_MARKER_FILE.to_owned()])?;
         tracing::warn!(to = %damaged.display(), "quarantined the files of the log");
     }
 
-    remove_node_dir(fs, &part)
+    remove_node_dir(fs, &staging)
 }
 
 /// Durably hard-links the files `names` of the directory `from` into the directory `to`, which is created if necessary.

@@ -15,6 +15,10 @@ use crate::snapshot;
 use crate::types::DiskId;
 
 const TEMP_FILE_PREFIX: &str = "tmp-";
+/// The number of hex digits after the prefix that hold a temporary file's number.
+const NUMBER_DIGITS: usize = 16;
+/// The number of random letters or digits after the prefix in a legacy name.
+const LEGACY_RANDOM_CHARS: usize = 6;
 
 /// Returns the name of the temporary file with this number.
 pub(crate) fn temp_file_name(number: u64) -> String {
@@ -25,10 +29,11 @@ pub(crate) fn temp_file_name(number: u64) -> String {
 }
 
 /// Returns whether [`temp_file_name`] produces this name for some number.
-fn is_temporary(found: &str) -> bool {
-    let number =
-        found.strip_prefix(TEMP_FILE_PREFIX).and_then(|rest| u64::from_str_radix(rest.get(..16)?, 16).ok());
-    number.is_some_and(|number| temp_file_name(number) == found)
+fn is_temporary(name: &str) -> bool {
+    let Some(rest) = name.strip_prefix(TEMP_FILE_PREFIX) else { return false };
+    let Some(digits) = rest.get(..NUMBER_DIGITS) else { return false };
+    let Ok(number) = u64::from_str_radix(digits, 16) else { return false };
+    temp_file_name(number) == name
 }
 
 /// Returns whether the file `name` is certainly a temporary file that was left in the data directory `dir`, whose id is
@@ -45,9 +50,11 @@ pub(crate) fn is_leftover_temp_file(fs: &impl Fs, dir: &Path, name: &str, disk: 
 /// copy, and stays.
 fn is_legacy_temp_file(fs: &impl Fs, dir: &Path, name: &str, disk: DiskId) -> Option<bool> {
     // A segment that was kept for reuse has its old name after the six random characters.
-    let (random, purged) = name.strip_prefix(TEMP_FILE_PREFIX)?.split_at_checked(6)?;
-    let is_purged = segment::parse_file_name(purged).is_some();
-    if !random.bytes().all(|byte| byte.is_ascii_alphanumeric()) || !is_purged && !purged.is_empty() {
+    let (random, suffix) = name.strip_prefix(TEMP_FILE_PREFIX)?.split_at_checked(LEGACY_RANDOM_CHARS)?;
+    let was_kept_for_reuse = segment::parse_file_name(suffix).is_some();
+    let is_legacy_name =
+        random.bytes().all(|byte| byte.is_ascii_alphanumeric()) && (was_kept_for_reuse || suffix.is_empty());
+    if !is_legacy_name {
         return None;
     }
 
@@ -58,18 +65,17 @@ fn is_legacy_temp_file(fs: &impl Fs, dir: &Path, name: &str, disk: DiskId) -> Op
 
     // A snapshot is a leftover only if it is incomplete.
     if head.starts_with(&snapshot::SNAPSHOT_MAGIC) {
-        let mut end = [0; snapshot::TRAILER_MAGIC.len()];
-        read_exact_at(&file, &mut end, length.saturating_sub(snapshot::SNAPSHOT_TRAILER_BYTES as u64))
-            .ok()?;
-        return Some(end != snapshot::TRAILER_MAGIC);
+        let trailer_offset = length.saturating_sub(snapshot::SNAPSHOT_TRAILER_BYTES as u64);
+        let mut magic = [0; snapshot::TRAILER_MAGIC.len()];
+        read_exact_at(&file, &mut magic, trailer_offset).ok()?;
+        return Some(magic != snapshot::TRAILER_MAGIC);
     }
 
     // A segment must belong to this directory, and have been kept for reuse or hold no frames.
     let (header, frames) = head.split_at_checked(SEGMENT_HEADER_LEN as usize)?;
-    Some(
-        SegmentHeader::decode(header).ok()?.disk == disk
-            && (is_purged || frames.iter().all(|byte| *byte == 0)),
-    )
+    let header = SegmentHeader::decode(header).ok()?;
+    let is_unused = frames.iter().all(|byte| *byte == 0);
+    Some(header.disk == disk && (was_kept_for_reuse || is_unused))
 }
 
 #[cfg(test)]

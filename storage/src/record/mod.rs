@@ -33,6 +33,20 @@ use crate::types::{
     payload_crc,
 };
 
+// The number that stands for each kind of record on disk.
+const KIND_OPEN: u8 = 1;
+const KIND_HARD_STATE: u8 = 2;
+const KIND_TRUNCATE: u8 = 3;
+pub(crate) const KIND_ENTRY: u8 = 4;
+const KIND_SNAPSHOT: u8 = 5;
+const KIND_SYNCED: u8 = 6;
+const KIND_SEAL: u8 = 7;
+
+/// The offset of `header_crc` in a frame header. That checksum covers all bytes before it.
+const HEADER_CRC_OFFSET: usize = 36;
+/// The size in bytes of the blocks in which a scan skips the zeros that fill the unused part of a segment.
+pub(crate) const ZERO_BLOCK_BYTES: usize = 256;
+
 // The sizes of the header, and of the payloads whose size is fixed.
 pub(crate) const FRAME_HEADER_BYTES: usize = FRAME_HEADER as usize;
 const SEGMENT_OPEN_PAYLOAD_BYTES: usize = 96;
@@ -89,13 +103,13 @@ impl WalRecord<'_> {
     /// Returns the number that stands for this kind of record on disk.
     pub(crate) fn kind(&self) -> u8 {
         match self {
-            WalRecord::Open(_) => 1,
-            WalRecord::HardState(_) => 2,
-            WalRecord::Truncate(_) => 3,
-            WalRecord::Entry { .. } => 4,
-            WalRecord::Snapshot(_) => 5,
-            WalRecord::Synced => 6,
-            WalRecord::Seal { .. } => 7,
+            WalRecord::Open(_) => KIND_OPEN,
+            WalRecord::HardState(_) => KIND_HARD_STATE,
+            WalRecord::Truncate(_) => KIND_TRUNCATE,
+            WalRecord::Entry { .. } => KIND_ENTRY,
+            WalRecord::Snapshot(_) => KIND_SNAPSHOT,
+            WalRecord::Synced => KIND_SYNCED,
+            WalRecord::Seal { .. } => KIND_SEAL,
         }
     }
 }
@@ -103,13 +117,13 @@ impl WalRecord<'_> {
 /// Returns the name that FORMAT.md gives to a kind of record.
 pub(crate) fn kind_name(kind: u8) -> &'static str {
     match kind {
-        1 => "OPEN",
-        2 => "HARDSTATE",
-        3 => "TRUNCATE",
-        4 => "ENTRY",
-        5 => "SNAPSHOT",
-        6 => "SYNCED",
-        7 => "SEAL",
+        KIND_OPEN => "OPEN",
+        KIND_HARD_STATE => "HARDSTATE",
+        KIND_TRUNCATE => "TRUNCATE",
+        KIND_ENTRY => "ENTRY",
+        KIND_SNAPSHOT => "SNAPSHOT",
+        KIND_SYNCED => "SYNCED",
+        KIND_SEAL => "SEAL",
         _ => "unknown kind",
     }
 }
@@ -168,8 +182,8 @@ pub(crate) fn encode_wal_frame(
     header[24..32].copy_from_slice(&durable.0.to_le_bytes());
     header[32..36].copy_from_slice(&crc.to_le_bytes());
 
-    let header_crc = seed.header_crc(offset, &header[..36]);
-    header[36..40].copy_from_slice(&header_crc.to_le_bytes());
+    let header_crc = seed.header_crc(offset, &header[..HEADER_CRC_OFFSET]);
+    header[HEADER_CRC_OFFSET..].copy_from_slice(&header_crc.to_le_bytes());
 }
 
 /// Appends the payload of `record` to `out`. Returns the position for the frame's header, and the payload's checksum if
@@ -224,12 +238,15 @@ fn put_u64(out: &mut Vec<u8>, number: u64) {
 
 /// Appends the vote, followed by the flags that say whether there is a vote and a snapshot. The term is stored
 /// elsewhere.
-fn put_hard_state(out: &mut Vec<u8>, hard_state: &HardState, snapshot: bool) {
-    put_u64(out, hard_state.vote.map_or(0, |node| node.0));
-    put_u64(
-        out,
-        u64::from(hard_state.vote.is_some()) * HAS_VOTE_FLAG + u64::from(snapshot) * HAS_SNAPSHOT_FLAG,
-    );
+fn put_hard_state(out: &mut Vec<u8>, hard_state: &HardState, has_snapshot: bool) {
+    let (vote, vote_flag) = match hard_state.vote {
+        Some(node) => (node.0, HAS_VOTE_FLAG),
+        None => (0, 0),
+    };
+    let snapshot_flag = if has_snapshot { HAS_SNAPSHOT_FLAG } else { 0 };
+
+    put_u64(out, vote);
+    put_u64(out, vote_flag | snapshot_flag);
 }
 
 /// A frame whose header and payload match their checksums.
@@ -267,7 +284,13 @@ pub(crate) enum FrameReadResult<'a> {
 
 /// Reads the frame at `offset` of `file`, which is a whole segment including its header.
 pub(crate) fn read_frame_at<'a>(seed: &ChecksumSeed, file: &'a [u8], offset: u64) -> FrameReadResult<'a> {
-    read_frame(seed, usize::try_from(offset).ok().and_then(|at| file.get(at..)).unwrap_or_default(), offset)
+    read_frame(seed, bytes_from(file, offset), offset)
+}
+
+/// Returns the part of `file` from `offset` on, which is empty if the file ends before `offset`.
+fn bytes_from(file: &[u8], offset: u64) -> &[u8] {
+    let Ok(offset) = usize::try_from(offset) else { return &[] };
+    file.get(offset..).unwrap_or_default()
 }
 
 /// Reads the frame at the start of `rest`, which is the available part of a segment from `offset` on.
@@ -292,8 +315,8 @@ pub(crate) fn read_frame<'a>(seed: &ChecksumSeed, rest: &'a [u8], offset: u64) -
 
     // Verify the payload and its padding.
     let bad = |what| FrameReadResult::Bad { kind: Some(fields.kind), position: Some(fields.position), what };
-    let whole = fields.payload_len.next_multiple_of(FRAME_ALIGN as usize);
-    let Some(padded) = rest.get(FRAME_HEADER_BYTES..).and_then(|behind| behind.get(..whole)) else {
+    let padded_len = fields.payload_len.next_multiple_of(FRAME_ALIGN as usize);
+    let Some(padded) = rest[FRAME_HEADER_BYTES..].get(..padded_len) else {
         return bad("the frame reaches beyond the end of the file");
     };
     let (payload, padding) = padded.split_at(fields.payload_len);
@@ -313,25 +336,30 @@ pub(crate) fn read_frame<'a>(seed: &ChecksumSeed, rest: &'a [u8], offset: u64) -
 ///
 /// Call this only for an offset at which a frame must begin, because other bytes may pass for a header by chance.
 pub(crate) fn is_later_frame(seed: &ChecksumSeed, file: &[u8], offset: u64) -> bool {
-    let rest = usize::try_from(offset).ok().and_then(|at| file.get(at..)).unwrap_or_default();
+    let rest = bytes_from(file, offset);
     let Some(header) = rest.first_chunk::<FRAME_HEADER_BYTES>() else { return false };
+    if !matches_header_crc(seed, header, offset) {
+        return false;
+    }
 
-    seed.header_crc(offset, &header[..36]) == le32(header, 36)
-        && match read_frame(seed, rest, offset) {
-            FrameReadResult::Valid(frame) => frame.record().is_err(),
-            FrameReadResult::Bad { kind: Some(1), .. } => {
-                frame_len_in_header(header) as u64 != SEGMENT_OPEN_FRAME_LEN
-            }
-            FrameReadResult::Bad { kind: Some(2..=7), .. } | FrameReadResult::Zero => false,
-            FrameReadResult::Bad { .. } => true,
+    match read_frame(seed, rest, offset) {
+        FrameReadResult::Valid(frame) => frame.record().is_err(),
+        // The caller may have read only as many bytes as this release's OPEN has, so judge by the length.
+        FrameReadResult::Bad { kind: Some(KIND_OPEN), .. } => {
+            frame_len_in_header(header) as u64 != SEGMENT_OPEN_FRAME_LEN
         }
+        // A known kind with a bad payload is torn or damaged.
+        FrameReadResult::Bad { kind: Some(KIND_HARD_STATE..=KIND_SEAL), .. } | FrameReadResult::Zero => false,
+        // The kind is unknown, or a reserved field is set.
+        FrameReadResult::Bad { .. } => true,
+    }
 }
 
 /// Returns the frame length that `header` claims, without verifying the header.
 pub(crate) fn frame_len_in_header(header: &[u8]) -> usize {
-    header.first_chunk::<FRAME_HEADER_BYTES>().map_or(FRAME_HEADER_BYTES, |header| {
-        (le32(header, 4) as usize).next_multiple_of(FRAME_ALIGN as usize).saturating_add(FRAME_HEADER_BYTES)
-    })
+    let Some(header) = header.first_chunk::<FRAME_HEADER_BYTES>() else { return FRAME_HEADER_BYTES };
+    let payload_len = le32(header, 4) as usize;
+    payload_len.next_multiple_of(FRAME_ALIGN as usize).saturating_add(FRAME_HEADER_BYTES)
 }
 
 /// Returns how many earlier indexes `header` claims for its entry, without verifying the header.
@@ -364,7 +392,7 @@ fn decode_header_fields(
     if header[0] == 0 || header[2..4] != [0; 2] {
         return None;
     }
-    if seed.header_crc(offset, &header[..36]) != le32(header, 36) {
+    if !matches_header_crc(seed, header, offset) {
         return None;
     }
 
@@ -376,6 +404,11 @@ fn decode_header_fields(
         durable: Lsn(le64(header, 24)),
         payload_crc: le32(header, 32),
     })
+}
+
+/// Returns whether the frame header at `offset` matches its own checksum.
+fn matches_header_crc(seed: &ChecksumSeed, header: &[u8; FRAME_HEADER_BYTES], offset: u64) -> bool {
+    seed.header_crc(offset, &header[..HEADER_CRC_OFFSET]) == le32(header, HEADER_CRC_OFFSET)
 }
 
 /// Reads the little-endian `u32` at offset `at` of a frame header.
@@ -397,8 +430,8 @@ fn le64(bytes: &[u8; FRAME_HEADER_BYTES], at: usize) -> u64 {
 ///
 /// A header alone is a valid witness: the writer knew what was synced, whether or not the payload reached the disk.
 pub(crate) fn highest_durable_lsn(seed: &ChecksumSeed, file: &[u8], offset: u64) -> Option<(Lsn, u64)> {
-    let is_witness = intact_headers(seed, file, offset).map(|(at, fields)| (fields.durable, at));
-    is_witness.reduce(|highest, next| if highest.0 < next.0 { next } else { highest })
+    let witnesses = intact_headers(seed, file, offset).map(|(at, fields)| (fields.durable, at));
+    witnesses.reduce(|highest, next| if highest.0 < next.0 { next } else { highest })
 }
 
 /// Returns the offset at which the frames with intact headers from `offset` on end, according to those headers.
@@ -419,8 +452,8 @@ fn intact_headers(
     std::iter::from_fn(move || {
         while let Some(header) = file.get(next..).and_then(|rest| rest.first_chunk::<FRAME_HEADER_BYTES>()) {
             // Most of a file is zeros: skip them in blocks.
-            if file[next..].starts_with(&[0; 256]) {
-                next += 256;
+            if file[next..].starts_with(&[0; ZERO_BLOCK_BYTES]) {
+                next += ZERO_BLOCK_BYTES;
                 continue;
             }
 
@@ -446,33 +479,31 @@ impl<'a> WalFrame<'a> {
     /// Decodes the frame's record. An error means that the checksums are valid but the fields are not, so the frame is
     /// of a later format.
     pub(crate) fn record(&self) -> Result<WalRecord<'a>, String> {
-        let wrong = || {
-            format!(
-                "{} frame with fields that are never written, {} bytes of payload",
-                kind_name(self.kind),
-                self.payload.len()
-            )
+        let Self { kind, extra_indexes, position, payload, payload_crc, .. } = *self;
+
+        // Each kind leaves some fields unused, and those must be 0. Only an entry can span several indexes.
+        let record = match kind {
+            KIND_ENTRY => Some(WalRecord::Entry { position, extra_indexes, payload, payload_crc }),
+            _ if extra_indexes > 0 => None,
+            KIND_OPEN => decode_open(position, payload).map(WalRecord::Open),
+            KIND_HARD_STATE if position.index == Index(0) => {
+                decode_hard_state(position.term, payload).map(WalRecord::HardState)
+            }
+            KIND_TRUNCATE if payload.is_empty() => Some(WalRecord::Truncate(position)),
+            KIND_SNAPSHOT => decode_snapshot(position, payload).map(WalRecord::Snapshot),
+            KIND_SYNCED if payload.is_empty() && position == Position::ZERO => Some(WalRecord::Synced),
+            KIND_SEAL if position == Position::ZERO => decode_seal(payload),
+            KIND_HARD_STATE | KIND_TRUNCATE | KIND_SYNCED | KIND_SEAL => None,
+            _ => return Err(format!("frame of unknown kind {kind}")),
         };
 
-        match self.kind {
-            kind if kind != 4 && self.extra_indexes > 0 => Err(wrong()),
-            1 => decode_open(self.position, self.payload).map(WalRecord::Open).ok_or_else(wrong),
-            2 if self.position.index == Index(0) => decode_hard_state(self.position.term, self.payload)
-                .map(WalRecord::HardState)
-                .ok_or_else(wrong),
-            3 if self.payload.is_empty() => Ok(WalRecord::Truncate(self.position)),
-            4 => Ok(WalRecord::Entry {
-                position: self.position,
-                extra_indexes: self.extra_indexes,
-                payload: self.payload,
-                payload_crc: self.payload_crc,
-            }),
-            5 => decode_snapshot(self.position, self.payload).map(WalRecord::Snapshot).ok_or_else(wrong),
-            6 if self.payload.is_empty() && self.position == Position::ZERO => Ok(WalRecord::Synced),
-            7 if self.position == Position::ZERO => decode_seal(self.payload).ok_or_else(wrong),
-            2 | 3 | 6 | 7 => Err(wrong()),
-            kind => Err(format!("frame of unknown kind {kind}")),
-        }
+        record.ok_or_else(|| {
+            format!(
+                "{} frame with fields that are never written, {} bytes of payload",
+                kind_name(kind),
+                payload.len()
+            )
+        })
     }
 }
 
@@ -496,52 +527,61 @@ impl FieldReader<'_> {
     fn take_vote_field(&mut self) -> Option<(Option<NodeId>, bool)> {
         let vote = self.number()?;
         let flags = self.number()?;
-        let known =
-            flags & !(HAS_VOTE_FLAG | HAS_SNAPSHOT_FLAG) == 0 && (flags & HAS_VOTE_FLAG != 0 || vote == 0);
-        known
-            .then_some(((flags & HAS_VOTE_FLAG != 0).then_some(NodeId(vote)), flags & HAS_SNAPSHOT_FLAG != 0))
+        if flags & !(HAS_VOTE_FLAG | HAS_SNAPSHOT_FLAG) != 0 {
+            return None;
+        }
+
+        let has_vote = flags & HAS_VOTE_FLAG != 0;
+        let has_snapshot = flags & HAS_SNAPSHOT_FLAG != 0;
+        match (has_vote, vote) {
+            (true, node) => Some((Some(NodeId(node)), has_snapshot)),
+            (false, 0) => Some((None, has_snapshot)),
+            (false, _) => None,
+        }
     }
 }
 
 /// Decodes the payload of an OPEN frame. `last` is the position in the frame's header.
 fn decode_open(last: Position, payload: &[u8]) -> Option<SegmentOpenRecord> {
-    let mut take = FieldReader(payload);
-    let previous = Lsn(take.number()?);
-    let (vote, has_snapshot) = take.take_vote_field()?;
-    let hard_state = HardState { term: Term(take.number()?), vote };
-    let position = Position { index: Index(take.number()?), term: Term(take.number()?) };
-    let snapshot = SnapshotId { position, length: take.number()?, digest: take.bytes()? };
-    let reserved = take.number()?;
+    let mut fields = FieldReader(payload);
+    let previous = Lsn(fields.number()?);
+    let (vote, has_snapshot) = fields.take_vote_field()?;
+    let hard_state = HardState { term: Term(fields.number()?), vote };
+    let position = Position { index: Index(fields.number()?), term: Term(fields.number()?) };
+    let snapshot = SnapshotId { position, length: fields.number()?, digest: fields.bytes()? };
+    let reserved = fields.number()?;
+    if !fields.0.is_empty() || reserved != 0 {
+        return None;
+    }
 
-    let sound = take.0.is_empty() && reserved == 0 && (has_snapshot || snapshot == NO_SNAPSHOT);
-    sound.then_some(SegmentOpenRecord {
-        previous,
-        last,
-        hard_state,
-        snapshot: has_snapshot.then_some(snapshot),
-    })
+    let snapshot = match has_snapshot {
+        true => Some(snapshot),
+        false if snapshot == NO_SNAPSHOT => None,
+        false => return None,
+    };
+    Some(SegmentOpenRecord { previous, last, hard_state, snapshot })
 }
 
 /// Decodes the payload of a HARDSTATE frame. `term` is the term in the frame's header.
 fn decode_hard_state(term: Term, payload: &[u8]) -> Option<HardState> {
-    let mut take = FieldReader(payload);
-    let (vote, has_snapshot) = take.take_vote_field()?;
-    (take.0.is_empty() && !has_snapshot).then_some(HardState { term, vote })
+    let mut fields = FieldReader(payload);
+    let (vote, has_snapshot) = fields.take_vote_field()?;
+    (fields.0.is_empty() && !has_snapshot).then_some(HardState { term, vote })
 }
 
 /// Decodes the payload of a SNAPSHOT frame. `position` is the position in the frame's header.
 fn decode_snapshot(position: Position, payload: &[u8]) -> Option<SnapshotMark> {
-    let mut take = FieldReader(payload);
-    let snapshot = SnapshotId { position, length: take.number()?, digest: take.bytes()? };
-    let flags = take.number()?;
-    (take.0.is_empty() && flags <= 1).then_some(SnapshotMark { snapshot, reset: flags == 1 })
+    let mut fields = FieldReader(payload);
+    let snapshot = SnapshotId { position, length: fields.number()?, digest: fields.bytes()? };
+    let flags = fields.number()?;
+    (fields.0.is_empty() && flags <= 1).then_some(SnapshotMark { snapshot, reset: flags == 1 })
 }
 
 /// Decodes the payload of a SEAL frame.
 fn decode_seal(payload: &[u8]) -> Option<WalRecord<'static>> {
-    let mut take = FieldReader(payload);
-    let next = take.number()?;
-    take.0.is_empty().then_some(WalRecord::Seal { next: SegmentId(next) })
+    let mut fields = FieldReader(payload);
+    let next = fields.number()?;
+    fields.0.is_empty().then_some(WalRecord::Seal { next: SegmentId(next) })
 }
 
 #[cfg(test)]

@@ -10,11 +10,10 @@
 //! to a decision. FORMAT.md has the same table, and [`crate::record`] describes the frames OPEN, SYNCED and SEAL.
 
 use crate::error::{Damage, OpenError};
-use crate::record::kind_name;
+use crate::record::{KIND_ENTRY, kind_name};
 use crate::segment::SEGMENT_HEADER_LEN;
-use crate::types::Position;
 
-use super::walk::{LogEndContent, WalkedLog};
+use super::walk::{LogEndContent, WalkedLog, Witness};
 
 /// What was found after the last valid frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,48 +73,33 @@ pub(super) fn decision_for(
     location: LogEndPlace,
     witness: DurabilityProof,
 ) -> RecoveryDecision {
+    use DurabilityProof::{Attested, Begun, ProvesSync, Unattested};
+    use LogEndFinding::{Bad, Zero};
+    use LogEndPlace::{Inside, Start};
+    use RecoveryDecision::{End, Refuse};
+
     match (found, location, witness) {
         // Bit rot, a zeroed sector or a misdirected write: later frames were built after these bytes were synced.
-        (
-            LogEndFinding::Zero | LogEndFinding::Bad,
-            LogEndPlace::Start | LogEndPlace::Inside,
-            DurabilityProof::ProvesSync,
-        ) => RecoveryDecision::Refuse,
+        (Zero | Bad, Start | Inside, ProvesSync) => Refuse,
 
         // OPEN is written only after the previous segment's SEAL is durable, so this segment's SEAL was lost.
-        (
-            LogEndFinding::Zero | LogEndFinding::Bad,
-            LogEndPlace::Start | LogEndPlace::Inside,
-            DurabilityProof::Begun,
-        ) => RecoveryDecision::Refuse,
+        (Zero | Bad, Start | Inside, Begun) => Refuse,
 
-        // The crash came between the sync of the batch that ended with SEAL and the sync of the next one: OPEN was not
-        // written yet, was lost in the cache, or is torn.
-        (
-            LogEndFinding::Zero | LogEndFinding::Bad,
-            LogEndPlace::Start,
-            DurabilityProof::Unattested | DurabilityProof::Attested,
-        ) => RecoveryDecision::End(TailWitness::Open),
+        // The crash came between the sync of the batch that ended with SEAL and the sync of the next batch. OPEN
+        // was not written yet, was lost in the cache, or is torn.
+        (Zero | Bad, Start, Unattested | Attested) => End(TailWitness::Open),
 
-        // A clean end whose SYNCED was lost in a power cut: the batch is complete, synced or not.
-        (LogEndFinding::Zero, LogEndPlace::Inside, DurabilityProof::Unattested) => {
-            RecoveryDecision::End(TailWitness::Attest)
-        }
+        // A clean end whose SYNCED was lost in a power cut. The batch is complete, whether or not it was synced.
+        (Zero, Inside, Unattested) => End(TailWitness::Attest),
 
-        // A crash in the middle of a batch. Its complete frames may stay: every prefix is a valid Raft state.
-        (LogEndFinding::Bad, LogEndPlace::Inside, DurabilityProof::Unattested) => {
-            RecoveryDecision::End(TailWitness::Attest)
-        }
+        // A crash in the middle of a batch. Its complete frames may stay, since every prefix is a valid Raft state.
+        (Bad, Inside, Unattested) => End(TailWitness::Attest),
 
-        // A clean end. Another SYNCED would let a crash loop fill the disk.
-        (LogEndFinding::Zero, LogEndPlace::Inside, DurabilityProof::Attested) => {
-            RecoveryDecision::End(TailWitness::Keep)
-        }
+        // A clean end. Adding another SYNCED at each start would let a crash loop fill the disk.
+        (Zero, Inside, Attested) => End(TailWitness::Keep),
 
         // A crash in the middle of a batch, of which no frame is complete.
-        (LogEndFinding::Bad, LogEndPlace::Inside, DurabilityProof::Attested) => {
-            RecoveryDecision::End(TailWitness::Keep)
-        }
+        (Bad, Inside, Attested) => End(TailWitness::Keep),
     }
 }
 
@@ -130,7 +114,31 @@ pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailWitness, Open
         true => LogEndPlace::Start,
         false => LogEndPlace::Inside,
     };
-    let witness = if walked.witnessed.is_some_and(|(durable, _)| durable > walked.end) {
+
+    let ending = match decision_for(found, location, durability_proof(walked)) {
+        RecoveryDecision::Refuse => return Err(OpenError::Damaged(damage_at_end(walked))),
+        RecoveryDecision::End(ending) => ending,
+    };
+    check_stop_mark(walked)?;
+
+    // Tell the simulator which cases it has reached.
+    match (found, location, ending) {
+        (LogEndFinding::Bad, LogEndPlace::Inside, _) => sometimes!("a log ended in the middle of a batch"),
+        (_, LogEndPlace::Start, _) => sometimes!("a log ended before a segment's OPEN frame"),
+        (_, _, TailWitness::Keep) => sometimes!("a recovered log needed no repair of its tail"),
+        _ => {}
+    }
+
+    // Check for missing entries last. Damage also causes missing entries, and should be reported as the cause.
+    if let Err(what) = walked.replay.check_complete() {
+        return Err(OpenError::damaged(&walked.tail.path, walked.end.offset(), what));
+    }
+    Ok(ending)
+}
+
+/// Returns what the frames around the log's end prove about it.
+fn durability_proof(walked: &WalkedLog) -> DurabilityProof {
+    if walked.witness_of_lost_bytes().is_some() {
         DurabilityProof::ProvesSync
     } else if walked.end.segment_id() < walked.newest {
         DurabilityProof::Begun
@@ -138,39 +146,16 @@ pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailWitness, Open
         DurabilityProof::Attested
     } else {
         DurabilityProof::Unattested
-    };
-
-    match decision_for(found, location, witness) {
-        RecoveryDecision::Refuse => Err(OpenError::Damaged(damage_at_end(walked))),
-        RecoveryDecision::End(ending) => {
-            check_stop_mark(walked)?;
-
-            match (found, location, ending) {
-                (LogEndFinding::Bad, LogEndPlace::Inside, _) => {
-                    sometimes!("a log ended in the middle of a batch")
-                }
-                (_, LogEndPlace::Start, _) => {
-                    sometimes!("a log ended before a segment's OPEN frame")
-                }
-                (_, _, TailWitness::Keep) => {
-                    sometimes!("a recovered log needed no repair of its tail")
-                }
-                _ => {}
-            }
-
-            // Check for missing entries last. Damage also causes missing entries, and should be reported as the cause.
-            walked
-                .replay
-                .check_complete()
-                .map_err(|what| OpenError::damaged(&walked.tail.path, walked.end.offset(), what))?;
-            Ok(ending)
-        }
     }
 }
 
 /// Checks that the log reaches at least as far as it did at its last orderly stop, see [`crate::stop_mark`].
 fn check_stop_mark(walked: &WalkedLog) -> Result<(), OpenError> {
-    let Some(marked) = walked.marked_end.filter(|marked| *marked > walked.end) else { return Ok(()) };
+    let Some(marked) = walked.marked_end else { return Ok(()) };
+    if marked <= walked.end {
+        return Ok(());
+    }
+
     let what = format!(
         "the log ends here, but went on to {marked} when it was last stopped; if this is a copy, copy every file again, whatever \
          its size and time, into an empty directory: a file `end-…` of a later moment must not stay"
@@ -184,16 +169,16 @@ fn damage_at_end(walked: &WalkedLog) -> Damage {
         LogEndContent::Zero => ("zeros instead of a frame".to_owned(), None),
         LogEndContent::Bad { kind: None, what, .. } => ((*what).to_owned(), None),
         LogEndContent::Bad { kind: Some(kind), position, what } => {
-            let entry: Option<Position> = if *kind == 4 { *position } else { None };
+            let entry = if *kind == KIND_ENTRY { *position } else { None };
             (format!("{} frame: {what}", kind_name(*kind)), entry)
         }
     };
 
-    let witness = match walked.witnessed {
-        Some((durable, at)) if durable > walked.end => {
+    let witness = match walked.witness_of_lost_bytes() {
+        Some(Witness { durable, at }) => {
             format!("the frame at {at} proves that all before {durable} was synced")
         }
-        Some(_) | None => format!("the later segment {} is in use", walked.newest),
+        None => format!("the later segment {} is in use", walked.newest),
     };
 
     let last = walked.replay.state.last;

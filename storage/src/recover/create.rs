@@ -33,6 +33,9 @@ const FIRST_OPEN_RECORD: SegmentOpenRecord = SegmentOpenRecord {
     snapshot: None,
 };
 
+/// The offset in a segment at which its OPEN frame ends.
+const OPEN_FRAME_END: u64 = SEGMENT_HEADER_LEN + SEGMENT_OPEN_FRAME_LEN;
+
 /// Creates the first segment and NODE, unless the directory already has a log. Returns whether it created them.
 pub(super) fn create_if_absent<F: Fs>(
     fs: &F,
@@ -53,14 +56,9 @@ pub(super) fn create_if_absent<F: Fs>(
 
     let salt = segment::random_checksum_salt(fs).map_err(OpenError::io("generate a salt for", dir))?;
     let header = SegmentHeader { disk, id: SegmentId::FIRST, salt, capacity: options.segment_bytes };
+    let open = WalRecord::Open(FIRST_OPEN_RECORD);
     let mut frame = Vec::new();
-    record::encode_wal_frame(
-        &WalRecord::Open(FIRST_OPEN_RECORD),
-        Lsn(0),
-        &ChecksumSeed::new(&header),
-        SEGMENT_HEADER_LEN,
-        &mut frame,
-    );
+    record::encode_wal_frame(&open, Lsn(0), &ChecksumSeed::new(&header), SEGMENT_HEADER_LEN, &mut frame);
     segment::create_segment(fs, dir, &header, &frame, &WalMaintenanceProgress::default())?;
 
     node_file::write_node_file(fs, dir, &NodeFile::new(disk, identity))?;
@@ -91,33 +89,35 @@ fn incomplete_directory_id<F: Fs>(
 
     for id in ids {
         let (header, bytes) = read_segment(fs, &dir.join(segment::file_name(id)), id)?;
-        let seed = ChecksumSeed::new(&header);
-        let begins = match record::read_frame_at(&seed, &bytes, SEGMENT_HEADER_LEN) {
-            FrameReadResult::Valid(frame)
-                if frame.record().ok() == Some(WalRecord::Open(FIRST_OPEN_RECORD)) =>
-            {
-                true
-            }
-            // Any other first frame means that the log has been used.
-            FrameReadResult::Valid(_) => return Ok(None),
-            FrameReadResult::Zero | FrameReadResult::Bad { .. } => false,
-        };
-
-        let behind = if id == SegmentId::FIRST {
-            SEGMENT_HEADER_LEN + SEGMENT_OPEN_FRAME_LEN
-        } else {
-            SEGMENT_HEADER_LEN
-        };
-        // The cheap first test suffices for a directory in use. The last test scans the whole file.
-        let used = matches!(record::read_frame_at(&seed, &bytes, behind), FrameReadResult::Valid(_))
-            || record::is_later_frame(&seed, &bytes, behind)
-            || record::highest_durable_lsn(&seed, &bytes, behind).is_some();
-        if header.disk != node.disk || begins != (id == SegmentId::FIRST) || used {
+        if header.disk != node.disk || !is_as_created(&header, &bytes) {
             return Ok(None);
         }
     }
 
     Ok(Some(node.disk))
+}
+
+/// Returns whether a segment has no frames other than those that it was created with: the initial OPEN frame in
+/// the first segment, and none in any later segment.
+fn is_as_created(header: &SegmentHeader, bytes: &[u8]) -> bool {
+    let seed = ChecksumSeed::new(header);
+    if header.id != SegmentId::FIRST {
+        return !has_frames_from(&seed, bytes, SEGMENT_HEADER_LEN);
+    }
+
+    let FrameReadResult::Valid(first_frame) = record::read_frame_at(&seed, bytes, SEGMENT_HEADER_LEN) else {
+        return false;
+    };
+    first_frame.record() == Ok(WalRecord::Open(FIRST_OPEN_RECORD))
+        && !has_frames_from(&seed, bytes, OPEN_FRAME_END)
+}
+
+/// Returns whether a segment shows any trace of a frame from `offset` on.
+fn has_frames_from(seed: &ChecksumSeed, bytes: &[u8], offset: u64) -> bool {
+    // The cheap first test suffices for a directory in use. The last test scans the whole file.
+    matches!(record::read_frame_at(seed, bytes, offset), FrameReadResult::Valid(_))
+        || record::is_later_frame(seed, bytes, offset)
+        || record::highest_durable_lsn(seed, bytes, offset).is_some()
 }
 
 /// Checks that a directory without NODE, whose files are `names`, has never been used.
@@ -130,25 +130,17 @@ pub(super) fn check_directory_is_unused<F: Fs>(
     names: &[String],
 ) -> Result<(), OpenError> {
     for name in names.iter().filter(|name| is_data_dir_file_name(name)) {
-        let missing = || {
-            let what = format!("missing from a used directory, which still has {name}");
-            OpenError::damaged(&dir.join(node_file::NODE_FILE_NAME), 0, what)
-        };
-        match segment::parse_file_name(name) {
-            Some(SegmentId::FIRST) => {
-                let (header, bytes) = read_segment(fs, &dir.join(name), SegmentId::FIRST)?;
-                if record::highest_durable_lsn(
-                    &ChecksumSeed::new(&header),
-                    &bytes,
-                    SEGMENT_HEADER_LEN + SEGMENT_OPEN_FRAME_LEN,
-                )
-                .is_some()
-                {
-                    return Err(missing());
-                }
+        if segment::parse_file_name(name) == Some(SegmentId::FIRST) {
+            let (header, bytes) = read_segment(fs, &dir.join(name), SegmentId::FIRST)?;
+            let later_frame =
+                record::highest_durable_lsn(&ChecksumSeed::new(&header), &bytes, OPEN_FRAME_END);
+            if later_frame.is_none() {
+                continue;
             }
-            Some(_) | None => return Err(missing()),
         }
+
+        let what = format!("missing from a used directory, which still has {name}");
+        return Err(OpenError::damaged(&dir.join(node_file::NODE_FILE_NAME), 0, what));
     }
     Ok(())
 }

@@ -7,12 +7,18 @@
 //! Only the log's last segment files and a few state files are written in place. All other files are only ever replaced
 //! or unlinked, which does not affect their other names.
 
+use std::io;
 use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
 
 use super::walk::WalkedLog;
 use crate::error::OpenError;
 use crate::fs::{File, Fs};
 use crate::{held, names};
+
+/// The limit on the bytes that are copied of a state file. Each is far shorter, unless it is damaged.
+const STATE_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Durably replaces each linked file that will be written in place by a copy. A crash leaves the old or the new file
 /// under the name, and both have the same content.
@@ -26,13 +32,17 @@ pub(super) fn detach_linked_files<F: Fs>(fs: &F, dir: &Path, walked: &WalkedLog)
 
     let state_files: [PathBuf; 3] = names::OVERWRITTEN_STATE_FILE_NAMES.map(|name| dir.join(name));
     for path in state_files.iter().filter(|path| fs.has_other_name(path)) {
-        // Each of these files is far below this length unless it is damaged. The node can do without them, so an
-        // unreadable file is replaced by an empty one.
-        const STATE_FILE_BYTES_MAX: u64 = 1 << 20;
-        let read = |file: F::File| held::read_bytes(&file, 0, file.len()?.min(STATE_FILE_BYTES_MAX) as usize);
-        replace(fs, dir, path, &fs.open(path, false).and_then(read).unwrap_or_default())?;
+        // The node can do without these files, so an unreadable file is replaced by an empty file.
+        let content = read_state_file(fs, path).unwrap_or_default();
+        replace(fs, dir, path, &content)?;
     }
     Ok(())
+}
+
+fn read_state_file<F: Fs>(fs: &F, path: &Path) -> io::Result<Bytes> {
+    let file = fs.open(path, false)?;
+    let length = file.len()?.min(STATE_FILE_BYTES_MAX);
+    held::read_bytes(&file, 0, length as usize)
 }
 
 /// Replaces the file at `path` by a new file with `content`, atomically and durably.

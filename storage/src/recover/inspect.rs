@@ -57,7 +57,11 @@ impl LogCheck<'_> {
         roster: &[u8],
     ) -> Result<(), OpenError> {
         let last = walked.replay.state.last;
-        let beyond = survey.furthest_file.as_ref().filter(|(index, _)| *index > last.index);
+        let file_beyond_end = match &survey.furthest_file {
+            Some((index, name)) if *index > last.index => Some(survey.dir.join(name)),
+            Some(_) | None => None,
+        };
+
         (self.check)(&InspectedLog {
             dir: &survey.dir,
             identity: survey.node.identity,
@@ -66,7 +70,7 @@ impl LogCheck<'_> {
             snapshot: walked.replay.state.snapshot,
             kept: &walked.replay.kept,
             roster,
-            file_beyond_end: beyond.map(|(_, name)| survey.dir.join(name)),
+            file_beyond_end,
         })
     }
 }

@@ -45,8 +45,9 @@ use crate::options::WalOptions;
 use crate::segment::sealed::SealedSegment;
 use crate::snapshot::{self, SnapshotError};
 use crate::types::{DiskId, Entry, EntryMeta, HardState, Position, SnapshotId};
-use crate::wal::{ActiveSegment, LiveSegment, RecoveredWalState, Wal};
+use crate::wal::{ActiveSegment, LiveSegment, RecoveredWalState, StaleSpare, Wal};
 use crate::{aside, forgot};
+use cases::TailWitness;
 pub use inspect::{InspectedLog, LogCheck};
 pub use rebind::rebind_if_unused;
 use repair::CleanupOutcome;
@@ -148,37 +149,61 @@ pub fn open_checking<F: Fs>(
     survey.sync(&fs)?;
 
     // Read the log, decide where it ends, and verify its snapshot.
-    let mut walked = walk_log(&fs, &survey, keep)?;
+    let walked = walk_log(&fs, &survey, keep)?;
     let ending = cases::decide_tail_repair(&walked)?;
     survey.sync_snapshot(&fs, walked.replay.state.snapshot.as_ref())?;
     let roster = verify_snapshot(&fs, dir, walked.replay.state.snapshot.as_ref())?;
     check.run(&survey, &walked, &roster)?;
 
-    // The directory is accepted. Repair the log's tail, and only then remove obsolete files.
-    let dropped_tail_bytes = walked.bytes_after_end();
-    let unrepaired_from = if dropped_tail_bytes == 0 {
-        repair::unrepaired_offset(&walked, options.segment_bytes)
-    } else {
-        None
-    };
-    detach::detach_linked_files(&fs, dir, &walked)?;
-    repair::apply_tail_repair(&fs, &mut walked, ending, unrepaired_from)?;
-    let cleared = repair::remove_obsolete_files(&fs, &survey, &walked)?;
-    if dropped_tail_bytes > 0 {
-        tracing::info!(dir = %dir.display(), "tail of {dropped_tail_bytes} unsynced bytes dropped");
-    }
-
-    let recovered = build_recovered(&fs, &survey, &walked, fresh, dropped_tail_bytes)?;
-    let kept = std::mem::take(&mut walked.replay.kept);
+    // The directory is accepted, and may be changed from here on.
+    let mut repaired = repair_log(&fs, &survey, walked, ending, options.segment_bytes)?;
+    let recovered = build_recovered(&fs, &survey, &repaired.walked, fresh, repaired.dropped_tail_bytes)?;
+    let kept = std::mem::take(&mut repaired.walked.replay.kept);
 
     // Catch up on an upgrade of the directory's format that an earlier run may have missed.
-    if walked.replay.has_spans {
+    if repaired.walked.replay.has_spans {
         node_file::raise_directory_format(&fs, dir, survey.node.disk, DataDirFormat::Spans)?;
     } else if !kept.is_empty() || !roster.is_empty() {
         node_file::raise_directory_format(&fs, dir, survey.node.disk, DataDirFormat::Configurations)?;
     }
 
-    Ok((resume_wal(fs, options, keep, &survey, (walked, unrepaired_from), cleared, lock)?, recovered, kept))
+    let wal = resume_wal(fs, options, keep, &survey, repaired, lock)?;
+    Ok((wal, recovered, kept))
+}
+
+/// A log whose tail has been repaired, so that the writer can continue it.
+struct RepairedLog {
+    walked: WalkedLog,
+    /// The size in bytes of the torn tail that the repair dropped.
+    dropped_tail_bytes: u64,
+    /// The offset at which the repair stopped zeroing the last segment, if it stopped before the end.
+    unrepaired_from: Option<u64>,
+    cleanup: CleanupOutcome,
+}
+
+/// Repairs the tail of an accepted log, and then removes the obsolete files (steps 7 and 8). `segment_bytes` is
+/// the segment size with which the log is opened.
+fn repair_log<F: Fs>(
+    fs: &F,
+    survey: &DataDirSurvey,
+    mut walked: WalkedLog,
+    ending: TailWitness,
+    segment_bytes: u64,
+) -> Result<RepairedLog, OpenError> {
+    // Only after a clean end may a part of the zeroing be left to the writer.
+    let dropped_tail_bytes = walked.bytes_after_end();
+    let unrepaired_from =
+        if dropped_tail_bytes == 0 { repair::unrepaired_offset(&walked, segment_bytes) } else { None };
+
+    let dir = &survey.dir;
+    detach::detach_linked_files(fs, dir, &walked)?;
+    repair::apply_tail_repair(fs, &mut walked, ending, unrepaired_from)?;
+    let cleanup = repair::remove_obsolete_files(fs, survey, &walked)?;
+
+    if dropped_tail_bytes > 0 {
+        tracing::info!(dir = %dir.display(), "tail of {dropped_tail_bytes} unsynced bytes dropped");
+    }
+    Ok(RepairedLog { walked, dropped_tail_bytes, unrepaired_from, cleanup })
 }
 
 /// Returns the LSN at which the log ends, without changing anything. The caller must have locked the directory.
@@ -282,17 +307,16 @@ fn build_recovered<F: Fs>(
     })
 }
 
-/// Creates the writer for a repaired log. `unrepaired_from` is the offset at which the repair stopped zeroing the last
-/// segment, if it stopped before the end.
+/// Creates the writer for a repaired log.
 fn resume_wal<F: Fs>(
     fs: F,
     options: WalOptions,
     keep: Option<u8>,
     survey: &DataDirSurvey,
-    (walked, unrepaired_from): (WalkedLog, Option<u64>),
-    cleared: CleanupOutcome,
+    repaired: RepairedLog,
     lock: F::Lock,
 ) -> Result<Wal<F>, OpenError> {
+    let RepairedLog { walked, unrepaired_from, cleanup, .. } = repaired;
     let mut live = VecDeque::new();
     for segment in &walked.replay.segments {
         let bytes = survey.segment(segment.id)?.header.capacity;
@@ -316,25 +340,28 @@ fn resume_wal<F: Fs>(
     };
 
     // Later segments are spares of an earlier run. Their names may exist only in the cache, so they are not used.
-    let stale =
-        survey.segments.range(tail.id.plus(1)..).map(|(&id, later)| (id, later.header.capacity)).collect();
+    let later_segments = survey.segments.range(tail.id.plus(1)..);
+    let stale_spares =
+        later_segments.map(|(&id, later)| StaleSpare { id, bytes: later.header.capacity }).collect();
 
     // The writer's first purge deletes the obsolete files that recovery could not delete.
-    let swept =
-        if cleared == CleanupOutcome::Complete { replay.state.snapshot_position() } else { Position::ZERO };
+    let snapshots_purged_below = match cleanup {
+        CleanupOutcome::Complete => replay.state.snapshot_position(),
+        CleanupOutcome::Partial => Position::ZERO,
+    };
 
     Ok(Wal::resume(RecoveredWalState {
         fs,
         dir: survey.dir.clone(),
         options,
-        keep,
+        configuration_tag: keep,
         node: survey.node,
         active,
         live,
-        stale,
+        stale_spares,
         state: replay.state,
         durable,
-        swept,
+        snapshots_purged_below,
         lock,
     }))
 }

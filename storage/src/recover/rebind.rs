@@ -26,14 +26,17 @@ use crate::{boots, names, segment, stop_mark};
 #[doc(hidden)]
 pub fn rebind_if_unused<F: Fs>(fs: &F, dir: &Path, identity: DataDirIdentity) -> Result<bool, OpenError> {
     let _held_until_return = take_lock(fs, dir, DirectoryLockMode::Write)?;
-    if fs.list(dir).map_err(OpenError::io("list", dir))?.iter().any(|name| is_sign_of_use(name)) {
+    let file_names = fs.list(dir).map_err(OpenError::io("list", dir))?;
+    if file_names.iter().any(|name| is_sign_of_use(name)) {
         return Ok(false);
     }
 
     let survey = survey_data_dir(fs, dir)?;
     let walked = walk_log(fs, &survey, None)?;
     let state = &walked.replay.state;
-    if state.last != Position::ZERO || state.snapshot.is_some() || state.hard_state != HardState::default() {
+    let is_empty =
+        state.last == Position::ZERO && state.snapshot.is_none() && state.hard_state == HardState::default();
+    if !is_empty {
         return Ok(false);
     }
 
@@ -49,5 +52,5 @@ fn is_sign_of_use(name: &str) -> bool {
     let comes_with_any_start = [NODE_FILE_NAME, LOCK, boots::FILE_NAME].contains(&name)
         || segment::parse_file_name(name).is_some()
         || stop_mark::parse_file_name(name).is_some();
-    name == names::RESTORE_MARKER_FILE || names::is_reserved_name(name) && !comes_with_any_start
+    name == names::RESTORE_MARKER_FILE || (names::is_reserved_name(name) && !comes_with_any_start)
 }

@@ -56,11 +56,19 @@ pub(super) fn apply_tail_repair<F: Fs>(
     let tail = &walked.tail;
     let file = fs.open(&tail.path, true).map_err(OpenError::io("open", &tail.path))?;
     rewrite_segment_range(&file, tail, first_unproven_offset(walked, tail)..walked.end.offset())?;
-    segment::fill_zeros(&file, walked.end.offset()..unrepaired_from.unwrap_or(tail.header.capacity), None)
+    let zeros_end = unrepaired_from.unwrap_or(tail.header.capacity);
+    segment::fill_zeros(&file, walked.end.offset()..zeros_end, None)
         .map_err(OpenError::io("write", &tail.path))?;
     file.sync_data().map_err(OpenError::io("sync", &tail.path))?;
 
     // Everything before the end is durable, so a witness may say so.
+    append_witness(&file, walked, ending)
+}
+
+/// Writes and syncs the witness `ending` at the log's end, and advances `walked` past it. `file` is the last
+/// segment.
+fn append_witness(file: &impl File, walked: &mut WalkedLog, ending: TailWitness) -> Result<(), OpenError> {
+    let tail = &walked.tail;
     let end = walked.end;
     let (record, witnessed) = match ending {
         TailWitness::Attest => (WalRecord::Synced, end),
@@ -71,9 +79,10 @@ pub(super) fn apply_tail_repair<F: Fs>(
             return Ok(());
         }
     };
+
     let mut frame = Vec::new();
     record::encode_wal_frame(&record, witnessed, &tail.seed, end.offset(), &mut frame);
-    write_all_at(&file, &frame, end.offset()).map_err(OpenError::io("write", &tail.path))?;
+    write_all_at(file, &frame, end.offset()).map_err(OpenError::io("write", &tail.path))?;
     file.sync_data().map_err(OpenError::io("sync", &tail.path))?;
 
     // Account for the new frame as if the walk had found it.
@@ -126,17 +135,17 @@ pub(super) fn remove_obsolete_files<F: Fs>(
     walked: &WalkedLog,
 ) -> Result<CleanupOutcome, OpenError> {
     let segments = survey.segments.range(..walked.start).map(|(_, segment)| segment.path.clone());
-    let in_force = walked.replay.state.snapshot.map(|snapshot| snapshot.position);
-    let others = survey.snapshots.iter().filter(|&&position| Some(position) != in_force);
+    let current = walked.replay.state.snapshot.map(|snapshot| snapshot.position);
+    let others = survey.snapshots.iter().filter(|&&position| Some(position) != current);
     let snapshots = others.map(|&position| survey.dir.join(snapshot::file_name(position)));
 
     let mut removed = false;
-    let mut cleared = CleanupOutcome::Complete;
+    let mut outcome = CleanupOutcome::Complete;
     for path in segments.chain(snapshots) {
         match fs.remove(&path) {
             Err(error) if is_no_space(&error) => {
                 tracing::warn!(path = %path.display(), "no space to unlink obsolete files; trying again later");
-                cleared = CleanupOutcome::Partial;
+                outcome = CleanupOutcome::Partial;
                 break;
             }
             gone => gone.map_err(OpenError::io("unlink", &path))?,
@@ -148,7 +157,7 @@ pub(super) fn remove_obsolete_files<F: Fs>(
     if removed {
         fs.sync_dir(&survey.dir).map_err(OpenError::io("sync", &survey.dir))?;
     }
-    Ok(cleared)
+    Ok(outcome)
 }
 
 /// Whether all obsolete files were deleted.

@@ -92,7 +92,9 @@ impl WalReplay {
             WalRecord::Truncate(to) => self.truncate(to)?,
             WalRecord::Entry { position, extra_indexes, payload, payload_crc } => {
                 self.append(position, extra_indexes, payload.len() as u32, offset)?;
-                if self.keep.is_some_and(|keep| payload.first() == Some(&keep)) {
+                if let Some(keep) = self.keep
+                    && payload.first() == Some(&keep)
+                {
                     let payload = Bytes::copy_from_slice(payload);
                     self.kept.push(Entry { position, payload, payload_crc });
                 }
@@ -131,8 +133,9 @@ impl WalReplay {
         record: &WalRecord<'_>,
     ) -> Result<(), String> {
         // OPEN is the first frame of each segment, and occurs nowhere else.
-        let first = self.segments.last().is_none_or(|segment| segment.id != header.id);
-        if first != matches!(record, WalRecord::Open(_)) {
+        let is_first_in_segment = self.segments.last().is_none_or(|segment| segment.id != header.id);
+        let is_open = matches!(record, WalRecord::Open(_));
+        if is_first_in_segment != is_open {
             return Err("OPEN is the first frame of a segment, and no other is".to_owned());
         }
 
@@ -201,10 +204,10 @@ impl WalReplay {
 
         // The payload's size is recorded at the entry's last index, and 0 at the earlier indexes.
         let term = position.term;
-        let inner = self.metas.len() + usize::from(extra_indexes);
-        self.metas.resize(inner, EntryMeta { term, payload_len: 0 });
+        let last_slot = self.metas.len() + usize::from(extra_indexes);
+        self.metas.resize(last_slot, EntryMeta { term, payload_len: 0 });
         self.metas.push(EntryMeta { term, payload_len });
-        self.ends.resize(inner, false);
+        self.ends.resize(last_slot, false);
         self.ends.push(true);
 
         self.current_offset_table()?.push(record::indexes_of_entry(position, extra_indexes), offset);
@@ -255,24 +258,31 @@ impl WalReplay {
 
     /// Checks that the entry at `position.index`, if it was replayed, has `position.term` and ends there.
     fn check_replayed_position(&self, position: Position) -> Result<(), String> {
-        let at = position.index.0.checked_sub(self.first.0).and_then(|at| usize::try_from(at).ok());
-        match at.and_then(|at| self.metas.get(at).zip(self.ends.get(at))) {
-            Some((meta, _)) if meta.term != position.term => {
-                Err(format!("{position} where the log has term {}", meta.term))
-            }
-            Some((_, false)) => Err(format!("{position} in the middle of an entry")),
-            Some(_) | None => Ok(()),
+        let Some((meta, is_entry_end)) = self.replayed_index(position.index) else { return Ok(()) };
+        if meta.term != position.term {
+            return Err(format!("{position} where the log has term {}", meta.term));
         }
+        if !is_entry_end {
+            return Err(format!("{position} in the middle of an entry"));
+        }
+        Ok(())
+    }
+
+    /// Returns the metadata of `index` and whether an entry ends there, or `None` if the index was not replayed.
+    fn replayed_index(&self, index: Index) -> Option<(EntryMeta, bool)> {
+        let slot = usize::try_from(index.0.checked_sub(self.first.0)?).ok()?;
+        Some((*self.metas.get(slot)?, *self.ends.get(slot)?))
     }
 
     /// Checks, after the last frame, that every entry above the snapshot was replayed.
     pub(crate) fn check_complete(&self) -> Result<(), String> {
         let base = self.state.snapshot_position().index;
         let last = self.state.last.index;
-        match last.0.checked_sub(base.0) == Some(self.live_entries().len() as u64) {
-            true => Ok(()),
-            false => Err(format!("of the entries above {base} up to {last} some are missing")),
+        let replayed = self.live_entries().len() as u64;
+        if last.0.checked_sub(base.0) != Some(replayed) {
+            return Err(format!("of the entries above {base} up to {last} some are missing"));
         }
+        Ok(())
     }
 
     /// Returns the metadata of the indexes above the snapshot.

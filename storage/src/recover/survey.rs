@@ -22,6 +22,11 @@ use crate::table::TableName;
 use crate::types::{Index, Position, SnapshotId};
 use crate::{snapshot, stop_mark};
 
+/// The size in bytes of one read from a segment.
+const READ_CHUNK_BYTES: usize = 1 << 20;
+/// The size in bytes of the reads that locate a bad sector.
+const BAD_SECTOR_PROBE_BYTES: usize = 512;
+
 /// The inventory of a data directory.
 #[derive(Debug)]
 pub(crate) struct DataDirSurvey {
@@ -36,7 +41,7 @@ pub(crate) struct DataDirSurvey {
     /// Where the log ended at its last orderly stop, if a [stop mark](crate::stop_mark) records that.
     pub(crate) marked_end: Option<Lsn>,
     /// The names of the temporary files that an earlier run left behind.
-    unfinished: Vec<String>,
+    temp_files: Vec<String>,
 }
 
 /// A segment's header and first frame.
@@ -66,7 +71,7 @@ pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey
 
     let mut segments = BTreeMap::new();
     let mut snapshots = Vec::new();
-    let mut unfinished = Vec::new();
+    let mut temp_files = Vec::new();
     let furthest_file = names.iter().filter_map(|name| Some((last_index_of(name)?, name.clone()))).max();
     let marked_end = stop_mark::furthest_end(&names, node.disk);
     for name in names {
@@ -75,10 +80,8 @@ pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey
         } else if let Some(position) = snapshot::parse_file_name(&name) {
             snapshots.push(position);
         } else if temporary::is_leftover_temp_file(fs, dir, &name, node.disk) {
-            unfinished.push(name);
-        } else if !names::is_reserved_name(&name)
-            && ![names::RESTORE_MARKER_FILE, names::HOST_LOCK_FILE].contains(&name.as_str())
-        {
+            temp_files.push(name);
+        } else if !is_known_name(&name) {
             tracing::warn!(dir = %dir.display(), name, "unknown file ignored");
         }
     }
@@ -90,14 +93,21 @@ pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey
         snapshots,
         furthest_file,
         marked_end,
-        unfinished,
+        temp_files,
     })
+}
+
+/// Returns whether a node may have created a file of this name in its directory.
+fn is_known_name(name: &str) -> bool {
+    names::is_reserved_name(name) || [names::RESTORE_MARKER_FILE, names::HOST_LOCK_FILE].contains(&name)
 }
 
 /// Returns the last log index that a snapshot or table of this name covers, or `None` for any other name.
 fn last_index_of(name: &str) -> Option<Index> {
-    let of_table = || TableName::parse(name).map(|table| Index(table.through));
-    snapshot::parse_file_name(name).map(|position| position.index).or_else(of_table)
+    match snapshot::parse_file_name(name) {
+        Some(position) => Some(position.index),
+        None => TableName::parse(name).map(|table| Index(table.through)),
+    }
 }
 
 impl DataDirSurvey {
@@ -127,16 +137,16 @@ impl DataDirSurvey {
     /// Unlinks the leftover temporary files, to which nothing refers. If the file system needs space even to unlink,
     /// they stay until the next open.
     pub(super) fn remove_temp_files<F: Fs>(&self, fs: &F) -> Result<(), OpenError> {
-        self.unfinished.iter().try_for_each(|name| {
+        for name in &self.temp_files {
             let path = self.dir.join(name);
             match fs.remove(&path) {
                 Err(error) if is_no_space(&error) => {
                     tracing::warn!(path = %path.display(), "no space to unlink an unfinished file");
-                    Ok(())
                 }
-                gone => gone.map_err(OpenError::io("unlink", &path)),
+                removed => removed.map_err(OpenError::io("unlink", &path))?,
             }
-        })
+        }
+        Ok(())
     }
 
     /// Syncs the segments, NODE and the directory before recovery relies on their content. A killed process leaves
@@ -155,10 +165,11 @@ impl DataDirSurvey {
         fs: &F,
         snapshot: Option<&SnapshotId>,
     ) -> Result<(), OpenError> {
-        match snapshot.filter(|snapshot| self.snapshots.contains(&snapshot.position)) {
-            Some(snapshot) => sync_file(fs, &self.dir.join(snapshot::file_name(snapshot.position))),
-            None => Ok(()),
+        let Some(snapshot) = snapshot else { return Ok(()) };
+        if !self.snapshots.contains(&snapshot.position) {
+            return Ok(());
         }
+        sync_file(fs, &self.dir.join(snapshot::file_name(snapshot.position)))
     }
 }
 
@@ -248,9 +259,8 @@ pub(super) fn read_segment<F: Fs>(
 
 /// Fills `buf` from the start of the file. Bytes that the disk reports as lost are damage.
 fn read_at(file: &impl File, path: &Path, buf: &mut [u8]) -> Result<(), OpenError> {
-    const STEP: usize = 1 << 20;
-    for (at, piece) in buf.chunks_mut(STEP).enumerate() {
-        let offset = (at * STEP) as u64;
+    for (number, piece) in buf.chunks_mut(READ_CHUNK_BYTES).enumerate() {
+        let offset = (number * READ_CHUNK_BYTES) as u64;
         match media::read_detecting_media_errors(file, piece, offset) {
             Ok(()) => {}
             Err(ReadFailure::Media(error)) => {
@@ -266,9 +276,11 @@ fn read_at(file: &impl File, path: &Path, buf: &mut [u8]) -> Result<(), OpenErro
 /// Finds the sector that made the read of `piece` at `offset` fail, by reading sector by sector. Returns that sector's
 /// offset, or `offset` if every sector can be read now.
 fn first_unreadable(file: &impl File, piece: &mut [u8], offset: u64) -> u64 {
-    const BAD_SECTOR_PROBE_BYTES: usize = 512;
-    let mut sectors =
-        piece.chunks_mut(BAD_SECTOR_PROBE_BYTES).zip((offset..).step_by(BAD_SECTOR_PROBE_BYTES));
-    let unreadable = sectors.find_map(|(sector, at)| read_exact_at(file, sector, at).is_err().then_some(at));
-    unreadable.unwrap_or(offset)
+    for (number, sector) in piece.chunks_mut(BAD_SECTOR_PROBE_BYTES).enumerate() {
+        let sector_offset = offset + (number * BAD_SECTOR_PROBE_BYTES) as u64;
+        if read_exact_at(file, sector, sector_offset).is_err() {
+            return sector_offset;
+        }
+    }
+    offset
 }

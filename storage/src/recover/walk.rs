@@ -41,8 +41,8 @@ pub(crate) struct WalkedLog {
     pub(crate) durable: Lsn,
     /// What was found at `end` instead of a frame.
     pub(crate) at_end: LogEndContent,
-    /// The highest `durable_lsn` in any frame after `end`, followed by that frame's own LSN.
-    pub(crate) witnessed: Option<(Lsn, Lsn)>,
+    /// The frame after `end` with the highest `durable_lsn`, if there is any frame.
+    strongest_witness: Option<Witness>,
     /// Where the log ended at its last orderly stop, if a [stop mark](crate::stop_mark) records that.
     pub(crate) marked_end: Option<Lsn>,
     /// The highest segment that has a valid OPEN frame.
@@ -51,6 +51,15 @@ pub(crate) struct WalkedLog {
     pub(crate) tail: LoadedSegment,
     /// The segment before `tail`, if `tail` has no OPEN frame to prove that segment durable.
     pub(crate) before_tail: Option<LoadedSegment>,
+}
+
+/// An intact frame header, taken as evidence of how far the log was synced.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Witness {
+    /// Everything before this LSN was synced when the frame was built.
+    pub(crate) durable: Lsn,
+    /// The frame's own LSN.
+    pub(crate) at: Lsn,
 }
 
 /// What was found after the last valid frame.
@@ -94,12 +103,21 @@ impl LoadedSegment {
             end = end.min(claimed.max(offset.next_multiple_of(SECTOR_BYTES)));
         }
 
-        let mut behind = self.bytes.get(offset as usize..end as usize).unwrap_or_default();
-        // Most of the rest is zeros: skip them in blocks.
-        while let Some((before, _)) = behind.split_last_chunk().filter(|(_, last)| **last == [0; 256]) {
-            behind = before;
+        // Most of the rest is zeros: skip them in blocks, and then byte by byte.
+        let mut rest = self.bytes.get(offset as usize..end as usize).unwrap_or_default();
+        while let Some(shorter) = rest.strip_suffix(&[0; record::ZERO_BLOCK_BYTES]) {
+            rest = shorter;
         }
-        behind.iter().rposition(|&byte| byte != 0).map_or(0, |last| last as u64 + 1)
+        match rest.iter().rposition(|&byte| byte != 0) {
+            Some(last_written) => last_written as u64 + 1,
+            None => 0,
+        }
+    }
+
+    /// Returns the intact frame header from `offset` on that has the highest `durable_lsn`.
+    fn strongest_witness_from(&self, offset: u64) -> Option<Witness> {
+        let (durable, header_offset) = record::highest_durable_lsn(&self.seed, &self.bytes, offset)?;
+        Some(Witness { durable, at: self.id.at(header_offset) })
     }
 }
 
@@ -140,14 +158,14 @@ pub(crate) fn walk_log<F: Fs>(
         before_tail = None;
     }
 
-    let witnessed = highest_durable_lsn(fs, survey, &tail, offset)?;
+    let strongest_witness = find_strongest_witness(fs, survey, &tail, offset)?;
     Ok(WalkedLog {
         replay,
         start,
         end,
         durable,
         at_end,
-        witnessed,
+        strongest_witness,
         marked_end: survey.marked_end,
         newest,
         tail,
@@ -159,25 +177,26 @@ pub(crate) fn walk_log<F: Fs>(
 /// the next.
 fn newest_opened_segment(survey: &DataDirSurvey) -> Result<SegmentId, OpenError> {
     let newest = survey.segments.iter().rev().find(|(_, segment)| segment.open.is_some());
-    let none = || {
-        let path = survey.segments.first_key_value().map_or_else(
-            || survey.dir.join(segment::file_name(SegmentId::FIRST)),
-            |(_, segment)| segment.path.clone(),
-        );
-        OpenError::damaged(
-            &path,
-            SEGMENT_HEADER_LEN,
-            "no segment of this used directory begins with a valid OPEN",
-        )
+    if let Some((&id, _)) = newest {
+        return Ok(id);
+    }
+
+    let path = match survey.segments.first_key_value() {
+        Some((_, oldest)) => oldest.path.clone(),
+        None => survey.dir.join(segment::file_name(SegmentId::FIRST)),
     };
-    newest.map(|(&id, _)| id).ok_or_else(none)
+    let what = "no segment of this used directory begins with a valid OPEN";
+    Err(OpenError::damaged(&path, SEGMENT_HEADER_LEN, what))
 }
 
 /// Scans the newest segment. Returns the index of the snapshot that is current at its end (from its OPEN or a later
 /// SNAPSHOT frame), followed by the offset at which its valid frames of known kinds end.
 fn log_extent(survey: &DataDirSurvey, newest: &LoadedSegment) -> (Index, u64) {
     let open = survey.segments.get(&newest.id).and_then(|segment| segment.open);
-    let mut base = open.and_then(|open| open.snapshot).map_or(Index(0), |snapshot| snapshot.position.index);
+    let mut base = match open.and_then(|open| open.snapshot) {
+        Some(snapshot) => snapshot.position.index,
+        None => Index(0),
+    };
 
     let mut offset = SEGMENT_HEADER_LEN;
     while let FrameReadResult::Valid(frame) = record::read_frame_at(&newest.seed, &newest.bytes, offset) {
@@ -198,11 +217,12 @@ fn first_segment_to_replay<F: Fs>(
     newest: &LoadedSegment,
 ) -> Result<SegmentId, OpenError> {
     let (base, end) = log_extent(survey, newest);
-    let whole = |open: crate::record::SegmentOpenRecord| open.last.index <= base;
-    let begins =
-        survey.segments.range(..=newest.id).rev().find(|(_, segment)| segment.open.is_some_and(whole));
-    if let Some((&id, _)) = begins {
-        return Ok(id);
+    for (&id, segment) in survey.segments.range(..=newest.id).rev() {
+        if let Some(open) = segment.open
+            && open.last.index <= base
+        {
+            return Ok(id);
+        }
     }
 
     // No segment can start the log. Find out why, in order to report the right error.
@@ -212,8 +232,9 @@ fn first_segment_to_replay<F: Fs>(
 
     // If the valid frames end before the synced bytes do, damage may hide a newer SNAPSHOT frame. Start in this
     // segment, so that the walk reports that damage.
-    let witnessed = highest_durable_lsn(fs, survey, newest, end)?;
-    if witnessed.is_some_and(|(durable, _)| durable > newest.id.at(end)) {
+    if let Some(witness) = find_strongest_witness(fs, survey, newest, end)?
+        && witness.durable > newest.id.at(end)
+    {
         return Ok(newest.id);
     }
 
@@ -267,43 +288,45 @@ fn walk_segment(replay: &mut WalReplay, segment: &LoadedSegment) -> Result<Segme
             }
         };
 
-        let next = replay.apply(&segment.header, offset, &frame).map_err(|what| {
-            if is_later(offset) {
-                return OpenError::newer_frame_format_error(&segment.path);
+        match replay.apply(&segment.header, offset, &frame) {
+            Ok(NextReplayPosition::Frame) => offset += frame.len(),
+            Ok(NextReplayPosition::Segment(id)) => return Ok(SegmentEnd::Sealed(id)),
+            Err(_) if is_later(offset) => return Err(OpenError::newer_frame_format_error(&segment.path)),
+            // The checksums are valid, so a crash cannot explain this frame.
+            Err(what) => {
+                let entry = (frame.kind == record::KIND_ENTRY).then_some(frame.position);
+                let what = format!("{} frame does not follow: {what}", kind_name(frame.kind));
+                return Err(OpenError::Damaged(Damage { path: segment.path.clone(), offset, entry, what }));
             }
-            let entry = (frame.kind == 4).then_some(frame.position);
-            let what = format!("{} frame does not follow: {what}", kind_name(frame.kind));
-            OpenError::Damaged(Damage { path: segment.path.clone(), offset, entry, what })
-        })?;
-
-        match next {
-            NextReplayPosition::Frame => offset += frame.len(),
-            NextReplayPosition::Segment(id) => return Ok(SegmentEnd::Sealed(id)),
         }
     }
 }
 
-/// Scans every aligned offset from `offset` of `tail` on, and all later segments, for the strongest witness. Returns
-/// its `durable_lsn`, followed by its own LSN.
-fn highest_durable_lsn<F: Fs>(
+/// Scans `tail` from `offset` on, and all later segments, for the frame with the highest `durable_lsn`.
+fn find_strongest_witness<F: Fs>(
     fs: &F,
     survey: &DataDirSurvey,
     tail: &LoadedSegment,
     offset: u64,
-) -> Result<Option<(Lsn, Lsn)>, OpenError> {
-    let in_tail = record::highest_durable_lsn(&tail.seed, &tail.bytes, offset);
-    let mut highest = in_tail.map(|(durable, at)| (durable, tail.id.at(at)));
+) -> Result<Option<Witness>, OpenError> {
+    let mut strongest = tail.strongest_witness_from(offset);
 
-    for &id in survey.segments.range(tail.id.plus(1)..).map(|(id, _)| id) {
+    for (&id, _) in survey.segments.range(tail.id.plus(1)..) {
         let later = load_segment(fs, survey, id)?;
-        let found = record::highest_durable_lsn(&later.seed, &later.bytes, SEGMENT_HEADER_LEN);
-        let found = found.map(|(durable, at)| (durable, id.at(at)));
-        highest = highest.into_iter().chain(found).max_by_key(|(durable, _)| *durable);
+        let Some(witness) = later.strongest_witness_from(SEGMENT_HEADER_LEN) else { continue };
+        if strongest.is_none_or(|earlier| witness.durable >= earlier.durable) {
+            strongest = Some(witness);
+        }
     }
-    Ok(highest)
+    Ok(strongest)
 }
 
 impl WalkedLog {
+    /// Returns a frame which proves that the log was synced beyond its end, if there is such a frame.
+    pub(crate) fn witness_of_lost_bytes(&self) -> Option<Witness> {
+        self.strongest_witness.filter(|witness| witness.durable > self.end)
+    }
+
     /// Returns whether a witness proves every frame with content durable, so that only SYNCED frames lie between the
     /// last proven sync and the end.
     pub(crate) fn is_wholly_proven(&self) -> bool {
@@ -317,22 +340,29 @@ impl WalkedLog {
 
     /// Returns the entries above `base` in the last segment, with copies of their payloads.
     pub(crate) fn tail_entries(&self, base: Index) -> Result<Vec<Entry>, OpenError> {
-        let table = self.replay.segments.last().filter(|segment| segment.id == self.tail.id);
-        let entries = table.into_iter().flat_map(|segment| segment.table.entries());
-        entries
-            .filter(|&(index, _)| index > base)
-            .map(|(index, offset)| match record::read_frame_at(&self.tail.seed, &self.tail.bytes, offset) {
-                FrameReadResult::Valid(frame) if frame.position.index == index => Ok(Entry {
-                    position: frame.position,
-                    payload: bytes::Bytes::copy_from_slice(frame.payload),
-                    payload_crc: frame.payload_crc,
-                }),
-                // The replay found this frame valid, in the same memory.
-                FrameReadResult::Valid(_) | FrameReadResult::Zero | FrameReadResult::Bad { .. } => {
-                    Err(OpenError::damaged(&self.tail.path, offset, "changed in memory while it was read"))
-                }
-            })
-            .collect()
+        let table = match self.replay.segments.last() {
+            Some(segment) if segment.id == self.tail.id => &segment.table,
+            // The last segment has no frame yet.
+            Some(_) | None => return Ok(Vec::new()),
+        };
+
+        let above_base = table.entries().filter(|&(index, _)| index > base);
+        above_base.map(|(index, offset)| self.copy_tail_entry(index, offset)).collect()
+    }
+
+    /// Copies the entry that ends at `index` from `offset` of the last segment.
+    fn copy_tail_entry(&self, index: Index, offset: u64) -> Result<Entry, OpenError> {
+        match record::read_frame_at(&self.tail.seed, &self.tail.bytes, offset) {
+            FrameReadResult::Valid(frame) if frame.position.index == index => Ok(Entry {
+                position: frame.position,
+                payload: bytes::Bytes::copy_from_slice(frame.payload),
+                payload_crc: frame.payload_crc,
+            }),
+            // The replay found this frame valid, in the same memory.
+            FrameReadResult::Valid(_) | FrameReadResult::Zero | FrameReadResult::Bad { .. } => {
+                Err(OpenError::damaged(&self.tail.path, offset, "changed in memory while it was read"))
+            }
+        }
     }
 }
 

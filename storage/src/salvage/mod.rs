@@ -45,9 +45,9 @@ pub struct SalvagedLog<F: Fs> {
     /// The entry at each index that is known to be in the log.
     entries: BTreeMap<Index, WrittenEntry>,
     /// The run that the scan is in.
-    piece: ContiguousLogRun,
-    /// The number of runs that the scan has begun after a gap, from which it derives the next run's id.
-    pieces: u64,
+    run: ContiguousLogRun,
+    /// The number of gaps that the scan has passed, which serves as the id of the run after each gap.
+    gaps: u64,
     /// The LSN at which the next frame begins, unless there is a gap.
     next: Lsn,
     /// Whether frames that may have been entries are lost after the last known entry.
@@ -59,9 +59,17 @@ pub struct SalvagedLog<F: Fs> {
     failure: AssertUnwindSafe<Option<OpenError>>,
     /// The entries whose payload begins with the `keep` byte.
     kept: Vec<Entry>,
-    /// The id, checksum seed and bytes of the segment from which the last entry was read.
-    loaded: Option<(SegmentId, ChecksumSeed, Vec<u8>)>,
+    /// The segment from which the last entry was read.
+    loaded: Option<CachedSegment>,
     _lock: F::Lock,
+}
+
+/// A segment that is kept in memory, because entries are usually read in order.
+struct CachedSegment {
+    id: SegmentId,
+    /// The state with which the checksums of this segment's frame headers begin.
+    seed: ChecksumSeed,
+    bytes: Vec<u8>,
 }
 
 /// Identifies a part of a salvaged log that has no gaps. Its entries were in the log together.
@@ -73,7 +81,7 @@ pub struct ContiguousLogRun(u64);
 struct WrittenEntry {
     term: Term,
     /// The run that the entry belongs to.
-    piece: ContiguousLogRun,
+    run: ContiguousLogRun,
     /// The LSN of the entry's frame, or `None` if the entry cannot be read.
     at: Option<Lsn>,
 }
@@ -90,7 +98,8 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, Ope
 
     let names = fs.list(dir).map_err(OpenError::io("list", dir))?;
     let ids: Vec<SegmentId> = names.iter().filter_map(|name| segment::parse_file_name(name)).collect();
-    if ids.is_empty() && !names.iter().any(|name| snapshot::parse_file_name(name).is_some()) {
+    let has_snapshot = names.iter().any(|name| snapshot::parse_file_name(name).is_some());
+    if ids.is_empty() && !has_snapshot {
         return Err(OpenError::Empty { path: dir.to_owned() });
     }
 
@@ -102,45 +111,41 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, Ope
     };
 
     let node = node_file::read_node_file(&fs, dir).ok();
-    let (identity, disk) = node.map(|node| (node.identity, node.disk)).unzip();
-    let dir = dir.to_owned();
-    let entries = BTreeMap::new();
-    let term = Term(0);
-    let piece = ContiguousLogRun(0);
-    let pieces = 0;
-    let next = Lsn(0);
-    let kept = Vec::new();
-    let loaded = None;
     let mut log = SalvagedLog {
         fs,
-        dir,
-        identity,
-        disk,
+        dir: dir.to_owned(),
+        identity: node.map(|node| node.identity),
+        disk: node.map(|node| node.disk),
         damage,
-        term,
-        entries,
-        piece,
-        pieces,
-        next,
+        term: Term(0),
+        entries: BTreeMap::new(),
+        run: ContiguousLogRun(0),
+        gaps: 0,
+        next: Lsn(0),
         has_lost_end: false,
         sealed_to: None,
         failure: AssertUnwindSafe(None),
-        kept,
-        loaded,
+        kept: Vec::new(),
+        loaded: None,
         _lock: lock,
     };
 
     for id in ids {
-        if let Some((header, bytes)) = load_segment(&log.fs, &log.dir, id)? {
-            log.sealed_to.take_if(|next| *next == id);
-            log.disk.get_or_insert(header.disk);
-            log.scan(id, &ChecksumSeed::new(&header), &bytes, end, keep)?;
+        let Some((header, bytes)) = load_segment(&log.fs, &log.dir, id)? else { continue };
+        if log.sealed_to == Some(id) {
+            log.sealed_to = None;
         }
+        log.disk.get_or_insert(header.disk);
+        log.scan(id, &ChecksumSeed::new(&header), &bytes, end, keep)?;
     }
 
     // The mark of an orderly stop may show that the log once went on beyond the last frame that was found.
-    log.has_lost_end |=
-        log.disk.and_then(|disk| crate::stop_mark::furthest_end(&names, disk)) > Some(log.next);
+    if let Some(disk) = log.disk
+        && let Some(marked_end) = crate::stop_mark::furthest_end(&names, disk)
+        && marked_end > log.next
+    {
+        log.has_lost_end = true;
+    }
     Ok(log)
 }
 
@@ -187,13 +192,15 @@ impl<F: Fs> SalvagedLog<F> {
     /// Returns the last entry up to index `limit` that is known to be in the log, even if its frame is lost or
     /// unreadable. Returns [`Position::ZERO`] if there is none.
     pub fn last(&self, limit: Index) -> Position {
-        let last = self.entries.range(..=limit).next_back();
-        last.map_or(Position::ZERO, |(index, place)| Position { index: *index, term: place.term })
+        match self.entries.range(..=limit).next_back() {
+            Some((&index, written)) => Position { index, term: written.term },
+            None => Position::ZERO,
+        }
     }
 
     /// Returns the term and the run of the entry at `index`, even if the entry itself cannot be read.
     pub fn place(&self, index: Index) -> Option<(Term, ContiguousLogRun)> {
-        self.entries.get(&index).map(|place| (place.term, place.piece))
+        self.entries.get(&index).map(|written| (written.term, written.run))
     }
 
     /// Returns the entries whose payload begins with the `keep` byte that [`salvage`] was given, in order.
@@ -212,14 +219,8 @@ impl<F: Fs> SalvagedLog<F> {
     pub fn entry(&mut self, index: Index) -> Option<Entry> {
         let at = self.entries.get(&index)?.at?;
 
-        if self.loaded.as_ref().is_none_or(|(id, ..)| *id != at.segment_id()) {
-            let loaded = load_segment(&self.fs, &self.dir, at.segment_id());
-            let (header, bytes) = loaded.map_err(|error| *self.failure = Some(error)).ok()??;
-            self.loaded = Some((at.segment_id(), ChecksumSeed::new(&header), bytes));
-        }
-
-        let (_, seed, bytes) = self.loaded.as_ref()?;
-        match record::read_frame_at(seed, bytes, at.offset()) {
+        let segment = self.cached_segment(at.segment_id())?;
+        match record::read_frame_at(&segment.seed, &segment.bytes, at.offset()) {
             FrameReadResult::Valid(frame)
                 if record::indexes_of_entry(frame.position, frame.extra_indexes).contains(&index.0) =>
             {
@@ -227,6 +228,23 @@ impl<F: Fs> SalvagedLog<F> {
             }
             FrameReadResult::Valid(_) | FrameReadResult::Zero | FrameReadResult::Bad { .. } => None,
         }
+    }
+
+    /// Returns the segment `id`, and loads it unless it is cached. Returns `None` if it cannot be loaded.
+    fn cached_segment(&mut self, id: SegmentId) -> Option<&CachedSegment> {
+        let is_cached = self.loaded.as_ref().is_some_and(|segment| segment.id == id);
+        if !is_cached {
+            let (header, bytes) = match load_segment(&self.fs, &self.dir, id) {
+                Ok(segment) => segment?,
+                Err(error) => {
+                    *self.failure = Some(error);
+                    return None;
+                }
+            };
+            self.loaded = Some(CachedSegment { id, seed: ChecksumSeed::new(&header), bytes });
+        }
+
+        self.loaded.as_ref()
     }
 
     /// Records every frame of the segment `id` that begins before `end`, and skips the damage between the frames.
@@ -240,29 +258,31 @@ impl<F: Fs> SalvagedLog<F> {
     ) -> Result<(), OpenError> {
         let mut offset = SEGMENT_HEADER_LEN;
         while id.at(offset) < end && offset < bytes.len() as u64 {
-            if id.at(offset) == self.next
-                && self.damage.is_some()
-                && record::is_later_frame(seed, bytes, offset)
-            {
+            // Recovery has stopped at the first damage, so it may not have seen a frame of a later format. Such a
+            // frame can be recognized only where a frame must begin.
+            let follows_frame = id.at(offset) == self.next;
+            if follows_frame && self.damage.is_some() && record::is_later_frame(seed, bytes, offset) {
                 return Err(OpenError::newer_frame_format_error(&self.dir.join(segment::file_name(id))));
             }
 
             let rest = bytes.get(offset as usize..).unwrap_or_default();
             offset += match record::read_frame_at(seed, bytes, offset) {
                 FrameReadResult::Valid(frame) => {
-                    self.start_new_run(id.at(offset), frame.len(), frame.record().ok());
+                    self.advance_over_frame(id.at(offset), frame.len(), frame.record().ok());
                     self.record_frame(id.at(offset), &frame, keep);
                     frame.len()
                 }
                 // The header is intact, so the entry's position and length are reliable.
-                FrameReadResult::Bad { kind: Some(4), position: Some(position), .. } => {
+                FrameReadResult::Bad { kind: Some(record::KIND_ENTRY), position: Some(position), .. } => {
                     let len = record::frame_len_in_header(rest) as u64;
-                    self.start_new_run(id.at(offset), len, None);
+                    self.advance_over_frame(id.at(offset), len, None);
                     self.record_entry_replacing_suffix(position, record::extra_indexes_in_header(rest), None);
                     len
                 }
-                // Most of a spare is zeros: skip them in blocks.
-                FrameReadResult::Zero if rest.starts_with(&[0; 256]) => 256,
+                // The unused part of a segment is zeros: skip them in blocks.
+                FrameReadResult::Zero if rest.starts_with(&[0; record::ZERO_BLOCK_BYTES]) => {
+                    record::ZERO_BLOCK_BYTES as u64
+                }
                 FrameReadResult::Zero | FrameReadResult::Bad { .. } => FRAME_SCAN_STEP_BYTES,
             };
         }
@@ -271,7 +291,7 @@ impl<F: Fs> SalvagedLog<F> {
 
     /// Advances the scan over the frame of `len` bytes at `at`, and starts a new run if there is a gap before that
     /// frame.
-    fn start_new_run(&mut self, at: Lsn, len: u64, record: Option<WalRecord<'_>>) {
+    fn advance_over_frame(&mut self, at: Lsn, len: u64, record: Option<WalRecord<'_>>) {
         let follows = match record {
             Some(WalRecord::Open(open)) => open.previous == self.next,
             _ => at == self.next,
@@ -280,8 +300,8 @@ impl<F: Fs> SalvagedLog<F> {
         if !follows {
             // A gap that fits no more than a SYNCED frame cannot have held an entry.
             self.has_lost_end |= at.0.saturating_sub(self.next.0) > record::SYNCED_FRAME_LEN;
-            self.pieces += 1;
-            self.piece = ContiguousLogRun(self.pieces);
+            self.gaps += 1;
+            self.run = ContiguousLogRun(self.gaps);
         }
 
         self.next = Lsn(at.0 + len);
@@ -296,9 +316,10 @@ impl<F: Fs> SalvagedLog<F> {
 
                 // Two logs that share an entry agree on everything before it (Log Matching), and so do two runs of one
                 // log. If the segment follows a known entry, it therefore continues that entry's run.
-                if let Some(place) = self.entries.get(&open.last.index).filter(|it| it.term == open.last.term)
+                if let Some(written) = self.entries.get(&open.last.index)
+                    && written.term == open.last.term
                 {
-                    self.piece = place.piece;
+                    self.run = written.run;
                 }
 
                 if let Some(snapshot) = open.snapshot {
@@ -336,8 +357,8 @@ impl<F: Fs> SalvagedLog<F> {
         self.truncate(Index(*indexes.start()).prev());
         self.term = self.term.max(position.term);
 
-        let place = WrittenEntry { term: position.term, piece: self.piece, at };
-        self.entries.extend(indexes.map(|index| (Index(index), place)));
+        let written = WrittenEntry { term: position.term, run: self.run, at };
+        self.entries.extend(indexes.map(|index| (Index(index), written)));
 
         self.has_lost_end = false;
         self.sealed_to = None;
@@ -345,12 +366,15 @@ impl<F: Fs> SalvagedLog<F> {
 
     /// Records that an entry existed at `position`, even if its frame was not found.
     fn note_position(&mut self, position: Position) {
-        if position != Position::ZERO {
-            let place = WrittenEntry { term: position.term, piece: self.piece, at: None };
-            let there = self.entries.entry(position.index).or_insert(place);
-            if there.term != position.term {
-                *there = place;
-            }
+        if position == Position::ZERO {
+            return;
+        }
+
+        // An entry that is already known with this term may be readable, and stays.
+        let unreadable = WrittenEntry { term: position.term, run: self.run, at: None };
+        let known = self.entries.entry(position.index).or_insert(unreadable);
+        if known.term != position.term {
+            *known = unreadable;
         }
     }
 
@@ -395,34 +419,43 @@ fn load_segment<F: Fs>(
     let Some(block) = bytes.get_mut(..SEGMENT_HEADER_LEN as usize) else { return Ok(None) };
     // The rest of the header block is padding: ignore damage there.
     block[segment::HEADER_FIELDS_LEN..].fill(0);
-    Ok(SegmentHeader::decode(block).ok().filter(|header| header.id == id).map(|header| (header, bytes)))
+    match SegmentHeader::decode(block) {
+        Ok(header) if header.id == id => Ok(Some((header, bytes))),
+        Ok(_) | Err(_) => Ok(None),
+    }
 }
 
 /// Reads the whole file, with zeros in place of lost sectors. Returns no bytes if the file is too long to be a segment.
 fn read_lossy(file: &impl File) -> io::Result<Vec<u8>> {
-    let is_lost = |buf: &mut [u8], at| match media::read_detecting_media_errors(file, buf, at) {
-        Ok(()) => Ok(false),
-        Err(ReadFailure::Media(_)) => Ok(true),
-        Err(ReadFailure::Other(error)) => Err(error),
-    };
-
-    let length = Some(file.len()?).filter(|length| *length <= segment::SEGMENT_CAPACITY_MAX);
-    let mut bytes = vec![0; length.unwrap_or(0) as usize];
+    let length = file.len()?;
+    if length > segment::SEGMENT_CAPACITY_MAX {
+        return Ok(Vec::new());
+    }
 
     // Read in large chunks, and fall back to single sectors only in a chunk that fails.
-    for (part, at) in bytes.chunks_mut(SALVAGE_READ_CHUNK_BYTES).zip((0..).step_by(SALVAGE_READ_CHUNK_BYTES))
-    {
-        if is_lost(part, at)? {
-            for (sector, at) in
-                part.chunks_mut(SALVAGE_SECTOR_BYTES).zip((at..).step_by(SALVAGE_SECTOR_BYTES))
-            {
-                if is_lost(sector, at)? {
-                    sector.fill(0);
-                }
-            }
+    let mut bytes = vec![0; length as usize];
+    for (number, chunk) in bytes.chunks_mut(SALVAGE_READ_CHUNK_BYTES).enumerate() {
+        let offset = (number * SALVAGE_READ_CHUNK_BYTES) as u64;
+        match media::read_detecting_media_errors(file, chunk, offset) {
+            Ok(()) => {}
+            Err(ReadFailure::Media(_)) => read_sectors_lossy(file, chunk, offset)?,
+            Err(ReadFailure::Other(error)) => return Err(error),
         }
     }
     Ok(bytes)
+}
+
+/// Fills `chunk` from `offset` sector by sector, with zeros in place of lost sectors.
+fn read_sectors_lossy(file: &impl File, chunk: &mut [u8], offset: u64) -> io::Result<()> {
+    for (number, sector) in chunk.chunks_mut(SALVAGE_SECTOR_BYTES).enumerate() {
+        let sector_offset = offset + (number * SALVAGE_SECTOR_BYTES) as u64;
+        match media::read_detecting_media_errors(file, sector, sector_offset) {
+            Ok(()) => {}
+            Err(ReadFailure::Media(_)) => sector.fill(0),
+            Err(ReadFailure::Other(error)) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 /// The size in bytes of one read from a segment.

@@ -33,7 +33,7 @@ use crate::error::{OpenError, is_no_space};
 use crate::fs::{File, Fs, write_all_at};
 use crate::lsn::SegmentId;
 use crate::record;
-use crate::types::{DiskId, frame_len};
+use crate::types::{DiskId, FRAME_ALIGN, frame_len};
 use crate::wal::WalMaintenanceProgress;
 
 /// The version of the segment format that this code writes and reads.
@@ -114,10 +114,10 @@ impl SegmentHeader {
         if u32_at(fields, 8) != SEGMENT_FORMAT_VERSION {
             return Err(SegmentHeaderError::Version(u32_at(fields, 8)));
         }
-        if fields[7] != SEGMENT_MAGIC[7]
-            || u64::from(u32_at(fields, 12)) != SEGMENT_HEADER_LEN
-            || u32_at(fields, 56) != 0
-        {
+        let has_known_layout = fields[7] == SEGMENT_MAGIC[7]
+            && u64::from(u32_at(fields, 12)) == SEGMENT_HEADER_LEN
+            && u32_at(fields, 56) == 0;
+        if !has_known_layout {
             return Err(SegmentHeaderError::Later);
         }
 
@@ -130,14 +130,13 @@ impl SegmentHeader {
         let id = SegmentId(u64_at(fields, 32));
         let salt = u64_at(fields, 40);
         let capacity = u64_at(fields, 48);
-        let header = Self { disk, id, salt, capacity };
 
-        let sized = (SEGMENT_CAPACITY_MIN..=SEGMENT_CAPACITY_MAX).contains(&header.capacity)
-            && header.capacity.is_multiple_of(8);
-        match sized && (SegmentId::FIRST..SEGMENT_ID_LIMIT).contains(&header.id) {
-            true => Ok(header),
-            false => Err(SegmentHeaderError::Bad("the segment header has values that are never written")),
+        let is_valid_capacity = (SEGMENT_CAPACITY_MIN..=SEGMENT_CAPACITY_MAX).contains(&capacity)
+            && capacity.is_multiple_of(FRAME_ALIGN);
+        if !is_valid_capacity || !is_valid_id(id) {
+            return Err(SegmentHeaderError::Bad("the segment header has values that are never written"));
         }
+        Ok(Self { disk, id, salt, capacity })
     }
 
     /// Returns the offset by which ordinary frames must end. The space after it is reserved for SYNCED and SEAL.
@@ -160,6 +159,10 @@ fn u64_at(fields: &[u8; HEADER_FIELDS_LEN], at: usize) -> u64 {
     u64::from_le_bytes(bytes)
 }
 
+fn is_valid_id(id: SegmentId) -> bool {
+    (SegmentId::FIRST..SEGMENT_ID_LIMIT).contains(&id)
+}
+
 /// Returns the file name of the segment `id`.
 pub(crate) fn file_name(id: SegmentId) -> String {
     format!("seg-{:016x}.wal", id.0)
@@ -169,7 +172,9 @@ pub(crate) fn file_name(id: SegmentId) -> String {
 pub(crate) fn parse_file_name(name: &str) -> Option<SegmentId> {
     let digits = name.strip_prefix("seg-")?.strip_suffix(".wal")?;
     let id = SegmentId(u64::from_str_radix(digits, 16).ok()?);
-    ((SegmentId::FIRST..SEGMENT_ID_LIMIT).contains(&id) && file_name(id) == name).then_some(id)
+
+    // Parsing also accepts other spellings of the number, such as upper-case digits.
+    (is_valid_id(id) && file_name(id) == name).then_some(id)
 }
 
 /// Returns the smallest segment size that fits an entry of `payload_max` bytes besides the mandatory frames.
@@ -258,12 +263,9 @@ pub(crate) fn recycle_segment<F: Fs>(
     head[..HEADER_FIELDS_LEN].copy_from_slice(&header.encode());
     write_all_at(&temp, &head, 0).map_err(IoFailure::without_effect("write", &path))?;
 
-    write_all_at(
-        &temp,
-        &REUSED_SEGMENT_STALE_TAIL_MARK,
-        header.capacity - REUSED_SEGMENT_STALE_TAIL_MARK.len() as u64,
-    )
-    .map_err(IoFailure::without_effect("write", &path))?;
+    let mark_offset = header.capacity - REUSED_SEGMENT_STALE_TAIL_MARK.len() as u64;
+    write_all_at(&temp, &REUSED_SEGMENT_STALE_TAIL_MARK, mark_offset)
+        .map_err(IoFailure::without_effect("write", &path))?;
 
     rename_into_place(fs, dir, temp, &path)
 }

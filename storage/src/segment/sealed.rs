@@ -41,7 +41,7 @@ impl EntryOffsetTable {
         if self.offsets.is_empty() {
             self.first = Index(*indexes.start());
         }
-        self.offsets.extend(indexes.map(|_| offset as u32)); // below 2^30: segment::CAPACITY_MAX
+        self.offsets.extend(indexes.map(|_| offset as u32)); // Offsets are below `SEGMENT_CAPACITY_MAX`, 2^30.
     }
 
     /// Removes the entries above `last`.
@@ -67,8 +67,9 @@ impl EntryOffsetTable {
 
     /// Returns whether the entry at `index` also spans the next index.
     fn entry_spans_next_index(&self, index: Index) -> bool {
-        let next = index.0.checked_add(1).and_then(|next| self.offset(Index(next)));
-        next.is_some() && next == self.offset(index)
+        let Some(next_index) = index.0.checked_add(1) else { return false };
+        let Some(next_offset) = self.offset(Index(next_index)) else { return false };
+        self.offset(index) == Some(next_offset)
     }
 }
 
@@ -167,29 +168,16 @@ impl SealedSegment {
         &self,
         indexes: RangeInclusive<Index>,
     ) -> impl Iterator<Item = Result<Entry, ReadError>> + '_ {
-        let mut start = 0;
-        let mut ahead = Ok(Bytes::new());
+        let mut reader = ReadAhead { segment: self, start: 0, buffer: Ok(Bytes::new()) };
 
         // Yield an entry that spans several indexes only once.
         let last = indexes.end().0;
         let is_last_of_entry =
             move |index: &u64| *index == last || !self.table.entry_spans_next_index(Index(*index));
 
-        (indexes.start().0..=last).filter(is_last_of_entry).map(move |index| {
-            self.verified_entry(Index(index), |offset| {
-                // After a failed read-ahead, read frame by frame. A bad sector must not fail the entries before it, and
-                // must not be tried again for each of them.
-                let Ok(bytes) = &ahead else { return self.frame(offset) };
-                if let Some(frame) = offset.checked_sub(start).and_then(|at| buffered_frame(bytes, at)) {
-                    return Ok(frame);
-                }
-
-                start = offset;
-                ahead = self.file.read(offset, READ_AHEAD_BYTES);
-                let frame = ahead.as_ref().ok().and_then(|bytes| buffered_frame(bytes, 0));
-                frame.map_or_else(|| self.frame(offset), Ok)
-            })
-        })
+        (indexes.start().0..=last)
+            .filter(is_last_of_entry)
+            .map(move |index| self.verified_entry(Index(index), |offset| reader.frame(offset)))
     }
 
     /// Verifies and decodes the entry at `index`. `frame_at` is given the entry's offset, and reads its frame.
@@ -231,6 +219,40 @@ impl SealedSegment {
                 damaged(Some(frame.position), format!("another frame instead of entry {index}"))
             }
         }
+    }
+}
+
+/// Reads consecutive frames of a segment through a buffer.
+struct ReadAhead<'a> {
+    segment: &'a SealedSegment,
+    /// The offset in the segment at which `buffer` begins.
+    start: usize,
+    /// The bytes of the last read-ahead, or its error.
+    buffer: io::Result<Bytes>,
+}
+
+impl ReadAhead<'_> {
+    /// Reads the unverified frame at `offset`.
+    fn frame(&mut self, offset: usize) -> io::Result<Bytes> {
+        // After a failed read-ahead, read frame by frame. A bad sector must not fail the entries before it, and
+        // must not be tried again for each of them.
+        let Ok(bytes) = &self.buffer else { return self.segment.frame(offset) };
+        if let Some(at) = offset.checked_sub(self.start)
+            && let Some(frame) = buffered_frame(bytes, at)
+        {
+            return Ok(frame);
+        }
+
+        self.start = offset;
+        self.buffer = self.segment.file.read(offset, READ_AHEAD_BYTES);
+        if let Ok(bytes) = &self.buffer
+            && let Some(frame) = buffered_frame(bytes, 0)
+        {
+            return Ok(frame);
+        }
+
+        // The read-ahead has failed, or the frame is larger than the buffer.
+        self.segment.frame(offset)
     }
 }
 

@@ -20,11 +20,17 @@ const SPARE_TRIGGER_ROOM_BYTES: u64 = 2 * VOTE_RESERVE_BYTES;
 /// followed by the frame that records its sync.
 const ELECTION_RESERVE_BYTES: u64 = 1_024;
 
+/// A growing log expects to write this many times the bytes that it has recently written.
+const EXPECTED_WRITES_FACTOR: u64 = 2;
+
+/// A new spare takes at most the free disk space divided by this number, unless the queued frames need more.
+const FREE_SPACE_DIVISOR: u64 = 4;
+
 /// The state of a growing log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SegmentSizeDoubling {
     /// The size of the smallest segment, in bytes.
-    pub(super) least: u64,
+    pub(super) smallest: u64,
     /// The log's count of written bytes when growth was enabled, or when space was last reclaimed. The bytes written
     /// since then predict how much more the log will write.
     pub(super) since: u64,
@@ -41,8 +47,8 @@ impl<F: Fs> Wal<F> {
     pub fn enable_segment_growth_up_to(&mut self, options: WalOptions) -> Result<(), OpenError> {
         options.validate()?;
 
-        let least = self.options.segment_bytes.min(options.segment_bytes);
-        self.growth = Some(SegmentSizeDoubling { least, since: self.counters.bytes });
+        let smallest = self.options.segment_bytes.min(options.segment_bytes);
+        self.growth = Some(SegmentSizeDoubling { smallest, since: self.counters.bytes });
         self.options = options;
 
         self.free =
@@ -59,41 +65,50 @@ impl<F: Fs> Wal<F> {
     pub(super) fn wants_spare(&self) -> bool {
         let Some(SegmentSizeDoubling { since, .. }) = self.growth else { return true };
 
-        let expected = 2 * (self.counters.bytes - since) + self.queue.bytes() + SPARE_TRIGGER_ROOM_BYTES;
+        let recently_written = self.counters.bytes - since;
+        let expected =
+            EXPECTED_WRITES_FACTOR * recently_written + self.queue.bytes() + SPARE_TRIGGER_ROOM_BYTES;
+        let is_about_to_fill = self.room() < expected;
 
         // Only the creation of a spare shows that a full disk has free space again.
-        self.room() < expected || self.no_space != NoSpaceState::Fine || self.is_reclaim_rotation_requested()
+        let was_disk_full = self.no_space != NoSpaceState::Fine;
+        is_about_to_fill || was_disk_full || self.is_reclaim_rotation_requested()
     }
 
     /// Returns the range of sizes for the next spare. The spare gets the largest size, unless the disk is short of
     /// space.
     pub(super) fn next_capacity(&self) -> RangeInclusive<u64> {
-        let most = self.options.segment_bytes;
-        let Some(SegmentSizeDoubling { least, .. }) = self.growth else { return most..=most };
+        let largest = self.options.segment_bytes;
+        let Some(SegmentSizeDoubling { smallest, .. }) = self.growth else { return largest..=largest };
 
         // The segment must fit the queued frames, if the active segment cannot take them all.
         let waiting = if self.queue.bytes() > self.room() { self.queue.bytes() } else { 0 };
-        let needed = (SEGMENT_CAPACITY_MIN + waiting).next_multiple_of(SEGMENT_HEADER_LEN).clamp(least, most);
+        let needed =
+            (SEGMENT_CAPACITY_MIN + waiting).next_multiple_of(SEGMENT_HEADER_LEN).clamp(smallest, largest);
 
         // Double the size of the newest segment, unless the caller wants to shrink the log.
-        let last = self.spares.back().map_or(self.active.header.capacity, |spare| spare.header.capacity);
-        let doubled = if self.is_reclaim_rotation_requested() {
-            least
+        let newest = match self.spares.back() {
+            Some(spare) => spare.header.capacity,
+            None => self.active.header.capacity,
+        };
+        let preferred = if self.is_reclaim_rotation_requested() {
+            smallest
         } else {
-            (2 * last).next_multiple_of(SEGMENT_HEADER_LEN)
+            (2 * newest).next_multiple_of(SEGMENT_HEADER_LEN)
         };
 
-        needed..=doubled.clamp(needed, most)
+        needed..=preferred.clamp(needed, largest)
     }
 
     /// Returns the size in bytes of the smallest segment that this log creates.
     pub(super) fn capacity_min(&self) -> u64 {
-        self.growth.map_or(self.options.segment_bytes, |growth| growth.least)
+        self.growth.map_or(self.options.segment_bytes, |growth| growth.smallest)
     }
 }
 
 /// Picks one of `sizes` for a new spare on a disk with `free` bytes. The spare takes more than a quarter of the free
 /// space only if it must, because a snapshot needs space too.
 pub(super) fn capacity_within(sizes: &RangeInclusive<u64>, free: u64) -> u64 {
-    (free / 4 / SEGMENT_HEADER_LEN * SEGMENT_HEADER_LEN).clamp(*sizes.start(), *sizes.end())
+    let affordable_blocks = free / FREE_SPACE_DIVISOR / SEGMENT_HEADER_LEN;
+    (affordable_blocks * SEGMENT_HEADER_LEN).clamp(*sizes.start(), *sizes.end())
 }

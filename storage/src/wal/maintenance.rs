@@ -87,7 +87,7 @@ enum OutcomeKind<F: Fs> {
         recycled: bool,
     },
     /// The disk has no space for a spare.
-    NoRoom {
+    NoSpace {
         /// The stale spare that was unlinked in the attempt, if any.
         unlinked: Option<SegmentId>,
     },
@@ -113,7 +113,7 @@ enum OutcomeKind<F: Fs> {
 impl<F: Fs> WalMaintenanceOutcome<F> {
     /// Returns whether the job failed for lack of disk space. If so, call [`Wal::retry_maintenance`] after a while.
     pub fn no_space(&self) -> bool {
-        matches!(self.0, OutcomeKind::NoRoom { .. } | OutcomeKind::NotPurged)
+        matches!(self.0, OutcomeKind::NoSpace { .. } | OutcomeKind::NotPurged)
     }
 
     /// Returns whether the job was postponed by a transient shortage, such as of file descriptors. If so, call
@@ -130,16 +130,9 @@ impl<F: Fs> Wal<F> {
         if self.running_maintenance_job.is_some() || self.is_maintenance_deferred || self.latch.is_set() {
             return None;
         }
-        self.release_unneeded_files();
 
-        // A purge comes first because it frees space, unless the writer is blocked until it gets a spare.
-        let work = match self.progress.is_awaited() {
-            true => self.plan_spare_segment_creation().or_else(|| self.plan_segment_purge()),
-            false => self.plan_segment_purge().or_else(|| self.plan_spare_segment_creation()),
-        };
-        let work = work
-            .or_else(|| self.plan_unlinking_surplus_segments())
-            .or_else(|| self.plan_stale_spare_removal())?;
+        self.release_unneeded_files();
+        let work = self.plan_maintenance()?;
 
         self.running_maintenance_job = Some(match work {
             WalMaintenanceWork::Spare { .. } => WalMaintenanceKind::Creating,
@@ -148,7 +141,6 @@ impl<F: Fs> Wal<F> {
             | WalMaintenanceWork::Discard(_) => WalMaintenanceKind::Deleting,
         });
 
-        let lock = Arc::clone(&self.lock);
         let context = WalMaintenanceContext {
             fs: self.fs.clone(),
             dir: self.dir.clone(),
@@ -156,7 +148,7 @@ impl<F: Fs> Wal<F> {
             held: self.held.clone(),
             latch: self.latch.clone(),
             progress: self.progress.clone(),
-            _lock: lock,
+            _lock: Arc::clone(&self.lock),
         };
         Some(WalMaintenanceJob { work, context })
     }
@@ -171,9 +163,10 @@ impl<F: Fs> Wal<F> {
 
         match done.0 {
             OutcomeKind::Spare { spare, free, recycled } => {
-                self.stale.retain(|&(id, _)| id != spare.header.id);
+                self.stale_spares.retain(|stale| stale.id != spare.header.id);
                 self.spares.push_back(spare);
-                (self.no_space, self.free) = (NoSpaceState::Fine, free.saturating_add(self.pool.bytes()));
+                self.no_space = NoSpaceState::Fine;
+                self.free = free.saturating_add(self.pool.bytes());
                 self.counters.segments_recycled += u64::from(recycled);
 
                 // The disk is nearly full, so give back the space of the segments that are kept for reuse.
@@ -181,8 +174,8 @@ impl<F: Fs> Wal<F> {
                     self.release_kept_segments();
                 }
             }
-            OutcomeKind::NoRoom { unlinked } => {
-                self.stale.retain(|&(id, _)| Some(id) != unlinked);
+            OutcomeKind::NoSpace { unlinked } => {
+                self.stale_spares.retain(|stale| Some(stale.id) != unlinked);
                 self.no_space = NoSpaceState::Wait;
                 self.free = 0;
                 self.release_kept_segments();
@@ -190,10 +183,10 @@ impl<F: Fs> Wal<F> {
             OutcomeKind::NotPurged => self.purge_waits = true,
             OutcomeKind::PutOff => self.is_maintenance_deferred = true,
             OutcomeKind::Released => self.on_space_freed(),
-            OutcomeKind::Discarded(gone) => self.stale.retain(|&(id, _)| id != gone),
+            OutcomeKind::Discarded(id) => self.stale_spares.retain(|stale| stale.id != id),
             OutcomeKind::Purged { start, base, kept } => {
                 self.live.retain(|segment| segment.id >= start);
-                self.swept = base.unwrap_or(self.swept);
+                self.snapshots_purged_below = base.unwrap_or(self.snapshots_purged_below);
                 self.pool.on_purged(start, kept);
                 self.on_space_freed();
             }
@@ -209,6 +202,20 @@ impl<F: Fs> Wal<F> {
         }
     }
 
+    /// Returns the most urgent work, if there is any.
+    fn plan_maintenance(&mut self) -> Option<WalMaintenanceWork<F>> {
+        // A purge comes first because it frees space, unless the writer is blocked until it gets a spare.
+        let main_work = if self.progress.is_awaited() {
+            self.plan_spare_segment_creation().or_else(|| self.plan_segment_purge())
+        } else {
+            self.plan_segment_purge().or_else(|| self.plan_spare_segment_creation())
+        };
+
+        main_work
+            .or_else(|| self.plan_unlinking_surplus_segments())
+            .or_else(|| self.plan_stale_spare_removal())
+    }
+
     /// Plans to unlink the segments that are kept for reuse, if they are no longer wanted.
     fn plan_unlinking_surplus_segments(&mut self) -> Option<WalMaintenanceWork<F>> {
         self.pool.take_surplus().map(WalMaintenanceWork::Release)
@@ -217,13 +224,16 @@ impl<F: Fs> Wal<F> {
     /// Plans the next spare, if the log needs one and is not waiting for disk space.
     fn plan_spare_segment_creation(&mut self) -> Option<WalMaintenanceWork<F>> {
         let id = self.active.header.id.plus(1 + self.spares.len() as u64);
-        let wanted = self.spares.len() < self.options.spares
+        let may_create = self.spares.len() < self.options.spares
             && self.no_space != NoSpaceState::Wait
             && id < SEGMENT_ID_LIMIT;
-        (wanted && self.wants_spare()).then(|| {
-            let sizes = self.next_capacity();
-            WalMaintenanceWork::Spare { id, source: self.pool.take_spare_source(*sizes.end()), sizes }
-        })
+        if !may_create || !self.wants_spare() {
+            return None;
+        }
+
+        let sizes = self.next_capacity();
+        let source = self.pool.take_spare_source(*sizes.end());
+        Some(WalMaintenanceWork::Spare { id, sizes, source })
     }
 
     /// Plans to unlink the newest stale spare, if no new spare is about to replace it. Otherwise every later open would
@@ -233,7 +243,7 @@ impl<F: Fs> Wal<F> {
             return None;
         }
 
-        let &(id, _) = self.stale.iter().max()?;
+        let id = self.stale_spares.iter().map(|stale| stale.id).max()?;
         Some(WalMaintenanceWork::Discard(id))
     }
 
@@ -260,13 +270,14 @@ impl<F: Fs> Wal<F> {
     /// start.
     pub(super) fn oldest_segment_to_keep(&self, durable: Lsn) -> Option<SegmentId> {
         let base = self.settled.snapshot_position();
-        let starts = |segment: &&super::LiveSegment| {
+        let can_start_log = |segment: &&super::LiveSegment| {
             segment.before <= base.index && segment.open_record_lsn() < durable
         };
-        let start = self.live.iter().rev().find(starts)?.id;
+        let start = self.live.iter().rev().find(can_start_log)?.id;
 
-        let wanted = self.live.front().is_some_and(|oldest| oldest.id < start) || self.swept != base;
-        wanted.then_some(start)
+        let has_obsolete_segments = self.live.front().is_some_and(|oldest| oldest.id < start);
+        let has_obsolete_snapshots = self.snapshots_purged_below != base;
+        (has_obsolete_segments || has_obsolete_snapshots).then_some(start)
     }
 }
 
@@ -324,14 +335,19 @@ impl<F: Fs> WalMaintenanceContext<F> {
             },
         }
 
-        let mut unlinked = None;
-        loop {
-            match self.make_spare(id, sizes) {
-                Ok(done) => return Ok(done),
-                Err(failed) if !failed.lacks_space() => return Err(failed),
-                Err(_) if unlinked.is_none() && self.unlink_leftover(id)? => unlinked = Some(id),
-                Err(_) => return Ok(OutcomeKind::NoRoom { unlinked }),
-            }
+        match self.make_spare(id, sizes) {
+            Err(failed) if failed.lacks_space() => {}
+            done => return done,
+        }
+
+        // The disk is full. Try once more if a stale spare can be unlinked.
+        let has_freed_space = self.unlink_leftover(id)?;
+        if !has_freed_space {
+            return Ok(OutcomeKind::NoSpace { unlinked: None });
+        }
+        match self.make_spare(id, sizes) {
+            Err(failed) if failed.lacks_space() => Ok(OutcomeKind::NoSpace { unlinked: Some(id) }),
+            done => done,
         }
     }
 
@@ -423,23 +439,26 @@ impl<F: Fs> WalMaintenanceContext<F> {
         }
 
         let names = self.fs.list(&self.dir).map_err(IoFailure::without_effect("list", &self.dir))?;
-        let passed = |name: &&String| segment::parse_file_name(name).is_some_and(|id| id < start);
-        let old = |name: &&String| snapshot::parse_file_name(name).is_some_and(|at| at.index < base.index);
+        let obsolete_segments =
+            names.iter().filter(|name| segment::parse_file_name(name).is_some_and(|id| id < start));
+        let obsolete_snapshots = names
+            .iter()
+            .filter(|name| snapshot::parse_file_name(name).is_some_and(|at| at.index < base.index));
 
-        let mut reached = start;
-        let mut swept = Some(base);
+        let mut oldest_remaining = start;
+        let mut purged_base = Some(base);
         let mut kept = Vec::new();
-        for (at, name) in names.iter().filter(passed).chain(names.iter().filter(old)).enumerate() {
-            let id = segment::parse_file_name(name);
-            if at > 0 && self.progress.is_awaited() {
+        for (removed_count, name) in obsolete_segments.chain(obsolete_snapshots).enumerate() {
+            let segment_id = segment::parse_file_name(name);
+            if removed_count > 0 && self.progress.is_awaited() {
                 sometimes!("a purge was interrupted for a spare segment");
-                reached = id.unwrap_or(start);
-                swept = None;
+                oldest_remaining = segment_id.unwrap_or(start);
+                purged_base = None;
                 break;
             }
 
-            let used = keep.segments.iter().find(|used| Some(used.header.id) == id);
-            match self.keep_or_unlink(&self.dir.join(name), used) {
+            let candidate = keep.segments.iter().find(|candidate| Some(candidate.header.id) == segment_id);
+            match self.keep_or_unlink(&self.dir.join(name), candidate) {
                 Err(failed) if failed.lacks_space() => return Ok(OutcomeKind::NotPurged),
                 file => kept.extend(file?),
             }
@@ -449,7 +468,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
         // Kept files may be reused only after this sync. Otherwise a crash could bring back the old name of a file that
         // already has a new header.
         self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
-        Ok(OutcomeKind::Purged { start: reached, base: swept, kept })
+        Ok(OutcomeKind::Purged { start: oldest_remaining, base: purged_base, kept })
     }
 
     /// Removes the file at `path` from the log. If the file is a candidate for reuse and can be renamed to a temporary
@@ -457,9 +476,9 @@ impl<F: Fs> WalMaintenanceContext<F> {
     fn keep_or_unlink(
         &self,
         path: &Path,
-        used: Option<&SealedRecycleCandidate>,
+        candidate: Option<&SealedRecycleCandidate>,
     ) -> Result<Option<RecyclableSegment<F>>, IoFailure> {
-        if let Some(used) = used {
+        if let Some(used) = candidate {
             match self.fs.retire(path) {
                 Ok(file) => return Ok(Some(RecyclableSegment { used: used.clone(), file })),
                 // These failures have renamed nothing, so fall back to unlinking the file.
@@ -490,7 +509,13 @@ impl<F: Fs> WalMaintenanceContext<F> {
 /// File descriptors run out only when a file or directory is opened, before the call has changed anything. After any
 /// other shortage, the effect of a sync or rename is unknown.
 pub(super) fn is_transient_shortage(failed: &IoFailure) -> bool {
-    let passing = [io::ErrorKind::OutOfMemory, io::ErrorKind::Interrupted, io::ErrorKind::WouldBlock];
-    is_out_of_file_descriptors(&failed.source)
-        || !failed.directory_unknown && passing.contains(&failed.source.kind())
+    if is_out_of_file_descriptors(&failed.source) {
+        return true;
+    }
+
+    let is_transient = matches!(
+        failed.source.kind(),
+        io::ErrorKind::OutOfMemory | io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock
+    );
+    is_transient && !failed.directory_unknown
 }

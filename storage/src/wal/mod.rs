@@ -85,9 +85,9 @@ pub struct Wal<F: Fs> {
     /// The progress of the step that [`Wal::begin_space_reclaim`] has requested, if any.
     reclaiming: Option<SpaceReclaimState>,
     /// The first payload byte of configuration entries, which require [`DataDirFormat::Configurations`].
-    keep: Option<u8>,
+    configuration_tag: Option<u8>,
     /// Returns the directory format that the payload of a configuration entry requires.
-    announced_by: fn(&[u8]) -> DataDirFormat,
+    format_of_configuration: fn(&[u8]) -> DataDirFormat,
     /// The newest directory format that an entry has required in the active segment. It is reset at each rotation, so
     /// that a failed upgrade of the NODE file is tried again.
     format: DataDirFormat,
@@ -107,9 +107,8 @@ pub struct Wal<F: Fs> {
     live: VecDeque<LiveSegment>,
     /// Preallocated segments, with consecutive ids that follow the active segment's.
     spares: VecDeque<SpareSegment<F>>,
-    /// The ids and sizes of the spares that an earlier run left behind, or that this run has given up. Each of these
-    /// files is unlinked, or created again before it is used.
-    stale: Vec<(SegmentId, u64)>,
+    /// The files of spares that the log will not use. Each is unlinked, or replaced by a new spare.
+    stale_spares: Vec<StaleSpare>,
     /// Purged segments that are kept for reuse.
     pool: SegmentRecyclePool<F>,
 
@@ -143,7 +142,7 @@ pub struct Wal<F: Fs> {
     /// [`Wal::retry_maintenance`].
     is_maintenance_deferred: bool,
     /// Snapshot files below this position have been unlinked.
-    swept: Position,
+    snapshots_purged_below: Position,
 
     counters: WalCounters,
     /// The directory's lock. It is shared with maintenance jobs, so that the directory stays locked until a running job
@@ -192,6 +191,13 @@ impl LiveSegment {
 pub(crate) struct SpareSegment<F: Fs> {
     header: SegmentHeader,
     file: F::File,
+}
+
+/// The file of a spare that an earlier run left behind, or that this run has given up.
+pub(crate) struct StaleSpare {
+    pub(crate) id: SegmentId,
+    /// The size of the file in bytes.
+    pub(crate) bytes: u64,
 }
 
 /// Whether the last attempt to create a spare found disk space.
@@ -317,16 +323,16 @@ pub(crate) struct RecoveredWalState<F: Fs> {
     pub(crate) fs: F,
     pub(crate) dir: PathBuf,
     pub(crate) options: WalOptions,
-    pub(crate) keep: Option<u8>,
+    pub(crate) configuration_tag: Option<u8>,
     /// The content of the directory's identity file.
     pub(crate) node: NodeFile,
     pub(crate) active: ActiveSegment<F>,
     pub(crate) live: VecDeque<LiveSegment>,
-    pub(crate) stale: Vec<(SegmentId, u64)>,
+    pub(crate) stale_spares: Vec<StaleSpare>,
     /// The log's state after its last frame.
     pub(crate) state: LogState,
     pub(crate) durable: Lsn,
-    pub(crate) swept: Position,
+    pub(crate) snapshots_purged_below: Position,
     pub(crate) lock: F::Lock,
 }
 
@@ -339,8 +345,8 @@ impl<F: Fs> Wal<F> {
             options: from.options,
             growth: None,
             reclaiming: None,
-            keep: from.keep,
-            announced_by: |_| DataDirFormat::First,
+            configuration_tag: from.configuration_tag,
+            format_of_configuration: |_| DataDirFormat::First,
             format: DataDirFormat::First,
             disk: from.node.disk,
             node_at_open: from.node,
@@ -350,7 +356,7 @@ impl<F: Fs> Wal<F> {
             active: from.active,
             live: from.live,
             spares: VecDeque::new(),
-            stale: from.stale,
+            stale_spares: from.stale_spares,
             pool: SegmentRecyclePool::new(),
             queue: WalWriteQueue::new(from.state),
             written: from.state,
@@ -366,7 +372,7 @@ impl<F: Fs> Wal<F> {
             free: 0,
             purge_waits: false,
             is_maintenance_deferred: false,
-            swept: from.swept,
+            snapshots_purged_below: from.snapshots_purged_below,
             counters: WalCounters::default(),
             lock: Arc::new(Mutex::new(from.lock)),
         }
@@ -398,13 +404,17 @@ impl<F: Fs> Wal<F> {
     }
 
     /// Returns the oldest directory format whose readers understand this entry.
-    fn format_of(&self, Entry { payload, .. }: &Entry) -> DataDirFormat {
+    fn format_of(&self, entry: &Entry) -> DataDirFormat {
+        let payload = &entry.payload;
         if (self.queue.span_of)(payload) > 1 {
-            DataDirFormat::Spans
-        } else if self.keep.is_some_and(|keep| payload.first() == Some(&keep)) {
-            (self.announced_by)(payload).max(DataDirFormat::Configurations)
-        } else {
-            DataDirFormat::First
+            return DataDirFormat::Spans;
+        }
+
+        match self.configuration_tag {
+            Some(tag) if payload.first() == Some(&tag) => {
+                (self.format_of_configuration)(payload).max(DataDirFormat::Configurations)
+            }
+            Some(_) | None => DataDirFormat::First,
         }
     }
 
@@ -420,15 +430,15 @@ impl<F: Fs> Wal<F> {
     /// The log upgrades the directory to that format before it writes the entry. So no older release runs on a log that
     /// is about to get entries which that release cannot read.
     pub fn set_format_upgrade_callback(&mut self, announced_by: fn(&[u8]) -> DataDirFormat) {
-        self.announced_by = announced_by;
+        self.format_of_configuration = announced_by;
     }
 
     /// Raises the payload limit to `payload_max` bytes, but not above 256 MiB. The limit is never lowered. New segments
     /// are large enough for such a payload.
     pub fn raise_payload_limit(&mut self, payload_max: u32) {
-        let WalOptions { payload_max: before, segment_bytes, .. } = &mut self.options;
-        *before = payload_max.min(ENTRY_PAYLOAD_BYTES_MAX).max(*before);
-        *segment_bytes = segment::segment_capacity_for(*before).max(*segment_bytes);
+        let options = &mut self.options;
+        options.payload_max = options.payload_max.max(payload_max.min(ENTRY_PAYLOAD_BYTES_MAX));
+        options.segment_bytes = options.segment_bytes.max(segment::segment_capacity_for(options.payload_max));
     }
 
     /// The released name of [`Self::raise_payload_limit`].
@@ -459,9 +469,8 @@ impl<F: Fs> Wal<F> {
     /// The caller should reject proposals then. Hard states still go into the rest of the active segment, see
     /// [`Wal::room`].
     pub fn no_space(&self) -> bool {
-        self.no_space != NoSpaceState::Fine && self.spares.is_empty()
-            || self.unfinished.is_some()
-            || self.lacks_file()
+        let is_out_of_spares = self.no_space != NoSpaceState::Fine && self.spares.is_empty();
+        is_out_of_spares || self.unfinished.is_some() || self.lacks_file()
     }
 
     /// Returns how many bytes of frames are sure to fit into the segments that already exist, if the disk is nearly
@@ -472,12 +481,18 @@ impl<F: Fs> Wal<F> {
     /// A [growing](Wal::enable_segment_growth_up_to) log always returns `Some`. It measures the disk too seldom to
     /// promise more.
     pub fn preallocated_bytes_if_nearly_full(&self) -> Option<u64> {
-        // Only the last segment counts. Any other segment may be sealed early, for a frame that does not fit or after a
-        // snapshot.
-        let last = self.spares.back().map(|spare| spare.header.capacity - segment::SEGMENT_CAPACITY_MIN);
-        let is_nearly_full = self.free / self.options.segment_bytes < AMPLE_SPACE_SEGMENTS;
-        (is_nearly_full || self.growth.is_some())
-            .then(|| last.unwrap_or(self.room()).saturating_sub(VOTE_RESERVE_BYTES))
+        let has_ample_space = self.free / self.options.segment_bytes >= AMPLE_SPACE_SEGMENTS;
+        if has_ample_space && self.growth.is_none() {
+            return None;
+        }
+
+        // Only the last segment counts. Any other segment may be sealed early, for a frame that does not fit or
+        // after a snapshot.
+        let free_in_last_segment = match self.spares.back() {
+            Some(spare) => spare.header.capacity - segment::SEGMENT_CAPACITY_MIN,
+            None => self.room(),
+        };
+        Some(free_in_last_segment.saturating_sub(VOTE_RESERVE_BYTES))
     }
 
     /// The released name of [`Self::preallocated_bytes_if_nearly_full`].
@@ -489,8 +504,15 @@ impl<F: Fs> Wal<F> {
     /// Returns whether an entry may wait for the next segment. That is so if a spare is ready, or if the disk is not
     /// known to lack the space for one.
     pub fn expects_spare(&self) -> bool {
-        let lacks_space = self.no_space() || (1..self.capacity_min()).contains(&self.free);
-        !self.spares.is_empty() || !lacks_space
+        if !self.spares.is_empty() {
+            return true;
+        }
+        if self.no_space() {
+            return false;
+        }
+
+        let is_free_space_unknown = self.free == 0;
+        is_free_space_unknown || self.free >= self.capacity_min()
     }
 
     /// Returns the free bytes on the disk after the last segment was created, or 0 before the first. Segments that are
@@ -503,7 +525,9 @@ impl<F: Fs> Wal<F> {
     /// spare, progress shows that the disk still works.
     pub fn has_maintenance_progressed(&mut self) -> bool {
         let steps = self.progress.steps();
-        std::mem::replace(&mut self.steps_reported, steps) != steps
+        let has_progressed = steps != self.steps_reported;
+        self.steps_reported = steps;
+        has_progressed
     }
 
     /// The released name of [`Self::next_maintenance_job`].
@@ -540,7 +564,7 @@ impl<F: Fs> Wal<F> {
     pub fn disk_bytes(&self) -> u64 {
         let live: u64 = self.live.iter().map(|segment| segment.bytes).sum();
         let spares: u64 = self.spares.iter().map(|spare| spare.header.capacity).sum();
-        let stale: u64 = self.stale.iter().map(|&(_, bytes)| bytes).sum();
+        let stale: u64 = self.stale_spares.iter().map(|spare| spare.bytes).sum();
         let snapshot = self.written.snapshot.map_or(0, |snapshot| snapshot.length);
         live + spares + stale + self.pool.bytes() + snapshot
     }
@@ -553,13 +577,10 @@ impl<F: Fs> Wal<F> {
     /// Returns the bytes of frames that recovery would replay, which is what compaction could free. Hard states and
     /// truncations count too, so the result also shows a log that grows by those alone.
     pub fn log_bytes(&self) -> u64 {
-        let sealed: u64 = self
-            .live
-            .iter()
-            .rev()
-            .skip(1)
-            .map(|segment| segment.bytes.saturating_sub(SEGMENT_HEADER_LEN))
-            .sum();
+        // The last live segment is the active segment, which counts only as far as it is filled.
+        let sealed_segments = self.live.iter().rev().skip(1);
+        let sealed: u64 =
+            sealed_segments.map(|segment| segment.bytes.saturating_sub(SEGMENT_HEADER_LEN)).sum();
         sealed + (self.active.offset - SEGMENT_HEADER_LEN)
     }
 

@@ -90,24 +90,24 @@ impl WalWriteQueue {
         }
 
         // Validate the operations one by one, and roll back the whole batch if any of them does not follow.
-        let before = self.ops.len();
-        let planned = self.planned;
+        let len_before = self.ops.len();
+        let state_before = self.planned;
         let mut ops = batch_to_ops(batch, self.span_of).peekable();
         while let Some(op) = ops.next() {
             if let Err(what) = op.apply(&mut self.planned) {
-                self.ops.truncate(before);
-                self.planned = planned;
+                self.ops.truncate(len_before);
+                self.planned = state_before;
                 return Err(StoreError::OutOfOrder { number, what });
             }
 
-            let ends = ops.peek().is_none().then_some(number);
-            self.ops.push_back((op, ends));
+            let completed_batch = if ops.peek().is_none() { Some(number) } else { None };
+            self.ops.push_back((op, completed_batch));
         }
 
-        self.bytes += self.ops.range(before..).map(|(op, _)| op.frame_len()).sum::<u64>();
+        self.bytes += self.ops.range(len_before..).map(|(op, _)| op.frame_len()).sum::<u64>();
 
         // An empty batch needs a placeholder to carry its number.
-        if self.ops.len() == before {
+        if self.ops.len() == len_before {
             self.ops.push_back((QueuedWalOp::Nothing, Some(number)));
         }
         Ok(())
@@ -128,7 +128,9 @@ impl WalWriteQueue {
 
     /// Removes the first operation. Returns it with the number of its batch, if it is the last of that batch.
     pub(super) fn pop_with_batch_number(&mut self) -> Option<(QueuedWalOp, Option<u64>)> {
-        self.ops.pop_front().inspect(|(op, _)| self.bytes -= op.frame_len())
+        let (op, completed_batch) = self.ops.pop_front()?;
+        self.bytes -= op.frame_len();
+        Some((op, completed_batch))
     }
 }
 

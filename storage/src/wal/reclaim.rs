@@ -11,7 +11,8 @@
 //! This module only tracks the request. The log's ordinary syncs and maintenance jobs do the work. A rotation needs a
 //! *spare*, a preallocated empty segment, which a maintenance job creates.
 
-use super::{NoSpaceState, Wal};
+use super::maintenance::WalMaintenanceKind;
+use super::{NoSpaceState, StaleSpare, Wal};
 use crate::fs::Fs;
 
 /// A step of giving disk space back, see [`Wal::begin_space_reclaim`].
@@ -62,10 +63,11 @@ impl<F: Fs> Wal<F> {
             growth.since = self.counters.bytes;
         }
 
-        let is_fresh = self.active.header.capacity <= self.capacity_min()
-            && self.live.back().is_some_and(|active| active.before == self.written.last.index);
+        // A rotation gains nothing if the active segment is already small and has no entry.
+        let is_small = self.active.header.capacity <= self.capacity_min();
+        let is_empty = self.live.back().is_some_and(|active| active.before == self.written.last.index);
         self.reclaiming = Some(match step {
-            SpaceReclaimStep::Rotate if is_fresh => SpaceReclaimState::Rotated,
+            SpaceReclaimStep::Rotate if is_small && is_empty => SpaceReclaimState::Rotated,
             SpaceReclaimStep::Rotate => SpaceReclaimState::Clearing,
             SpaceReclaimStep::Purge => SpaceReclaimState::Purging,
         });
@@ -94,12 +96,21 @@ impl<F: Fs> Wal<F> {
 
     /// Returns whether a purge has files to delete, now or once everything written so far is synced.
     fn has_files_to_delete(&self) -> bool {
-        let has_spares =
-            self.running_maintenance_job.is_some() || !self.spares.is_empty() || !self.stale.is_empty();
-        self.running_maintenance_job == Some(super::maintenance::WalMaintenanceKind::Deleting)
-            || self.oldest_segment_to_keep(self.active.header.id.at(self.active.offset)).is_some()
-            || self.pool.bytes() > 0
-            || has_spares && !self.wants_spare()
+        if self.running_maintenance_job == Some(WalMaintenanceKind::Deleting) {
+            return true;
+        }
+
+        // Obsolete segments and snapshots, and the segments that are kept for reuse.
+        let log_end = self.active.header.id.at(self.active.offset);
+        if self.oldest_segment_to_keep(log_end).is_some() || self.pool.bytes() > 0 {
+            return true;
+        }
+
+        // Spares that the log does not need yet, including a spare that a running job is creating.
+        let has_spares = self.running_maintenance_job.is_some()
+            || !self.spares.is_empty()
+            || !self.stale_spares.is_empty();
+        has_spares && !self.wants_spare()
     }
 
     /// Returns whether a requested rotation is waiting to seal the active segment. The next spare is then for that
@@ -135,7 +146,9 @@ impl<F: Fs> Wal<F> {
         };
 
         if gives_up_spares {
-            self.stale.extend(self.spares.drain(..).map(|spare| (spare.header.id, spare.header.capacity)));
+            for spare in self.spares.drain(..) {
+                self.stale_spares.push(StaleSpare { id: spare.header.id, bytes: spare.header.capacity });
+            }
         }
     }
 }

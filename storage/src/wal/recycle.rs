@@ -28,6 +28,9 @@ use crate::segment::sealed::SealedSegment;
 /// The largest number of kept files, because each holds a file descriptor. Further purged segments are unlinked.
 const RECYCLABLE_SEGMENTS_MAX: u64 = 64;
 
+/// Segments are kept only if the disk has space for a snapshot of this many times the current snapshot's size.
+const SNAPSHOT_RESERVE_FACTOR: u64 = 2;
+
 /// A segment that this writer sealed, and whose file may therefore be recycled.
 #[derive(Clone)]
 pub(super) struct SealedRecycleCandidate {
@@ -108,17 +111,27 @@ impl<F: Fs> SegmentRecyclePool<F> {
     pub(super) fn take_spare_source(&mut self, capacity: u64) -> SpareSegmentSource<F> {
         let usable =
             |kept: &RecyclableSegment<F>| kept.used.header.capacity == capacity && kept.used.is_unmapped();
-        match self.kept.iter().position(usable).and_then(|at| self.kept.remove(at)) {
-            Some(kept) => SpareSegmentSource::Recycled(kept),
-            None => self.kept.pop_front().map_or(SpareSegmentSource::New, SpareSegmentSource::Replacing),
+        if let Some(at) = self.kept.iter().position(usable)
+            && let Some(kept) = self.kept.remove(at)
+        {
+            return SpareSegmentSource::Recycled(kept);
+        }
+
+        match self.kept.pop_front() {
+            Some(unusable) => SpareSegmentSource::Replacing(unusable),
+            None => SpareSegmentSource::New,
         }
     }
 
     /// Takes all kept files out of the pool, if their release was requested or if they exceed the limit. The caller
     /// unlinks them.
     pub(super) fn take_surplus(&mut self) -> Option<VecDeque<RecyclableSegment<F>>> {
-        let all = std::mem::take(&mut self.releasing) || self.bytes() > self.bytes_max;
-        (all && !self.kept.is_empty()).then(|| std::mem::take(&mut self.kept))
+        let should_release = self.releasing || self.bytes() > self.bytes_max;
+        self.releasing = false;
+        if !should_release || self.kept.is_empty() {
+            return None;
+        }
+        Some(std::mem::take(&mut self.kept))
     }
 }
 
@@ -143,7 +156,8 @@ impl<F: Fs> Wal<F> {
     /// for a snapshot of twice the current size.
     pub(super) fn recycle_reserve(&self) -> u64 {
         let snapshot = self.written.snapshot.map_or(0, |snapshot| snapshot.length);
-        (AMPLE_SPACE_SEGMENTS * self.options.segment_bytes).saturating_add(snapshot.saturating_mul(2))
+        let for_segments = AMPLE_SPACE_SEGMENTS * self.options.segment_bytes;
+        for_segments.saturating_add(snapshot.saturating_mul(SNAPSHOT_RESERVE_FACTOR))
     }
 
     /// Chooses which of the segments before `start` a purge should keep. Only files of the current segment size
@@ -151,9 +165,12 @@ impl<F: Fs> Wal<F> {
     pub(super) fn plan_segment_recycling(&self, start: SegmentId) -> RecyclePlan {
         let SegmentRecyclePool { bytes_max, sealed, kept, .. } = &self.pool;
         let capacity = self.options.segment_bytes;
-        let room = (bytes_max / capacity).min(RECYCLABLE_SEGMENTS_MAX).saturating_sub(kept.len() as u64);
+        let files_max = (bytes_max / capacity).min(RECYCLABLE_SEGMENTS_MAX);
+        let free_slots = files_max.saturating_sub(kept.len() as u64);
 
-        let fit = sealed.iter().filter(|used| used.header.id < start && used.header.capacity == capacity);
-        RecyclePlan { segments: fit.take(room as usize).cloned().collect(), free_min: self.recycle_reserve() }
+        let reusable =
+            sealed.iter().filter(|used| used.header.id < start && used.header.capacity == capacity);
+        let segments = reusable.take(free_slots as usize).cloned().collect();
+        RecyclePlan { segments, free_min: self.recycle_reserve() }
     }
 }

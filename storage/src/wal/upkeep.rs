@@ -79,7 +79,10 @@ impl<F: Fs> Wal<F> {
     /// Holds the file of the snapshot that the log has durably recorded, in place of the previous snapshot's file.
     pub(super) fn hold_snapshot(&mut self) {
         let recorded = self.settled.snapshot;
-        let Some(upkeep) = self.upkeep.as_mut().filter(|upkeep| upkeep.snapshot != recorded) else { return };
+        let Some(upkeep) = &mut self.upkeep else { return };
+        if upkeep.snapshot == recorded {
+            return;
+        }
 
         self.held.release(|name| snapshot::parse_file_name(name).is_some());
         let Some(id) = recorded else { return };
@@ -151,7 +154,8 @@ impl<F: Fs> Wal<F> {
             }
         }
 
-        self.held.rewrite(&self.fs, &self.dir, &self.held.lost_names(&self.fs, &self.dir))
+        let lost_names = self.held.lost_names(&self.fs, &self.dir);
+        self.held.rewrite(&self.fs, &self.dir, &lost_names)
     }
 
     /// Closes the log in order. This syncs the last frame, and marks where the log ends, so that no later open mistakes

@@ -22,10 +22,15 @@ use crate::fs::{File, Fs, write_all_at};
 use crate::record::{self, ChecksumSeed, SegmentOpenRecord, WalRecord};
 use crate::segment::sealed::{EntryOffsetTable, SealedSegment};
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
+use crate::state::LogState;
 use crate::types::FRAME_ALIGN;
 
 /// The size in bytes of a page, the page cache's unit of I/O. A segment's length is a multiple of it.
 const PAGE_BYTES: u64 = SEGMENT_HEADER_LEN;
+
+/// The next frame is expected to take at most the segment's size divided by this number. The limit bounds the space
+/// that an early rotation wastes after one very large frame.
+const LIKELY_FRAME_DIVISOR: u64 = 8;
 
 /// What [`Wal::fill_buffer`] put into the buffer, and how far the write has progressed.
 #[derive(Default)]
@@ -53,36 +58,53 @@ impl<F: Fs> Wal<F> {
     /// [`StoreError::Io`], and [`StoreError::Failed`] on every later call: what reached the disk is unknown.
     pub fn sync(&mut self) -> Result<WalSyncOutcome, StoreError> {
         self.latch.check()?;
-        let mut write = match self.unfinished.take() {
+        let write = match self.unfinished.take() {
             Some(write) => write,
             None => self.fill_buffer(),
         };
 
-        let mut synced = WalSyncOutcome { waiting_for_spare: write.blocked, ..WalSyncOutcome::default() };
-        if self.buffer.is_empty() {
-            // On a full disk nothing can be written, so only this probe shows whether the disk still responds.
-            synced.answered = write.through.is_some() || write.blocked && self.no_space();
-            if synced.answered {
-                self.probe_disk()?;
-            }
-            synced.through = write.through;
-        } else {
-            synced.answered = true;
-            if self.perform_write(&mut write)? {
-                synced.through = write.through;
-                synced.sealed = write.sealed;
-                // A spare may have become ready while this write was waiting for space.
-                synced.waiting_for_spare &= synced.sealed.is_none() && self.spares.is_empty();
-            } else {
-                self.counters.writes_without_room += 1;
-                self.release_kept_segments();
-                self.unfinished = Some(write);
-                synced.waiting_for_spare = true;
-            }
+        let outcome =
+            if self.buffer.is_empty() { self.sync_without_frames(&write)? } else { self.sync_buffer(write)? };
+        self.progress.set_awaited(outcome.waiting_for_spare);
+        Ok(outcome)
+    }
+
+    /// Completes a [`Wal::sync`] that has no frame to write.
+    fn sync_without_frames(&mut self, write: &PendingWalWrite) -> Result<WalSyncOutcome, StoreError> {
+        // An empty batch asks for a probe. And on a full disk nothing can be written, so only a probe shows
+        // whether the disk still responds.
+        let should_probe = write.through.is_some() || (write.blocked && self.no_space());
+        if should_probe {
+            self.probe_disk()?;
         }
 
-        self.progress.set_awaited(synced.waiting_for_spare);
-        Ok(synced)
+        Ok(WalSyncOutcome {
+            through: write.through,
+            sealed: None,
+            answered: should_probe,
+            waiting_for_spare: write.blocked,
+        })
+    }
+
+    /// Completes a [`Wal::sync`] whose bytes are in the buffer. On a full disk, keeps `write` for the next call.
+    #[inline]
+    fn sync_buffer(&mut self, mut write: PendingWalWrite) -> Result<WalSyncOutcome, StoreError> {
+        let is_complete = self.perform_write(&mut write)?;
+        if !is_complete {
+            self.counters.writes_without_room += 1;
+            self.release_kept_segments();
+            self.unfinished = Some(write);
+            return Ok(WalSyncOutcome {
+                through: None,
+                sealed: None,
+                answered: true,
+                waiting_for_spare: true,
+            });
+        }
+
+        // A spare may have become ready while this write was waiting for space.
+        let waiting_for_spare = write.blocked && write.sealed.is_none() && self.spares.is_empty();
+        Ok(WalSyncOutcome { through: write.through, sealed: write.sealed, answered: true, waiting_for_spare })
     }
 
     /// Syncs the last *witness*, the frame that [`Wal::sync`] writes after each sync to record it. Call this after
@@ -136,11 +158,10 @@ impl<F: Fs> Wal<F> {
         }
 
         // SEAL names the next segment, so sealing needs a spare. Until there is one, a blocked frame waits.
-        if (filled.blocked
+        let should_seal = filled.blocked
             || self.wants_rotation()
-            || self.is_reclaim_rotation_ready() && self.queue.is_empty())
-            && let Some(spare) = self.spares.front()
-        {
+            || (self.is_reclaim_rotation_ready() && self.queue.is_empty());
+        if should_seal && let Some(spare) = self.spares.front() {
             let end = self.next_frame_offset();
             let seal = WalRecord::Seal { next: spare.header.id };
             record::encode_wal_frame(&seal, self.durable, &self.active.seed, end, &mut self.buffer);
@@ -158,7 +179,7 @@ impl<F: Fs> Wal<F> {
     /// Moves the queue's first operation into the buffer. If that completes a batch, stores the batch's number in
     /// `through`.
     fn encode_next_queued_op(&mut self, through: &mut Option<u64>) {
-        let Some((op, ends)) = self.queue.pop_with_batch_number() else { return };
+        let Some((op, completed_batch)) = self.queue.pop_with_batch_number() else { return };
         let offset = self.next_frame_offset();
         let active = &mut self.active;
         if let Some(record) = op.record() {
@@ -183,7 +204,7 @@ impl<F: Fs> Wal<F> {
             QueuedWalOp::HardState(_) | QueuedWalOp::Nothing => {}
         }
 
-        *through = ends.or(*through);
+        *through = completed_batch.or(*through);
     }
 
     /// Returns whether the current write should seal the segment although no frame is blocked yet. There are two
@@ -194,9 +215,10 @@ impl<F: Fs> Wal<F> {
     /// - The segment has a SNAPSHOT frame and is half full. Rotating allows the compacted segments to be purged.
     fn wants_rotation(&self) -> bool {
         let SegmentHeader { capacity, .. } = self.active.header;
-        let likely = self.active.largest.min(capacity / 8);
-        let nearly_full =
-            self.next_frame_offset() + record::SYNCED_FRAME_LEN + likely > self.active.header.frames_end();
+        let likely_frame = self.active.largest.min(capacity / LIKELY_FRAME_DIVISOR);
+        let likely_end = self.next_frame_offset() + record::SYNCED_FRAME_LEN + likely_frame;
+        let nearly_full = likely_end > self.active.header.frames_end();
+
         let half_used = self.active.holds_snapshot && self.next_frame_offset() >= capacity / 2;
         !self.buffer.is_empty() && (nearly_full || half_used)
     }
@@ -206,7 +228,8 @@ impl<F: Fs> Wal<F> {
     fn perform_write(&mut self, write: &mut PendingWalWrite) -> Result<bool, StoreError> {
         // A write that is retried after a full disk may be durable already and lack only its witness.
         if !write.durable {
-            if !self.write_active()? {
+            let is_written = self.write_active()?;
+            if !is_written {
                 return Ok(false);
             }
             self.sync_active()?;
@@ -217,16 +240,20 @@ impl<F: Fs> Wal<F> {
         }
 
         // After a SEAL, the next segment's OPEN is the witness.
-        if write.seals {
+        let is_witness_written = if write.seals {
             write.sealed = self.rotate()?;
+            write.sealed.is_some()
+        } else {
+            self.write_active()?
+        };
+        if !is_witness_written {
+            return Ok(false);
         }
-        let attested = write.sealed.is_some() || !write.seals && self.write_active()?;
-        if attested {
-            self.unsynced_witness = true;
-            self.settled = self.written;
-            self.hold_snapshot();
-        }
-        Ok(attested)
+
+        self.unsynced_witness = true;
+        self.settled = self.written;
+        self.hold_snapshot();
+        Ok(true)
     }
 
     /// Probes whether the disk responds, by writing zeros after the log's end and syncing. A report of a full disk also
@@ -234,7 +261,8 @@ impl<F: Fs> Wal<F> {
     fn probe_disk(&mut self) -> Result<(), StoreError> {
         self.buffer.resize(FRAME_ALIGN as usize, 0);
         let ActiveSegment { file, path, offset, .. } = &self.active;
-        if write_unless_full(file, path, &mut self.buffer, *offset, &self.latch)? {
+        let is_written = write_unless_full(file, path, &mut self.buffer, *offset, &self.latch)?;
+        if is_written {
             self.sync_active()?;
             self.unsynced_witness = false;
             self.counters.batches += 1;
@@ -245,17 +273,18 @@ impl<F: Fs> Wal<F> {
 
     /// Appends the buffer to the active segment. Returns `false` if there is no space.
     fn write_active(&mut self) -> Result<bool, StoreError> {
-        if !self.finish_repair_before(self.next_frame_offset())? {
+        let is_repaired = self.finish_repair_before(self.next_frame_offset())?;
+        if !is_repaired {
             return Ok(false);
         }
 
         let ActiveSegment { file, path, offset, .. } = &mut self.active;
-        let placed = write_unless_full(file, path, &mut self.buffer, *offset, &self.latch)?;
-        if placed {
+        let is_written = write_unless_full(file, path, &mut self.buffer, *offset, &self.latch)?;
+        if is_written {
             *offset += self.buffer.len() as u64;
             self.counters.bytes += self.buffer.len() as u64;
         }
-        Ok(placed)
+        Ok(is_written)
     }
 
     /// Zeroes the part of the active segment that recovery has left unrepaired, if a write that ends at `end` comes
@@ -263,7 +292,10 @@ impl<F: Fs> Wal<F> {
     /// Returns `false` if there is no space.
     fn finish_repair_before(&mut self, end: u64) -> Result<bool, StoreError> {
         let ActiveSegment { file, path, header, unrepaired_from, .. } = &mut self.active;
-        let Some(from) = unrepaired_from.filter(|from| end + PAGE_BYTES > *from) else { return Ok(true) };
+        let Some(from) = *unrepaired_from else { return Ok(true) };
+        if end + PAGE_BYTES <= from {
+            return Ok(true);
+        }
         sometimes!("a write finished the repair of its segment");
 
         match segment::fill_zeros(file, from..header.capacity, None) {
@@ -289,27 +321,15 @@ impl<F: Fs> Wal<F> {
     fn encode_witness(&mut self, sealed: bool) {
         self.buffer.clear();
         let durable = self.durable;
-        let state = &self.written;
 
-        match self.spares.front().filter(|_| sealed) {
-            Some(SpareSegment { header, .. }) => {
-                let last = state.last;
-                let hard_state = state.hard_state;
-                let snapshot = state.snapshot;
-                let open =
-                    WalRecord::Open(SegmentOpenRecord { previous: durable, last, hard_state, snapshot });
-                record::encode_wal_frame(
-                    &open,
-                    durable,
-                    &ChecksumSeed::new(header),
-                    SEGMENT_HEADER_LEN,
-                    &mut self.buffer,
-                );
-            }
-            None => {
-                let ActiveSegment { seed, offset, .. } = &self.active;
-                record::encode_wal_frame(&WalRecord::Synced, durable, seed, *offset, &mut self.buffer);
-            }
+        if sealed && let Some(spare) = self.spares.front() {
+            let LogState { last, hard_state, snapshot } = self.written;
+            let open = WalRecord::Open(SegmentOpenRecord { previous: durable, last, hard_state, snapshot });
+            let seed = ChecksumSeed::new(&spare.header);
+            record::encode_wal_frame(&open, durable, &seed, SEGMENT_HEADER_LEN, &mut self.buffer);
+        } else {
+            let ActiveSegment { seed, offset, .. } = &self.active;
+            record::encode_wal_frame(&WalRecord::Synced, durable, seed, *offset, &mut self.buffer);
         }
     }
 
@@ -318,7 +338,8 @@ impl<F: Fs> Wal<F> {
     fn rotate(&mut self) -> Result<Option<Arc<SealedSegment>>, StoreError> {
         let Some(SpareSegment { header, file }) = self.spares.front() else { return Ok(None) };
         let path = self.dir.join(segment::file_name(header.id));
-        if !write_unless_full(file, &path, &mut self.buffer, SEGMENT_HEADER_LEN, &self.latch)? {
+        let is_written = write_unless_full(file, &path, &mut self.buffer, SEGMENT_HEADER_LEN, &self.latch)?;
+        if !is_written {
             return Ok(None);
         }
 
@@ -350,12 +371,18 @@ impl<F: Fs> Wal<F> {
         // The next entry that needs a later format checks the directory again, in case an upgrade has failed.
         self.format = crate::node_file::DataDirFormat::First;
 
+        self.map_sealed_segment(full).map(Some)
+    }
+
+    /// Maps a segment that has just been sealed, so that its entries can be read back.
+    fn map_sealed_segment(&mut self, full: ActiveSegment<F>) -> Result<Arc<SealedSegment>, StoreError> {
         let map = full.file.mapped().map_err(|source| self.latch.fail("map", &full.path, 0, source))?;
         let sealed = SealedSegment::new(full.path, full.header.id, full.seed, full.table, map);
         self.pool.on_sealed(full.header, &sealed);
+
         let sealed = Arc::new(sealed);
         self.hold_segment(&sealed);
-        Ok(Some(sealed))
+        Ok(sealed)
     }
 }
 
@@ -374,8 +401,10 @@ fn write_unless_full(
 ) -> Result<bool, StoreError> {
     let length = bytes.len();
     let end = offset + length as u64;
+    let padding = (end.next_multiple_of(PAGE_BYTES) - end) as usize;
+
     // `resize` would be simpler, but an unoptimized build does that byte by byte.
-    bytes.extend_from_slice(&[0; PAGE_BYTES as usize][..(end.next_multiple_of(PAGE_BYTES) - end) as usize]);
+    bytes.extend_from_slice(&[0; PAGE_BYTES as usize][..padding]);
     let written = write_all_at(file, bytes, offset);
     bytes.truncate(length);
 
