@@ -20,6 +20,7 @@ impl Node {
     ///
     /// `members` has the id and the `host:port` of each member, this one included, and `secret` is the directory that
     /// `raftmap cert new-cluster` or [`new_cluster`](crate::net::identity::new_cluster) has made. Both are the same on every machine.
+    /// The node looks for new files in `secret` every ten seconds, so a rotation needs no restart.
     ///
     /// Make the same call at every start. With an empty directory the node joins the cluster of the others, which is also how a
     /// member is added or a lost disk is replaced. If there is no cluster yet, it waits for [`init_cluster`](Self::init_cluster).
@@ -84,7 +85,7 @@ pub(crate) const NO_LIST_OF_MEMBERS: &str =
 
 impl NodeOptions {
     /// As [`join`](Self::join), from the list that [`Node::start_member`] takes: the id and the `host:port` of each member. The node
-    /// advertises its own entry, and [`Node::init_cluster`] can begin the cluster.
+    /// advertises its own entry and reloads its identity by itself, and [`Node::init_cluster`] can begin the cluster.
     ///
     /// ```
     /// use raftmap::{NodeConfig, NodeOptions};

@@ -176,7 +176,9 @@ impl ClusterInitRun<'_> {
             },
             InitStep::AwaitRead(cluster_id, addresses) => {
                 self.has_begun = true;
-                self.waits_for = format!("waiting for cluster {cluster_id} to have a quorum");
+                self.waits_for = format!(
+                    "waiting for cluster {cluster_id} to have a quorum (if a majority of its data directories is lost, see `raftmap::restore`)"
+                );
                 let clerk = Clerk::connect_pinned(&addresses, self.options, cluster_id)?
                     .with_deadline(INIT_REQUEST_TIMEOUT);
                 let is_read = clerk.read_index().await.is_ok();

@@ -180,6 +180,9 @@ impl Node {
         let listens_alone = awaits_peers && options.members().len() == 1;
         let node = assemble::start_node(fs, options, Some(network), opened)?;
         lock(&node.shared.node_info).forgot = forgot;
+        if !node.options.listed_members.is_empty() {
+            node.follow_identity_files();
+        }
         if listens_alone {
             preflight::wait_for_leader(node.soft_state.clone()).await;
         }
@@ -211,13 +214,23 @@ impl Node {
             Ok(())
         };
         match tokio::time::timeout(deadline, ready).await.unwrap_or(Err(Error::NoAnswer { deadline })) {
-            Err(late @ (Error::NoAnswer { .. } | Error::NoLeader | Error::NotReady { .. }))
-                if !self.clerk.is_private() =>
-            {
+            Err(late) if self.may_know_better_cause(&late) => {
                 Err(self.monitor.not_ready_error().await.unwrap_or(late))
             }
             ended => ended,
         }
+    }
+
+    /// Returns whether this node's own state may explain a failed wait better than the client's `error` does.
+    fn may_know_better_cause(&self, error: &Error) -> bool {
+        if self.clerk.is_private() {
+            return false;
+        }
+
+        // The client also reports `Stopped` if the last member that it has tried was stopping.
+        let is_running = !self.shared.is_stopping.load(Ordering::Acquire);
+        matches!(error, Error::NoAnswer { .. } | Error::NoLeader | Error::NotReady { .. })
+            || matches!(error, Error::Stopped) && is_running
     }
 
     /// This node's status: role, log positions, sizes and fsync latencies.
@@ -289,7 +302,8 @@ impl Node {
 
     /// Reloads the files in [`NodeConfig::identity`](crate::NodeConfig::identity), and returns whether they changed. If so, all
     /// new connections use them: members are reconnected, and clients stay connected if their CA is still trusted.
-    /// `raftmap serve` reloads every ten seconds. Without an identity directory this does nothing.
+    /// `raftmap serve` and a node from [`start_member`](Self::start_member) reload every ten seconds by themselves.
+    /// Without an identity directory this does nothing.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -315,6 +329,14 @@ impl Node {
         match peers.zip(self.identity_reloader.as_ref()) {
             Some((peers, renewal)) => renewal.reload(peers).await,
             None => Ok(false),
+        }
+    }
+
+    /// Has the node reload its identity by itself from now on.
+    fn follow_identity_files(&self) {
+        let peers = lock(&self.peers).as_ref().map(Arc::downgrade);
+        if let Some((peers, reloader)) = peers.zip(self.identity_reloader.clone()) {
+            self._runtime.handle().spawn(reloader.follow_files(peers));
         }
     }
 

@@ -126,7 +126,7 @@ impl NodeReport {
     fn reason_for_empty_log(&self) -> Option<&'static str> {
         match self.cluster_info.as_ref()?.state {
             BootstrapState::AwaitsInit => {
-                Some("this node has no log, and waits for `admin::init` or for a leader")
+                Some("this node has no log, and waits for `init_cluster` (or `admin::init`) or for a leader")
             }
             BootstrapState::AwaitsPeers => Some("this node has no log, and waits for its peers"),
             BootstrapState::AwaitsLeader => Some("this node waits until a leader has sent it the data"),

@@ -136,6 +136,27 @@ async fn both_steps_of_one_or_two_rotations_are_loaded_when_they_are_copied_at_o
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_from_start_member_load_a_rotated_secret_by_themselves() {
+    let site = Site::new();
+    let mut members = Vec::new();
+    for id in 1..=3 {
+        let [data, secret] = ["data", "id"].map(|name| site.path(&format!("{name}-{id}")));
+        members
+            .push(Member::from(Node::start_member(data, id, site.addresses.clone(), secret).await.unwrap()));
+    }
+    members[0].node.init_cluster(DEADLINE).await.unwrap();
+
+    site.rotate();
+    for id in 1..=3 {
+        site.copy("secret", &format!("id-{id}"));
+    }
+    for id in 1..=3 {
+        site.wait_until_accepted(id, "secret").await;
+    }
+    site.check_rotation_ends(&members).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_is_ahead_in_a_rotation_stays_connected_and_names_the_one_behind() {
     let site = Site::new();
     let members = site.start_cluster(2).await;

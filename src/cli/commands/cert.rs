@@ -162,7 +162,7 @@ pub(crate) async fn run(command: CertSubcommand, style: OutputStyle) -> CliComma
         CertSubcommand::DropAuthority { cluster: dir } => {
             let cluster = identity::drop_authority(&dir).map_err(ca_rotation_failure)?;
             let next = format!(
-                "copy {} to every member and client, over the one that they have",
+                "copy {} to every member and client, over the one that they have, and ca-key.pem with it wherever the secret is the identity",
                 dir.join("ca.pem").display()
             );
             print_ca_rotation_step(style, &format!("the only authority of cluster {cluster}"), &dir, &next)

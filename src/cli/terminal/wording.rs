@@ -23,6 +23,7 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     ("the option `identity`", "--identity DIR"),
     ("`backup::check`", "raftmap backup --check"),
     ("`storage::verify`", "raftmap log verify"),
+    ("`init_cluster` (or `admin::init`)", "raftmap init"),
     ("`admin::init`", "raftmap init"),
     ("see `raftmap::restore`", "see raftmap restore --help"),
     ("`raftmap::restore`", "raftmap restore"),

@@ -20,12 +20,15 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
 use crate::clerk::connection::link::{ConnectionListener, Connector};
+use crate::clerk::error::chain;
 use crate::clerk::machine::servers::ConnectFailureKind;
 use crate::node::io::node_state::{SharedNodeState, lock};
 use crate::wire::WireError;
 use crate::wire::client::Response;
 use crate::wire::software::{AuthorityId, LoadedAuthorities};
 
+/// How often a member that follows its identity directory looks for new files.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause between two steps towards an identity of which a part must wait.
 const STEP_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a member may take to accept or refuse a new certificate.
@@ -124,6 +127,31 @@ impl IdentityReloader {
         // A node that has stopped meanwhile has taken no step.
         progress.is_unreported = false;
         Ok(peers.strong_count() > 0)
+    }
+
+    /// Reloads the identity at intervals until the node stops, for a program that does not do so itself.
+    pub(in crate::node) async fn follow_files(self: Arc<Self>, peers: Weak<PeerTransport>) {
+        let mut logged_failure = None;
+        loop {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            if self.shared.inbox.is_closed() {
+                return;
+            }
+
+            let outcome = self.reload(peers.clone()).await;
+            if matches!(outcome, Ok(true)) {
+                tracing::info!("this node has loaded a new certificate");
+            }
+
+            // A failure lasts until the operator acts, so it is logged only when it changes.
+            let failure = outcome.err().map(|error| chain(&error));
+            if let Some(why) = &failure
+                && failure != logged_failure
+            {
+                tracing::warn!(why, "this node cannot use all of its new identity yet");
+            }
+            logged_failure = failure;
+        }
     }
 
     /// Takes steps until the wanted identity is in use, or the node has stopped.
