@@ -1,30 +1,48 @@
-//! The client's state machine, without sockets or clocks: sequence numbers, retries, redirects, and each call's outcome. Calls
-//! and network events go in with the current time; [`ClientAction`]s come out.
+//! The client's state machine. It decides which server gets each request, when to retry, and how each call ends.
 //!
-//! A write keeps its (session, sequence) over all attempts, so the map executes it once however many of them arrive (Raft thesis
-//! 6.3). An attempt that was sent and got no definite response leaves a call *doubtful*: from then on only a response for the
-//! same sequence number, never a timeout, can show that the write was not applied.
+//! The machine has no sockets and no clock. Its *driver* (`connection/driver.rs`, or the simulator) passes in new calls
+//! and network events together with the current time, and carries out the [`ClientAction`]s that result. All times are
+//! durations since the client started.
 //!
-//! | module           | its job                                                              |
+//! A *call* is one operation of the application, and each request that is sent for the call is an *attempt*. A write
+//! takes these steps:
+//!
+//! 1. [`ClientMachine::start_write`] creates the call. If the client has no *session*, the cluster's record of this
+//!    client's writes, the call waits until one has been opened.
+//! 2. The write gets the session's next sequence number, and is sent to the *current server*, which the client takes to
+//!    be the leader.
+//! 3. After a redirect, a lost connection or a silence, the write is sent again with the same number. The map executes
+//!    each number only once, however many attempts arrive (Raft thesis 6.3).
+//! 4. A response or the deadline ends the call, and the driver gets [`ClientAction::Finish`].
+//!
+//! An attempt that was sent and got no definite response leaves its call *in doubt*. From then on, only a response for
+//! the same sequence number can show whether the write was applied; a timeout cannot. A write that is in doubt at its
+//! deadline ends as [`CallOutcome::Unknown`] and is *parked*: it keeps its number, so that the caller can resume it.
+//!
+//! This file has the entry points, the timers and the sending of requests. The submodules have the rest:
+//!
+//! | module           | job                                                                  |
 //! |------------------|----------------------------------------------------------------------|
-//! | `calls`          | the calls in flight, each in one state, and their timers             |
-//! | `links`          | connection events, and which server a call is sent to                |
+//! | `calls`          | stores the calls in flight, with their states and timers             |
+//! | `links`          | handles connection events, and chooses the server for a call         |
+//! | `servers`        | tracks the known servers, and which of them is current               |
 //! | `search`         | finds the successor of a silent leader                               |
-//! | `servers`        | the known servers: connections, suspicion, and the pauses of retries |
-//! | `writes`         | assigns sequence numbers, as many at once as the window allows       |
-//! | `batches`        | sends concurrent writes as one request                               |
-//! | `reads`          | how fresh a read must be, and which servers may serve it             |
-//! | `lent`           | which reads the map of the in-process node may serve                 |
-//! | `read_snapshots` | which server holds each read snapshot                                |
-//! | `sessions`       | opening and closing the session                                      |
-//! | `responses`      | what a response or a refusal means for its call, and how calls end   |
-//! | `turns`          | a transaction's unconfirmed reads, and its commit in a turn          |
-//! | `cancellations`  | settles a doubtful write that the leader refuses                     |
-//! | `private`        | what differs for a private map                                       |
-//! | `guest`          | what differs for a guest of a shared map                             |
-//! | `cluster`        | the client's current cluster, and which calls a cluster change ends  |
-//! | `close`          | which calls end when the client is closed                            |
 //! | `members`        | keeps the list of servers up to date                                 |
+//! | `cluster`        | checks each server's cluster id, and handles a change of cluster     |
+//! | `sessions`       | opens and closes the session                                         |
+//! | `sequences`      | hands out sequence numbers                                           |
+//! | `writes`         | builds a write's request, or blocks the write until it has a number  |
+//! | `batches`        | sends concurrent writes as one request                               |
+//! | `cancellations`  | settles a write in doubt that the leader refuses                     |
+//! | `turns`          | starts the reads and the commit of an interactive transaction        |
+//! | `reads`          | decides how fresh a read must be, and which servers may serve it     |
+//! | `lent`           | serves reads directly from the map of a node in this process         |
+//! | `read_snapshots` | remembers which server holds each read snapshot                      |
+//! | `responses`      | handles responses and refusals, and ends the calls that get neither  |
+//! | `private`        | has the special rules for a private map, which has no network        |
+//! | `guest`          | has the rules for a *guest*, whose private map another process runs  |
+//! | `read_only`      | refuses the writes to a read-only map                                |
+//! | `close`          | ends calls when the client is closed                                 |
 
 mod batches;
 mod calls;
@@ -75,12 +93,17 @@ use crate::kv::{Command, SessionId, Transaction, UnencodedWrite};
 use crate::wire::client::{Refusal, Request, RequestBody, ResponseBody};
 use crate::wire::members::{Address, AdminError};
 
-/// The first pause of the exponential backoff while the leader is at a limit.
+/// The first pause of the exponential backoff while a server is busy.
 const BUSY_BACKOFF_MIN: Duration = Duration::from_millis(5);
+
+/// The longest pause of the backoff. It is also the pause after a refusal that is unlikely to be lifted soon.
 const BUSY_BACKOFF_MAX: Duration = Duration::from_millis(160);
-/// The deadline of a call that has none, and the time of a timer that is not armed.
+
+/// The deadline of a call that may wait for ever, and the time of a timer that never fires.
 pub(crate) const NO_DEADLINE: Duration = Duration::MAX;
-/// The most calls in flight per client, including those with an unknown outcome. Further calls are refused without being sent.
+
+/// The maximum number of calls in flight per client, including parked writes. Further calls are refused without being
+/// sent.
 pub(crate) const CALLS_IN_FLIGHT_MAX: usize = 65_536;
 
 /// The id of a call in flight.
@@ -93,16 +116,16 @@ impl From<CallId> for u64 {
     }
 }
 
-/// An action for the driver.
+/// An action that the state machine asks its driver to carry out.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ClientAction {
     /// Connect to the server, and report the result with `on_server_cluster_info` or `on_connect_failed`.
     Connect(ServerId),
-    /// Close the server's connection, and report no further events of it.
+    /// Close the server's connection, and report no further events of that connection.
     Disconnect(ServerId),
     /// Send the request on the server's connection.
     Send(ServerId, Request),
-    /// The call has ended.
+    /// Give the outcome to the caller, because the call has ended.
     Finish(CallId, CallOutcome),
 }
 
@@ -118,15 +141,16 @@ pub enum UnsentRequestReason {
 /// How a call ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallOutcome {
-    /// Done, with this response.
+    /// The call succeeded with this response.
     Done(ResponseBody),
-    /// Definitely not done.
+    /// Definitely not done: the call was refused for this reason.
     NotDone(Refusal),
     /// Definitely not done: no server answered before the deadline.
     NoAnswer,
-    /// Definitely not done: no server could be connected to. Holds the latest reason.
+    /// Definitely not done: the client could not connect to any server. Holds the error message of a failed connection
+    /// attempt.
     Unreached(String),
-    /// Definitely not done: other servers named the leader, but it could not be connected to.
+    /// Definitely not done: other servers named the leader, but the client could not connect to it.
     LeaderUnreached {
         /// The leader's node id.
         leader: u64,
@@ -141,31 +165,41 @@ pub enum CallOutcome {
     ClusterChanged,
     /// Definitely not done: the map is read-only.
     ReadOnly,
-    /// The call may have been executed. It stays known until it is resumed or forgotten.
+    /// The write may have been executed. The machine keeps the call until the caller resumes or forgets it.
     Unknown,
-    /// The session expired while the call was doubtful, so no server can tell any more whether it was done.
+    /// The session expired while the write was in doubt, so no server can tell any more whether it was executed.
     Expired,
 }
 
-/// The client's state machine.
+/// The state of one client: its servers, its session and its calls in flight.
 #[derive(Debug)]
 pub struct ClientMachine {
+    /// The known servers, and the state of the connection to each.
     servers: ServerList,
+    /// The cluster that this client currently uses.
     cluster: CurrentCluster,
+    /// The open session, if any, and its sequence numbers.
     numbers: SequenceNumbers,
     /// Why the latest attempt to open a session was refused.
     open_refusal: Option<Refusal>,
-    /// When a node has last said why it serves nothing, and its words.
+    /// The latest explanation from a node that serves no requests at present. A call that finds no leader reports this
+    /// explanation.
     obstacle: Option<(Duration, String)>,
     /// The request to open a session, while one is in flight.
     opening: Option<SessionOpening>,
+    /// The earliest time at which another request to open a session may be sent.
     open_not_before: Duration,
+    /// The calls in flight, except for the writes in `batches`.
     calls: CallTable,
+    /// The writes in flight that share a request with other writes.
     batches: WriteBatcher,
+    /// The schedule for fetching the list of members.
     member_refresh: MemberListRefresh,
+    /// The server that holds each of this client's read snapshots.
     holders: ReadSnapshotLocations,
-    /// The unanswered probes of a search for the leader: at most one request for each server.
+    /// The request id of the unanswered probe to each server, during a search for the leader.
     probes: BTreeMap<ServerId, u64>,
+    /// The call that each unanswered request belongs to, by request id.
     requests: IdMap<u64, CallId>,
     /// The highest log index known to this client, from its own responses or through `raise_seen_index`.
     seen: Index,
@@ -173,32 +207,43 @@ pub struct ClientMachine {
     seen_in_responses: Index,
     /// The first call that began after `raise_seen_index` last reported an index above `seen_in_responses`.
     first_since_saw: CallId,
-    /// When the latest quorum-confirmed read began: `seen` covers all writes that were acknowledged before then.
+    /// The time at which the latest successful linearizable read began. `seen` covers all writes that were acknowledged
+    /// before that time.
     confirmed: Option<Duration>,
-    /// A stale read found no server that had applied `seen`, and no response since was up to date.
+    /// Whether a stale read found no server that had applied `seen`, and no response since has been up to date. Further
+    /// stale reads then do not wait for a server to catch up.
     found_no_fresh_server: bool,
-    /// Every server has permanently refused this client, and none has accepted it since.
+    /// Whether every server has permanently refused this client, and none has accepted it since.
     is_refused_by_all: bool,
+    /// Whether calls that would change the map are refused.
     is_read_only: bool,
+    /// Whether the client belongs to a private map, which has a single server and no network.
     is_private: bool,
+    /// Whether another process runs that private map.
     guest: GuestState,
+    /// The id for the next call.
     next_call: u64,
+    /// The id for the next request.
     next_request: u64,
-    /// For a shared map: earlier requests went to hosts that have ended.
+    /// The id of the first request after the latest loss of a connection. For a guest, requests with lower ids went to
+    /// a process that no longer runs the map, and will never be answered.
     first_request_to_server: u64,
+    /// The actions that the driver has not taken yet.
     outputs: Vec<ClientAction>,
     /// The time of the latest input.
     now: Duration,
 }
 
 impl ClientMachine {
-    /// Needs at least one server. At most `window` writes may have a sequence number and no response. Numbers start at 1.
+    /// Creates a machine whose sequence numbers start at 1. `servers` must not be empty.
+    ///
+    /// `window` is how far the sequence numbers may run ahead of the oldest write that has no outcome yet.
     pub fn new(servers: Vec<ServerAddress>, window: u64) -> Self {
         Self::with_random_sequences(servers, window, || 0)
     }
 
-    /// As [`new`](Self::new), but each session's sequence numbers start at a value drawn from `random`. A client needs that if
-    /// its cluster may be bootstrapped again, or its process may be cloned.
+    /// Creates a machine like [`new`](Self::new), but each session's sequence numbers start at a value drawn from
+    /// `random`. A client needs this if its cluster may be bootstrapped again, or its process may be cloned.
     pub fn with_random_sequences(
         servers: Vec<ServerAddress>,
         window: u64,
@@ -235,21 +280,24 @@ impl ClientMachine {
         }
     }
 
-    /// Takes the pending outputs. Call after every input.
+    /// Takes the pending actions. The driver must do so after every input.
     pub fn take_outputs(&mut self) -> Vec<ClientAction> {
         std::mem::take(&mut self.outputs)
     }
 
-    /// As [`take_outputs`](Self::take_outputs), without an allocation: they are exchanged for the `empty` buffer.
+    /// Takes the pending actions without allocating, by exchanging them for the buffer `empty`.
     pub fn swap_outputs(&mut self, empty: &mut Vec<ClientAction>) {
         std::mem::swap(&mut self.outputs, empty);
     }
 
-    /// When `tick` is due at the latest.
+    /// Returns the time at which [`tick`](Self::tick) must be called next, or `None` if no timer is running.
     pub fn next_tick_at(&self) -> Option<Duration> {
         let call = self.calls.next_timer_at();
+
+        // Connection attempts are only repeated while a call waits for a connection.
         let needs_link = !self.calls.are_all_sent() && !self.servers.current_is_up();
         let link = if needs_link { self.servers.next_connect_at(self.now) } else { None };
+
         [
             call,
             link,
@@ -264,7 +312,7 @@ impl ClientMachine {
         .filter(|at| *at != NO_DEADLINE)
     }
 
-    /// The address of a server; `None` for the in-process node.
+    /// Returns the address of a server, or `None` for the in-process node.
     pub fn address(&self, server: ServerId) -> Option<&Address> {
         self.servers.address(server)
     }
@@ -274,34 +322,35 @@ impl ClientMachine {
         self.servers.set_resolved_address(server, address);
     }
 
-    /// The current handshake timeout for a server.
+    /// Returns how long the next handshake with `server` may take.
     pub fn handshake_timeout(&self, server: ServerId) -> Duration {
         self.servers.handshake_timeout(server)
     }
 
-    /// Whether all servers are permanently gone.
+    /// Returns whether all servers are permanently gone. This is never so for a guest, because another process will
+    /// take over its map.
     pub fn has_no_server_left(&self) -> bool {
         self.servers.are_all_gone() && !self.is_guest()
     }
 
-    /// Whether every server is ruled out by this client's identity or by its pinned cluster id.
+    /// Returns whether every server is ruled out by this client's identity or by its pinned cluster id.
     pub fn is_refused_by_all(&self) -> bool {
         self.is_refused_by_all
     }
 
-    /// The session that new writes use.
+    /// Returns the session that new writes use, if one is open.
     pub fn session(&self) -> Option<SessionId> {
         self.numbers.session_id()
     }
 
-    /// The number of calls that have not ended.
+    /// Returns the number of calls that have not ended. Parked writes do not count.
     pub fn calls_in_flight(&self) -> usize {
         self.calls.iter().filter(|(_, call)| !call.is_parked()).count() + self.batches.writes_in_flight()
     }
 
     // ---- Calls ----
 
-    /// Starts a write.
+    /// Starts a write, as part of a batch if possible.
     pub fn start_write(&mut self, now: Duration, deadline: Duration, command: Command) -> CallId {
         self.write_in_batch(now, deadline, UnencodedWrite::Command((&command).into())).unwrap_or_else(|| {
             self.start_call(
@@ -312,7 +361,7 @@ impl ClientMachine {
         })
     }
 
-    /// Starts a transaction.
+    /// Starts a transaction, as part of a batch if possible.
     pub fn start_transaction(
         &mut self,
         now: Duration,
@@ -328,47 +377,56 @@ impl ClientMachine {
         })
     }
 
-    /// Starts a transaction that renews TTLs. It gets the next free sequence number ahead of all waiting writes, and is exempt
-    /// from the limit on calls: a backlog of writes must not cost the client its locks.
+    /// Starts a transaction that renews TTLs.
+    ///
+    /// A backlog of writes must not cost the client its locks. The renewal therefore gets the next free sequence number
+    /// ahead of all waiting writes, and is exempt from the limit on calls in flight.
     pub fn start_renewal(&mut self, now: Duration, deadline: Duration, transaction: Transaction) -> CallId {
         let kind = CallKind::Write { number: None, change: WritePayload::Transaction(transaction) };
         self.insert_call(now, ClientCall::new(kind, deadline).into_urgent())
     }
 
-    /// Starts a query about the cluster, or an admin request.
+    /// Starts a call that sends `ask` as it is, such as a query about the cluster or an admin request. The request must
+    /// be idempotent, because it may be sent several times.
     pub fn start_node_call(&mut self, now: Duration, deadline: Duration, ask: RequestBody) -> CallId {
         self.start_call(now, deadline, CallKind::NodeInfo(ask))
     }
 
-    /// Closes the session. Done at once if there is none.
+    /// Starts a call that closes the session. If no session is open, the call succeeds without a request.
     pub fn close_session(&mut self, now: Duration, deadline: Duration) -> CallId {
         let session = self.numbers.session_id();
         self.start_call(now, deadline, CallKind::Close(session))
     }
 
-    /// Retries a call that ended as `Unknown`, with the same sequence number.
+    /// Retries a write that ended as `Unknown`, with the same sequence number and a new deadline.
     pub fn resume_unknown_call(&mut self, now: Duration, call: CallId, deadline: Duration) {
         self.begin_input(now);
+
+        // The response of a private map may have arrived while the write was parked.
         if let Some(outcome) = self.take_parked_outcome(call) {
             return self.finish_call(call, outcome);
         }
+
         let Some(parked) = self.calls.get_mut(call).filter(|call| call.is_parked()) else {
             return;
         };
-        // A cluster change has removed its sequence number.
+
+        // A change of cluster has removed the write's sequence number, so no server can tell its outcome.
         if parked.doubtful && !parked.is_numbered_write() {
             return self.finish_call(call, CallOutcome::Expired);
         }
-        // There may be room by now.
+
+        // Try the write itself before any cancellation, because the map may have space for it by now.
         if let Some(cancellation) = &mut parked.cancellation {
             cancellation.is_due = false;
         }
+
         self.calls.set_deadline(call, deadline);
         self.calls.set_state(call, CallState::Ready);
         self.send_ready_calls();
     }
 
-    /// The caller has dropped the call. A write's sequence number is abandoned: the write is executed at most once.
+    /// Forgets a call that its caller has dropped. A write is not sent again, so it is executed at most once.
     pub fn forget_call(&mut self, now: Duration, call: CallId) {
         self.begin_input(now);
         self.split_batch_of_call(call);
@@ -377,31 +435,39 @@ impl ClientMachine {
         self.send_ready_calls();
     }
 
+    /// Starts an ordinary call: one that is neither urgent nor part of a batch.
     fn start_call(&mut self, now: Duration, deadline: Duration, kind: CallKind) -> CallId {
         self.insert_call(now, ClientCall::new(kind, deadline))
     }
 
+    /// Gives a new call its id and sends it if possible. A call that this client must refuse ends at once.
     fn insert_call(&mut self, now: Duration, call: ClientCall) -> CallId {
         self.begin_input(now);
         let id = CallId(self.next_call);
         self.next_call += 1;
+
         if self.is_read_only && self.needs_write_access(&call.kind) {
             self.outputs.push(ClientAction::Finish(id, CallOutcome::ReadOnly));
             return id;
         }
-        // A slow disk must not fail the calls of a private map. Each has a caller that waits, which bounds them.
+
+        // A call to a private map without a deadline is exempt, because a slow disk must not make it fail. Each such
+        // call has a waiting caller, which bounds their number.
         let is_exempt = call.is_urgent() || self.needs_no_timer(call.deadline());
         if self.calls.len() + self.batches.writes_in_flight() >= CALLS_IN_FLIGHT_MAX && !is_exempt {
             self.outputs.push(ClientAction::Finish(id, CallOutcome::Full(Limit::Calls)));
             return id;
         }
+
         self.calls.insert(id, call);
         self.send_ready_calls();
         id
     }
 
+    /// Removes a call without reporting an outcome, and releases its request ids and its sequence number.
     fn remove_call(&mut self, id: CallId) {
         let Some(call) = self.calls.remove(id) else { return };
+
         for request in &call.attempts {
             self.requests.remove(request);
         }
@@ -411,6 +477,7 @@ impl ClientMachine {
         self.holders.record_call_end(&call.kind);
     }
 
+    /// Removes a call and reports its outcome to the driver.
     fn finish_call(&mut self, id: CallId, ending: CallOutcome) {
         self.remove_call(id);
         self.outputs.push(ClientAction::Finish(id, ending));
@@ -418,7 +485,8 @@ impl ClientMachine {
 
     // ---- Time ----
 
-    /// Sends the open batch, and advances the time. Every input but a batched write calls this first.
+    /// Sends the open write batch and advances the time. Every input except a batched write calls this first, so that
+    /// no other request overtakes the batch.
     fn begin_input(&mut self, now: Duration) {
         self.flush_batch();
         self.now = self.now.max(now);
@@ -427,22 +495,28 @@ impl ClientMachine {
     /// Fires the timers that are due.
     pub fn tick(&mut self, now: Duration) {
         self.begin_input(now);
+
+        // Split batches into ordinary calls first, so that the timers of their writes fire below.
         self.split_timed_out_batches();
         while let Some(id) = self.calls.take_due_timer(self.now) {
             self.on_call_timer(id);
         }
+
         self.check_session_open_timeout();
         self.maybe_search_for_leader();
         self.refresh_members_if_due();
+
         self.send_ready_calls();
     }
 
+    /// Handles a call's timer, which stands for its deadline, the end of its pause or a check for silence.
     fn on_call_timer(&mut self, id: CallId) {
         let Some(call) = self.calls.get(id) else { return };
         if call.deadline() <= self.now {
             self.note_abandoned_request(id);
             return self.end_without_response(id);
         }
+
         match *call.state() {
             CallState::Pausing(_) => self.calls.set_state(id, CallState::Ready),
             CallState::Sent { server, at, .. } => self.check_attempt_timeout(id, server, at),
@@ -451,20 +525,26 @@ impl ClientMachine {
         }
     }
 
-    /// The call ends without a response, which may make its server suspect.
+    /// Records that a call stops waiting for its response. If its server has been silent for long, the client switches
+    /// to another server.
     fn note_abandoned_request(&mut self, id: CallId) {
         if let Some(&CallState::Sent { server, .. }) = self.calls.get(id).map(ClientCall::state) {
             self.servers.record_abandoned_request(self.now, server);
         }
     }
 
+    /// Checks on a call whose request, sent to `server` at time `at`, has no response yet. The call either waits longer
+    /// or is retried at another server.
     fn check_attempt_timeout(&mut self, id: CallId, server: ServerId, at: Duration) {
         if let Some(check) = self.servers.next_attempt_check_at(self.now, server, at) {
             return self.calls.set_state(id, CallState::Sent { server, at, check });
         }
+
+        // Give up on this attempt. The server may still execute it.
         if let Some(call) = self.calls.get_mut(id) {
             call.doubtful = true;
         }
+
         if server == self.servers.current() {
             self.resend_long_polls(server);
         }
@@ -472,7 +552,8 @@ impl ClientMachine {
         self.calls.set_state(id, CallState::Ready);
     }
 
-    /// Resends the long polls that wait at a silent server. They would otherwise notice the silence only when their wait is over.
+    /// Resends the long polls that wait at a silent server. A long poll, such as a watch, lets the server hold back its
+    /// response, so it would otherwise notice the silence only when that wait is over.
     fn resend_long_polls(&mut self, silent: ServerId) {
         let waits = |call: &ClientCall| matches!(*call.state(), CallState::Sent { server, at, .. } if server == silent && at > self.now);
         let waiting: Vec<_> = self.calls.iter().filter(|(_, call)| waits(call)).map(|(id, _)| id).collect();
@@ -481,7 +562,7 @@ impl ClientMachine {
         }
     }
 
-    /// Pauses the call with exponential backoff.
+    /// Pauses a call before its next attempt, twice as long as at its previous backoff.
     fn back_off(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
         let pause = BUSY_BACKOFF_MIN * 2u32.saturating_pow(call.pauses.min(5));
@@ -489,17 +570,20 @@ impl ClientMachine {
         self.pause_call(id, pause.min(BUSY_BACKOFF_MAX));
     }
 
+    /// Delays a call's next attempt by `pause`.
     fn pause_call(&mut self, id: CallId, pause: Duration) {
         self.calls.set_state(id, CallState::Pausing(self.now + pause));
     }
 
     // ---- Sending ----
 
-    /// Sends whatever can be sent.
+    /// Sends every call that is ready, after connecting or opening a session if necessary.
     fn send_ready_calls(&mut self) {
         if self.calls.are_all_sent() {
             return;
         }
+
+        // Switch to a connected server, or start to connect. Until a connection is up, the calls wait.
         if !self.servers.current_is_up() {
             self.outputs.extend(self.servers.next_to_connect(self.now).map(ClientAction::Connect));
         }
@@ -509,20 +593,27 @@ impl ClientMachine {
         if !self.servers.current_is_up() {
             return;
         }
+
+        // Let blocked writes take the sequence numbers that are free.
         self.abandon_stranded_writes();
         self.unblock_writes();
+
         while let Some(id) = self.calls.first_ready() {
             self.send_call(id);
         }
+
         self.open_session_if_needed();
     }
 
+    /// Sends the next attempt of a ready call. Afterwards the call is sent, blocked or finished, but never ready.
     fn send_call(&mut self, id: CallId) {
         let Some(body) = self.request_body_for(id) else { return };
         let server = self.choose_server(id);
         let request = self.next_request_id();
+
         let (body, is_since_0_4) = self.downgrade_request(server, body);
-        // An old server's refusal would not name the request that it means, and would put other calls in doubt.
+        // Do not send a request that the server cannot decode. Its refusal would not name the request, and so would put
+        // other calls in doubt.
         if body.needs_release_0_3() && !self.servers.supports_0_3(server)
             || body.needs_release_0_4() && !is_since_0_4
             || body.needs_release_0_5() && !self.servers.supports_0_5(server)
@@ -532,8 +623,13 @@ impl ClientMachine {
                 CallOutcome::NotDone(Refusal::AdminRequest(AdminError::Older { ids: Vec::new() })),
             );
         }
+
+        // A server without a cluster id may turn out to belong to another cluster, so do not trust a read of its local
+        // state.
         let is_unidentified = self.has_unknown_cluster_id(server);
         let body = if is_unidentified { cluster::as_linearizable_read(body) } else { body };
+
+        // Record the attempt.
         let Some(call) = self.calls.get_mut(id) else { return };
         call.is_bound |= !is_unidentified;
         call.record_attempt(request, &body);
@@ -541,16 +637,18 @@ impl ClientMachine {
         let body = turns::attach_turn(body, turn);
         self.holders.record_request(&call.kind, request);
         self.requests.insert(request, id);
-        // A long poll's response is not due before its wait is over.
+
+        // Start the silence timer. A long poll's response is not due before its wait is over.
         let at = self.now + call.kind.long_poll_wait();
         self.calls.set_state(id, CallState::Sent { server, at, check: self.first_silence_check_at(at) });
         if at == self.now {
             self.servers.record_request(self.now, server);
         }
+
         self.outputs.push(ClientAction::Send(server, Request { id: request, body }));
     }
 
-    /// The request for this call. `None`: the call waits for a sequence number, or has ended.
+    /// Returns the request for a call's next attempt, or `None` if the call waits for a sequence number or has ended.
     fn request_body_for(&mut self, id: CallId) -> Option<RequestBody> {
         match &self.calls.get(id)?.kind {
             CallKind::Write { .. } => self.request_for_write(id),
@@ -565,29 +663,36 @@ impl ClientMachine {
             CallKind::Stale { query, .. } => Some(RequestBody::Stale(query.clone())),
             CallKind::Close(Some(session)) => Some(RequestBody::Close { session: *session }),
             CallKind::Close(None) => {
+                // There is no session to close.
                 self.finish_call(id, CallOutcome::Done(ResponseBody::Closed));
                 None
             }
         }
     }
 
+    /// Allocates a request id.
     fn next_request_id(&mut self) -> u64 {
         self.next_request += 1;
         self.next_request - 1
     }
 
-    /// Reports that a request was not sent: once for each of its [`ids`](Request::response_ids). It cannot have had an effect, so it does not make its call doubtful.
+    /// Handles a request that could not be sent. The driver calls this once for each of the request's
+    /// [ids](Request::response_ids). Such a request cannot have had an effect, so it does not put its call in doubt.
     pub fn on_request_unsent(&mut self, now: Duration, request: u64, why: UnsentRequestReason) {
         self.begin_input(now);
         self.split_batch_of_request(request);
         self.on_session_open_unsent(request);
+
         let Some(id) = self.requests.remove(&request) else { return };
         let Some(call) = self.calls.get_mut(id) else { return };
         let latest = call.attempts.last() == Some(&request);
         call.mark_attempt_never_executed(request);
+
+        // Retry only if the call is waiting for this very attempt.
         if !call.is_sent() || !latest {
             return;
         }
+
         match why {
             UnsentRequestReason::NoRoom => {
                 call.set_fallback(CallOutcome::Full(Limit::Sending));

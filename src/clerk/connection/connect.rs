@@ -1,4 +1,8 @@
-//! Creating a client of remote servers, and choosing its identity.
+//! Creates clients of remote servers.
+//!
+//! Creating a client sends nothing: it only loads the *identity*, the certificate with which the client authenticates
+//! itself, and the first call connects. Without a configured identity, the client uses the built-in *development
+//! identity*, which is only allowed on loopback addresses.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -41,20 +45,23 @@ pub enum ConnectError {
 }
 
 impl ConnectOptions {
-    /// An endpoint whose connections are not shared with other clients.
+    /// Creates a QUIC endpoint for `servers`, whose connections are not shared with other clients.
     pub(crate) fn new_endpoint(&self, servers: &[Address]) -> Result<ClientEndpoint, ConnectError> {
         let identity = self.identity_for(servers)?;
         Ok(ClientEndpoint::new(identity, raftmap_net::TransportLimits::default(), &Handle::current())?)
     }
 
+    /// Loads the identity with which to connect to `servers`.
     fn identity_for(&self, servers: &[Address]) -> Result<Identity, ConnectError> {
         if servers.is_empty() {
             return Err(ConnectError::NoServers);
         }
-        // A single non-loopback server requires a real identity. For a name that resolves to one, the development identity is
-        // refused later.
+
+        // A single server that is not on loopback rules out the development identity. Host names are not resolved yet,
+        // so they are checked later, when the client connects.
         let beyond = servers.iter().filter_map(Address::socket).find(|server| !is_loopback(*server));
         let address = beyond.unwrap_or((Ipv4Addr::LOCALHOST, 0).into());
+
         // With the development identity, every client has an operator's rights.
         let role = CertificateRole::Client(format!("operator-{}", std::process::id()));
         Ok(Identity::resolve(self.identity.as_deref(), address, &role)?)
@@ -62,9 +69,11 @@ impl ConnectOptions {
 }
 
 impl Clerk {
-    /// Creates a client of the cluster that `servers` belong to. One server is enough, but it is better to list all. The first
-    /// call connects. The client is tied to the current tokio runtime: after that shuts down, calls fail at once, reads with
-    /// [`Error::RuntimeEnded`](crate::Error::RuntimeEnded) and writes with [`Error::Unknown`](crate::Error::Unknown).
+    /// Creates a client of the cluster that `servers` belong to. One server is enough, but it is better to list all.
+    /// The first call connects.
+    ///
+    /// The client is tied to the current tokio runtime. After that runtime shuts down, calls fail at once: reads with
+    /// [`Error::RuntimeEnded`](crate::Error::RuntimeEnded), and writes with [`Error::Unknown`](crate::Error::Unknown).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -79,16 +88,17 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// See [`ConnectError`]: nothing was sent.
+    /// The list of servers is empty, or the identity cannot be used: see [`ConnectError`]. Nothing was sent.
     ///
     /// # Panics
-    /// Outside of a tokio runtime with its time and I/O drivers.
+    /// Panics outside of a tokio runtime that has its time and I/O drivers enabled.
     pub fn connect(servers: &[SocketAddr], options: &ConnectOptions) -> Result<Self, ConnectError> {
         let servers: Vec<Address> = servers.iter().copied().map(Address::from).collect();
         Self::connect_by_name(&servers, options)
     }
 
-    /// As [`connect`](Self::connect), and accepts host names. A name is resolved before each connection, so a server may move.
+    /// Creates a client like [`connect`](Self::connect), but also accepts host names. A name is resolved before each
+    /// connection, so a server may move to another address.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -114,9 +124,11 @@ impl Clerk {
         Ok(Self::new(servers, connector))
     }
 
-    /// As [`connect_by_name`](Self::connect_by_name), but the client sends no request to a server until that server has reported
-    /// `cluster_id`. Servers without an id, and those of version 0.2.0 or earlier, are refused too. If every server is refused,
-    /// calls fail with [`Error::NotConnected`](crate::Error::NotConnected), which gives the reason.
+    /// Creates a client like [`connect_by_name`](Self::connect_by_name) that only ever uses the cluster `cluster_id`.
+    ///
+    /// The client sends no request to a server until that server has reported this id. Servers without an id, and those
+    /// of version 0.2.0 or earlier, are refused too. If every server is refused, calls fail with
+    /// [`Error::NotConnected`](crate::Error::NotConnected), which gives the reason.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

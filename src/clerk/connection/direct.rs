@@ -1,4 +1,8 @@
-//! Requests to one fixed server of a client, past the state machine, which would turn to another server.
+//! Direct access to a client's servers, bypassing its state machine.
+//!
+//! The state machine retries a request at whichever server responds. That does not suit a backup, whose requests must
+//! all reach the one node that holds its image. So a backup opens a [`LocalNodeConnection`] to the node in this
+//! process, or takes the client's list of remote servers and connects to one of them itself.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,21 +20,27 @@ use crate::clerk::{Clerk, NodeFailure};
 use crate::wire::client::{Request, RequestBody, Response, ResponseBody};
 use crate::wire::members::Address;
 
-/// A node that stops at once responds to nothing, so a request that has waited this long is followed by a probe.
+/// How long a request waits for its response before a probe is sent. A node that stops abruptly responds to nothing,
+/// and only a failed send reveals that it is gone.
 const LIVENESS_PROBE_DELAY: Duration = Duration::from_secs(1);
-/// The request id of the probes. Other ids start at 1.
+
+/// The request id of every probe. The ids of other requests start at 1.
 const LIVENESS_PROBE_REQUEST_ID: u64 = 0;
 
-/// Sequential requests to the in-process node. Dropping this disconnects, and the node frees what it holds for the connection.
+/// A connection to the in-process node, for one request at a time. Dropping it disconnects, and the node then frees
+/// what it holds for the connection.
 pub(crate) struct LocalNodeConnection {
     link: Arc<dyn LocalServer>,
     responses: mpsc::UnboundedReceiver<Response>,
     last_request_id: u64,
+    /// How long each request may take.
     deadline: Duration,
+    /// The cause with which the node has failed, if it does fail. It makes for a better error than "stopped".
     failure: NodeFailure,
 }
 
 impl LocalNodeConnection {
+    /// Sends a request, and waits for its response until the deadline.
     pub(crate) async fn request(&mut self, body: RequestBody) -> Result<ResponseBody> {
         self.send_and_wait(body).await.map_err(|error| self.failure.explain(error))
     }
@@ -38,6 +48,8 @@ impl LocalNodeConnection {
     async fn send_and_wait(&mut self, body: RequestBody) -> Result<ResponseBody> {
         self.last_request_id += 1;
         let end = DeadlineCountdown::start(self.deadline);
+
+        // Send the request first, and then a probe after each period of silence.
         let mut request = Some(Request { id: self.last_request_id, body });
         loop {
             if let Some(request) = request.take()
@@ -45,6 +57,7 @@ impl LocalNodeConnection {
             {
                 return Err(Error::Stopped);
             }
+
             match tokio::time::timeout(LIVENESS_PROBE_DELAY.min(end.remaining()), self.responses.recv()).await
             {
                 Ok(Some(response)) if response.id == self.last_request_id => return Ok(response.body?),
@@ -60,10 +73,12 @@ impl LocalNodeConnection {
 }
 
 impl Clerk {
-    /// A new connection to this client's in-process node, if it has one.
+    /// Opens a new connection to this client's in-process node. Returns `None` if the client has no such node, or
+    /// cannot connect to it.
     pub(crate) fn connect_to_local_node(&self) -> Option<LocalNodeConnection> {
         let first = self.shared.apply_input(|state, _| state.links.first().cloned().flatten());
         let Connection { link: ServerLink::Local(node), .. } = first? else { return None };
+
         let (sender, responses) = mpsc::unbounded_channel();
         Some(LocalNodeConnection {
             link: node.connect(sender)?,
@@ -74,7 +89,8 @@ impl Clerk {
         })
     }
 
-    /// The servers on the network that this client knows, and the endpoint with which it connects to them. A private map has none.
+    /// Returns the addresses of the remote servers that this client knows, and the endpoint with which it connects to
+    /// them. A private map has neither.
     pub(crate) fn remote_servers(&self) -> (Vec<Address>, Option<ClientEndpoint>) {
         let servers = self.shared.apply_input(|state, _| {
             (0..KNOWN_SERVERS_MAX)
@@ -84,7 +100,7 @@ impl Clerk {
         (servers, self.shared.connector.endpoint())
     }
 
-    /// The deadline of this handle's calls.
+    /// Returns how long a call of this handle may take.
     pub(crate) fn call_timeout(&self) -> Duration {
         self.deadline
     }

@@ -1,5 +1,19 @@
-//! Drives the client's state machine with a clock, connections and callers. Inputs are applied under one lock, and the resulting
-//! I/O is done outside it.
+//! The driver, which connects the client's state machine to a clock, to connections and to callers.
+//!
+//! The state machine has no task of its own. Whichever thread has an input for it, such as a new call, a response or a
+//! timer, runs [`ClientCore::apply_input`]:
+//!
+//! 1. It takes the client's only lock, and passes the input to the state machine.
+//! 2. Still under the lock, it turns the machine's actions into a [`PendingIo`].
+//! 3. It releases the lock and does that I/O: it wakes callers, starts connections and sends requests. The lock must be
+//!    free by then, because a node in the same process may respond on the sending thread.
+//!
+//! A single background task fires the machine's timers. Connections report their events through a
+//! [`ConnectionEventForwarder`]. Each connection has a *generation* number, so that late events of a replaced
+//! connection are ignored.
+//!
+//! The client of an embedded node, or of a *private map* without a network, has that node as its first server. If
+//! several processes share a private map, the first server is whichever process runs the map, the *host*.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -28,55 +42,69 @@ use crate::wire::members::Address;
 /// How long a connection outlives its client, so that the request to close the session arrives.
 const CONNECTION_LINGER_AFTER_CLOSE: Duration = Duration::from_secs(1);
 
-/// The capacity of the output buffer that is kept after a burst.
+/// The number of actions for which the output buffer keeps its capacity after a burst.
 const OUTPUT_BUFFER_CAPACITY_KEPT: usize = 256;
 
 /// The state that all clones of a client share.
 pub(in crate::clerk) struct ClientCore {
     state: Mutex<ClientDriverState>,
+    /// Opens the connections to remote servers.
     pub(super) connector: Connector,
-    /// Read from a clock that advances during system suspend, because the staleness bound of reads depends on it.
+    /// The system uptime at which the client started. That clock advances during system suspend, as the staleness bound
+    /// of reads requires.
     started: Duration,
+    /// Wakes the timer task.
     timer: Arc<Notify>,
-    /// Needed because responses of the in-process node arrive on that node's thread, outside the runtime.
+    /// The runtime for the client's tasks. It is stored because responses of the in-process node arrive on that node's
+    /// thread, outside this runtime.
     runtime: Handle,
-    /// New calls are refused. Set under the lock of `state`.
+    /// Whether new calls are refused. Only set under the lock of `state`.
     is_closed: AtomicBool,
     /// Notified when `is_closed` is set.
     closing: Notify,
+    /// Tells whether this process is a fork of the process that created the client.
     origin: ForkDetector,
-    /// What a forked child has in place of `state`, whose lock it may never get: a client that has ended.
+    /// The state that a forked child uses instead of `state`, whose lock may be held by a thread that does not exist in
+    /// the child. It is the state of a client that has shut down.
     stand_in: OnceLock<Box<Mutex<ClientDriverState>>>,
+    /// Reads the in-process node's map directly, without the lock of `state`.
     pub(in crate::clerk) borrower: LentMapReader,
+    /// Tells why the in-process node has failed, for error messages.
     pub(in crate::clerk) node_failure: OnceLock<NodeFailure>,
-    /// The replica of a private map.
+    /// The replica of a private map, which a blocking caller may run on its own thread.
     pub(in crate::clerk) replica: OnceLock<Weak<dyn CallerThreadReplica>>,
 }
 
-/// The state machine, with its callers and connections.
+/// The state behind the client's lock: the state machine, with its callers and connections.
 pub(in crate::clerk) struct ClientDriverState {
     pub(in crate::clerk) machine: ClientMachine,
+    /// The channel on which the caller of each call waits for the outcome.
     pub(in crate::clerk) callers: IdMap<CallId, oneshot::Sender<CallOutcome>>,
+    /// The connection to each server, indexed by `ServerId`.
     pub(in crate::clerk) links: Vec<Option<Connection>>,
+    /// The latest generation that was given to a connection.
     pub(in crate::clerk) next_generation: u64,
-    /// An empty buffer for the state machine's outputs.
+    /// An empty buffer that is exchanged for the state machine's outputs, to avoid an allocation per input.
     outputs: Vec<ClientAction>,
-    /// When the timer task wakes.
+    /// The time at which the timer task wakes next, or `None` if it waits for a notification.
     pub(in crate::clerk) timer_at: Option<Duration>,
+    /// The tasks that send the open write batch.
     pub(super) flushers: BatchFlushTasks,
-    /// The cluster's limits, which never change, with the count of cluster changes at which they were asked for.
+    /// The cached size limits of the cluster, with the client's count of cluster changes when they were fetched. A
+    /// cluster's limits never change.
     pub(in crate::clerk) limits: Option<(u64, Limits)>,
-    /// Requests that no link has been given yet, in order.
+    /// The requests that have not been passed to a connection yet, in order.
     unsent: SmallVec<[PendingSend; 1]>,
-    /// A thread is passing requests to the links. It also takes those that are added meanwhile, so that none overtakes another.
+    /// Whether a thread is passing requests to the connections. That thread also takes the requests that are added
+    /// meanwhile, so that no request overtakes another.
     is_sending: bool,
-    /// The client's runtime has shut down, and with it the timer and the connections.
+    /// Whether the client's runtime has shut down, and with it the timer task and the connections.
     pub(in crate::clerk) has_runtime_ended: bool,
-    /// The client is closed for good, and does no more I/O.
+    /// Whether the client is closed for good, and does no more I/O.
     is_shut_down: bool,
 }
 
-/// A connection with its generation number, by which events of an earlier connection are ignored.
+/// An established connection, with the generation that tells it from earlier connections to the same server.
 #[derive(Clone)]
 pub(in crate::clerk) struct Connection {
     pub(in crate::clerk) link: ServerLink,
@@ -84,7 +112,7 @@ pub(in crate::clerk) struct Connection {
 }
 
 impl ClientCore {
-    /// Starts the state machine's timer task. Needs a tokio runtime.
+    /// Creates the shared state for `machine`, and starts its timer task. Must be called within a tokio runtime.
     pub(in crate::clerk) fn start(machine: ClientMachine, connector: Connector) -> Arc<Self> {
         let state = ClientDriverState::new(machine);
         let timer = Arc::new(Notify::new());
@@ -104,11 +132,14 @@ impl ClientCore {
             node_failure: OnceLock::new(),
             replica: OnceLock::new(),
         });
+
         tokio::spawn(run_client_timer_task(TimerTaskGuard(Arc::downgrade(&shared)), timer));
         shared
     }
 
-    /// Attaches the in-process node as the client's first server, or the next host of a shared map.
+    /// Attaches the in-process node, or the next host of a shared map, as the client's first server.
+    ///
+    /// `local` builds the connection from the forwarder for its events. The same forwarder is also returned.
     pub(in crate::clerk) fn attach_local_node(
         self: &Arc<Self>,
         local: impl FnOnce(ConnectionEventForwarder) -> Arc<dyn LocalServer>,
@@ -116,12 +147,14 @@ impl ClientCore {
         let server = ServerId(0);
         let generation = self.lock().next_connection_generation();
         let events = ConnectionEventForwarder { shared: Arc::downgrade(self), server, generation };
+
         let link = ServerLink::Local(local(events.clone()));
         self.apply_input(|state, now| state.on_connected(now, server, Connection { link, generation }));
         events
     }
 
-    /// Gives this client the lent map, the replica and the failure of another client's node.
+    /// Gives this client the same direct access to the in-process node as `other` has: to its map, its replica and the
+    /// cause of its failure.
     pub(in crate::clerk) fn use_node_of(&self, other: &Self) {
         self.borrower.attach_shelf_of(&other.borrower);
         if let Some(replica) = other.replica.get() {
@@ -132,22 +165,26 @@ impl ClientCore {
         }
     }
 
-    /// Applies one input to the state machine, and carries out its outputs.
+    /// Runs `input` under the lock, with the state and the current time, and then carries out the actions that result.
     pub(in crate::clerk) fn apply_input<T>(
         self: &Arc<Self>,
         input: impl FnOnce(&mut ClientDriverState, Duration) -> T,
     ) -> T {
         let mut state = self.lock();
+
+        // Reads of the in-process node's map bypass the state machine. Exchange with them what each side has seen.
         self.borrower.report_reads_to(&mut state.machine);
         let result = input(&mut state, self.now());
         self.borrower.copy_read_floor_from(&state.machine);
+
         let work = state.collect_io();
         drop(state);
         self.perform_io(work);
         result
     }
 
-    /// As [`apply_input`](Self::apply_input), for the start of a call without a deadline: a blocking caller may also run the replica.
+    /// Applies the input that starts a call without a deadline. If the caller is a blocking call on a private map, this
+    /// thread may then also run the replica to serve the call.
     pub(in crate::clerk) fn apply_input_inline(
         self: &Arc<Self>,
         input: impl FnOnce(&mut ClientDriverState, Duration),
@@ -159,6 +196,8 @@ impl ClientCore {
         let Some(replica) = replica else {
             return self.apply_input(input);
         };
+
+        // `submit_and_serve` takes an `FnMut`, but `input` can only be called once.
         let mut input = Some(input);
         replica.submit_and_serve(&mut || {
             if let Some(input) = input.take() {
@@ -167,7 +206,8 @@ impl ClientCore {
         });
     }
 
-    /// Applies `read` to the map that the in-process node has lent: see [`LentMapReader::read_if_fresh`].
+    /// Applies `read` to the clone of its map that the in-process node has lent, if that is fresh enough: see
+    /// [`LentMapReader::read_if_fresh`].
     pub(in crate::clerk) fn read_from_lent_map<T>(
         &self,
         reads: Reads,
@@ -177,6 +217,7 @@ impl ClientCore {
         self.borrower.read_if_fresh(reads, bound, || self.now(), read)
     }
 
+    /// Does the I/O that an input has caused. The lock must not be held.
     fn perform_io(self: &Arc<Self>, work: PendingIo) {
         if work.rearm {
             self.timer.notify_one();
@@ -184,31 +225,38 @@ impl ClientCore {
         if let Some(flusher) = work.flusher {
             flusher.notify_one();
         }
+
         for (caller, ending) in work.endings {
-            // A caller that was dropped removes its call itself.
+            // The send fails if the caller was dropped, and such a caller removes its call itself.
             let _gone = caller.send(ending);
         }
+
         for PendingConnect { server, address, timeout, generation } in work.connects {
             self.connect(server, address, timeout, generation);
         }
+
+        // Keep sending until no other thread has added a request in the meantime.
         let mut sends = work.sends;
         while !sends.is_empty() {
-            // Outside the lock: the in-process node may respond synchronously.
+            // Send outside the lock, because the in-process node may respond synchronously.
             for sending in sends {
                 self.send(sending);
             }
+
             let mut state = self.lock();
             state.is_sending = false;
             sends = state.take_requests_to_send();
         }
     }
 
+    /// Passes a request to its connection, and tells the state machine if that fails.
     fn send(self: &Arc<Self>, PendingSend { server, to, request }: PendingSend) {
         let ids = request.response_ids();
         let (handed, generation) = match to {
             Some(Connection { link, generation }) => (link.send(request), Some(generation)),
             None => (SendOutcome::Gone, None),
         };
+
         match handed {
             SendOutcome::Sent => {}
             SendOutcome::Busy => self.apply_input(|state, now| {
@@ -225,12 +273,16 @@ impl ClientCore {
         }
     }
 
+    /// Spawns a task that connects to `server`, and reports the result to the state machine.
     fn connect(self: &Arc<Self>, server: ServerId, address: Address, timeout: Duration, generation: u64) {
+        // The task must not keep a dropped client alive.
         let weak = Arc::downgrade(self);
         let connector = self.connector.clone();
+
         self.runtime.spawn(async move {
             let events = ConnectionEventForwarder { shared: weak.clone(), server, generation };
             let link = connector.connect_by_name(&address, timeout, events).await;
+
             let Some(shared) = weak.upgrade() else { return };
             match link {
                 Ok((link, found_at)) => shared.apply_input(|state, now| {
@@ -245,6 +297,7 @@ impl ClientCore {
         });
     }
 
+    /// Forgets a call whose caller no longer waits for it.
     pub(in crate::clerk) fn forget_call(self: &Arc<Self>, id: CallId) {
         self.apply_input(|state, now| {
             state.callers.remove(&id);
@@ -252,7 +305,7 @@ impl ClientCore {
         });
     }
 
-    /// Refuses new calls, and ends those that have had no effect.
+    /// Refuses new calls, and ends all calls except the writes that may have been executed.
     pub(in crate::clerk) fn refuse_new_calls(self: &Arc<Self>) {
         self.apply_input(|state, now| {
             self.is_closed.store(true, Ordering::Release);
@@ -261,55 +314,64 @@ impl ClientCore {
         self.closing.notify_waiters();
     }
 
-    /// Ends all calls, the connections and the timer.
+    /// Ends all calls, closes the connections and stops the timer task.
     pub(in crate::clerk) fn close(self: &Arc<Self>) {
         self.refuse_new_calls();
         let links = self.apply_input(|state, _| {
             state.is_shut_down = true;
             std::mem::take(&mut state.links)
         });
-        // Outside the lock: a connection reports its end.
+
+        // Drop the connections outside the lock, because each reports its end to this client.
         drop(links);
         self.timer.notify_one();
     }
 
+    /// Returns whether new calls are refused.
     #[inline]
     pub(in crate::clerk) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Acquire)
     }
 
-    /// Returns once new calls are refused.
+    /// Waits until new calls are refused.
     pub(in crate::clerk) async fn wait_until_closing(&self) {
+        // Register before checking the flag, so that no notification is missed.
         let closing = self.closing.notified();
         if !self.is_closed() {
             closing.await;
         }
     }
 
-    /// Whether no server can be asked any more: all are permanently gone, or the client is closed.
+    /// Returns whether no server can be asked any more: all are permanently gone, the client is closed, or this process
+    /// is a fork.
     pub(in crate::clerk) fn has_no_server_left(&self) -> bool {
         self.is_closed() || self.origin.is_forked() || self.lock().machine.has_no_server_left()
     }
 
-    /// Whether every server has refused this client's identity, or belongs to another cluster than the pinned one.
+    /// Returns whether every server has refused this client's identity, or belongs to another cluster than the pinned
+    /// one.
     pub(in crate::clerk) fn is_refused_by_all(&self) -> bool {
         self.lock().machine.is_refused_by_all()
     }
 
+    /// Returns how often the client has changed cluster, without taking the lock if that count is final.
     pub(in crate::clerk) fn cluster_changes(&self) -> u64 {
         self.borrower.cluster_changes().unwrap_or_else(|| self.lock().machine.cluster_changes())
     }
 
+    /// Returns the state machine's time: the time since the client started.
     fn now(&self) -> Duration {
         clock::time_since_boot().saturating_sub(self.started)
     }
 
-    /// Ignores poisoning: the state machine changes in whole steps, so a panic elsewhere leaves it consistent.
+    /// Locks the state. Poisoning is ignored, because the state machine changes in whole steps, so a panic elsewhere
+    /// leaves it consistent.
     fn lock(&self) -> MutexGuard<'_, ClientDriverState> {
         let state = if self.origin.is_forked() { self.forked_state() } else { &self.state };
         state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the state that replaces the client's own in a forked child.
     #[cold]
     fn forked_state(&self) -> &Mutex<ClientDriverState> {
         self.stand_in.get_or_init(|| {
@@ -324,11 +386,15 @@ impl ClientCore {
 struct PendingIo {
     connects: Vec<PendingConnect>,
     sends: SmallVec<[PendingSend; 1]>,
+    /// The outcomes of the calls that have ended, each with the channel to its caller.
     endings: Vec<(oneshot::Sender<CallOutcome>, CallOutcome)>,
+    /// Whether the timer task must be woken, because the next timer is earlier than it expects.
     rearm: bool,
+    /// The task to wake so that it sends the open write batch.
     flusher: Option<Arc<Notify>>,
 }
 
+/// A connection attempt that is to be started.
 struct PendingConnect {
     server: ServerId,
     address: Address,
@@ -336,8 +402,10 @@ struct PendingConnect {
     generation: u64,
 }
 
+/// A request that is to be sent.
 struct PendingSend {
     server: ServerId,
+    /// The server's connection when the request was made, or `None` if it had none.
     to: Option<Connection>,
     request: Request,
 }
@@ -360,6 +428,7 @@ impl ClientDriverState {
         }
     }
 
+    /// Takes the state machine's actions, and returns the I/O that they require.
     fn collect_io(&mut self) -> PendingIo {
         let mut work = PendingIo {
             connects: Vec::new(),
@@ -368,13 +437,16 @@ impl ClientDriverState {
             rearm: false,
             flusher: None,
         };
+
         let mut outputs = std::mem::take(&mut self.outputs);
         self.machine.swap_outputs(&mut outputs);
         if self.is_shut_down {
+            // Dropping a caller's channel ends its wait.
             self.callers.clear();
             self.unsent.clear();
             return work;
         }
+
         for output in outputs.drain(..) {
             match output {
                 ClientAction::Connect(server) => {
@@ -400,12 +472,16 @@ impl ClientDriverState {
         }
         outputs.shrink_to(OUTPUT_BUFFER_CAPACITY_KEPT);
         self.outputs = outputs;
+
         if self.has_runtime_ended {
             // Without a timer and connections, no caller would ever get a response.
             self.callers.clear();
         }
+
         work.sends = self.take_requests_to_send();
         work.flusher = self.flushers.flusher_to_wake(&self.machine);
+
+        // A timer that has become later needs no wake-up: the task then wakes early and finds nothing to do.
         let wake = self.machine.next_tick_at();
         work.rearm = match (wake, self.timer_at) {
             (Some(wake), Some(timer_at)) => wake < timer_at,
@@ -415,18 +491,22 @@ impl ClientDriverState {
         if work.rearm {
             self.timer_at = wake;
         }
+
         work
     }
 
-    /// The requests that this thread is to pass on: none while another thread does.
+    /// Takes the queued requests, and makes this thread responsible for sending them. Returns none while another thread
+    /// is sending.
     fn take_requests_to_send(&mut self) -> SmallVec<[PendingSend; 1]> {
         if self.is_sending || self.unsent.is_empty() {
             return SmallVec::new();
         }
+
         self.is_sending = true;
         std::mem::take(&mut self.unsent)
     }
 
+    /// Allocates the generation for a new connection.
     fn next_connection_generation(&mut self) -> u64 {
         self.next_generation += 1;
         self.next_generation
@@ -436,9 +516,11 @@ impl ClientDriverState {
         self.links.get(server.0)?.as_ref()
     }
 
-    /// A server has sent its welcome.
+    /// Registers a new connection, and passes what its server has reported to the state machine.
     pub(in crate::clerk) fn on_connected(&mut self, now: Duration, server: ServerId, connection: Connection) {
+        // The machine judges the new server by the cluster of the in-process node, so bring that up to date first.
         self.poll_local_cluster_id(now);
+
         if self.links.len() <= server.0 {
             self.links.resize_with(server.0 + 1, || None);
         }
@@ -449,10 +531,12 @@ impl ClientDriverState {
         if let Some(slot) = self.links.get_mut(server.0) {
             *slot = Some(connection);
         }
+
         self.machine.on_server_cluster_info(now, server, info);
     }
 
-    /// The in-process node sends no notices, so the client polls its cluster id.
+    /// Passes the in-process node's current cluster id to the state machine. Unlike a remote server, that node does not
+    /// announce a change, so the client must poll.
     pub(in crate::clerk) fn poll_local_cluster_id(&mut self, now: Duration) {
         if let Some(Connection { link: ServerLink::Local(node), .. }) = self.connection(ServerId(0)) {
             let info = node.cluster_info();
@@ -460,18 +544,23 @@ impl ClientDriverState {
         }
     }
 
+    /// Passes a response to the state machine, unless its connection has been replaced.
     fn on_response(&mut self, now: Duration, server: ServerId, generation: u64, response: Response) {
         // An earlier connection may have led to another cluster.
         if self.connection(server).is_some_and(|known| known.generation != generation) {
             return;
         }
+
+        // Only the cluster that opened the session can answer a write, so such a response needs no new poll.
         if !response.answers_write() || !self.machine.has_local_cluster_id() {
             self.poll_local_cluster_id(now);
         }
+
         self.machine.on_response(now, server, response);
     }
 
-    /// Handles the loss of the connection of `generation` (`None`: there was none). No effect if a newer connection is up.
+    /// Handles the loss of the connection of `generation`, where `None` means that a request found no connection. Does
+    /// nothing if that connection has already been removed or replaced.
     pub(in crate::clerk) fn on_link_lost(
         &mut self,
         now: Duration,
@@ -486,7 +575,7 @@ impl ClientDriverState {
     }
 }
 
-/// Passes a connection's events to the client.
+/// Passes the events of one connection to its client. Events that arrive after the client was dropped are ignored.
 #[derive(Clone)]
 pub(crate) struct ConnectionEventForwarder {
     shared: Weak<ClientCore>,
@@ -495,7 +584,7 @@ pub(crate) struct ConnectionEventForwarder {
 }
 
 impl ConnectionEventForwarder {
-    /// The in-process node has stopped, and has answered every request that it took.
+    /// Reports that the in-process node has stopped, after answering every request that it had accepted.
     pub(crate) fn on_node_stopped(&self) {
         if let Some(shared) = self.shared.upgrade() {
             shared.apply_input(|state, now| {
@@ -506,6 +595,7 @@ impl ConnectionEventForwarder {
         }
     }
 
+    /// Passes several responses to the client, taking its lock only once.
     pub(crate) fn deliver_responses(&self, responses: impl IntoIterator<Item = Response>) {
         if let Some(shared) = self.shared.upgrade() {
             shared.apply_input(|state, now| {
@@ -532,7 +622,7 @@ impl ConnectionListener for ConnectionEventForwarder {
     fn on_cluster_info_changed(&self) {
         if let Some(shared) = self.shared.upgrade() {
             shared.apply_input(|state, now| {
-                // If the connection is not registered yet, `on_connected` reads the notice later.
+                // If the connection is not registered yet, `on_connected` will read the new cluster id.
                 let known = state.connection(self.server).filter(|known| known.generation == self.generation);
                 if let Some(info) = known.map(|known| known.link.cluster_info()) {
                     state.machine.on_server_cluster_info(now, self.server, info);
@@ -549,8 +639,10 @@ impl ConnectionListener for ConnectionEventForwarder {
 }
 
 impl Drop for ClientCore {
+    /// Stops the timer task, and sends a request to close the session without waiting for the response.
     fn drop(&mut self) {
         self.timer.notify_one();
+
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
         let Some((server, request)) = state.machine.take_close_session_request() else {
             return;
@@ -558,8 +650,11 @@ impl Drop for ClientCore {
         if state.has_runtime_ended {
             return;
         }
+
         let Some(Connection { link, .. }) = state.links.get(server.0).cloned().flatten() else { return };
         let sent = link.send(request) == SendOutcome::Sent;
+
+        // Keep a remote connection open for a moment, or the request would be lost with it.
         if let ServerLink::Remote(connection) = link
             && sent
         {
@@ -572,7 +667,8 @@ impl Drop for ClientCore {
     }
 }
 
-/// A guard owned by the timer task. If the task is dropped, started or not, while the client exists, the runtime has shut down.
+/// The timer task's reference to its client, which also detects the shutdown of the runtime. If the task is dropped
+/// while the client exists, whether or not it has started, the runtime has shut down.
 struct TimerTaskGuard(Weak<ClientCore>);
 
 impl Drop for TimerTaskGuard {
@@ -583,7 +679,8 @@ impl Drop for TimerTaskGuard {
     }
 }
 
-/// Ticks the state machine when it is due, until the client is dropped. Holds only a weak reference while it sleeps.
+/// Ticks the state machine whenever a timer is due, until the client is closed or dropped. `timer` wakes the task when
+/// the next timer has moved.
 async fn run_client_timer_task(clock: TimerTaskGuard, timer: Arc<Notify>) {
     loop {
         let Some(strong) = clock.0.upgrade() else { return };
@@ -595,13 +692,16 @@ async fn run_client_timer_task(clock: TimerTaskGuard, timer: Arc<Notify>) {
             state.timer_at = state.machine.next_tick_at();
             state.timer_at.map(|at| at.saturating_sub(strong.now()))
         };
+
         if wait == Some(Duration::ZERO) {
             strong.apply_input(|state, now| state.machine.tick(now));
             continue;
         }
+
+        // Hold only the weak reference while sleeping, so that the client can be dropped.
         drop(strong);
         match wait {
-            // Timeout or notification: either way, check again.
+            // After a timeout and after a notification alike, check again.
             Some(wait) => drop(tokio::time::timeout(wait, timer.notified()).await),
             None => timer.notified().await,
         }

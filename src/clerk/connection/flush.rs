@@ -1,7 +1,11 @@
-//! The tasks that send a client's open write batch, once a turn of their runtime has added nothing to it.
+//! The tasks that decide when a client's open write batch is sent.
 //!
-//! A batch is flushed on the runtime that carries it anyway, so that it depends on no other: the node's for the in-process node,
-//! and the client's for remote servers.
+//! The state machine collects concurrent writes in an *open batch*, but cannot know when the last of them has arrived.
+//! So the first write wakes a flush task. That task yields to the runtime's other tasks for as long as the batch keeps
+//! growing, and then sends it. Batching thus needs no timer.
+//!
+//! A client has up to two such tasks, so that a batch depends only on the runtime that carries it anyway. Batches for
+//! the in-process node are flushed on the node's runtime, and batches for remote servers on the client's.
 
 use std::sync::{Arc, Weak};
 
@@ -11,44 +15,51 @@ use tokio::sync::Notify;
 use super::driver::{ClientCore, ClientDriverState};
 use crate::clerk::machine::ClientMachine;
 
-/// Where the batches of a task go.
+/// The kind of server whose batches a task flushes.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::clerk) enum BatchDestination {
+    /// Servers on the network.
     Remote,
+    /// The node in this process, or the process that runs a shared map.
     InProcess,
 }
 
-/// The running tasks, by [`BatchDestination`].
+/// A client's running flush tasks, indexed by [`BatchDestination`].
 #[derive(Default)]
 pub(super) struct BatchFlushTasks([Option<Flusher>; 2]);
 
+/// The client's handle to a flush task.
 struct Flusher {
     wake: Arc<Notify>,
-    /// The task has been woken, and has not flushed yet.
+    /// Whether the task has been woken and has not flushed yet. Further writes then need not wake it.
     is_woken: bool,
 }
 
 impl Drop for Flusher {
-    /// Lets the task see that its client is gone.
+    /// Wakes the task, so that it notices when its client is gone.
     fn drop(&mut self) {
         self.wake.notify_one();
     }
 }
 
 impl BatchFlushTasks {
-    /// The task that must be woken for the open batch. Where the node's runtime has ended, the other task stands in.
+    /// Returns the means to wake the task that flushes the open batch. Returns `None` if no batch is open, or if the
+    /// task has been woken already.
     pub(super) fn flusher_to_wake(&mut self, machine: &ClientMachine) -> Option<Arc<Notify>> {
         let is_in_process = machine.address(machine.open_batch_destination()?).is_none();
+
+        // If the node's runtime has ended, the task for remote servers stands in.
         let [remote, in_process] = &mut self.0;
         let flusher = match in_process {
             Some(flusher) if is_in_process => flusher,
             _ => remote.as_mut()?,
         };
+
         (!std::mem::replace(&mut flusher.is_woken, true)).then(|| flusher.wake.clone())
     }
 }
 
-/// Starts the task for one route. Concurrent writes share requests from then on.
+/// Starts the flush task for `route` on `runtime`, and enables batching.
 pub(in crate::clerk) fn start_flush_task(
     shared: &Arc<ClientCore>,
     route: BatchDestination,
@@ -62,32 +73,38 @@ pub(in crate::clerk) fn start_flush_task(
     runtime.spawn(BatchFlushTask { shared: Arc::downgrade(shared), route }.run(wake));
 }
 
-/// Dropped when its client or its runtime has ended.
+/// A flush task. It is dropped when its client or its runtime has ended, and then unregisters itself.
 struct BatchFlushTask {
     shared: Weak<ClientCore>,
     route: BatchDestination,
 }
 
 impl BatchFlushTask {
+    /// Flushes a batch after each notification on `wake`, until the client is dropped.
     async fn run(self, wake: Arc<Notify>) {
         loop {
             wake.notified().await;
+
             let mut size = 0;
             loop {
                 let Some(shared) = self.shared.upgrade() else { return };
                 if shared.apply_input(|state, _| self.flush_unless_grown(state, &mut size)) {
                     break;
                 }
+
+                // Let other tasks add their writes.
                 drop(shared);
                 tokio::task::yield_now().await;
             }
         }
     }
 
-    /// Sends the open batch, unless its size has changed, which is then updated. Returns whether nothing is left to send.
+    /// Sends the open batch if it still has `size` writes, as at the previous check, and otherwise updates `size`.
+    /// Returns whether nothing is left to send.
     fn flush_unless_grown(&self, state: &mut ClientDriverState, size: &mut usize) -> bool {
         let before = std::mem::replace(size, state.machine.open_batch_write_count());
         let is_done = *size == 0 || *size == before;
+
         if let Some(flusher) = state.flushers.0[self.route as usize].as_mut()
             && is_done
         {

@@ -1,40 +1,50 @@
-//! Lets a blocking caller run the in-process replica on its own thread, which saves a lone write two thread switches.
+//! Lets a blocking caller run the replica of a private map, a map without a network, on its own thread.
 //!
-//! A hung disk then holds the caller. So this is only for calls without a deadline, and never for async callers.
+//! Normally a caller hands its request to the node's thread and sleeps until the response arrives. A thread that uses
+//! the blocking API has nothing else to do meanwhile, so it may as well do the node's work itself. That saves a lone
+//! write two thread switches.
+//!
+//! The caller then waits for the disk directly, and a hung disk would hold it past any deadline. So this is only done
+//! for calls without a deadline, and never for async callers. A thread-local flag marks the blocking callers.
 
 use std::cell::Cell;
 use std::panic::RefUnwindSafe;
 
-/// The replica of a private map.
+/// The replica of a private map, as seen by a caller that may run it.
 pub(crate) trait CallerThreadReplica: Send + Sync + RefUnwindSafe {
-    /// Calls `submit`, which sends a request. If the replica is idle, it then serves that request on this thread.
+    /// Calls `submit`, which sends a request to the replica. If the replica is idle, then runs it on this thread to
+    /// serve that request.
     fn submit_and_serve(&self, submit: &mut dyn FnMut());
 }
 
 thread_local! {
-    /// This thread is within a blocking call that has not sent a request yet.
+    /// Whether this thread is within a blocking call that has not sent a request yet.
     static MAY_BLOCK: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs a blocking call. Only its first request may block the thread: a call with more of them sends them side by side.
+/// Runs `call` with the permission to block this thread. Only its first request may use the permission, so that a call
+/// with several requests can have them in flight together.
 #[inline]
 pub(crate) fn run_as_blocking_caller<T>(call: impl FnOnce() -> T) -> T {
+    /// Restores the flag's previous value when the call ends or panics.
     struct BlockingScope(bool);
     impl Drop for BlockingScope {
         fn drop(&mut self) {
             MAY_BLOCK.set(self.0);
         }
     }
+
     let _outer_call = BlockingScope(MAY_BLOCK.replace(true));
     call()
 }
 
-/// Whether this thread is within a blocking call, and so may read the tables of a lent map itself.
+/// Returns whether this thread has the permission to block, and so may wait for the disk when it reads the in-process
+/// node's map.
 pub(in crate::clerk) fn may_block() -> bool {
     MAY_BLOCK.get()
 }
 
-/// Uses up this thread's permission to block.
+/// Uses up this thread's permission to block, and returns whether it had that permission.
 pub(super) fn take_block_permission() -> bool {
     MAY_BLOCK.take()
 }

@@ -1,4 +1,10 @@
-//! A client's connections to its servers: over QUIC, or by direct calls into the in-process node.
+//! A client's connections (*links*) to its servers, and the means to open them.
+//!
+//! A [`ServerLink`] is either a slot on a pooled QUIC connection or a handle to a [`LocalServer`], which is called
+//! directly. Sending does not wait for the response, which arrives later through a [`ConnectionListener`].
+//!
+//! A [`Connector`] resolves host names and opens the QUIC connections. Clients that have the same certificate and run
+//! on the same runtime get the same connector, and so share its pool of connections.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
@@ -17,7 +23,7 @@ use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
 use crate::wire::members::Address;
 
-/// The most addresses that are tried for one host name.
+/// The maximum number of addresses that are tried for one host name.
 const ADDRESSES_PER_HOST_MAX: usize = 4;
 
 /// How long a DNS lookup may take. The resolver waits 5 s for each name server that is down, and tries up to three, twice each.
@@ -38,33 +44,38 @@ pub(crate) enum SendOutcome {
 pub(crate) trait ConnectionListener: Send + Sync + 'static {
     /// A response arrived, or bytes that do not decode as one.
     fn on_response(&self, response: Result<Response, WireError>);
+
     /// Several responses arrived together.
     fn on_responses(&self, responses: Vec<Response>) {
         for response in responses {
             self.on_response(Ok(response));
         }
     }
-    /// The server's cluster id has changed: [`ServerLink::cluster_info`] has the new one.
+
+    /// The server's cluster id has changed. [`ServerLink::cluster_info`] returns the new one.
     fn on_cluster_info_changed(&self) {}
+
+    /// The connection has ended.
     fn on_closed(&self);
 }
 
-/// The in-process node.
+/// A server that is reached without the network: the node in this process, or the process that runs a shared map.
 pub(crate) trait LocalServer: Send + Sync {
+    /// Passes a request to the server, without waiting for the response.
     fn send(&self, request: Request) -> SendOutcome;
 
-    /// The node's current cluster id and restore epoch.
+    /// Returns the node's current cluster id and restore epoch.
     fn cluster_info(&self) -> ServerClusterInfo {
         ServerClusterInfo::default()
     }
 
-    /// Opens another connection to the node, whose responses go to `responses`.
+    /// Opens another connection to the node, whose responses go to `responses`. Returns `None` if that is not possible.
     fn connect(&self, _responses: UnboundedSender<Response>) -> Option<Arc<dyn LocalServer>> {
         None
     }
 }
 
-/// An established connection.
+/// An established connection to a server.
 #[derive(Clone)]
 pub(crate) enum ServerLink {
     Local(Arc<dyn LocalServer>),
@@ -72,6 +83,7 @@ pub(crate) enum ServerLink {
 }
 
 impl ServerLink {
+    /// Passes a request to the connection, without waiting for the response.
     pub(crate) fn send(&self, request: Request) -> SendOutcome {
         match self {
             Self::Local(node) => node.send(request),
@@ -79,7 +91,7 @@ impl ServerLink {
         }
     }
 
-    /// What the server last reported about its cluster.
+    /// Returns what the server last reported about its cluster.
     pub(crate) fn cluster_info(&self) -> ServerClusterInfo {
         match self {
             Self::Local(node) => node.cluster_info(),
@@ -87,7 +99,8 @@ impl ServerLink {
         }
     }
 
-    /// Makes the next connection to this server a new one, with a new welcome: a server that was empty may have caught up since.
+    /// Keeps later attempts to connect to this server from sharing this connection. A new connection makes the server
+    /// report its cluster again, and a server that was empty may have caught up since.
     pub(crate) fn prevent_reuse(&self) {
         if let Self::Remote(slot) = self {
             slot.prevent_reuse();
@@ -95,28 +108,30 @@ impl ServerLink {
     }
 }
 
-/// Opens connections, all under one certificate. Clones share them.
+/// Opens connections, all with one certificate. Clones share the same pool of connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Connector(Arc<ConnectorInner>);
 
 #[derive(Debug)]
 struct ConnectorInner {
-    /// `None` for the client of a private map.
+    /// The QUIC endpoint. `None` for the client of a private map, which has no network.
     endpoint: Option<ClientEndpoint>,
     pool: ConnectionPool,
 }
 
-/// The connectors of remote clients, by runtime and identity, for reuse by later clients.
+/// The connectors of this process's remote clients, each with its runtime and identity, for reuse by later clients.
 static SHARED_CONNECTORS: Mutex<Vec<(runtime::Id, Identity, Weak<ConnectorInner>)>> = Mutex::new(Vec::new());
-/// The process that first used [`SHARED_CONNECTORS`].
+
+/// Tells whether this process is a fork of the process that first used [`SHARED_CONNECTORS`].
 static SHARED_CONNECTORS_ORIGIN: LazyLock<ForkDetector> = LazyLock::new(ForkDetector::current_process);
 
 impl Connector {
+    /// Creates a connector with a pool of its own.
     pub(crate) fn new(endpoint: ClientEndpoint) -> Self {
         Self(Arc::new(ConnectorInner { endpoint: Some(endpoint), pool: ConnectionPool::default() }))
     }
 
-    /// A connector that reaches nobody.
+    /// Creates a connector without a network, whose connection attempts all fail.
     pub(crate) fn offline() -> Self {
         Self(Arc::new(ConnectorInner { endpoint: None, pool: ConnectionPool::default() }))
     }
@@ -125,18 +140,22 @@ impl Connector {
         self.0.endpoint.clone()
     }
 
-    /// The connector for `identity` on the current runtime, shared by all clients that exist at the same time.
+    /// Returns the connector for `identity` on the current runtime. It is shared by all such clients that exist at the
+    /// same time.
     pub(crate) fn shared_for_identity(identity: Identity) -> Result<Self, TlsError> {
         let runtime = Handle::current();
         let may_be_orphaned = SHARED_CONNECTORS_ORIGIN.is_forked();
         let mut shared = match SHARED_CONNECTORS.try_lock() {
             Ok(shared) => shared,
-            // The holder may be a thread of the parent, which never unlocks here.
+            // In a forked child, the lock may be held by a thread of the parent and never be released. Do without
+            // sharing.
             Err(_) if may_be_orphaned => {
                 return Ok(Self::new(ClientEndpoint::new(identity, TransportLimits::default(), &runtime)?));
             }
             Err(_) => SHARED_CONNECTORS.lock().unwrap_or_else(PoisonError::into_inner),
         };
+
+        // Reuse a connector that is still in use, unless its endpoint has broken.
         shared.retain(|(_, _, inner)| inner.strong_count() > 0);
         let same = shared.iter().filter(|(at, shown, _)| *at == runtime.id() && shown.passes_for(&identity));
         if let Some(found) = same
@@ -145,12 +164,14 @@ impl Connector {
         {
             return Ok(Self(found));
         }
+
         let made = Self::new(ClientEndpoint::new(identity.clone(), TransportLimits::default(), &runtime)?);
         shared.push((runtime.id(), identity, Arc::downgrade(&made.0)));
         Ok(made)
     }
 
-    /// As [`connect`](Self::connect), after resolving `name`; also returns the address. A name's addresses share `timeout`.
+    /// Resolves `name`, and tries its addresses in order until a connection succeeds. Returns the connection and its
+    /// address, or the last failure. `timeout` is divided among the addresses.
     pub(crate) async fn connect_by_name(
         &self,
         name: &Address,
@@ -165,6 +186,7 @@ impl Connector {
         let found = found.map_err(|_| unknown("no answer from the name service"))?;
         let found: Vec<SocketAddr> =
             found.map_err(|error| unknown(&error.to_string()))?.take(ADDRESSES_PER_HOST_MAX).collect();
+
         let part = timeout / u32::try_from(found.len().max(1)).unwrap_or(1);
         let mut failed = unknown("it has no address");
         for address in found {
@@ -173,11 +195,14 @@ impl Connector {
                 Err(failure) => failed = failure,
             }
         }
+
         Err(failed)
     }
 
-    /// Connects to `address` within `timeout`, after waiting at most as long for another client's dial that it can share. The
-    /// connection's events go to `listener`.
+    /// Connects to `address`, and sends the connection's events to `listener`.
+    ///
+    /// The handshake may take `timeout`. Before that, this may wait equally long for another client's handshake, whose
+    /// connection it could share.
     pub(crate) async fn connect(
         &self,
         address: SocketAddr,
@@ -190,6 +215,7 @@ impl Connector {
                 cause: ConnectFailureKind::Silence,
             });
         };
+
         let slot = pool.connect(endpoint, address, timeout, listener).await?;
         Ok(ServerLink::Remote(Arc::new(slot)))
     }

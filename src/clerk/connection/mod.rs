@@ -1,4 +1,15 @@
-//! The client's I/O: connections to servers, and the task that drives the state machine in `machine`.
+//! The client's I/O: everything that the state machine in `machine` leaves to its driver.
+//!
+//! | module    | job                                                                  |
+//! |-----------|----------------------------------------------------------------------|
+//! | `connect` | creates a client of remote servers                                   |
+//! | `driver`  | passes inputs to the state machine, and carries out its actions      |
+//! | `flush`   | decides when a batch of concurrent writes is sent                    |
+//! | `link`    | opens connections, and gives remote and local servers one interface  |
+//! | `pool`    | lets several clients share one QUIC connection                       |
+//! | `direct`  | sends requests to one fixed server, bypassing the state machine      |
+//! | `inline`  | lets a blocking caller run a private map's replica on its own thread |
+//! | `shelf`   | lets callers read the in-process node's map on their own threads     |
 
 pub(super) mod connect;
 pub(crate) mod direct;

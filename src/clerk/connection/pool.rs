@@ -1,7 +1,11 @@
-//! The connection pool. Clients in one process share a connection (a `SharedConnection`), so that their concurrent requests leave in one
-//! packet: a packet costs both ends as much as several requests.
+//! The connection pool, which lets the clients in one process share QUIC connections.
 //!
-//! Sessions stay separate. Request ids are multiplexed by the number of the client's slot (a `PooledConnectionHandle`) on the connection.
+//! A packet costs both ends as much as several requests do. Clients that share a [`SharedConnection`] can send their
+//! concurrent requests in one packet, while their sessions stay separate.
+//!
+//! Each client has a numbered *slot* on the connection, which it holds through a [`PooledConnectionHandle`]. The handle
+//! puts the slot number into the high bits of each request id. The server echoes the id, so [`ResponseRouter`] can
+//! strip the number from a response and pass the response to the right client.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,29 +23,35 @@ use crate::wire::client::{
 };
 use crate::wire::{WireError, pack};
 
-/// Clients per connection. With more, they would wait long for each other's large values.
+/// The maximum number of clients on one connection. With more, they would wait long for each other's large values.
 const CLIENTS_PER_CONNECTION_MAX: usize = 8;
-/// Slots that one connection ever assigns. No slot is reused, so a late response cannot reach another client.
+
+/// The number of slots that one connection ever assigns. No slot is reused, so a late response cannot reach another
+/// client.
 const ATTACHMENTS_MAX: u64 = 1 << 16;
-/// A request id holds the slot number in the bits above the client's own id.
+
+/// The position of the slot number in a request id. The bits below it hold the client's own id for the request.
 const REQUEST_ID_CLIENT_SLOT_SHIFT: u32 = 48;
 
+// The transport must not pack more bytes of requests into a frame than the protocol allows.
 const _: () = assert!(raftmap_net::PACK_BYTES_MAX <= pack::PACKED_FRAME_BYTES_MAX);
 
-/// A group of up to `CLIENTS_PER_CONNECTION_MAX` waiting clients, of which one dials at a time. If each of thousands of clients ran its own
-/// handshake, all would time out.
+/// The lock of a group of up to `CLIENTS_PER_CONNECTION_MAX` clients that wait for a connection. The holder dials, and
+/// the others then share its connection. If each of thousands of clients ran its own handshake, all would time out.
 type DialGroup = tokio::sync::Mutex<()>;
 
-/// The open connections, by server address.
+/// The connections of one endpoint. The pool holds only weak references, so a connection closes with its last client.
 #[derive(Debug, Default)]
 pub(in crate::clerk) struct ConnectionPool {
+    /// The open connections, by server address.
     open: Mutex<BTreeMap<SocketAddr, Vec<Weak<SharedConnection>>>>,
     /// For each address, the latest group that waits for a connection.
     dial_groups: Mutex<BTreeMap<SocketAddr, Weak<DialGroup>>>,
 }
 
 impl ConnectionPool {
-    /// Takes a slot on an open connection to `address` that has room, or on a new one. The slot's events go to `listener`.
+    /// Takes a free slot on an open connection to `address`, or on a new connection. The slot's events go to
+    /// `listener`.
     pub(in crate::clerk) async fn connect(
         &self,
         endpoint: &ClientEndpoint,
@@ -53,14 +63,19 @@ impl ConnectionPool {
         if let Some(slot) = self.join_open_connection(address, &listener) {
             return Ok(slot);
         }
+
+        // Wait for the clients that are ahead in the group. One of them may open a connection with a free slot.
         let group = self.dial_group_for(address);
         let turn = tokio::time::timeout(timeout, group.lock()).await;
         if let Some(slot) = self.join_open_connection(address, &listener) {
             return Ok(slot);
         }
+
+        // Dial, holding the group's lock.
         let _turn = turn.map_err(|_| NodeConnectError::Timeout { addr: address, timeout })?;
         let shared = Arc::new(SharedConnection::dial(endpoint, address, timeout).await?);
-        // Join before publishing the connection, or other clients could take all slots.
+
+        // Take a slot before publishing the connection, or other clients could take them all.
         let slot = shared.take_slot(&listener);
         lock(&self.open).entry(address).or_default().push(Arc::downgrade(&shared));
         slot.ok_or_else(|| ConnectFailure {
@@ -69,14 +84,19 @@ impl ConnectionPool {
         })
     }
 
+    /// Joins the latest group that waits for a connection to `address`, or starts a new group.
     fn dial_group_for(&self, address: SocketAddr) -> Arc<DialGroup> {
         let mut dial_groups = lock(&self.dial_groups);
+
+        // Each client in a group holds one reference. Forget the groups that are empty or full.
         dial_groups.retain(|_, group| (1..CLIENTS_PER_CONNECTION_MAX).contains(&group.strong_count()));
+
         let group = dial_groups.get(&address).and_then(Weak::upgrade).unwrap_or_default();
         dial_groups.insert(address, Arc::downgrade(&group));
         group
     }
 
+    /// Takes a free slot on an open connection to `address`, if there is one.
     fn join_open_connection(
         &self,
         address: SocketAddr,
@@ -104,6 +124,7 @@ impl From<NodeConnectError> for ConnectFailure {
     }
 }
 
+/// Removes the connections that have been dropped, and takes a slot on the first connection that has one free.
 fn join_first_with_room(
     connections: &mut Vec<Weak<SharedConnection>>,
     listener: &Arc<dyn ConnectionListener>,
@@ -112,14 +133,17 @@ fn join_first_with_room(
     connections.iter().filter_map(Weak::upgrade).find_map(|shared| shared.take_slot(listener))
 }
 
+/// A QUIC connection to a server, with the slots of its clients.
 #[derive(Debug)]
 struct SharedConnection {
     connection: ClientConnection,
     slots: Arc<Mutex<SlotTable>>,
+    /// The server's first message, with its node id, cluster and protocol version.
     welcome: ServerWelcome,
 }
 
 impl SharedConnection {
+    /// Connects to `address`, and exchanges the first messages.
     async fn dial(
         endpoint: &ClientEndpoint,
         address: SocketAddr,
@@ -128,14 +152,16 @@ impl SharedConnection {
         let malformed =
             |error: WireError| ConnectFailure { why: error.to_string(), cause: ConnectFailureKind::Refusal };
         let hello = ClientHello::CURRENT.encode().map_err(malformed)?;
+
         let slots = Arc::new(Mutex::new(SlotTable::default()));
         let replies = ResponseRouter(slots.clone());
         let connection = endpoint.connect(address, hello, replies, timeout).await?;
+
         let welcome = ServerWelcome::decode(connection.hello()).map_err(malformed)?;
         Ok(Self { connection, slots, welcome })
     }
 
-    /// `None` if the connection is full or closed.
+    /// Assigns a slot to `listener`. Returns `None` if the connection is full, closed, or must not be reused.
     fn take_slot(self: &Arc<Self>, listener: &Arc<dyn ConnectionListener>) -> Option<PooledConnectionHandle> {
         let number = lock(&self.slots).assign_slot(listener)?;
         Some(PooledConnectionHandle { shared: self.clone(), number })
@@ -146,18 +172,19 @@ impl SharedConnection {
 #[derive(Debug)]
 pub(crate) struct PooledConnectionHandle {
     shared: Arc<SharedConnection>,
+    /// The number of the slot.
     number: u64,
 }
 
 impl PooledConnectionHandle {
-    /// What the server last reported about its cluster.
+    /// Returns what the server last reported about its cluster.
     pub(in crate::clerk) fn cluster_info(&self) -> ServerClusterInfo {
         let ServerWelcome { era, cluster, timing, is_since_0_5, .. } =
             lock(&self.shared.slots).notice.unwrap_or(self.shared.welcome);
         ServerClusterInfo { era: Some(era), cluster, is_since_0_4: timing.is_some(), is_since_0_5 }
     }
 
-    /// What the server said when the connection began.
+    /// Returns the server's first message on this connection.
     pub(in crate::clerk) fn welcome(&self) -> ServerWelcome {
         self.shared.welcome
     }
@@ -167,9 +194,12 @@ impl PooledConnectionHandle {
         lock(&self.shared.slots).next = ATTACHMENTS_MAX;
     }
 
+    /// Tags a request with this client's slot, encodes it, and queues it on the connection.
     pub(in crate::clerk) fn send(&self, request: Request) -> SendOutcome {
         let request = Request { id: request.id | self.number << REQUEST_ID_CLIENT_SLOT_SHIFT, ..request };
         let SharedConnection { connection, welcome, .. } = &*self.shared;
+
+        // A small request may be *packed* into one frame with others. Servers support that if they report a cluster id.
         let length = request.approximate_len();
         let takes_packs =
             welcome.cluster != ReportedClusterId::NotReported && length <= pack::PACKED_MESSAGE_BYTES_MAX;
@@ -186,6 +216,7 @@ impl PooledConnectionHandle {
                 }
             }
         };
+
         match sent {
             Ok(()) => SendOutcome::Sent,
             Err(SendError::Busy) => SendOutcome::Busy,
@@ -197,18 +228,20 @@ impl PooledConnectionHandle {
 impl Drop for PooledConnectionHandle {
     fn drop(&mut self) {
         let left = lock(&self.shared.slots).listeners.remove(&self.number);
-        // Dropped outside the lock: the listener may hold the last reference to other state.
+        // Drop the listener outside the lock, because it may hold the last reference to other state.
         drop(left);
     }
 }
 
-/// The listeners of one connection, by slot.
+/// The slots of one connection.
 #[derive(Default)]
 struct SlotTable {
+    /// The listener of each occupied slot, by slot number.
     listeners: BTreeMap<u64, Arc<dyn ConnectionListener>>,
+    /// The number for the next slot.
     next: u64,
     is_closed: bool,
-    /// The latest notice, which supersedes the connection's welcome.
+    /// The latest *notice*, by which the server announces a new cluster id. It supersedes the connection's welcome.
     notice: Option<ServerWelcome>,
 }
 
@@ -219,6 +252,7 @@ impl std::fmt::Debug for SlotTable {
 }
 
 impl SlotTable {
+    /// Assigns the next slot to `listener` and returns its number, or returns `None` if no slot may be assigned.
     fn assign_slot(&mut self, listener: &Arc<dyn ConnectionListener>) -> Option<u64> {
         if self.is_closed
             || self.listeners.len() >= CLIENTS_PER_CONNECTION_MAX
@@ -226,6 +260,7 @@ impl SlotTable {
         {
             return None;
         }
+
         let slot = self.next;
         self.next += 1;
         self.listeners.insert(slot, listener.clone());
@@ -236,10 +271,11 @@ impl SlotTable {
 /// The response id that nodes of 0.1.0 use for a request that they cannot decode.
 const UNDECODABLE_REQUEST_ID: u64 = 0;
 
+/// Receives the frames of a shared connection, and passes each response to the client that it belongs to.
 struct ResponseRouter(Arc<Mutex<SlotTable>>);
 
 impl ResponseRouter {
-    /// Gives each client its responses in one call.
+    /// Passes the responses to their clients, with a single call to each client.
     fn route_responses(&self, mut responses: Vec<Response>) {
         while let Some(first) = responses.first() {
             let slot = first.id >> REQUEST_ID_CLIENT_SLOT_SHIFT;
@@ -249,6 +285,8 @@ impl ResponseRouter {
             for response in own.iter_mut() {
                 response.id &= (1 << REQUEST_ID_CLIENT_SLOT_SHIFT) - 1;
             }
+
+            // Call the listener outside the lock. A slot whose client is gone has no listener.
             let listener = lock(&self.0).listeners.get(&slot).cloned();
             if let Some(listener) = listener {
                 listener.on_responses(own);
@@ -265,9 +303,11 @@ impl ReplyHandler for ResponseRouter {
                 .filter_map(|message| message.and_then(decode_response).inspect_err(undecodable).ok());
             return self.route_responses(responses.collect());
         }
+
         match decode_response(&payload) {
             Ok(response) if response.id != UNDECODABLE_REQUEST_ID => self.route_responses(vec![response]),
-            // A notice concerns all clients, and any other such message cannot be attributed to one: broadcast both.
+            // A notice concerns all clients, and an undecodable request or response cannot be attributed to one client.
+            // Pass both kinds to every client.
             _ => {
                 let notice = ServerWelcome::decode_notice(&payload);
                 let all: Vec<_> = {
@@ -275,6 +315,7 @@ impl ReplyHandler for ResponseRouter {
                     slots.notice = notice.or(slots.notice);
                     slots.listeners.values().cloned().collect()
                 };
+
                 for listener in all.iter() {
                     match notice {
                         Some(_) => listener.on_cluster_info_changed(),
@@ -292,13 +333,15 @@ impl ReplyHandler for ResponseRouter {
             slots.is_closed = true;
             std::mem::take(&mut slots.listeners)
         };
+
         for listener in left.into_values() {
             listener.on_closed();
         }
     }
 }
 
-/// Ignores poisoning: each change under these locks is a single step, so a panic leaves the data consistent.
+/// Locks `mutex`, ignoring poisoning. Each change under these locks is a single step, so a panic leaves the data
+/// consistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,5 +1,13 @@
-//! Where the in-process node puts its lent map and its read stamp, and how its client reads there. A read takes no lock, and writes to no cache line
-//! that another reader uses.
+//! The *shelf*, through which callers read the map of the node in their own process, on their own threads.
+//!
+//! The node *lends* an immutable clone of its map by putting it into a [`LentMapCell`], the shelf, and replaces or
+//! withdraws that *loan* as the map changes. A follower also puts its *read stamp* there: its term and disk id, with
+//! which the leader can serve a linearizable read without a round of heartbeats.
+//!
+//! Each client reads the shelf through a [`LentMapReader`]. A read takes no lock and normally writes to no cache line
+//! that another reader uses, so reads scale with the number of threads. They must still never see an older state than
+//! the client has seen before, which its state machine tracks under a lock. The reader therefore keeps atomic copies of
+//! what the machine has seen, and reports back to the machine what was read from the shelf.
 
 use std::panic::RefUnwindSafe;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -15,35 +23,40 @@ use crate::clerk::machine::{ClientMachine, LentMap, ReadFreshnessFloor, Reads};
 use crate::kv::KEY_BYTES_MAX;
 use crate::wire::client::{ReadStamp, RequestBody, ResponseBody};
 
-/// The counters of reads. Threads take them in turn, and share one only beyond this many.
+/// The number of counters for reads. Each thread is assigned the next counter, so threads share one only if there are
+/// more of them than this.
 const READ_COUNTER_STRIPES: usize = 16;
 
-/// Holds a node's lent map.
+/// The shelf: holds a node's lent map and read stamp.
 #[derive(Debug, Default)]
 pub(crate) struct LentMapCell {
     loan: ArcSwapOption<Loan>,
     stamp: ArcSwapOption<ReadStamp>,
+    /// Whether the node has stopped lending for good, so that `loan` and `stamp` must be ignored.
     is_closed: AtomicBool,
+    /// The number of reads served, spread over several counters.
     reads: [ReadCounterStripe; READ_COUNTER_STRIPES],
 }
 
-// A lent map never changes, and is replaced in one step.
+// A panic cannot leave the cell inconsistent: a lent map never changes, and is replaced in one step.
 impl RefUnwindSafe for LentMapCell {}
 
+/// A lent map, with the time at which it was lent.
 #[derive(Debug)]
 pub(in crate::clerk) struct Loan {
     pub(in crate::clerk) lent: LentMap,
-    /// The machine's uptime at the start of the loan.
+    /// The system uptime at the start of the loan.
     since: Duration,
 }
 
 impl Loan {
-    /// How long the loan has lasted, including suspension.
+    /// Returns how long the loan has lasted, including any time for which the system was suspended.
     pub(in crate::clerk) fn age(&self) -> Duration {
         time_since_boot().saturating_sub(self.since)
     }
 }
 
+/// A counter of reads, aligned so that it has a cache line to itself.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct ReadCounterStripe(AtomicU64);
@@ -59,13 +72,14 @@ impl LentMapCell {
         self.stamp.store(stamp.map(Arc::new));
     }
 
-    /// Ends all loans and stamps, also one that the replica is about to make. Call it before the data directory is unlocked: another node
-    /// may then acknowledge newer writes.
+    /// Ends all loans and stamps for good, including any that the replica is about to publish. Call this before the
+    /// data directory is unlocked, because another node may then acknowledge newer writes.
     pub(crate) fn end_all_loans(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
     }
 
-    /// The answer to a guest's request, if that is a read which a linearizable loan serves without waiting.
+    /// Answers a request from a *guest*, another process that shares this map. Returns `None` if the replica must
+    /// handle the request, because it is not a read that a linearizable loan can serve without waiting.
     pub(crate) fn serve(&self, request: &RequestBody) -> Option<ResponseBody> {
         let query = request.query()?;
         let guard = self.loan.load();
@@ -75,96 +89,114 @@ impl LentMapCell {
         if self.is_closed.load(Ordering::SeqCst) || query.longest_key_len() > KEY_BYTES_MAX as usize {
             return None;
         }
-        // This thread has the timers of the host's own calls.
+
+        // A hung disk must not block this thread, which also runs the timers of this process's own calls.
         let _ban = PageCacheBan::begin();
         let answer = loan.lent.serve_query(query, || loan.age()).ok()??;
         self.count_read();
         Some(answer)
     }
 
-    /// The number of reads that were served here.
+    /// Returns the number of reads that were served from the shelf.
     pub(crate) fn reads_served(&self) -> u64 {
         self.reads.iter().map(|stripe| stripe.0.load(Ordering::Relaxed)).sum()
     }
 
+    /// Counts a read on this thread's counter.
     fn count_read(&self) {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % READ_COUNTER_STRIPES);
+
+        // A thread that is exiting may have lost its thread-local, and then uses the first counter.
         self.reads[STRIPE.try_with(|stripe| *stripe).unwrap_or(0)].0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// A client's access to the shelf, with copies of what its state machine knows. On cache lines apart from the client's lock.
+/// A client's access to the shelf, with lock-free copies of what its state machine has seen. It is aligned so that it
+/// shares no cache line with the client's lock.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(in crate::clerk) struct LentMapReader {
+    /// The shelf of the in-process node, if the client has such a node.
     shelf: OnceLock<Arc<LentMapCell>>,
-    /// One more than the client's count of cluster changes, once it is in its own node's cluster, which it never leaves. Before
-    /// that 0.
+    /// How often the client has changed to another cluster, plus one. 0 until the client is in its own node's cluster.
+    /// The client never leaves that cluster, so the count is then final.
     cluster: AtomicU64,
-    /// [`ReadFreshnessFloor::seen`].
+    /// A copy of [`ReadFreshnessFloor::seen`].
     seen: AtomicU64,
-    /// [`ReadFreshnessFloor::confirmed`], as one more than its nanoseconds; 0: never.
+    /// A copy of [`ReadFreshnessFloor::confirmed`], in nanoseconds plus one. 0 stands for `None`.
     confirmed: AtomicU64,
-    /// The highest index that a caller has read here and the state machine has not been told; 0: none.
+    /// The highest log index that a caller has read from the shelf and that the state machine does not know yet, or 0
+    /// if there is none.
     unreported: AtomicU64,
 }
 
 impl LentMapReader {
+    /// Starts to read from `shelf`. Only the first call has an effect.
     pub(in crate::clerk) fn attach(&self, shelf: Arc<LentMapCell>) {
         let _attached_once = self.shelf.set(shelf);
     }
 
+    /// Starts to read from the same shelf as `other`, if that has one.
     pub(super) fn attach_shelf_of(&self, other: &Self) {
         if let Some(shelf) = other.shelf.get() {
             self.attach(shelf.clone());
         }
     }
 
-    /// Tells the state machine what callers have read. Call it under the client's lock, before each input.
+    /// Tells the state machine what callers have read from the shelf. Call this under the client's lock, before each
+    /// input.
     pub(super) fn report_reads_to(&self, machine: &mut ClientMachine) {
         let index = self.unreported.load(Ordering::SeqCst);
         if index > 0 {
             machine.record_lent_read(Index(index));
+
+            // If a reader has raised the index meanwhile, leave it for the next report.
             let _raised_meanwhile =
                 self.unreported.compare_exchange(index, 0, Ordering::SeqCst, Ordering::SeqCst);
         }
     }
 
-    /// Copies what the state machine knows. Call it under the client's lock, after each input and before any call ends.
+    /// Copies what the state machine has seen. Call this under the client's lock, after each input and before any
+    /// caller learns its outcome.
     pub(super) fn copy_read_floor_from(&self, machine: &ClientMachine) {
         if !machine.has_local_cluster_id() {
             return;
         }
+
         let ReadFreshnessFloor { seen, confirmed } = machine.read_floor();
         let confirmed = confirmed.map_or(0, |at| u64::try_from(at.as_nanos() + 1).unwrap_or(0));
-        // In this order: a reader loads them in the opposite one, so that `seen` is at least as new as the others.
+
+        // Store in this order. A reader loads in the opposite order, so its `seen` is at least as new as the others.
         let copies = [
             (&self.seen, seen.0),
             (&self.confirmed, confirmed),
             (&self.cluster, machine.cluster_changes() + 1),
         ];
         for (copy, value) in copies {
+            // Skip an unchanged value, because a store would evict the cache line from every reader.
             if copy.load(Ordering::Relaxed) != value {
                 copy.store(value, Ordering::Release);
             }
         }
     }
 
-    /// The stamp for a read that has begun.
+    /// Returns the node's read stamp, if it has one. The read that carries the stamp must have begun already.
     pub(in crate::clerk) fn read_stamp(&self) -> Option<ReadStamp> {
         let shelf = self.shelf.get()?;
         let stamp = *shelf.stamp.load().as_deref()?;
         (!shelf.is_closed.load(Ordering::SeqCst)).then_some(stamp)
     }
 
-    /// The client's count of cluster changes, if it is final.
+    /// Returns the client's count of cluster changes, or `None` if that count is not final yet.
     pub(super) fn cluster_changes(&self) -> Option<u64> {
         self.cluster.load(Ordering::Acquire).checked_sub(1)
     }
 
-    /// Applies `read` to the lent map, if that is as fresh as `reads` requires. `bound`: the count of cluster changes that the
-    /// caller belongs to.
+    /// Applies `read` to the lent map, if that map is as fresh as `reads` requires. Returns `None` if the read must be
+    /// sent as a request instead.
+    ///
+    /// If `bound` is set, the read is only served while the client's count of cluster changes equals it.
     pub(super) fn read_if_fresh<T>(
         &self,
         reads: Reads,
@@ -173,9 +205,12 @@ impl LentMapReader {
         read: impl FnOnce(&Arc<Loan>) -> Option<T>,
     ) -> Option<T> {
         let shelf = self.shelf.get()?;
+
+        // Load the copies in the opposite order to that in which they are stored.
         let changes = self.cluster_changes()?;
         let confirmed = self.confirmed.load(Ordering::Acquire).checked_sub(1).map(Duration::from_nanos);
         let floor = ReadFreshnessFloor { seen: Index(self.seen.load(Ordering::Acquire)), confirmed };
+
         let guard = shelf.loan.load();
         let loan = guard.as_ref().filter(|loan| loan.lent.is_fresh_enough(reads, floor, now))?;
         if shelf.is_closed.load(Ordering::SeqCst) || bound.is_some_and(|bound| bound != changes) {
@@ -184,11 +219,16 @@ impl LentMapReader {
         if loan.lent.is_overdue(time_since_boot) {
             return None;
         }
+
         let result = read(loan)?;
+
+        // Make sure that no later read of this client sees an older state. Load first, so that most reads write
+        // nothing.
         let index = loan.lent.map.applied_index();
         if index > floor.seen && index.0 > self.unreported.load(Ordering::SeqCst) {
             self.unreported.fetch_max(index.0, Ordering::SeqCst);
         }
+
         shelf.count_read();
         Some(result)
     }

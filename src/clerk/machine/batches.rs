@@ -1,10 +1,14 @@
-//! Write batches: concurrent commands and transactions share one request, one timer and one response.
+//! Write batches: concurrent writes share one request, one timer and one response, which makes each write cheaper.
 //!
-//! A batch is only a compact form of writes that are each on their first attempt, with consecutive call ids, request ids and
-//! sequence numbers. It handles nothing but their success. Whatever else concerns one of its writes, such as a refusal, a timer, a
-//! lost connection or a dropped caller, first splits the batch into the ordinary calls that it stands for.
+//! 1. [`ClientMachine::write_in_batch`] adds a write to the *open* batch, if other writes are in flight.
+//! 2. [`ClientMachine::flush_batch`] sends the open batch. That happens when the batch is full, before any other input
+//!    to the state machine, or when the driver sees that no more writes are coming.
+//! 3. [`ClientMachine::on_batch_response`] ends the writes that have succeeded, in order.
 //!
-//! A batch stays open from one write to the next. It is sent when it is full, before any other input, or on [`ClientMachine::flush_batch`].
+//! A batch handles nothing but success. Before any other event that concerns one of its writes, such as a refusal, a
+//! timeout, a lost connection or a dropped caller, the batch is *split* into ordinary calls. The logic for retries
+//! therefore exists only once. Splitting is simple because all writes of a batch are on their first attempt, and have
+//! consecutive call ids, request ids and sequence numbers.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,62 +23,75 @@ use crate::kv::{
 };
 use crate::wire::client::{Request, RequestBody, ResponseBody};
 
-/// A write whose keys and values are longer goes alone, which saves copying them.
+/// The most bytes of keys and values in a batched write. A larger write is sent alone, which saves copying it into the
+/// batch.
 pub(crate) const BATCHABLE_WRITE_BYTES_MAX: usize = 4_096;
 
-/// How long after a response to several writes the next ones count as concurrent.
+/// How long after a response to several writes a new write counts as concurrent, even if no other is in flight. The
+/// callers of those writes are likely to write again at about the same time.
 const CONCURRENT_WRITES_WINDOW: Duration = Duration::from_millis(2);
 
+/// The open batch, and the batches that wait for their responses.
 #[derive(Debug, Default)]
 pub(super) struct WriteBatcher {
+    /// Whether new writes may join a batch.
     is_enabled: bool,
-    /// Until then the callers of several writes that ended together are expected to write again.
+    /// The time until which new writes count as concurrent: see [`CONCURRENT_WRITES_WINDOW`].
     expects_several_until: Duration,
+    /// The batch that is being filled, with the session and sequence number of its first write.
     open: Option<(WriteBatchHeader, RequestId)>,
+    /// The encoded writes of the open batch.
     commands: WriteBatchBuilder,
-    /// In order of sending, and therefore of ids and times.
+    /// The batches in flight, in the order of sending. They are therefore also sorted by call id, request id and time.
     sent: VecDeque<SentWriteBatch>,
-    /// The writes in all batches that have not ended.
+    /// The number of writes that have not ended, in the open batch and the sent batches together.
     writes: usize,
-    /// One of those writes may need a timer.
+    /// Whether any of those writes may need a timer. Writes to a private map without a deadline need none.
     is_timed: bool,
 }
 
-/// What the writes of a batch have in common.
+/// What is needed, besides the encoded writes, to turn a batch into ordinary calls.
 #[derive(Debug)]
 struct WriteBatchHeader {
+    /// The call id of the first write.
     first_call: u64,
+    /// The server that the batch is sent to.
     server: ServerId,
-    /// When the first write began.
+    /// The time at which the first write began.
     at: Duration,
-    /// Of each write. None is before the batch's timer.
+    /// The deadline of each write. All of them are later than the batch's timeout, so they need no timers.
     deadlines: Vec<Duration>,
 }
 
+/// A batch that waits for its responses.
 #[derive(Debug)]
 struct SentWriteBatch {
     head: WriteBatchHeader,
+    /// The request id of the first write.
     first_request: u64,
     batch: WriteBatch,
-    /// So many writes, from the first on, have ended.
+    /// The number of writes that have ended. These are always the first writes of the batch.
     ended: usize,
 }
 
 impl WriteBatcher {
+    /// Returns the number of batched writes that have not ended.
     pub(super) fn writes_in_flight(&self) -> usize {
         self.writes
     }
 
-    /// When the oldest batch has waited so long that its server must be checked.
+    /// Returns the time at which the oldest batch times out, so that its server must be checked for silence.
     pub(super) fn next_timeout_at(&self) -> Option<Duration> {
         if !self.is_timed {
             return None;
         }
+
         let oldest = self.sent.front().map(|sent| &sent.head).or(self.open.as_ref().map(|(head, _)| head));
         oldest.map(|head| head.at + SERVER_SILENCE_TIMEOUT)
     }
 
-    /// The position of the sent batch that has a write with this id, where `first` gives the id of a batch's first write.
+    /// Returns the position in `sent` of the batch that contains `id`, which is a call id or a request id. `first`
+    /// returns the id of the same kind for a batch's first write.
     fn find_sent_batch(&self, id: u64, first: impl Fn(&SentWriteBatch) -> u64) -> Option<usize> {
         let at = self.sent.partition_point(|sent| first(sent) <= id).checked_sub(1)?;
         self.sent.get(at).filter(|sent| id - first(sent) < sent.batch.count() as u64).map(|_| at)
@@ -82,37 +99,42 @@ impl WriteBatcher {
 }
 
 impl ClientMachine {
-    /// Sets whether concurrent writes share requests. If so, the driver must call [`flush_batch`](Self::flush_batch) soon whenever
-    /// [`open_batch_write_count`](Self::open_batch_write_count) is not 0.
+    /// Sets whether concurrent writes share requests. If they do, the driver must call
+    /// [`flush_batch`](Self::flush_batch) soon whenever [`open_batch_write_count`](Self::open_batch_write_count) is
+    /// not 0.
     pub fn set_batching(&mut self, is_enabled: bool) {
         self.flush_batch();
         self.batches.is_enabled = is_enabled && !self.is_read_only;
     }
 
-    /// The number of writes in the open batch.
+    /// Returns the number of writes in the open batch.
     pub fn open_batch_write_count(&self) -> usize {
         self.batches.open.as_ref().map_or(0, |(head, _)| head.deadlines.len())
     }
 
-    /// The server to which the open batch will go.
+    /// Returns the server that the open batch will be sent to, or `None` if no batch is open.
     pub fn open_batch_destination(&self) -> Option<ServerId> {
         self.batches.open.as_ref().map(|(head, _)| head.server)
     }
 
-    /// Sends the open batch.
+    /// Sends the open batch, if there is one.
     pub fn flush_batch(&mut self) {
         let Some((head, first)) = self.batches.open.take() else { return };
         let batch = self.batches.commands.take_batch(first);
+
+        // Each write has a request id of its own, so that the server can answer the writes separately.
         let first_request = self.next_request;
         self.next_request += batch.count() as u64;
+
         self.servers.record_request(head.at, head.server);
         let request = Request { id: first_request, body: RequestBody::WriteBatch(batch.clone()) };
         self.outputs.push(ClientAction::Send(head.server, request));
         self.batches.sent.push_back(SentWriteBatch { head, first_request, batch, ended: 0 });
     }
 
-    /// Starts a write as part of a batch. `None`: it must be an ordinary call. A write without concurrent ones is, so that
-    /// it does not wait for a flush, except within [`CONCURRENT_WRITES_WINDOW`] of a response to several writes.
+    /// Starts a write as part of the open batch. Returns `None` if the write must be started as an ordinary call.
+    ///
+    /// A write is only batched beside concurrent writes, so that a lone write does not wait for a flush.
     pub(in crate::clerk) fn write_in_batch(
         &mut self,
         now: Duration,
@@ -121,6 +143,7 @@ impl ClientMachine {
     ) -> Option<CallId> {
         let now = self.now.max(now);
         let server = self.servers.current();
+
         let is_in_flight = |id| !self.calls.get(id).is_some_and(ClientCall::is_parked);
         let is_concurrent = now < self.batches.expects_several_until
             || self.numbers.highest_unresolved_call().is_some_and(is_in_flight);
@@ -131,28 +154,36 @@ impl ClientMachine {
         if !(self.batches.is_enabled && is_concurrent && suits && self.can_batch_writes_to(server)) {
             return None;
         }
+
         let id = CallId(self.next_call);
         let number = self.numbers.assign_next(id)?;
         self.now = now;
         self.next_call = id.0 + 1;
+
+        // If the write does not fit into the open batch, send that batch and begin another.
         if !self.batches.commands.try_push(write) {
             self.flush_batch();
             self.batches.commands.try_push(write);
         }
+
         let head =
             || WriteBatchHeader { first_call: id.0, server, at: now, deadlines: Vec::with_capacity(16) };
         let (head, _) = self.batches.open.get_or_insert_with(|| (head(), number));
         head.deadlines.push(deadline);
+
+        // The flag starts afresh with the first write after all batches have ended.
         self.batches.is_timed =
             self.batches.is_timed && self.batches.writes > 0 || !self.needs_no_timer(deadline);
         self.batches.writes += 1;
+
         if self.open_batch_write_count() == WRITES_PER_BATCH_MAX {
             self.flush_batch();
         }
         Some(id)
     }
 
-    /// Whether an ordinary write would be sent at once, to a server of this client's cluster that knows batches.
+    /// Returns whether an ordinary write would be sent at once, to a server of this client's cluster that supports
+    /// batches.
     fn can_batch_writes_to(&self, server: ServerId) -> bool {
         self.calls.are_all_sent()
             && self.calls.len() + self.batches.writes < CALLS_IN_FLIGHT_MAX
@@ -161,7 +192,8 @@ impl ClientMachine {
             && !self.has_unknown_cluster_id(server)
     }
 
-    /// Ends the writes whose requests have the ids from `first` on.
+    /// Handles the results of successful writes with consecutive request ids, starting at `first`. `answer` turns a
+    /// result into the response that the write would have got alone.
     pub(super) fn on_batch_response<R>(
         &mut self,
         server: ServerId,
@@ -172,6 +204,7 @@ impl ClientMachine {
         if results.len() > 1 {
             self.batches.expects_several_until = self.now + CONCURRENT_WRITES_WINDOW;
         }
+
         for (request, (index, result)) in (first..=u64::MAX).zip(results) {
             let answer = answer(index, result);
             match self.take_batched_write(request) {
@@ -179,41 +212,45 @@ impl ClientMachine {
                     self.record_response_index(index);
                     self.outputs.push(ClientAction::Finish(id, CallOutcome::Done(answer)));
                 }
+                // The write's batch has been split, or an earlier write of that batch has not ended.
                 None => self.on_single_response(server, request, Ok(answer)),
             }
         }
     }
 
-    /// Removes the write of this request from its batch, if it is the next to end there.
+    /// Removes the write with this request id from its batch, and returns its call id. Returns `None` if the write is
+    /// in no batch, or is not the next of its batch to end.
     fn take_batched_write(&mut self, request: u64) -> Option<CallId> {
         let at = self.batches.find_sent_batch(request, |sent| sent.first_request)?;
         let sent =
             self.batches.sent.get_mut(at).filter(|sent| sent.first_request + sent.ended as u64 == request)?;
+
         let id = CallId(sent.head.first_call + sent.ended as u64);
         self.numbers.mark_resolved(sent.batch.request_id_at(sent.ended));
         sent.ended += 1;
         self.batches.writes -= 1;
+
         if sent.ended == sent.batch.count() {
             self.batches.sent.remove(at);
         }
         Some(id)
     }
 
-    /// Splits the batch of this request, if it is part of one.
+    /// Splits the batch that contains this request, if any.
     pub(super) fn split_batch_of_request(&mut self, request: u64) {
         if let Some(at) = self.batches.find_sent_batch(request, |sent| sent.first_request) {
             self.split_sent_batch(at);
         }
     }
 
-    /// Splits the batch of this call, if it is part of one.
+    /// Splits the batch that contains this call, if any.
     pub(super) fn split_batch_of_call(&mut self, call: CallId) {
         if let Some(at) = self.batches.find_sent_batch(call.0, |sent| sent.head.first_call) {
             self.split_sent_batch(at);
         }
     }
 
-    /// Splits the batches whose timers are due.
+    /// Splits the batches whose timeout has passed.
     pub(super) fn split_timed_out_batches(&mut self) {
         while self.batches.sent.front().is_some_and(|sent| sent.head.at + SERVER_SILENCE_TIMEOUT <= self.now)
         {
@@ -221,19 +258,22 @@ impl ClientMachine {
         }
     }
 
+    /// Splits every sent batch.
     pub(super) fn split_all_batches(&mut self) {
         while !self.batches.sent.is_empty() {
             self.split_sent_batch(0);
         }
     }
 
-    /// Replaces a sent batch by the calls that its writes would be if each had been sent alone.
+    /// Replaces the sent batch at position `at` by an ordinary call for each write that has not ended, as if each had
+    /// been sent alone.
     fn split_sent_batch(&mut self, at: usize) {
         let Some(SentWriteBatch { head, first_request, batch, ended }) = self.batches.sent.remove(at) else {
             return;
         };
         sometimes!("a write batch was split into single calls");
         self.batches.writes -= batch.count() - ended;
+
         for (position, ((number, operation), deadline)) in
             (0..).zip(batch.operations().zip(head.deadlines)).skip(ended)
         {
@@ -243,6 +283,7 @@ impl ClientMachine {
                 WriteOperation::Command(change) => WritePayload::Command(change.into()),
                 WriteOperation::Transaction(transaction) => WritePayload::Transaction(transaction.into()),
             };
+
             let mut call = ClientCall::new(CallKind::Write { number: Some(number), change }, deadline);
             call.is_bound = true;
             call.attempts.push(request);

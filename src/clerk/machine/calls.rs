@@ -1,4 +1,11 @@
-//! A client's calls in flight, each in one state. The queues and timers are derived from the states alone.
+//! The calls that a client has in flight.
+//!
+//! A *call* is one operation of the application, and each request that is sent for it is an *attempt*. A [`ClientCall`]
+//! holds what is asked ([`CallKind`]), what the call waits for ([`CallState`]), and what its attempts have shown so
+//! far.
+//!
+//! [`CallTable`] stores the calls. It also keeps a queue of the calls to send, a queue of the blocked writes, and the
+//! timers. All three are derived from each call's state and deadline, which therefore change only through the table.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -16,44 +23,58 @@ use crate::wire::client::{Query, ReadStamp, RequestBody, ResponseBody};
 use crate::wire::members::AdminRequest;
 use crate::wire::turn::{self, TransactionTurnId, TransactionTurnRequest};
 
+/// What a call asks of the cluster.
 #[derive(Debug)]
 pub(super) enum CallKind {
+    /// A command or a transaction, which must be executed exactly once.
     Write {
+        /// The session and sequence number. `None` until the first attempt, and after the number has been given up.
         number: Option<RequestId>,
         change: WritePayload,
     },
+    /// A linearizable read.
     Read {
         query: Query,
+        /// The time at which the call began.
         begun: Duration,
+        /// The term and disk id of the follower in this process, if any. They can save the leader a round of
+        /// heartbeats.
         stamp: Option<ReadStamp>,
     },
     /// A read from any member that has applied the log up to `at_least`.
     ReadAt {
         query: Query,
         at_least: Index,
+        /// The server to try first.
         first: FirstServerChoice,
     },
+    /// A read that prefers an up-to-date member, but accepts the state of any member.
     Stale {
         query: Query,
-        /// The client's `seen` index when the read began. A response from an earlier state may miss the client's own writes.
+        /// The highest log index that the client knew when the read began. A response from an earlier state may miss
+        /// the client's own writes.
         seen: Index,
         /// The servers that responded from a state before `seen`.
         behind: Vec<ServerId>,
     },
+    /// Closes a session. With `None` there is no session, and the call succeeds without a request.
     Close(Option<SessionId>),
     /// Any other idempotent request to the leader.
     NodeInfo(RequestBody),
 }
 
-/// Which server is tried first.
+/// Which server gets the first attempt of a read that any member may serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FirstServerChoice {
+    /// The server that the client takes to be the leader.
     Leader,
+    /// The in-process node, or else the first connected server in the client's list.
     Nearest,
 }
 
 impl CallKind {
-    /// How long a server may hold back its response: the wait of a long poll.
+    /// Returns how long the server may hold back its response on purpose. This is zero except for *long polls*: a
+    /// watch, which waits for a change, and a transaction that waits for its turn on some keys.
     pub(super) fn long_poll_wait(&self) -> Duration {
         match self {
             Self::ReadAt { query: Query::WatchRequest(watch), .. } => {
@@ -76,48 +97,56 @@ pub(super) enum WritePayload {
     Transaction(Transaction),
 }
 
+/// What a call is waiting for.
 #[derive(Debug)]
 pub(super) enum CallState {
-    /// To be sent.
+    /// The call is sent as soon as a server is connected.
     Ready,
-    /// Will be ready at this time.
+    /// The call pauses before a retry, and becomes ready at this time.
     Pausing(Duration),
-    /// Waits for the session to be opened or its window to move.
+    /// The write waits for a sequence number, because no session is open or too many writes are unresolved.
     Blocked,
-    /// Sent, and waiting for the response.
+    /// The call waits for a response from `server`. The server's silence is measured from `at`, which is the time of
+    /// sending plus the wait of a long poll, and is next checked at `check`.
     Sent { server: ServerId, at: Duration, check: Duration },
-    /// Ended as unknown, kept for `resume_unknown_call`.
+    /// The write has ended with an unknown outcome. It keeps its sequence number until the caller resumes or forgets
+    /// it.
     Parked,
 }
 
+/// A call in flight.
 #[derive(Debug)]
 pub(super) struct ClientCall {
     pub(super) kind: CallKind,
+    /// The time at which the call ends if it has no result.
     deadline: Duration,
     state: CallState,
-    /// An attempt may have been executed.
+    /// Whether the call is in doubt: an attempt that got no definite response may have been executed.
     pub(super) doubtful: bool,
-    /// The request ids of the attempts that were not definitely refused. A late response still counts.
+    /// The request ids of the attempts that were not definitely refused. A late response to any of them still counts.
     pub(super) attempts: SmallVec<[u64; 2]>,
     /// The number of backoff pauses so far.
     pub(super) pauses: u32,
     /// How the call ends if its deadline passes before another attempt gets a response.
     pub(super) fallback: Option<CallOutcome>,
-    /// Set once a cancellation is sent for the write.
+    /// Set once the client tries to cancel this write, which is in doubt and has been refused.
     pub(super) cancellation: Option<Box<Cancellation>>,
     /// The outcome of a parked write, if it has become known.
     pub(super) outcome: Option<Box<CallOutcome>>,
-    /// The sequence number was already refused once as another client's. A second such refusal has a different cause.
+    /// Whether the write has already moved to a new session after a `BadRequest`, which nodes of 0.1.0 send for another
+    /// client's session. A second `BadRequest` has a different cause.
     pub(super) renumbered: bool,
-    /// The call ends at a cluster change: it was sent to the current cluster, or its caller bound it.
+    /// Whether a change of cluster ends the call. This is so once the call has been sent to the current cluster, or if
+    /// its caller asked for it.
     pub(super) is_bound: bool,
-    /// The turn that this transaction ends.
+    /// The turn that this transaction ends. During a turn, the leader holds back other writes to its keys.
     pub(super) turn: Option<TransactionTurnId>,
-    /// The call goes ahead of all other blocked calls.
+    /// Whether the write gets a sequence number ahead of other blocked writes, and is exempt from the limit on calls.
     is_urgent: bool,
 }
 
 impl ClientCall {
+    /// Creates a call that is ready for its first attempt.
     pub(super) fn new(kind: CallKind, deadline: Duration) -> Self {
         Self {
             kind,
@@ -136,6 +165,7 @@ impl ClientCall {
         }
     }
 
+    /// Marks the call as urgent, so that a backlog of writes does not hold it up.
     pub(super) fn into_urgent(self) -> Self {
         Self { is_urgent: true, ..self }
     }
@@ -168,7 +198,7 @@ impl ClientCall {
         matches!(self.kind, CallKind::Write { number: Some(_), .. })
     }
 
-    /// Whether this is a write that a server may have executed.
+    /// Returns whether this is a write that a server may have executed, counting the attempt in flight.
     pub(super) fn is_write_in_doubt(&self) -> bool {
         self.is_numbered_write() && (self.doubtful || self.is_sent())
     }
@@ -177,12 +207,13 @@ impl ClientCall {
         matches!(self.state, CallState::Sent { server: to, .. } if to == server)
     }
 
-    /// Whether this is an admin request whose caller must learn that it may have taken effect. A joiner just asks again.
+    /// Returns whether this is an admin request whose caller must learn that it may have taken effect. A request to
+    /// join is excepted, because the joining node simply asks again.
     pub(super) fn is_operator_request(&self) -> bool {
         matches!(&self.kind, CallKind::NodeInfo(RequestBody::AdminRequest(request)) if !matches!(request, AdminRequest::Join(_)))
     }
 
-    /// Whether servers of 0.1.0 cannot decode the request.
+    /// Returns whether the call is a read or a write that servers of 0.1.0 cannot decode.
     pub(super) fn needs_release_0_2(&self) -> bool {
         match &self.kind {
             CallKind::Write { change: WritePayload::Transaction(_), .. } | CallKind::ReadAt { .. } => true,
@@ -198,23 +229,25 @@ impl ClientCall {
         }
     }
 
+    /// Returns whether the call's request names a session.
     pub(super) fn is_in_session(&self) -> bool {
         self.is_numbered_write() || matches!(self.kind, CallKind::Close(_))
     }
 
-    /// Sets the fallback outcome, but keeps a stale response: that is better than an error.
+    /// Sets the outcome with which the call ends at its deadline. A stale response that the call already has is kept,
+    /// because it is more useful than an error.
     pub(super) fn set_fallback(&mut self, fallback: CallOutcome) {
         if self.stale_response().is_none() {
             self.fallback = Some(fallback);
         }
     }
 
-    /// For a stale read, the response of a server that had not applied enough of the log.
+    /// Returns the best response that a stale read has had from a lagging server, if any.
     pub(super) fn stale_response(&self) -> Option<&ResponseBody> {
         if let Some(CallOutcome::Done(older)) = &self.fallback { Some(older) } else { None }
     }
 
-    /// When the call's next timer fires.
+    /// Returns the time at which the call's next timer fires, or `None` if it has no timer.
     fn next_timer_at(&self) -> Option<Duration> {
         let at = match self.state {
             CallState::Pausing(until) => until.min(self.deadline),
@@ -226,13 +259,15 @@ impl ClientCall {
     }
 }
 
-/// All calls, indexed by state and by timer.
+/// All calls in flight, indexed by state and by timer.
 #[derive(Debug, Default)]
 pub(super) struct CallTable {
     all: IdMap<CallId, Box<ClientCall>>,
+    /// The calls in state `Ready`, oldest first.
     ready: BTreeSet<CallId>,
-    /// Urgent calls sort first.
+    /// The calls in state `Blocked`. The flag is `is_urgent`, so urgent calls sort first.
     blocked: BTreeSet<(Reverse<bool>, CallId)>,
+    /// The next timer of each call that has one, earliest first.
     timers: BTreeSet<(Duration, CallId)>,
 }
 
@@ -271,6 +306,7 @@ impl CallTable {
         self.update_call(id, |call| call.deadline = deadline);
     }
 
+    /// Applies `change` to a call, and keeps the indexes in step with it.
     fn update_call(&mut self, id: CallId, change: impl FnOnce(&mut ClientCall)) {
         self.remove_from_indexes(id);
         if let Some(call) = self.all.get_mut(&id) {
@@ -279,6 +315,7 @@ impl CallTable {
         }
     }
 
+    /// Adds a call to the queue for its state, and starts its timer.
     fn add_to_indexes(&mut self, id: CallId) {
         let Some(call) = self.all.get(&id) else { return };
         match call.state {
@@ -286,9 +323,11 @@ impl CallTable {
             CallState::Blocked => _ = self.blocked.insert((Reverse(call.is_urgent), id)),
             CallState::Pausing(_) | CallState::Sent { .. } | CallState::Parked => {}
         }
+
         self.timers.extend(call.next_timer_at().map(|at| (at, id)));
     }
 
+    /// Removes a call from the queue for its state, and stops its timer.
     fn remove_from_indexes(&mut self, id: CallId) {
         let Some(call) = self.all.get(&id) else { return };
         match call.state {
@@ -296,37 +335,38 @@ impl CallTable {
             CallState::Blocked => _ = self.blocked.remove(&(Reverse(call.is_urgent), id)),
             CallState::Pausing(_) | CallState::Sent { .. } | CallState::Parked => {}
         }
+
         if let Some(at) = call.next_timer_at() {
             self.timers.remove(&(at, id));
         }
     }
 
-    /// The earliest call that is to be sent.
+    /// Returns the oldest call that is ready to be sent.
     pub(super) fn first_ready(&self) -> Option<CallId> {
         self.ready.first().copied()
     }
 
-    /// The first write that waits for a sequence number.
+    /// Returns the blocked write that gets the next sequence number.
     pub(super) fn first_awaiting_sequence_number(&self) -> Option<CallId> {
         self.blocked.first().map(|(_, id)| *id)
     }
 
-    /// The calls that are ready or blocked.
+    /// Returns the calls that are ready or blocked.
     pub(super) fn unsent_ids(&self) -> Vec<CallId> {
         self.ready.iter().chain(self.blocked.iter().map(|(_, id)| id)).copied().collect()
     }
 
-    /// Whether no call is ready or blocked.
+    /// Returns whether no call is ready or blocked.
     pub(super) fn are_all_sent(&self) -> bool {
         self.ready.is_empty() && self.blocked.is_empty()
     }
 
-    /// When the next timer fires.
+    /// Returns the time at which the earliest timer fires.
     pub(super) fn next_timer_at(&self) -> Option<Duration> {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// Removes a timer that is due, and returns its call.
+    /// Removes the earliest timer if it is due, and returns the call that it belongs to.
     pub(super) fn take_due_timer(&mut self, now: Duration) -> Option<CallId> {
         self.timers.first().filter(|(at, _)| *at <= now)?;
         self.timers.pop_first().map(|(_, id)| id)

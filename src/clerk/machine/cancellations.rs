@@ -1,11 +1,17 @@
-//! A doubtful write that the leader refuses, at the quota for example. The refusal says nothing about the earlier attempts, so the
-//! client asks the log to decide: it sends a cancellation with the write's sequence number (see `kv/cancellation.rs`).
+//! Cancellations, which settle a write that the leader refuses while it is *in doubt*: an earlier attempt of it got no
+//! response.
 //!
-//! | response to the cancellation | meaning                                 | next                                      |
-//! |------------------------------|-----------------------------------------|-------------------------------------------|
-//! | its condition is unmet       | the write will never be executed        | the call ends with the write's refusal    |
-//! | the number is taken          | the write was executed                  | the write is sent again, for its reply    |
-//! | refused as the write was     | nothing: an old or completely full node | the write and the cancellation take turns |
+//! Suppose that a write's first attempt times out, and its retry is refused because the map has reached its quota. The
+//! client cannot report that refusal yet, because the first attempt may have been executed, or may be executed later.
+//! So the client lets the log decide. It sends a *cancellation*: a transaction with the write's sequence number, whose
+//! only condition is never met (see `kv/cancellation.rs`). The map executes each sequence number once, so whichever of
+//! the two comes first rules out the other.
+//!
+//! | response to the cancellation | meaning                                    | next step                              |
+//! |------------------------------|--------------------------------------------|----------------------------------------|
+//! | its condition is unmet       | the write will never be executed           | the call ends with the write's refusal |
+//! | its sequence number is taken | the write was executed                     | the write is resent, to get its result |
+//! | refused as the write was     | none: the node is old, or its disk is full | the two are resent alternately         |
 
 use smallvec::SmallVec;
 
@@ -14,21 +20,22 @@ use super::{BUSY_BACKOFF_MAX, CallId, CallOutcome, ClientMachine, ServerId};
 use crate::kv::{Transacted, Transaction};
 use crate::wire::client::{Refusal, RequestBody, ResponseBody};
 
-/// The state of a write for which a cancellation is sent.
+/// The state of a write that the client is trying to cancel.
 #[derive(Debug)]
 pub(super) struct Cancellation {
-    /// Why the write was refused.
+    /// The refusal of the write, with which the call ends if the cancellation succeeds.
     refusal: Refusal,
-    /// Those of the call's attempts that are cancellations.
+    /// The request ids of the call's attempts that are cancellations.
     attempts: SmallVec<[u64; 2]>,
-    /// The next attempt is a cancellation.
+    /// Whether the call's next attempt is a cancellation, instead of the write itself.
     pub(super) is_due: bool,
-    /// The latest cancellation found the number taken, the session gone, or a leader that is too old for it.
+    /// Whether the latest cancellation found its sequence number taken, the session gone, or a leader that is too old
+    /// to execute it.
     was_rejected: bool,
 }
 
 impl WritePayload {
-    /// `None`: the write has no effect even if it is executed.
+    /// Returns the cancellation for this write, or `None` for a transaction that writes nothing and so needs none.
     pub(super) fn cancelling_transaction(&self) -> Option<Transaction> {
         match self {
             Self::Command(command) => Some(Transaction::cancellation_of(command.key())),
@@ -40,7 +47,7 @@ impl WritePayload {
 }
 
 impl ClientCall {
-    /// Records an attempt.
+    /// Records that `body` was sent as an attempt of this call, with the id `request`.
     pub(super) fn record_attempt(&mut self, request: u64, body: &RequestBody) {
         self.attempts.push(request);
         if let Some(cancellation) = &mut self.cancellation
@@ -51,26 +58,34 @@ impl ClientCall {
         }
     }
 
-    /// Records that an attempt will never be executed. Returns whether it was a cancellation.
+    /// Records that an attempt will never be executed. Returns whether the attempt was a cancellation.
     pub(super) fn mark_attempt_never_executed(&mut self, request: u64) -> bool {
         let was_cancellation = self.is_write_cancellation_attempt(request);
+
         self.attempts.retain(|attempt| *attempt != request);
         if let Some(cancellation) = &mut self.cancellation {
             cancellation.attempts.retain(|attempt| *attempt != request);
         }
+
+        // A write stays in doubt only while an attempt of the write itself may still be executed.
         if self.is_numbered_write() {
             self.doubtful &=
                 self.attempts.iter().any(|attempt| !self.is_write_cancellation_attempt(*attempt));
         }
+
         was_cancellation
     }
 
+    /// Returns whether the attempt with the id `request` is a cancellation.
     fn is_write_cancellation_attempt(&self, request: u64) -> bool {
         self.cancellation.as_ref().is_some_and(|cancellation| cancellation.attempts.contains(&request))
     }
 
-    /// The write's refusal, if `answer` may be a cancellation's. A reply from a snapshot matches any transaction with its number, so an
-    /// attempt of the write may get it too. If the write's own first condition was unmet instead, it had no effect either.
+    /// Returns the write's refusal as the call's outcome, if `answer` shows that a cancellation was executed.
+    ///
+    /// It does not matter which attempt `answer` responds to. A reply that a server has loaded from a snapshot matches
+    /// any transaction with the same sequence number, so an attempt of the write may get the cancellation's reply. If
+    /// instead the write's own first condition was unmet, the write had no effect either.
     pub(super) fn outcome_if_write_cancelled(&self, answer: &ResponseBody) -> Option<CallOutcome> {
         let is_unmet = matches!(
             answer,
@@ -83,7 +98,8 @@ impl ClientCall {
         Some(CallOutcome::NotDone(cancellation.refusal.clone()))
     }
 
-    /// The write's refusal, if a cancellation is no longer needed: every attempt of the write itself has been refused.
+    /// Returns the write's refusal as the call's outcome, if every attempt of the write itself has been refused and the
+    /// cancellation is therefore no longer needed.
     pub(super) fn outcome_if_all_refused(&self) -> Option<CallOutcome> {
         let cancellation = self.cancellation.as_ref()?;
         (!self.doubtful).then(|| CallOutcome::NotDone(cancellation.refusal.clone()))
@@ -91,7 +107,8 @@ impl ClientCall {
 }
 
 impl ClientMachine {
-    /// An attempt of a doubtful write, or its cancellation, has met a refusal that waiting does not lift.
+    /// Handles a refusal that waiting does not lift, for a write in doubt. `was_cancellation` tells whether the refused
+    /// attempt was a cancellation or the write itself.
     pub(super) fn on_refusal_in_doubt(
         &mut self,
         server: ServerId,
@@ -101,14 +118,16 @@ impl ClientMachine {
     ) {
         let Some(call) = self.calls.get_mut(id) else { return };
         match (&mut call.cancellation, &call.kind) {
+            // A cancellation is under way. Alternate between the write and the cancellation.
             (Some(cancellation), _) => {
                 cancellation.is_due = !was_cancellation;
                 cancellation.was_rejected |= was_cancellation && matches!(refusal, Refusal::AdminRequest(_));
             }
+            // A transaction that writes nothing has no effect even if an earlier attempt is executed.
             (None, CallKind::Write { change, .. }) if change.cancelling_transaction().is_none() => {
                 return self.finish_call(id, CallOutcome::NotDone(refusal));
             }
-            // Earlier releases have no quota, and accept nothing on a full disk.
+            // Releases before 0.3.0 have no quota, and accept nothing on a full disk, not even a cancellation.
             (None, _) if !self.servers.supports_0_3(server) => {}
             (None, _) => {
                 sometimes!("a cancellation was sent for a write in doubt");
@@ -118,11 +137,15 @@ impl ClientMachine {
                 return self.calls.set_state(id, CallState::Ready);
             }
         }
+
         self.pause_call(id, BUSY_BACKOFF_MAX);
     }
 
-    /// A server reports that the session is gone, as it also does for a number that another request has taken. Returns whether
-    /// that request may be this call's own write or cancellation, which is then sent again.
+    /// Handles a report that the session is gone, which a server also sends if another request has taken the sequence
+    /// number.
+    ///
+    /// That other request may be this call's own write or cancellation. If so, this function schedules whichever of the
+    /// two was not just refused, and returns `true`. It returns `false` if the session must really be gone.
     pub(super) fn alternate_write_and_cancellation(
         &mut self,
         server: ServerId,
@@ -132,10 +155,13 @@ impl ClientMachine {
         let Some(cancellation) = self.calls.get_mut(id).and_then(|call| call.cancellation.as_mut()) else {
             return false;
         };
+
+        // A refusal of the write is worth a further attempt only if a cancellation may have taken its number.
         let can_ask = !cancellation.was_rejected && self.servers.supports_0_3(server);
         if !was_cancellation && (!can_ask || cancellation.attempts.is_empty()) {
             return false;
         }
+
         cancellation.is_due = !was_cancellation;
         cancellation.was_rejected = was_cancellation;
         self.calls.set_state(id, CallState::Ready);

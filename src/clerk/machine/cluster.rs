@@ -1,19 +1,26 @@
-//! Tracks the client's current cluster: which servers it refuses, when it changes cluster, and which calls a change ends.
+//! Keeps a client from mixing the data of two clusters.
 //!
-//! A server reports its cluster id in its welcome, and again before the first response after the id has changed. "Epoch" is the
-//! restore epoch (`era` in the code).
+//! A client may outlive its cluster: the same addresses can later lead to a cluster that was bootstrapped again or
+//! restored from a backup. Log indexes, versions and sessions of the old cluster mean nothing there. So a server
+//! reports its *cluster id* and its *restore epoch* (`era` in the code), which rises with each restore. It does so when
+//! a connection begins, and again before the first response after the id has changed.
 //!
-//! | the server has          | an ordinary client                      | a pinned client | a node's own client              |
-//! |-------------------------|-----------------------------------------|-----------------|----------------------------------|
-//! | the client's id         | accepts                                 | accepts         | accepts                          |
-//! | an earlier epoch        | refuses                                 | refuses         | refuses                          |
-//! | a later epoch           | changes                                 | refuses         | changes while its node is empty  |
-//! | another id              | changes once its own cluster is silent  | refuses         | changes while its node has no id |
-//! | no id yet               | accepts, for confirmed reads and writes | refuses         | as an ordinary client            |
-//! | version 0.2.0 or before | accepts                                 | refuses         | accepts                          |
+//! The client then accepts the server, refuses it, or *changes cluster*: it drops its session and what it knows of the
+//! log, and ends the calls that depend on the old cluster. A *pinned* client was given a cluster id by the application,
+//! and never changes. The client that is embedded in a node follows that node.
 //!
-//! Not every client can refuse a server without an id: it may lead the client's own cluster during a rolling upgrade. A write
-//! cannot take effect in another cluster through such a server, because its session is unknown there.
+//! | the server has          | an ordinary client                     | a pinned client | a node's own client              |
+//! |-------------------------|----------------------------------------|-----------------|----------------------------------|
+//! | the client's id         | accepts                                | accepts         | accepts                          |
+//! | an earlier epoch        | refuses                                | refuses         | refuses                          |
+//! | a later epoch           | changes                                | refuses         | changes while its node is empty  |
+//! | another id              | changes once its own cluster is silent | refuses         | changes while its node has no id |
+//! | no id yet               | accepts, but not for stale reads       | refuses         | as an ordinary client            |
+//! | version 0.2.0 or before | accepts                                | refuses         | accepts                          |
+//!
+//! An ordinary client cannot refuse a server without an id, because that server may lead the client's own cluster
+//! during a rolling upgrade. A write cannot take effect in another cluster through such a server, because its session
+//! is unknown there.
 
 use std::time::Duration;
 
@@ -26,77 +33,90 @@ use crate::wire::client::{ReportedClusterId, RequestBody, ResponseBody};
 use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::Address;
 
-/// What a server reports about its cluster.
+/// What a server reports about its cluster and its release.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServerClusterInfo {
-    /// The restore epoch: how often the server's log was restored. `None`: the in-process node has no log.
+    /// The restore epoch: how often the server's log was restored. `None` for an in-process node that has no log.
     pub era: Option<u32>,
     /// The server's cluster id.
     pub cluster: ReportedClusterId,
-    /// The server supports client protocol 4.
+    /// Whether the server supports client protocol 4, of release 0.4.0.
     pub is_since_0_4: bool,
-    /// The server supports client protocol 5.
+    /// Whether the server supports client protocol 5, of release 0.5.0.
     pub is_since_0_5: bool,
 }
 
-/// The client's current cluster.
+/// What the client knows about the cluster that it currently uses.
 #[derive(Debug, Default)]
 pub(super) struct CurrentCluster {
-    /// `None` until a server has reported it.
+    /// The cluster id. `None` until a server has reported it.
     id: Option<ClusterUuid>,
+    /// The restore epoch.
     era: u32,
-    /// `id` was given by the caller and never changes.
+    /// Whether `id` was given by the application, and never changes.
     is_pinned: bool,
-    /// What the in-process node reported last.
+    /// The latest report of the in-process node, if the client has such a node.
     own_node: Option<ServerClusterInfo>,
-    /// The cluster has returned data or a session. Until then a cluster change mixes nothing, and is not counted.
+    /// Whether the cluster has returned data or a session. Until it has, a change of cluster mixes nothing and is not
+    /// counted.
     is_used: bool,
+    /// The number of times that the client has left a cluster that it had used.
     changes: u64,
 }
 
+/// What the client does about a server that has reported its cluster.
 enum ServerClusterVerdict {
+    /// Use the server, and stay in the current cluster.
     Accept,
+    /// Leave the current cluster for the server's cluster.
     Change,
+    /// Disconnect. The text gives the reason, and follows the server's address in the error message.
     Refuse(ConnectFailureKind, String),
 }
 
 impl ClientMachine {
-    /// Refuses every server that does not report this id. Call it before any other input.
+    /// Makes the client refuse every server that does not report this cluster id. Call this before any other input.
     pub fn pin_cluster(&mut self, id: ClusterUuid) {
         self.cluster.id = Some(id);
         self.cluster.is_pinned = true;
     }
 
-    /// The id of this client's current cluster.
+    /// Returns the id of this client's current cluster, if it is known.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
         self.cluster.id
     }
 
-    /// How often this client has changed cluster. Indexes and versions are comparable only while this count stays the same.
+    /// Returns how often this client has changed cluster. Indexes and versions are comparable only while this count
+    /// stays the same.
     pub fn cluster_changes(&self) -> u64 {
         self.cluster.changes
     }
 
-    /// Whether the in-process node has reported a cluster id.
+    /// Returns whether the in-process node has reported a cluster id.
     pub fn has_local_cluster_id(&self) -> bool {
         self.cluster.own_node.is_some_and(|own| own.cluster.id().is_some())
     }
 
-    /// Makes the call end at a cluster change, even if it has not been sent by then.
+    /// Makes a change of cluster end the call, even if the call has not been sent by then.
     pub fn bind_to_cluster(&mut self, call: CallId) {
         if let Some(call) = self.calls.get_mut(call) {
             call.is_bound = true;
         }
     }
 
-    /// Handles what a connected server reports, in its welcome or later. A refused server gets [`ClientAction::Disconnect`].
+    /// Handles a connected server's report about its cluster, at the start of the connection or later. If the server is
+    /// refused, the driver gets [`ClientAction::Disconnect`].
     pub fn on_server_cluster_info(&mut self, now: Duration, server: ServerId, info: ServerClusterInfo) {
         self.begin_input(now);
+
+        // The in-process node is polled, so most of its reports are repeats. The client of a shared map must not skip
+        // the repeat from a new host process, because that report makes the host usable.
         let is_known =
             self.servers.address(server).is_none() && self.cluster.own_node.replace(info) == Some(info);
         if is_known && !self.awaits_host() {
             return;
         }
+
         match self.judge_server_cluster(server, info) {
             ServerClusterVerdict::Accept => self.accept_server(server, info),
             ServerClusterVerdict::Change => {
@@ -109,6 +129,7 @@ impl ClientMachine {
                     // The decision to change cluster needs a recent connection attempt to every server.
                     self.outputs.extend(self.servers.all_due_to_connect(self.now).map(ClientAction::Connect));
                 }
+
                 let address = self.servers.address(server).map_or("", Address::as_str);
                 let why = format!("{address} {why}");
                 self.on_connect_failed(now, server, ConnectFailure { why, cause });
@@ -116,12 +137,15 @@ impl ClientMachine {
         }
     }
 
+    /// Decides whether to accept `server`, refuse it, or change to its cluster. See the table in the module docs.
     fn judge_server_cluster(&self, server: ServerId, info: ServerClusterInfo) -> ServerClusterVerdict {
         let ours = &self.cluster;
         let theirs = info.cluster.id();
         if theirs.is_some() && theirs == ours.id {
             return ServerClusterVerdict::Accept;
         }
+
+        // A pinned client accepts nothing but its own id.
         if let Some(pinned) = ours.id
             && ours.is_pinned
         {
@@ -139,14 +163,19 @@ impl ClientMachine {
                 format!("{what}, and this client is pinned to cluster {pinned}"),
             );
         }
+
+        // Accept a server whose report does not contradict what the client knows.
         let era = info.era.unwrap_or(ours.era);
         let conflict = theirs.zip(ours.id);
         if era == ours.era && conflict.is_none() {
             return ServerClusterVerdict::Accept;
         }
+
+        // The client always follows its own node.
         if self.servers.address(server).is_none() {
             return ServerClusterVerdict::Change;
         }
+
         let refuse = |why| ServerClusterVerdict::Refuse(ConnectFailureKind::OtherCluster, why);
         // Members from before a restore may still form a quorum, with a different history.
         if era < ours.era {
@@ -156,6 +185,7 @@ impl ClientMachine {
                 ours.era
             ));
         }
+
         let stays = match ours.own_node {
             Some(own) => own.cluster.id().is_some() || era > ours.era && own.era.is_some(),
             None => era == ours.era && self.servers.another_server_may_respond(self.now, server),
@@ -169,34 +199,42 @@ impl ClientMachine {
         }
     }
 
+    /// Records what an accepted server has reported, and starts to use its connection.
     fn accept_server(&mut self, server: ServerId, info: ServerClusterInfo) {
         self.is_refused_by_all = false;
         self.cluster.id = info.cluster.id().or(self.cluster.id);
         self.cluster.era = self.cluster.era.max(info.era.unwrap_or(0));
+
         self.servers.set_reported_cluster_id(server, info.cluster);
         self.servers.set_supported_requests(server, info.is_since_0_4, info.is_since_0_5);
         self.on_link_up(self.now, server);
     }
 
+    /// Closes the connection to a server of another cluster, and ignores any response that still arrives from it.
     fn disconnect_for_wrong_cluster(&mut self, server: ServerId) {
         self.outputs.push(ClientAction::Disconnect(server));
         self.servers.mark_foreign(server);
         self.mark_link_lost(server);
     }
 
-    /// Leaves the cluster for that of `server`.
+    /// Leaves the current cluster for the cluster of `server`.
     fn change_cluster(&mut self, server: ServerId, info: ServerClusterInfo) {
+        // The other connections, and what is known about the servers, belong to the old cluster.
         self.split_all_batches();
         for other in self.servers.connected_remote_servers().into_iter().filter(|other| *other != server) {
             self.disconnect_for_wrong_cluster(other);
         }
         self.servers.forget_failures();
         self.reset_member_list_index();
+
         let from = std::mem::replace(&mut self.cluster.id, info.cluster.id());
         self.cluster.era = info.era.unwrap_or(self.cluster.era);
+
+        // If the old cluster never returned anything, the client has nothing to forget.
         if !std::mem::take(&mut self.cluster.is_used) {
             return;
         }
+
         let name = |id: Option<ClusterUuid>| id.map_or_else(|| "unknown".into(), |id| id.to_string());
         tracing::warn!(
             from = %name(from),
@@ -205,6 +243,8 @@ impl ClientMachine {
             "the servers belong to another cluster now: it was restored or bootstrapped again"
         );
         self.cluster.changes += 1;
+
+        // End the calls and the session of the old cluster.
         for id in self.calls.iter().map(|(id, _)| id).collect::<Vec<_>>() {
             self.detach_from_old_cluster(id);
         }
@@ -213,16 +253,20 @@ impl ClientMachine {
         }
         self.opening = None;
         self.open_refusal = None;
+
+        // Log indexes of the old cluster mean nothing in the new one.
         self.seen = Index(0);
         self.seen_in_responses = Index(0);
         self.confirmed = None;
         self.found_no_fresh_server = false;
     }
 
-    /// Ends a call that belongs to the old cluster, and clears that cluster's sequence numbers and indexes from any other call.
+    /// Ends a call that depends on the old cluster. Any other call goes on, without that cluster's sequence numbers and
+    /// log indexes.
     fn detach_from_old_cluster(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
         let in_doubt = call.is_write_in_doubt();
+
         match &mut call.kind {
             CallKind::Write { number, .. } => *number = None,
             CallKind::ReadAt { at_least: index, .. } | CallKind::Stale { seen: index, .. } => {
@@ -232,6 +276,7 @@ impl ClientMachine {
             CallKind::Close(session) => *session = None,
             CallKind::Read { .. } | CallKind::NodeInfo(_) => {}
         }
+
         if call.is_parked() {
             // `resume_unknown_call` ends it: a parked write without a sequence number counts as expired.
         } else if in_doubt {
@@ -241,9 +286,11 @@ impl ClientMachine {
         }
     }
 
-    /// Records what a response shows about the cluster, before its call handles it.
+    /// Records what a successful response shows about the cluster. This must happen before the response's call handles
+    /// it.
     pub(super) fn note_cluster_from_response(&mut self, server: ServerId, answer: &ResponseBody) {
-        // A server of 0.2.0 that was empty at its welcome reports its restore epoch in the list of members.
+        // A server of 0.2.0 does not announce changes. If it was empty when the connection began, its restore epoch
+        // only shows in the list of members.
         if let ResponseBody::Members(members) = answer
             && members.era > self.cluster.era
             && self.servers.reported_cluster_id(server) == ReportedClusterId::NotReported
@@ -251,6 +298,7 @@ impl ClientMachine {
             let info = ServerClusterInfo { era: Some(members.era), ..ServerClusterInfo::default() };
             self.on_server_cluster_info(self.now, server, info);
         }
+
         self.cluster.is_used |=
             answer.index().is_some() || matches!(answer, ResponseBody::Opened { .. } | ResponseBody::Granted);
     }
@@ -260,7 +308,8 @@ impl ClientMachine {
         self.cluster.is_used = true;
     }
 
-    /// Whether this client has a cluster id and the remote server may yet turn out to have another one.
+    /// Returns whether this client has a cluster id while the remote `server` has none yet, so that the server may turn
+    /// out to belong to another cluster.
     pub(super) fn has_unknown_cluster_id(&self, server: ServerId) -> bool {
         self.cluster.id.is_some()
             && self.servers.reported_cluster_id(server) == ReportedClusterId::NoId
@@ -268,7 +317,8 @@ impl ClientMachine {
     }
 }
 
-/// Turns a read into a quorum-confirmed read, which no leader serves before it has reported its cluster id.
+/// Turns any read into a linearizable read, which no leader serves before it has reported its cluster id. Other
+/// requests are returned unchanged.
 pub(super) fn as_linearizable_read(ask: RequestBody) -> RequestBody {
     if let RequestBody::Stale(query)
     | RequestBody::ReadAt { query, .. }
@@ -281,7 +331,7 @@ pub(super) fn as_linearizable_read(ask: RequestBody) -> RequestBody {
     }
 }
 
-/// Whether a write may depend on versions that were read in the old cluster.
+/// Returns whether the call is a write whose conditions may name versions that were read in the old cluster.
 fn depends_on_versions(call: &ClientCall) -> bool {
     let CallKind::Write { change, .. } = &call.kind else { return false };
     match change {

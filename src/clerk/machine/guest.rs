@@ -1,5 +1,12 @@
-//! The client of a shared map in a process that does not host it. As a private map's, it ignores silence. As a cluster's, it
-//! resends a write under the same number: its one server is replaced whenever a host ends, and calls wait meanwhile.
+//! The special rules for the client of a shared map.
+//!
+//! A *shared map* is a private map, one without a network, that several processes on one machine have open. One of
+//! them, the *host*, runs the node, and the others are *guests* that send their requests to the host. When the host
+//! ends, a guest takes over.
+//!
+//! A guest has a single server, which stands for whichever process is the host. Like the client of any private map, a
+//! guest does not treat silence as a failure. Unlike that client, it can lose its server. Its calls then wait for the
+//! next host, and a write that was in flight is resent under the same sequence number.
 
 use std::time::Duration;
 
@@ -7,47 +14,53 @@ use super::calls::CallKind;
 use super::{CallOutcome, ClientMachine, ServerId};
 use crate::wire::client::Refusal;
 
-/// Whether a client's server is another process.
+/// Whether a client is a guest, and if so, whether its calls wait for a host.
 #[derive(Debug, Default)]
 pub(super) enum GuestState {
+    /// The map is not shared, or this process is its host.
     #[default]
     NoGuest,
-    /// Calls wait while there is no host.
+    /// The client is a guest. While there is no host, its calls wait.
     Guest,
-    /// There has been no host for long, and calls fail with this message.
+    /// The client is a guest that has been without a host for too long. Its calls fail with this message.
     Hostless(String),
 }
 
 impl ClientMachine {
-    /// Makes this the client of a shared map, which has no host yet. Call it before any other input. A host is then reported
-    /// by [`on_server_cluster_info`](Self::on_server_cluster_info), and its end by [`on_link_down`](Self::on_link_down).
+    /// Makes this the client of a shared map that has no host yet. Call this before any other input.
+    ///
+    /// The driver then reports each host with [`on_server_cluster_info`](Self::on_server_cluster_info), and the end of
+    /// a host with [`on_link_down`](Self::on_link_down).
     pub fn make_guest(&mut self) {
         self.make_private();
         self.guest = GuestState::Guest;
         self.servers.mark_disconnected(self.now, ServerId(0));
     }
 
-    /// The server that was just reported is this process's own node, so none will follow it.
+    /// Records that this process has become the host. The server that was just reported is its own node, so no other
+    /// server will follow it.
     pub fn make_host(&mut self, now: Duration) {
         self.begin_input(now);
         self.guest = GuestState::NoGuest;
         self.send_ready_calls();
     }
 
-    /// Fails all calls until a host is found. Writes in doubt end as unknown.
+    /// Fails all calls with the message `why` until a host is found. Writes that may have been executed end as unknown.
     pub fn on_host_overdue(&mut self, now: Duration, why: String) {
         self.begin_input(now);
         self.guest = GuestState::Hostless(why);
         self.send_ready_calls();
     }
 
+    /// Lets a guest's calls proceed, after a connection to a host has come up.
     pub(super) fn on_host_found(&mut self) {
         if !self.is_guest() {
             return;
         }
         self.guest = GuestState::Guest;
 
-        // A call that times out reports its latest refusal. That the old host was stopping would now read as a closed map.
+        // A call that times out reports its latest refusal. Forget that the old host was stopping, or the caller would
+        // be told that the map is closed.
         self.open_refusal.take_if(|refusal| *refusal == Refusal::Stopping);
         for id in Vec::from_iter(self.calls.iter().map(|(id, _)| id)) {
             if let Some(call) = self.calls.get_mut(id) {
@@ -56,23 +69,26 @@ impl ClientMachine {
         }
     }
 
-    /// Whether this client's server is, or will be, another process on this machine.
+    /// Returns whether this client's server is, or will be, another process on this machine.
     pub fn is_guest(&self) -> bool {
         !matches!(self.guest, GuestState::NoGuest)
     }
 
-    /// Whether this is a guest between two hosts.
+    /// Returns whether this is a guest that has no host at present.
     pub fn awaits_host(&self) -> bool {
         self.is_guest() && !self.servers.current_is_up()
     }
 
-    /// Whether no server will follow one that is stopping.
+    /// Returns whether the client's server is its last, so that a call cannot succeed once that server is stopping.
     pub(super) fn ends_with_its_server(&self) -> bool {
         self.is_private && !self.is_guest()
     }
 
-    /// Gives up on writes that have ended as unknown under an earlier host, once they block the window. No response will free their
-    /// numbers, and calls without a deadline would wait for as long as the caller keeps the error.
+    /// Gives up on *stranded* writes while they keep new writes from getting a sequence number.
+    ///
+    /// A write is stranded if it has ended as unknown and all its attempts went to earlier hosts. No response will ever
+    /// free its number, so writes without a deadline would wait for as long as its caller keeps the error. If that
+    /// caller resumes the write later, it ends as `Expired`.
     pub(super) fn abandon_stranded_writes(&mut self) {
         while self.is_private
             && self.numbers.free_sequence_number_count() == 0
@@ -87,7 +103,7 @@ impl ClientMachine {
         }
     }
 
-    /// What ends a call when no server is left. `None`: the call waits.
+    /// Returns the refusal that ends a call while no server is left, or `None` if the call waits for the next host.
     pub(super) fn refusal_without_server(&self) -> Option<Refusal> {
         match &self.guest {
             GuestState::NoGuest => Some(Refusal::Stopping),

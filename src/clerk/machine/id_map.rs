@@ -1,16 +1,20 @@
-//! An ordered map for ids that a counter hands out. Calls end roughly in the order in which they began, so nearly every operation
-//! takes constant time and allocates nothing.
+//! An ordered map for ids that a counter hands out, such as call ids, request ids and sequence numbers.
+//!
+//! The client inserts such ids in ascending order, and removes them in roughly the same order. [`IdMap`] therefore
+//! keeps its entries in a sorted queue: it inserts at the back, leaves an empty slot for a removed value, and drops
+//! empty slots from the front. Nearly every operation then takes constant time and allocates nothing.
 
 use std::collections::VecDeque;
 
-/// Empty slots that are tolerated in addition to one for each value.
+/// The number of empty slots that are tolerated in addition to one per value, so that a small map is rarely compacted.
 const ID_MAP_SPARE_SLOTS_MAX: usize = 32;
 
-/// Values in the order of their ids. Memory is proportional to their number, however far apart the ids are.
+/// A map that is ordered by id. Its memory is proportional to the number of values, however far apart their ids are.
 #[derive(Debug)]
 pub struct IdMap<K, V> {
-    /// Sorted by id. A removed value leaves an empty slot, but the first slot is never empty.
+    /// The entries, sorted by id. A removed value leaves an empty slot, but the first slot is never empty.
     slots: VecDeque<(K, Option<V>)>,
+    /// The number of slots that hold a value.
     len: usize,
 }
 
@@ -21,11 +25,13 @@ impl<K, V> Default for IdMap<K, V> {
 }
 
 impl<K: Copy + Ord + Into<u64>, V> IdMap<K, V> {
-    /// The slot of `id`, or where it would be inserted. Recent ids have no gaps, so the distance from the last one is tried first.
+    /// Returns `Ok` with the position of the slot of `id`, or `Err` with the position at which it would be inserted.
     fn find_slot(&self, id: K) -> Result<usize, usize> {
         let Some((last, _)) = self.slots.back().filter(|(last, _)| id <= *last) else {
             return Err(self.slots.len());
         };
+
+        // Recent ids usually have no gaps, so the distance from the last id gives the position.
         let guess = ((self.slots.len() - 1) as u64).saturating_sub((*last).into() - id.into()) as usize;
         if self.slots[guess].0 == id {
             Ok(guess)
@@ -34,28 +40,28 @@ impl<K: Copy + Ord + Into<u64>, V> IdMap<K, V> {
         }
     }
 
-    /// The number of values.
+    /// Returns the number of values.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there is no value.
+    /// Returns whether the map has no value.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The value of `id`.
+    /// Returns the value of `id`.
     pub fn get(&self, id: &K) -> Option<&V> {
         self.slots[self.find_slot(*id).ok()?].1.as_ref()
     }
 
-    /// The value of `id`.
+    /// Returns the value of `id`, for modification.
     pub fn get_mut(&mut self, id: &K) -> Option<&mut V> {
         let at = self.find_slot(*id).ok()?;
         self.slots[at].1.as_mut()
     }
 
-    /// Sets the value of `id`.
+    /// Sets the value of `id`, replacing any previous value.
     pub fn insert(&mut self, id: K, value: V) {
         match self.find_slot(id) {
             Ok(at) => self.len -= usize::from(self.slots[at].1.replace(value).is_some()),
@@ -69,15 +75,21 @@ impl<K: Copy + Ord + Into<u64>, V> IdMap<K, V> {
         let at = self.find_slot(*id).ok()?;
         let value = self.slots[at].1.take()?;
         self.len -= 1;
+
         while self.slots.front().is_some_and(|slot| slot.1.is_none()) {
             self.slots.pop_front();
         }
+
+        // A long-lived value at the front, such as a watch, keeps the empty slots behind it from being dropped.
         if self.slots.len() > 2 * self.len + ID_MAP_SPARE_SLOTS_MAX {
             self.slots.retain(|slot| slot.1.is_some());
         }
+
+        // Release the memory that a burst has left behind.
         if self.slots.capacity() > 4 * self.slots.len() + ID_MAP_SPARE_SLOTS_MAX * ID_MAP_SPARE_SLOTS_MAX {
             self.slots.shrink_to(2 * self.slots.len());
         }
+
         Some(value)
     }
 
@@ -86,7 +98,7 @@ impl<K: Copy + Ord + Into<u64>, V> IdMap<K, V> {
         *self = Self::default();
     }
 
-    /// The ids and values, lowest id first.
+    /// Returns the ids and their values, lowest id first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (K, &V)> {
         self.slots.iter().filter_map(|(id, value)| Some((*id, value.as_ref()?)))
     }

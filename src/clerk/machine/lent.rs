@@ -1,7 +1,14 @@
-//! The map that the in-process node lends to its client, and which reads it may serve.
+//! Reads that are served on the caller's own thread, from a map that the node in the same process has *lent*.
 //!
-//! The replica decides when the map is lent (`node/core/replica/reads/lending.rs`). A read that the loan does not serve goes through the
-//! replica's inbox, as that of a remote client does.
+//! A [`LentMap`] is a cheap, immutable clone of the node's map. The node's replica decides when to lend it, and
+//! replaces or withdraws the *loan* whenever the map changes (`node/core/replica/reads/lending.rs`). The client finds
+//! it through `connection/shelf.rs`.
+//!
+//! This module decides whether a loan may serve a read, and computes the answer. A read that the loan cannot serve is
+//! sent to the replica as an ordinary request.
+//!
+//! TTLs are measured in *log time*, the clock that the leader records in the log. The loan may be older than the read,
+//! so it includes a [`LentClock`] from which the present log time follows.
 
 use std::time::Duration;
 
@@ -13,33 +20,39 @@ use crate::kv::{
 };
 use crate::wire::client::{Query, ResponseBody};
 
-/// A node's applied state. It shares its memory with the node's map, and never changes.
+/// A clone of a node's applied state. It shares its memory with the node's map, and never changes.
 #[derive(Clone, Debug)]
 pub struct LentMap {
     /// The map, without its sessions.
     pub map: StateMachine,
-    /// The node's read snapshots.
+    /// The past states of the map that the node holds for read snapshots.
     pub snapshots: ReadSnapshotStates,
-    /// The node alone is a quorum, and has applied all that is committed. The loan ends before either changes.
+    /// Whether the loan may serve linearizable reads: the node alone is a quorum, and has applied all that is
+    /// committed. The loan ends before either changes.
     pub is_linearizable: bool,
-    /// A leader's clock. On any other node TTLs are measured from the last entry.
+    /// The log time during the loan, if the node leads and some key has a TTL. Without a clock, TTLs are measured from
+    /// the time of the last applied entry.
     pub clock: Option<LentClock>,
 }
 
-/// Log time during a loan.
+/// What is needed to compute the log time during a loan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LentClock {
-    /// At the start of the loan.
+    /// The log time at the start of the loan.
     pub log_time: LogTime,
-    /// The leader renews the loan within this time, unless its process is paused. A cluster's log time then stands still too.
+    /// How long the clock runs. The leader renews the loan within this time unless its process is paused, and a
+    /// cluster's log time stands still during such a pause too.
     pub runs_for: Duration,
-    /// The machine's uptime after which the loan serves no read, because keys may have expired that the node has not removed.
+    /// The system uptime after which the loan serves no read, because keys may have expired that the node has not
+    /// removed. Only a private map has a deadline.
     pub deadline: Option<Duration>,
 }
 
 impl LentClock {
-    /// The log time when the loan has lasted for `age`. `None`: a private map has not renewed the loan in time, and only its
-    /// replica knows how much of the delay counts.
+    /// Returns the log time when the loan has lasted for `age`.
+    ///
+    /// Returns `None` if a private map has not renewed the loan in time. Only its replica knows how much of that delay
+    /// counts.
     fn log_time_after(self, age: Duration) -> Option<LogTime> {
         let counted_ms = age.min(self.runs_for).as_millis() as u64;
         (age <= self.runs_for || self.deadline.is_none())
@@ -47,24 +60,26 @@ impl LentClock {
     }
 }
 
-/// What a client knows of the log, and so what its reads must see.
+/// What a client has already seen of the log. Its reads must not see an older state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadFreshnessFloor {
     /// The highest log index that the client knows.
     pub seen: Index,
-    /// When its latest quorum-confirmed read began: `seen` covers all writes that were acknowledged before then.
+    /// The time at which the client's latest linearizable read began. `seen` covers all writes that were acknowledged
+    /// before that time.
     pub confirmed: Option<Duration>,
 }
 
 impl ReadFreshnessFloor {
-    /// Whether `seen` covers every write that was acknowledged more than `age` before `now`.
+    /// Returns whether `seen` is known to cover every write that was acknowledged more than `age` before `now`.
     pub(super) fn is_fresher_than(self, age: Duration, now: Duration) -> bool {
         self.confirmed.is_some_and(|begun| now.saturating_sub(begun) < age)
     }
 }
 
 impl LentMap {
-    /// Whether this state is as fresh as `reads` requires, for a client with this floor.
+    /// Returns whether this state is as fresh as `reads` requires, for a client that has seen `floor`. `now` is only
+    /// called if the answer depends on the time.
     pub fn is_fresh_enough(
         &self,
         reads: Reads,
@@ -79,17 +94,20 @@ impl LentMap {
         self.map.applied_index() >= floor.seen && (self.is_linearizable || needs_no_quorum())
     }
 
-    /// Whether the loan's deadline has passed. Only a private map with TTLs has one, so no other read asks for the `uptime`.
+    /// Returns whether the loan's deadline has passed. Only a private map with TTLs has a deadline, so no other read
+    /// pays for calling `uptime`.
     #[inline]
     pub fn is_overdue(&self, uptime: impl FnOnce() -> Duration) -> bool {
         self.clock.and_then(|clock| clock.deadline).is_some_and(|deadline| uptime() > deadline)
     }
 
-    /// The answer to `query`, when the loan has lasted for `age`. `None`: the query changes what the replica holds, waits, or
-    /// needs the replica's clock.
+    /// Answers `query` from the lent state. `age` returns how long the loan has lasted.
+    ///
+    /// Returns `None` if only the replica can answer, because the query opens or closes a read snapshot, waits for
+    /// changes, or needs the replica's clock.
     ///
     /// # Errors
-    /// A table cannot be read, or not without waiting: see [`LentMap::blocking_clone_for`].
+    /// A table cannot be read, or not without waiting for the disk: see [`LentMap::blocking_clone_for`].
     pub fn serve_query(
         &self,
         query: &Query,
@@ -97,6 +115,7 @@ impl LentMap {
     ) -> ReadResult<Option<ResponseBody>> {
         let map = &self.map;
         let index = self.map.applied_index();
+
         Ok(match query {
             Query::Get { key } => Some(ResponseBody::Got { index, found: map.get(key)? }),
             Query::Scan(scan) => Some(ResponseBody::Page { index, page: map.scan(scan)? }),
@@ -120,13 +139,13 @@ impl LentMap {
         })
     }
 
-    /// What `query` needs of this state, for a thread that may wait for the disk.
+    /// Returns a clone of the state that `query` needs, whose reads may wait for the disk.
     #[must_use]
     pub fn blocking_clone_for(&self, query: &Query) -> Self {
         self.blocking_clone(if let Query::Snapshot(request) = query { request.id() } else { None })
     }
 
-    /// The map and one of the read snapshots, for a thread that may wait for the disk.
+    /// Returns a clone of the map and of the given read snapshot, whose reads may wait for the disk.
     pub(in crate::clerk) fn blocking_clone(&self, snapshot: Option<ReadSnapshotId>) -> Self {
         Self {
             map: self.map.clone_allowing_blocking_reads(),
@@ -137,12 +156,12 @@ impl LentMap {
 }
 
 impl ClientMachine {
-    /// What this client's reads must see.
+    /// Returns what this client has seen of the log, and so what its reads must see.
     pub fn read_floor(&self) -> ReadFreshnessFloor {
         ReadFreshnessFloor { seen: self.seen, confirmed: self.confirmed }
     }
 
-    /// Records that a caller has read a lent map at `index`, so that no later read sees less.
+    /// Records that a caller has read a lent map at `index`, so that no later read sees an older state.
     pub fn record_lent_read(&mut self, index: Index) {
         self.mark_cluster_used();
         self.record_response_index(index);

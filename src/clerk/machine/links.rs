@@ -1,4 +1,10 @@
-//! Connection events, and which server a call is sent to.
+//! Chooses the server for each call, and handles the events of connections (*links*).
+//!
+//! Most calls go to the *current server*, which the client takes to be the leader. Redirects and lost connections move
+//! it to another server; `ServerList` has the rules for that. This module deals with the consequences for the calls.
+//! When a connection is lost, the calls that were sent on it are *in doubt*, because the server may have executed them,
+//! and are sent again. When no server can be reached any more, the waiting calls fail without waiting for their
+//! deadlines.
 
 use std::time::Duration;
 
@@ -7,12 +13,15 @@ use super::{CallId, CallOutcome, ClientMachine, ConnectFailure, ConnectFailureKi
 use crate::wire::client::Refusal;
 
 impl ClientMachine {
-    /// The presumed leader. For a read that any member may serve, the first attempt goes to the nearest server.
+    /// Returns the server for a call's next attempt.
     pub(super) fn choose_server(&self, id: CallId) -> ServerId {
+        // Only the server that holds a read snapshot can serve it.
         let holder = self.calls.get(id).and_then(|call| self.holders.server_holding_snapshot_for(&call.kind));
         if let Some(holder) = holder.filter(|holder| self.servers.is_up(*holder)) {
             return holder;
         }
+
+        // The first attempt of a read that any member may serve goes to the nearest server.
         let first = self.calls.get(id).filter(|call| call.attempts.is_empty() && call.fallback.is_none());
         let near = first.and_then(|call| match call.kind {
             CallKind::Stale { .. } => self.servers.usable_local_node(self.now),
@@ -23,10 +32,12 @@ impl ClientMachine {
             | CallKind::Close(_)
             | CallKind::NodeInfo(_) => None,
         });
+
         near.unwrap_or(self.servers.current())
     }
 
-    /// Follows the redirect in a refusal. Returns the pause before the retry; `None`: retry at once.
+    /// Moves on from `server` after its refusal, to the leader that it names or else to the next server. Returns the
+    /// pause before the retry, or `None` to retry at once.
     pub(super) fn follow_redirect(&mut self, server: ServerId, refusal: &Refusal) -> Option<Duration> {
         let leader = match refusal {
             Refusal::NotLeader { leader } | Refusal::NotServing { leader, .. } => *leader,
@@ -45,16 +56,20 @@ impl ClientMachine {
             | Refusal::PermissionDenied { .. }
             | Refusal::NotAllowed => None,
         };
-        // A server of 0.2.0 that follows another cluster's leader no longer keeps this client from changing cluster.
+
+        // A server of 0.2.0 reports no cluster id. If it follows the leader of another cluster, it must no longer count
+        // as part of this client's cluster, or it would keep the client from changing cluster.
         let failure = leader.and_then(|(_, address)| self.servers.connect_failure_at(address));
         if failure.is_some_and(|failure| failure.cause == ConnectFailureKind::OtherCluster) {
             self.servers.assume_no_cluster_id(server);
         }
+
         self.refresh_members_soon();
         self.servers.follow_redirect(self.now, server, leader)
     }
 
-    /// A connection is up, and [`on_server_cluster_info`](Self::on_server_cluster_info) has accepted its server.
+    /// Starts to use a connection, once [`on_server_cluster_info`](Self::on_server_cluster_info) has accepted its
+    /// server.
     pub fn on_link_up(&mut self, now: Duration, server: ServerId) {
         self.begin_input(now);
         self.servers.mark_connected(server);
@@ -63,7 +78,7 @@ impl ClientMachine {
         self.send_ready_calls();
     }
 
-    /// A connection could not be made.
+    /// Handles a failed attempt to connect to `server`.
     pub fn on_connect_failed(&mut self, now: Duration, server: ServerId, why: ConnectFailure) {
         self.begin_input(now);
         self.servers.record_connect_failure(self.now, server, why);
@@ -73,32 +88,38 @@ impl ClientMachine {
         self.send_ready_calls();
     }
 
-    /// No server accepts this client, and none will before the deadline: fails the unsent calls, except doubtful writes.
+    /// Fails the unsent calls, because no server accepts this client and none will before their deadlines. Writes in
+    /// doubt keep waiting.
     fn fail_unsent_calls(&mut self) {
         self.is_refused_by_all = true;
+
         for id in self.calls.unsent_ids() {
             if let Some(call) =
                 self.calls.get_mut(id).filter(|call| !(call.doubtful && call.is_numbered_write()))
             {
-                // An earlier refusal would hide the reason, and suggest a retry.
+                // Forget an earlier refusal, which would hide the real reason and suggest a retry.
                 call.fallback.take_if(|fallback| matches!(fallback, CallOutcome::NotDone(_)));
                 self.end_without_response(id);
             }
         }
+
+        // Let the next call try all servers again.
         self.servers.forget_failures();
     }
 
-    /// A connection ended.
+    /// Handles the loss of the connection to `server`. The calls that were sent on it are retried.
     pub fn on_link_down(&mut self, now: Duration, server: ServerId) {
         self.begin_input(now);
         self.mark_link_lost(server);
         self.send_ready_calls();
     }
 
-    /// A connection ended after its server had answered every request that reached it, so the others are not in doubt.
+    /// Handles the end of a connection whose server has answered every request that reached it. The unanswered requests
+    /// were never executed, so their calls are retried without being put in doubt.
     pub fn on_link_closed_cleanly(&mut self, now: Duration, server: ServerId) {
         self.begin_input(now);
         self.split_all_batches();
+
         for id in self.calls_sent_to(server) {
             if let Some(call) = self.calls.get_mut(id)
                 && let Some(request) = call.attempts.last().copied()
@@ -108,14 +129,16 @@ impl ClientMachine {
             }
             self.calls.set_state(id, CallState::Ready);
         }
+
         self.on_link_down(now, server);
     }
 
-    /// The calls that wait for a response from this server.
+    /// Returns the calls that wait for a response from `server`.
     fn calls_sent_to(&self, server: ServerId) -> Vec<CallId> {
         self.calls.iter().filter(|(_, call)| call.is_sent_to(server)).map(|(id, _)| id).collect()
     }
 
+    /// Records that the connection to `server` is gone, and makes the calls that were sent on it ready for a retry.
     pub(super) fn mark_link_lost(&mut self, server: ServerId) {
         self.requeue_calls_in_doubt(server);
         self.probes.remove(&server);
@@ -123,12 +146,14 @@ impl ClientMachine {
         self.servers.mark_disconnected(self.now, server);
     }
 
-    /// Calls that were sent to the server are in doubt, and ready to be sent again.
+    /// Puts the calls that wait for `server` in doubt, and makes them ready to be sent again. A request to open a
+    /// session there is given up.
     pub(super) fn requeue_calls_in_doubt(&mut self, server: ServerId) {
         self.split_all_batches();
         if self.opening.is_some_and(|opening| opening.server == server) {
             self.opening = None;
         }
+
         for id in self.calls_sent_to(server) {
             if let Some(call) = self.calls.get_mut(id) {
                 call.doubtful = true;
@@ -137,7 +162,8 @@ impl ClientMachine {
         }
     }
 
-    /// No server is left: every call ends, unless a guest waits for the next host.
+    /// Ends the unsent calls, because no server is left. If the map is shared, they keep waiting instead, until another
+    /// process has taken it over.
     pub(super) fn fail_calls_without_server(&mut self) {
         let Some(refusal) = self.refusal_without_server() else { return };
         for id in self.calls.unsent_ids() {

@@ -1,5 +1,12 @@
-//! The client of a private map. Its only server is in this process, loses no request and answers each one, so silence means a
-//! slow disk or a paused process. Nothing is sent twice, and a call without a deadline has no timer.
+//! The special rules for the client of a *private map*, a map without a network that the application opens directly.
+//!
+//! The client's only server is a node in the same process, which loses no request and answers each one. Silence
+//! therefore means a slow disk or a paused process, not a failure. The client never resends a request because of
+//! silence, and a call without a deadline has no timer at all.
+//!
+//! A write with a deadline can still end with an unknown outcome. It is then *parked*: it keeps its sequence number so
+//! that the caller can resume it. The node's response is sure to arrive later, and this module stores it for that
+//! caller.
 
 use std::time::Duration;
 
@@ -9,23 +16,26 @@ use super::{CallId, CallOutcome, ClientMachine, NO_DEADLINE};
 use crate::wire::client::{Refusal, ResponseBody};
 
 impl ClientMachine {
-    /// Makes this the client of a private map. Call it before any other input.
+    /// Makes this the client of a private map. Call this before any other input.
     pub fn make_private(&mut self) {
         self.is_private = true;
     }
 
-    /// When a request that is sent `at` this time is first checked for silence.
+    /// Returns the time of the first check for silence, for a request that is sent at time `at`. A private map is never
+    /// checked.
     pub(super) fn first_silence_check_at(&self, at: Duration) -> Duration {
         if self.is_private { NO_DEADLINE } else { at + SERVER_SILENCE_TIMEOUT }
     }
 
-    /// Whether a call with this deadline needs no timer at all.
+    /// Returns whether a call with this deadline needs no timer at all.
     pub(super) fn needs_no_timer(&self, deadline: Duration) -> bool {
         self.is_private && deadline == NO_DEADLINE
     }
 
-    /// Takes the response to a write that has ended as unknown, and frees its sequence number. Otherwise a `Pending` that is held
-    /// would block the window, and with it the writes that have no deadline, for ever.
+    /// Stores the late response to a parked write, and frees the write's sequence number.
+    ///
+    /// Only a limited range of numbers may be unresolved. If the write kept its number, a caller that holds on to its
+    /// `Pending` would block the writes without a deadline for ever.
     pub(super) fn on_parked_response(
         &mut self,
         id: CallId,
@@ -34,22 +44,25 @@ impl ClientMachine {
     ) {
         let Some(call) = self.calls.get_mut(id) else { return };
         let index = body.as_ref().ok().and_then(ResponseBody::index);
+
         match body {
             Ok(answer) => {
                 call.outcome = Some(Box::new(
                     call.outcome_if_write_cancelled(&answer).unwrap_or(CallOutcome::Done(answer)),
                 ))
             }
+            // The write may still be executed.
             Err(Refusal::Lost) => return,
             Err(_) => {
                 call.mark_attempt_never_executed(request);
                 if call.doubtful {
                     return;
                 }
-                // Without an outcome, the write starts anew when it is resumed.
+                // No attempt was executed. If that leaves no outcome, the write starts afresh when it is resumed.
                 call.outcome = call.outcome_if_all_refused().map(Box::new);
             }
         }
+
         if let CallKind::Write { number, .. } = &mut call.kind
             && let Some(number) = number.take()
         {
@@ -60,14 +73,15 @@ impl ClientMachine {
         }
     }
 
-    /// Removes a write that has ended as unknown, if its outcome has become known since.
+    /// Removes a parked write and returns its outcome, if the outcome has become known since the write ended.
     pub fn take_parked_outcome(&mut self, id: CallId) -> Option<CallOutcome> {
         let outcome = self.calls.get_mut(id)?.outcome.take()?;
         self.remove_call(id);
         Some(*outcome)
     }
 
-    /// What a call of a private map ends with at its deadline. A node that has not begun to serve is merely slow.
+    /// Adapts the outcome of a call that ends without a result. A private map that has not begun to serve, or that
+    /// another process is about to take over, is merely slow, so such a refusal is reported as `NoAnswer`.
     pub(super) fn outcome_for_private_map(&self, ending: CallOutcome) -> CallOutcome {
         match ending {
             CallOutcome::NotDone(Refusal::NotLeader { .. } | Refusal::Lost | Refusal::AdminRequest(_))

@@ -1,24 +1,33 @@
-//! The client of a read-only map refuses what would change the map. Its node cannot: that writes to memory, and knows no difference.
+//! Makes the client of a read-only map refuse every call that would change the map.
+//!
+//! The check has to be in the client. The node of a read-only map runs like any other node, on a file system that keeps
+//! all writes in memory, so it would accept a write and then lose it.
 
 use super::ClientMachine;
 use super::calls::{CallKind, WritePayload};
 use crate::wire::client::RequestBody;
 
 impl ClientMachine {
-    /// From now on, every call that would change the map or its settings ends as [`ReadOnly`](super::CallOutcome::ReadOnly).
+    /// Makes every later call that would change the map or its settings end as
+    /// [`ReadOnly`](super::CallOutcome::ReadOnly).
     pub fn refuse_writes(&mut self) {
         self.is_read_only = true;
-        // A batch takes its writes past the check.
+
+        // Batched writes would bypass the check.
         self.set_batching(false);
     }
 
-    /// A guest that may only read gets no session, since that would be written to the log.
+    /// Returns whether a read-only client must refuse `call`.
+    ///
+    /// A *guest*, which uses a map that another process runs, must even refuse a transaction that changes nothing. That
+    /// transaction needs a session, and opening one would write to the other process's log.
     pub(super) fn needs_write_access(&self, call: &CallKind) -> bool {
         call.changes_map() || self.is_guest() && matches!(call, CallKind::Write { .. })
     }
 }
 
 impl CallKind {
+    /// Returns whether the call may change the map, its settings or its files.
     pub(super) fn changes_map(&self) -> bool {
         match self {
             Self::Write { change: WritePayload::Command(_), .. } => true,

@@ -1,7 +1,12 @@
-//! Which server holds each read snapshot. Its requests go there for as long as that server is connected, even if it is slow: any
-//! other server can only respond that the snapshot is gone.
+//! Routes the requests of read snapshots, and closes the snapshots that no caller uses.
 //!
-//! A snapshot that no caller gets is closed. That happens if its call was dropped or has timed out, or if two attempts each opened one.
+//! A *read snapshot* is a past state of the map that one server holds for this client. Its id consists of the state's
+//! log index and a *token* that the client chose for the request to open it. The snapshot's requests go to that server
+//! for as long as it is connected, even if it is slow, because any other server could only respond that the snapshot is
+//! gone.
+//!
+//! A server may open a snapshot that no caller receives: the call was dropped or has timed out, or two of its attempts
+//! each opened a snapshot. The client closes such a snapshot, so that the server can free its memory.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,25 +16,30 @@ use super::{ClientAction, ClientMachine, NO_DEADLINE, Reads, ServerId};
 use crate::kv::{ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse};
 use crate::wire::client::{Query, Refusal, Request, RequestBody, ResponseBody};
 
-/// The most read snapshots that a client remembers. Beyond it the oldest is forgotten, and may be reported as expired.
+/// The maximum number of read snapshots that a client remembers. Beyond that, the oldest is forgotten, and may be
+/// reported as expired.
 const TRACKED_READ_SNAPSHOTS_MAX: usize = 16_384;
+
 /// How long a client tries to close a read snapshot.
 pub(in crate::clerk) const READ_SNAPSHOT_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The servers of a client's read snapshots.
 #[derive(Debug, Default)]
 pub(super) struct ReadSnapshotLocations {
+    /// The server that holds each open snapshot.
     held: BTreeMap<ReadSnapshotId, ServerId>,
-    /// The token of each request to open a snapshot that has no response, by request id.
+    /// The token of each unanswered request to open a snapshot, by request id.
     opening: BTreeMap<u64, u64>,
 }
 
 impl ReadSnapshotLocations {
-    /// The server that holds the read snapshot which this call needs.
+    /// Returns the server that holds the read snapshot which `call` reads or closes, if that server is known.
     pub(super) fn server_holding_snapshot_for(&self, call: &CallKind) -> Option<ServerId> {
         self.held.get(&read_snapshot_request(call)?.id()?).copied()
     }
 
-    /// Records an attempt of a call.
+    /// Remembers the token if `call` opens a snapshot, so that a late response to the request `attempt` can be
+    /// understood after the call has ended.
     pub(super) fn record_request(&mut self, call: &CallKind, attempt: u64) {
         if let Some(ReadSnapshotRequest::Open { token }) = read_snapshot_request(call) {
             self.opening.insert(attempt, *token);
@@ -39,7 +49,8 @@ impl ReadSnapshotLocations {
         }
     }
 
-    /// The snapshot that this response has opened, whether or not its call still waits.
+    /// Returns the snapshot that the response `body` to the request `attempt` has opened, if any, whether or not its
+    /// call still waits.
     pub(super) fn take_opened_snapshot(
         &mut self,
         attempt: u64,
@@ -52,7 +63,7 @@ impl ReadSnapshotLocations {
         Some(ReadSnapshotId { index: *index, token })
     }
 
-    /// Records a server's response to a call.
+    /// Records `server` as the holder, if its `answer` to `call` has opened a snapshot.
     pub(super) fn record_response(&mut self, call: &CallKind, server: ServerId, answer: &ResponseBody) {
         if let ResponseBody::Snapshot { index, response: ReadSnapshotResponse::Opened } = answer
             && let Some(ReadSnapshotRequest::Open { token }) = read_snapshot_request(call)
@@ -64,7 +75,7 @@ impl ReadSnapshotLocations {
         }
     }
 
-    /// Records the end of a call, with or without a response.
+    /// Forgets the holder of a snapshot when the call that closes it ends, with or without a response.
     pub(super) fn record_call_end(&mut self, call: &CallKind) {
         if let Some(ReadSnapshotRequest::Close(id)) = read_snapshot_request(call) {
             self.held.remove(id);
@@ -73,7 +84,8 @@ impl ReadSnapshotLocations {
 }
 
 impl ClientMachine {
-    /// Closes the snapshots that were opened with `token`, except the one that the caller has got.
+    /// Closes the snapshots that were opened with `token`. `except` is the snapshot that the caller has received, if
+    /// any, and stays open.
     pub fn close_surplus_read_snapshots(
         &mut self,
         now: Duration,
@@ -81,6 +93,7 @@ impl ClientMachine {
         except: Option<ReadSnapshotId>,
     ) {
         self.begin_input(now);
+
         let is_surplus = |id: &ReadSnapshotId| id.token == token && Some(*id) != except;
         let surplus: Vec<_> = self.holders.held.keys().copied().filter(is_surplus).collect();
         for id in surplus {
@@ -88,11 +101,13 @@ impl ClientMachine {
         }
     }
 
-    /// Closes a snapshot that `server` has just opened, unless a caller holds it.
+    /// Closes a snapshot that `server` has just opened, unless a caller has received it.
     pub(super) fn close_unclaimed_snapshot(&mut self, server: ServerId, id: ReadSnapshotId) {
         match self.holders.held.get(&id) {
+            // A caller has received this very snapshot.
             Some(holder) if *holder == server => {}
-            // The caller holds this id at another server. A usual close would be routed there, so this one is sent directly.
+            // The caller has a snapshot with the same id at another server. An ordinary close would be routed to that
+            // server, so send this one directly.
             Some(_) => {
                 let request = Request {
                     id: self.next_request_id(),
@@ -101,13 +116,14 @@ impl ClientMachine {
                 self.outputs.push(ClientAction::Send(server, request));
             }
             None => {
-                // The entry routes the close to this server.
+                // Record the holder, so that the close is routed to it.
                 self.holders.held.insert(id, server);
                 self.close_read_snapshot(id);
             }
         }
     }
 
+    /// Starts a call that closes a read snapshot. No caller waits for its result.
     fn close_read_snapshot(&mut self, id: ReadSnapshotId) {
         let deadline = if self.is_private { NO_DEADLINE } else { self.now + READ_SNAPSHOT_CLOSE_TIMEOUT };
         self.start_read(self.now, deadline, close_read_snapshot_query(id), Reads::Any);
@@ -118,6 +134,7 @@ fn close_read_snapshot_query(id: ReadSnapshotId) -> Query {
     Query::Snapshot(ReadSnapshotRequest::Close(id).into())
 }
 
+/// Returns the request in `call`, if the call opens, reads or closes a read snapshot.
 fn read_snapshot_request(call: &CallKind) -> Option<&ReadSnapshotRequest> {
     match call {
         CallKind::Read { query, .. } | CallKind::ReadAt { query, .. } | CallKind::Stale { query, .. } => {

@@ -1,6 +1,16 @@
-//! How fresh a read must be, and which servers may therefore serve it.
+//! Decides how fresh a read must be, and so which servers may serve it.
 //!
-//! A stale read sees what its client has written and read before, if any reachable server has applied that.
+//! The client remembers `seen`, the highest log index that it has written or read. With that index, each level of
+//! [`Reads`] becomes one of three kinds of call:
+//!
+//! - `Read` is linearizable. The leader serves it after a quorum has confirmed its leadership.
+//! - `ReadAt` may be served by any member that has applied `seen`. A member that has not treats it as a `Read`.
+//! - `Stale` is answered by any member from whatever it has applied. If the answer is older than `seen`, the client
+//!   tries other servers for a short while, and returns the newest answer if all of them lag. A stale read thus sees
+//!   what its client has written and read before, provided that a reachable server has applied it.
+//!
+//! The application can also raise `seen` to an index from another client. That index may be wrong, for example from a
+//! cluster that has since been restored, so the client lowers `seen` again when a leader shows that its log is shorter.
 
 use std::time::Duration;
 
@@ -11,7 +21,7 @@ use super::{CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
 use crate::kv::MirrorLoadProgress;
 use crate::wire::client::{Query, ReadStamp, ResponseBody};
 
-/// The longest that a stale read searches for such a server (an election takes less), and at most half the call's remaining time.
+/// The longest time for which a stale read looks for an up-to-date server. An election takes less time than this.
 const FRESH_SERVER_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The consistency level of reads: see [`Clerk::with_reads`](crate::Clerk::with_reads).
@@ -21,28 +31,31 @@ pub enum Reads {
     /// Linearizable: sees every write that was acknowledged before the read began. Served by the leader, once a quorum
     /// has confirmed its leadership.
     ///
-    /// The leader's own client needs one round of heartbeats, which concurrent reads share. The client of a follower among two or
-    /// three voters needs one round trip to the leader, because the two are a quorum already; the leader's metric
-    /// `node_stamped_reads` counts these reads. Any other client, and any with a leader of 0.4.0 or earlier, needs both. A
-    /// member's Redis listener uses that member's client.
+    /// The leader's own client needs one round of heartbeats, which concurrent reads share. The client of a follower
+    /// among two or three voters needs one round trip to the leader, because those two nodes are already a quorum; the
+    /// leader's metric `node_stamped_reads` counts these reads. Any other client needs both the round trip and the
+    /// heartbeats, and so does a follower's client if the leader is of 0.4.0 or earlier. A member's Redis listener uses
+    /// that member's client.
     #[default]
     Newest,
     /// Read-your-writes: sees nothing older than this client has written or read. The nearest up-to-date member serves it.
     Own,
-    /// Bounded staleness: as `Own`, and sees every write that was acknowledged more than this long before the read began. The
-    /// client reads as with `Newest` when its latest linearizable read is older than this.
+    /// Bounded staleness: as `Own`, and sees every write that was acknowledged more than this long before the read
+    /// began. If the client's latest linearizable read is older than this, the read is served as with `Newest`.
     Within(Duration),
-    /// Whatever a member has applied, even without a quorum: as [`Clerk::get_stale`](crate::Clerk::get_stale).
+    /// Sees whatever a member has applied, even without a quorum, as [`Clerk::get_stale`](crate::Clerk::get_stale)
+    /// does.
     Any,
 }
 
 impl ClientMachine {
-    /// Starts a read.
+    /// Starts a read with the consistency level `reads`.
     pub fn start_read(&mut self, now: Duration, deadline: Duration, query: Query, reads: Reads) -> CallId {
         self.start_stamped_read(now, deadline, query, reads, None)
     }
 
-    /// Starts a read with the stamp that the in-process node has had at a moment since the call began. Retries keep it.
+    /// Starts a read that may carry a *stamp*: the term and disk id of the follower in this process, which can save the
+    /// leader a round of heartbeats. The stamp must have been taken after the call began. Retries keep it.
     pub fn start_stamped_read(
         &mut self,
         now: Duration,
@@ -62,7 +75,7 @@ impl ClientMachine {
                 };
                 CallKind::ReadAt { at_least: Index(watch.after), query, first }
             }
-            // Its state is fixed, so it needs no quorum.
+            // The state of an open read snapshot is fixed, so reading it needs no quorum.
             (Query::Snapshot(request), _) if request.id().is_some() => {
                 CallKind::ReadAt { at_least: Index(0), query, first: FirstServerChoice::Leader }
             }
@@ -73,15 +86,16 @@ impl ClientMachine {
             }
             (_, Reads::Any) => CallKind::Stale { query, seen: self.seen, behind: Vec::new() },
         };
+
         self.start_call(now, deadline, kind)
     }
 
-    /// The highest log index known to this client.
+    /// Returns the highest log index known to this client.
     pub fn highest_seen_index(&self) -> Index {
         self.seen
     }
 
-    /// Records a log index that another client has seen.
+    /// Records a log index that another client has seen, so that this client's reads see it too.
     pub fn raise_seen_index(&mut self, index: Index) {
         if index > self.seen_in_responses {
             self.first_since_saw = CallId(self.next_call);
@@ -91,27 +105,35 @@ impl ClientMachine {
 
     /// Records that a response reflects the state at `index`.
     pub(super) fn record_response_index(&mut self, index: Index) {
-        // This client's own response says nothing about an index that came from another client.
+        // Stale reads wait for an up-to-date server again, unless `seen` came from another client and this response
+        // does not reach it.
         self.found_no_fresh_server &= self.seen_in_responses < self.seen && index < self.seen;
+
         self.seen = self.seen.max(index);
         self.seen_in_responses = self.seen_in_responses.max(index);
     }
 
-    /// As [`record_response_index`](Self::record_response_index), with what follows if the call is a read.
+    /// Records the log index in the result of the call `id`. If the call is a read whose result shows that `seen` is
+    /// not an index of this cluster's log, lowers `seen`.
     pub(super) fn record_call_result_index(&mut self, id: CallId, index: Index) {
         self.record_response_index(index);
+
         match self.calls.get(id).map(|call| &call.kind) {
             Some(CallKind::Read { begun, .. }) => {
                 self.confirmed = self.confirmed.max(Some(*begun));
-                // A confirmed read covers all that any client saw before it began, so a higher index came from another log.
+
+                // A linearizable read covers all that any client saw before the read began, so a higher index came from
+                // another log.
                 if id >= self.first_since_saw {
                     self.seen = self.seen_in_responses;
                     self.found_no_fresh_server = false;
                 }
             }
-            // Only a confirmed leader responds from a state before `at_least`, so that index came from another log.
+            // Only a leader that a quorum has confirmed responds from a state before `at_least`, so that index came
+            // from another log.
             Some(CallKind::ReadAt { at_least, .. }) if index < *at_least && self.seen == *at_least => {
-                // A write may have been acknowledged meanwhile.
+                // Keep the index of this client's own responses if it is lower than the wrong index, because a write
+                // may have been acknowledged meanwhile.
                 self.seen = if self.seen_in_responses < *at_least { self.seen_in_responses } else { index };
                 self.seen_in_responses = self.seen;
             }
@@ -119,10 +141,14 @@ impl ClientMachine {
         }
     }
 
-    /// Retries a stale read elsewhere, because the server has not applied all that this client has seen. If no server has in
-    /// time, the newest stale response is returned, so that the survivors of a quorum loss stay readable.
+    /// Retries a stale read at another server, because the response `older` lacks something that this client has seen.
+    ///
+    /// If no server is up to date in time, the call ends with the newest response, so that the survivors of a quorum
+    /// loss stay readable.
     pub(super) fn retry_stale_read_elsewhere(&mut self, server: ServerId, id: CallId, older: ResponseBody) {
         let Some(call) = self.calls.get_mut(id) else { return };
+
+        // Keep the newest response, and remember that this server lags.
         let held = call.stale_response().and_then(ResponseBody::index);
         if held <= older.index() {
             call.fallback = Some(CallOutcome::Done(older));
@@ -132,13 +158,19 @@ impl ClientMachine {
         {
             behind.push(server);
         }
+
+        // At the first lagging response, limit the search to half of the call's remaining time.
         if held.is_none() {
             let left = call.deadline().saturating_sub(self.now);
             self.calls.set_deadline(id, self.now + FRESH_SERVER_SEARCH_TIMEOUT.min(left / 2));
         }
+
+        // An earlier read has already waited in vain for a server to catch up.
         if self.found_no_fresh_server {
             return self.try_next_connected_server(id);
         }
+
+        // If the nearest server lagged, try the presumed leader at once. If that lagged too, pause and try the next.
         if server != self.servers.current() {
             return self.calls.set_state(id, CallState::Ready);
         }
@@ -146,19 +178,24 @@ impl ClientMachine {
         self.back_off(id);
     }
 
-    /// Tries each connected server once, without waiting for a catch-up. Connections that come up meanwhile serve later reads.
+    /// Sends a stale read to a connected server that it has not tried yet. If there is none, ends the read with its
+    /// newest response instead of waiting.
     fn try_next_connected_server(&mut self, id: CallId) {
         let Some(ClientCall { kind: CallKind::Stale { behind, .. }, .. }) = self.calls.get(id) else {
             return;
         };
+
         if self.servers.switch_to_connected_except(self.now, behind) {
             return self.calls.set_state(id, CallState::Ready);
         }
+
+        // Connect to the remaining servers, for the benefit of later reads.
         self.outputs.extend(self.servers.all_due_to_connect(self.now).map(ClientAction::Connect));
         self.end_without_response(id);
     }
 
-    /// A stale read that ends with a lagging response has tried every server, so the next one skips the wait.
+    /// Records whether a stale read ends with a lagging response. If so, it has tried every server, and the next stale
+    /// read skips the wait.
     pub(super) fn note_if_all_servers_lag(&mut self, id: CallId, ending: &CallOutcome) {
         if let Some(ClientCall { kind: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
             && matches!(ending, CallOutcome::Done(_))

@@ -1,4 +1,16 @@
-//! Handling of responses, and how a call ends that gets none.
+//! Handles the responses of servers, and ends the calls that get no result.
+//!
+//! A response is matched to its call by its request id. A success ends the call. A refusal either ends it or leads to
+//! another attempt: at another server after a redirect, after a pause if the server is busy, or in a new session if the
+//! session has expired.
+//!
+//! A refusal only speaks for the attempt that it answers. A write is *in doubt* while an earlier attempt may have been
+//! executed, and must then not be reported as refused. Such a write is retried, or *cancelled* by a request that takes
+//! its sequence number (see `cancellations.rs`).
+//!
+//! Each call keeps its latest refusal as its *fallback*. If the deadline passes,
+//! [`ClientMachine::end_without_response`] turns the fallback and the state of the connections into the most helpful
+//! error.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,13 +25,16 @@ use crate::wire::members::AdminError;
 /// The response id that servers use for a request that they cannot decode.
 const UNDECODABLE_REQUEST_ID: u64 = 0;
 
-/// A search for the leader asks every server again within this time.
+/// How long the client remembers an *obstacle*, a node's explanation of why it serves no requests. A client that is
+/// looking for the leader asks every server again within this time.
 const OBSTACLE_LIFETIME: Duration = Duration::from_secs(3);
 
 impl ClientMachine {
     /// Handles a response from a server.
     pub fn on_response(&mut self, now: Duration, server: ServerId, response: Response) {
         self.begin_input(now);
+
+        // Ignore responses from a *foreign* server, one of another cluster. The response itself may reveal that.
         if let Ok(answer) = &response.body
             && !self.servers.is_foreign(server)
         {
@@ -28,10 +43,12 @@ impl ClientMachine {
         if self.servers.is_foreign(server) {
             return;
         }
+
         match response.body {
             Err(Refusal::Busy) => self.servers.record_busy_response(self.now, server),
             Ok(_) | Err(_) => self.servers.record_response(self.now, server),
         }
+
         self.obstacle.take_if(|(heard_at, _)| self.now >= *heard_at + OBSTACLE_LIFETIME);
         match response.body.map_err(|refusal| self.note_obstacle(refusal)) {
             body if self.probes.get(&server) == Some(&response.id) => self.on_probe_response(server, &body),
@@ -48,16 +65,19 @@ impl ClientMachine {
             }
             body => self.on_single_response(server, response.id, body),
         }
+
         self.send_ready_calls();
     }
 
-    /// Keeps a node's reason not to serve for the calls that find no other node, and returns its redirect.
+    /// Remembers the explanation in a `NotServing` refusal, for the calls that find no other node, and turns the
+    /// refusal into a plain redirect. Other refusals are returned unchanged.
     fn note_obstacle(&mut self, refusal: Refusal) -> Refusal {
         let Refusal::NotServing { leader, why } = refusal else { return refusal };
         self.obstacle = Some((self.now, why));
         Refusal::NotLeader { leader }
     }
 
+    /// Handles the response to one request, which may belong to a call or to the opening of a session.
     pub(super) fn on_single_response(
         &mut self,
         server: ServerId,
@@ -70,13 +90,15 @@ impl ClientMachine {
             self.cancel_member_refresh();
             self.on_undecodable_request(server);
         }
+
         if self.opening.is_some_and(|opening| opening.request == request) {
             self.opening = None;
             self.on_session_open_response(server, body);
         } else if let Ok(ResponseBody::Opened { session }) = body {
             self.on_late_session(server, session);
         } else if let Some(id) = self.requests.remove(&request)
-            // A parked call can ignore the response. Resuming it resends its sequence number, for which the reply is still cached.
+            // A *parked* write, which has ended as unknown, can ignore the response. Resuming the write resends its
+            // sequence number, for which the server still has the reply.
             && let Some(is_parked) = self.calls.get(id).map(ClientCall::is_parked)
             && (!is_parked || self.is_private)
         {
@@ -88,19 +110,23 @@ impl ClientMachine {
         } else if let Err(refusal @ Refusal::NotLeader { .. }) = body
             && server == self.servers.current()
         {
-            // Too late for its call, but follow the redirect: later calls with such short deadlines would all fail here.
+            // The redirect is too late for its call. Follow it anyway, or later calls with equally short deadlines
+            // would all fail at this server.
             self.follow_redirect(server, &refusal);
         }
+
         if let Some(snapshot) = opened_snapshot {
             self.close_unclaimed_snapshot(server, snapshot);
         }
     }
 
-    /// The server could not decode a request. That can only be one of those that version 0.1.0 does not support.
+    /// Handles a server's report that it could not decode a request. The report does not say which request, so this
+    /// deals with every call at that server that release 0.1.0 may not support.
     fn on_undecodable_request(&mut self, server: ServerId) {
         let is_new =
             |call: &ClientCall| call.needs_release_0_2() || matches!(call.kind, CallKind::NodeInfo(_));
         let new = self.calls.iter().filter(|(_, call)| is_new(call) && call.is_sent_to(server));
+
         for id in new.map(|(id, _)| id).collect::<Vec<_>>() {
             let Some(call) = self.calls.get_mut(id) else { continue };
             let older = AdminError::Older { ids: Vec::new() };
@@ -111,6 +137,7 @@ impl ClientMachine {
                     self.servers.switch_away_from(self.now, server);
                     self.back_off(id);
                 }
+                // Fall back to a linearizable read, which release 0.1.0 has.
                 CallKind::ReadAt { query, .. } => {
                     call.kind = CallKind::Read { query: query.clone(), begun: self.now, stamp: None };
                     self.calls.set_state(id, CallState::Ready);
@@ -124,7 +151,8 @@ impl ClientMachine {
         }
     }
 
-    /// A member that lacks support has done nothing. A doubtful call is retried: another member may have executed it.
+    /// Ends a call that its server does not support. A call in doubt is retried instead, because another member may
+    /// have executed it.
     fn on_unsupported_request(&mut self, id: CallId, error: AdminError) {
         let Some(call) = self.calls.get_mut(id) else { return };
         let ending = CallOutcome::NotDone(Refusal::AdminRequest(error));
@@ -132,6 +160,7 @@ impl ClientMachine {
         if call.doubtful { self.pause_call(id, BUSY_BACKOFF_MAX) } else { self.finish_call(id, ending) }
     }
 
+    /// Handles a successful response to the call `id`.
     fn on_success(&mut self, server: ServerId, id: CallId, answer: ResponseBody) {
         if let ResponseBody::Members(members) = &answer {
             self.update_servers_from(members);
@@ -139,6 +168,7 @@ impl ClientMachine {
         if answer == ResponseBody::Closed {
             return self.on_session_closed(id);
         }
+
         if let Some(call) = self.calls.get(id) {
             if let Some(ending) = call.outcome_if_write_cancelled(&answer) {
                 sometimes!("a cancellation settled a write in doubt");
@@ -146,48 +176,61 @@ impl ClientMachine {
             }
             self.holders.record_response(&call.kind, server, &answer);
         }
+
+        // A stale read prefers a server that has applied all that this client has seen.
         let index = answer.index().unwrap_or_default();
         if let Some(ClientCall { kind: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
             && index < *seen
         {
             return self.retry_stale_read_elsewhere(server, id, answer);
         }
+
         if answer.index().is_some() {
             self.record_call_result_index(id, index);
         }
         self.finish_call(id, CallOutcome::Done(answer));
     }
 
+    /// Handles the refusal of the attempt `request` of the call `id`: ends the call or schedules its next attempt.
     fn on_refusal(&mut self, server: ServerId, id: CallId, request: u64, refusal: Refusal) {
         let Some(call) = self.calls.get_mut(id) else { return };
+
+        // `Lost` is the only refusal after which the attempt may still be executed.
         call.doubtful |= refusal == Refusal::Lost;
         let was_cancellation = refusal != Refusal::Lost && call.mark_attempt_never_executed(request);
         if let Some(ending) = call.outcome_if_all_refused() {
             return self.finish_call(id, ending);
         }
+
         call.set_fallback(CallOutcome::NotDone(refusal.clone()));
         let is_doubtful_write = call.doubtful && call.is_numbered_write();
+
+        // These refusals may only mean that the write and its cancellation have met under one sequence number.
         if matches!(refusal, Refusal::SessionExpired | Refusal::BadRequest { .. })
             && self.alternate_write_and_cancellation(server, id, was_cancellation)
         {
             return;
         }
+
         let is_last_server = self.ends_with_its_server();
         let Some(call) = self.calls.get_mut(id) else { return };
         match refusal {
             Refusal::Stopping if is_last_server && !is_doubtful_write => {
                 self.finish_call(id, CallOutcome::NotDone(refusal));
             }
+            // Another server may be able to help.
             Refusal::NotLeader { .. } | Refusal::NotServing { .. } | Refusal::Lost | Refusal::Stopping => {
                 match self.follow_redirect(server, &refusal) {
                     Some(pause) => self.pause_call(id, pause),
                     None => self.calls.set_state(id, CallState::Ready),
                 }
             }
+            // The server is at a temporary limit.
             Refusal::Busy | Refusal::SessionTableFull => {
                 self.release_sequence_if_blocking(id);
                 self.back_off(id);
             }
+            // A leader that is too old for a transaction refuses it with an admin error.
             Refusal::AdminRequest(_) if was_cancellation => {
                 self.on_refusal_in_doubt(server, id, was_cancellation, refusal)
             }
@@ -203,8 +246,9 @@ impl ClientMachine {
                 call.renumbered = true;
                 self.on_session_expired(id);
             }
-            // Not even a cancellation would be applied.
+            // This node would not apply a cancellation either.
             Refusal::NoDescriptors if is_doubtful_write => self.end_without_response(id),
+            // Waiting would not help.
             Refusal::NoSpace
             | Refusal::NoDescriptors
             | Refusal::QuotaExceeded { .. }
@@ -220,14 +264,18 @@ impl ClientMachine {
         }
     }
 
-    /// Ends the call now: as unknown if it may have been executed, otherwise with the reason why it was not.
+    /// Ends a call that has no result: as unknown if it may have been executed, and otherwise with the reason why it
+    /// was not.
     pub(super) fn end_without_response(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
+
+        // Park a write in doubt. It keeps its sequence number, so that the caller can resume it.
         if call.is_write_in_doubt() {
             call.doubtful = true;
             self.calls.set_state(id, CallState::Parked);
             return self.outputs.push(ClientAction::Finish(id, CallOutcome::Unknown));
         }
+
         if call.is_operator_request() && (call.doubtful || call.is_sent()) {
             let waits_for = "the response to the request, which may have taken effect".into();
             return self.finish_call(
@@ -235,19 +283,23 @@ impl ClientMachine {
                 CallOutcome::NotDone(Refusal::AdminRequest(AdminError::UnderWay { waits_for })),
             );
         }
+
         let ending = self.outcome_for_private_map(self.why_not_executed(id));
         self.note_if_all_servers_lag(id, &ending);
         self.finish_call(id, ending);
     }
 
+    /// Returns why the leader cannot be reached at the address `leader`, or `None` if no problem is known.
     fn why_leader_unreachable(&self, leader: SocketAddr) -> Option<String> {
         let is_circle = self.servers.is_redirect_loop(self.now, leader);
         let failure = self.servers.connect_failure_at(leader).map(|failure| failure.why.clone());
         failure.or_else(|| is_circle.then(|| "the node that answers there does not lead".into()))
     }
 
-    /// The outcome of a call whose last response was a redirect to `leader`.
+    /// Returns the outcome of a call whose last response was a redirect. `leader` is the node that the redirect named,
+    /// if any.
     fn why_no_leader_served(&self, leader: Option<(NodeId, SocketAddr)>) -> CallOutcome {
+        // Prefer a node's own explanation, unless the client cannot even connect to the leader.
         let is_connect_failing =
             leader.is_some_and(|(_, address)| self.servers.connect_failure_at(address).is_some());
         if let Some((_, why)) = self.obstacle.as_ref()
@@ -255,6 +307,7 @@ impl ClientMachine {
         {
             return CallOutcome::NotDone(Refusal::NotServing { leader, why: why.clone() });
         }
+
         let Some((leader, address)) = leader else {
             return CallOutcome::NotDone(Refusal::NotLeader { leader });
         };
@@ -264,17 +317,22 @@ impl ClientMachine {
         }
     }
 
+    /// Returns the outcome that best explains why a call was not executed.
     fn why_not_executed(&self, id: CallId) -> CallOutcome {
         let call = self.calls.get(id);
+
         let blocked = call.is_some_and(ClientCall::awaits_sequence_number);
         if let Some(limit) = self.full_window_limit()
             && blocked
         {
             return CallOutcome::Full(limit);
         }
+
         if let Some(hostless @ Refusal::NotServing { .. }) = self.refusal_without_server() {
             return CallOutcome::NotDone(hostless);
         }
+
+        // Use the latest refusal. For a write that waits for a session, that is the refusal to open the session.
         let open_refusal = if blocked { self.open_refusal.clone().map(CallOutcome::NotDone) } else { None };
         let fallback = open_refusal.or_else(|| call.and_then(|call| call.fallback.clone()));
         match fallback {
@@ -286,6 +344,8 @@ impl ClientMachine {
             }
             _ => {}
         }
+
+        // If no server has responded, report why the connections have failed.
         fallback.unwrap_or_else(|| match self.servers.worst_connect_failure() {
             Some(failure) => CallOutcome::Unreached(failure.why.clone()),
             None => CallOutcome::NoAnswer,

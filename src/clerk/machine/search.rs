@@ -1,9 +1,15 @@
 //! The search for the successor of a silent leader.
 //!
-//! A dead leader says nothing, and neither does one behind a slow link or disk. So silence alone moves no call before
-//! [`SERVER_SILENCE_TIMEOUT`] is over. Once it has lasted long enough for an election, the client connects to the other servers and *probes*
-//! each with a linearizable read. Only a leader that a quorum confirms can answer that, and only such an answer from another node
-//! moves the calls. A search in vain costs a few refused reads: no write is sent twice, and none is put in doubt.
+//! A client cannot tell a dead leader from one behind a slow link or disk. Leaving a slow leader would resend writes
+//! and put their outcome in doubt, so silence alone moves no call before [`SERVER_SILENCE_TIMEOUT`] has passed. But a
+//! cluster often elects a new leader sooner than that, and the search finds it:
+//!
+//! 1. The *current server*, which gets the client's requests, has been silent for as long as an election takes.
+//! 2. The client connects to the other servers, and *probes* each of them with a linearizable read.
+//! 3. Only a leader that a quorum has confirmed can answer a probe. If another node does, the client moves its calls
+//!    there.
+//!
+//! An unsuccessful search costs only a few refused reads. No write is sent twice, and none is put in doubt.
 
 use std::time::Duration;
 
@@ -15,46 +21,56 @@ use super::{ClientAction, ClientMachine, ServerId};
 use crate::wire::client::{Query, Refusal, Request, RequestBody, ResponseBody, ServerTiming};
 
 impl ClientMachine {
-    /// Records which node a server is, and its timing if it reports one. Call it for each new connection.
+    /// Records which node a server is, and its Raft timing if it reports that. Call this for each new connection.
     pub fn on_welcome(&mut self, server: ServerId, node: NodeId, timing: Option<ServerTiming>) {
         self.servers.record_welcome(server, node, timing);
     }
 
-    /// Probes the other servers, if the current one has been silent for long enough.
+    /// Probes the other servers if a search is due and the current server has been silent for long enough.
     pub(super) fn maybe_search_for_leader(&mut self) {
         let Some(after) = self.servers.take_due_search(self.now) else { return };
-        // A server that answers is looked at again later, without a walk over the calls.
+
+        // If the server has responded recently, there is no need to scan the calls.
         let heard = Some(self.servers.current_last_response_at()).filter(|heard| self.now < *heard + after);
         match heard.or_else(|| self.silent_since()) {
+            // No successor can have been elected yet. Check again when one can.
             Some(since) if self.now < since + after => {
                 self.probes.clear();
                 self.servers.schedule_leader_search(since + after);
             }
             Some(since) if self.now < since + SERVER_SILENCE_TIMEOUT => self.probe_other_servers(),
+            // Either no response is outstanding, or the calls now leave the server by their own timers.
             Some(_) | None => self.probes.clear(),
         }
     }
 
-    /// Since when the current server owes a response and has sent none.
+    /// Returns the time since which the current server has owed a response and sent none, or `None` if it owes none.
     fn silent_since(&self) -> Option<Duration> {
         let current = self.servers.current();
+
+        // Collect the times at which the outstanding requests were sent.
         let calls = self.calls.iter().filter_map(|(_, call)| match *call.state() {
             CallState::Sent { server, at, .. } => (server == current).then_some(at),
             CallState::Ready | CallState::Pausing(_) | CallState::Blocked | CallState::Parked => None,
         });
         let batch = self.batches.next_timeout_at().map(|due| due.saturating_sub(SERVER_SILENCE_TIMEOUT));
         let opening = self.opening.filter(|opening| opening.server == current).map(|opening| opening.at);
-        // Calls with short deadlines may all have ended.
+
+        // A recent request counts even if its call has ended, because calls with short deadlines may all have ended.
         let ended = self
             .servers
             .current_server_unanswered_since()
             .filter(|asked| self.now < *asked + SERVER_SILENCE_TIMEOUT);
+
         let oldest = calls.chain(batch).chain(opening).chain(ended).min()?;
         Some(oldest.max(self.servers.current_last_response_at()))
     }
 
+    /// Connects to the other servers, sends a probe to each connected server that has none outstanding, and schedules
+    /// the next round.
     fn probe_other_servers(&mut self) {
         self.outputs.extend(self.servers.all_due_to_connect(self.now).map(ClientAction::Connect));
+
         for server in self.servers.other_connected_nodes() {
             if !self.probes.contains_key(&server) {
                 let id = self.next_request_id();
@@ -63,10 +79,11 @@ impl ClientMachine {
                     .push(ClientAction::Send(server, Request { id, body: RequestBody::Read(Query::Len) }));
             }
         }
+
         self.servers.schedule_leader_search(self.now + self.servers.retry_timing().no_leader_pause);
     }
 
-    /// Handles the response to a probe.
+    /// Handles the response to a probe. A success shows that `server` leads.
     pub(super) fn on_probe_response(&mut self, server: ServerId, body: &Result<ResponseBody, Refusal>) {
         self.probes.remove(&server);
         match body {
@@ -77,7 +94,7 @@ impl ClientMachine {
                 self.servers.switch_to_new_leader(self.now, server);
                 self.refresh_members_soon();
             }
-            // A follower's word may be stale, so the node that it names is only probed.
+            // A follower's redirect may be out of date, so only add the node that it names to those that are probed.
             Err(Refusal::NotLeader { leader: Some((node, address)) })
                 if !self.servers.is_connected_to_node(*node) =>
             {
@@ -87,7 +104,7 @@ impl ClientMachine {
         }
     }
 
-    /// Whether the current server is still silent, and `server` another node.
+    /// Returns whether the current server is still silent, and `server` is connected and is another node.
     fn may_replace_silent_server(&self, server: ServerId) -> bool {
         let waited = self.silent_since().zip(self.servers.retry_timing().search_after);
         waited.is_some_and(|(since, after)| since + after <= self.now)

@@ -1,8 +1,15 @@
-//! The sequence numbers of a client's writes: one session, and which of its numbers are unresolved.
+//! Hands out the sequence numbers of a client's writes.
 //!
-//! A session id is an index in one log. After a cluster is bootstrapped again or rolled back to copies, another client may have
-//! the same id in the new log. So each session starts at a random sequence number: two clients that share an id are further apart
-//! than any window, the map refuses one of them, and that client opens its own session.
+//! A client numbers its writes within a *session*. The map executes each number once, and caches the reply for retries.
+//! A number is *unresolved* while the client may still send it. Each request acknowledges the numbers below the lowest
+//! unresolved one, so that the map can drop their replies. To bound that cache, new numbers must stay within a *window*
+//! that starts at the lowest unresolved number. With a window of 4 and the numbers 7 and 9 unresolved, the client may
+//! assign up to 10.
+//!
+//! Each session starts at a random sequence number. A session id is a log index, so after a cluster has been
+//! bootstrapped again or rolled back, another client may have the same id in the new log. With random starts, the
+//! numbers of those two clients are further apart than any window. The map then refuses one of the clients, which opens
+//! a session of its own.
 
 use std::fmt;
 
@@ -14,42 +21,47 @@ use crate::wire::turn::HELD_WRITE_SEQUENCE_LAG_MAX;
 /// The client's session, if one is open, and its sequence numbers.
 #[derive(Debug)]
 pub struct SequenceNumbers {
+    /// The open session.
     id: Option<SessionId>,
+    /// The sequence number for the next write.
     next: u64,
-    /// By sequence number.
+    /// The call that holds each unresolved number.
     unresolved: IdMap<u64, CallId>,
+    /// The size of the window, in sequence numbers.
     window: u64,
     random: SequenceRng,
 }
 
-/// Draws random numbers only when they are needed, so that two clones of a process draw different ones.
+/// The source of each session's first number. It is only asked when a session opens, so that two clones of a process
+/// draw different numbers.
 struct SequenceRng(Box<dyn FnMut() -> u64 + Send>);
 
 impl SequenceNumbers {
-    /// Starts without a session. At most `window` numbers may be unresolved at once. `random` picks each session's first number.
+    /// Starts without a session. `window` is the size of the window, and `random` picks each session's first number.
     pub fn new(window: u64, random: impl FnMut() -> u64 + Send + 'static) -> Self {
         let random = SequenceRng(Box::new(random));
         Self { id: None, next: 1, unresolved: IdMap::default(), window, random }
     }
 
-    /// The open session.
+    /// Returns the id of the open session, if any.
     pub fn session_id(&self) -> Option<SessionId> {
         self.id
     }
 
-    /// Whether a session is open.
+    /// Returns whether a session is open.
     pub fn has_session(&self) -> bool {
         self.id.is_some()
     }
 
-    /// Starts a new session, whose numbers begin at a random point in the lowest quarter of the `u64` range.
+    /// Starts a new session. Its numbers begin at a random point in the lowest quarter of the `u64` range, so they
+    /// cannot overflow.
     pub fn open_session(&mut self, id: SessionId) {
         self.id = Some(id);
         self.next = 1 + (self.random.0)() / 4;
         self.unresolved.clear();
     }
 
-    /// The session `id` has expired or was closed. A newer session stays open.
+    /// Ends the session `id`, which has expired or was closed. Does nothing if a newer session is open.
     pub fn end_session(&mut self, id: SessionId) {
         if self.id == Some(id) {
             self.id = None;
@@ -57,7 +69,7 @@ impl SequenceNumbers {
         }
     }
 
-    /// How many numbers could be drawn now.
+    /// Returns how many numbers could be assigned now. Without a session that is 0.
     pub fn free_sequence_number_count(&self) -> u64 {
         if self.id.is_some() {
             (self.lowest_unresolved_sequence() + self.window).saturating_sub(self.next)
@@ -66,11 +78,12 @@ impl SequenceNumbers {
         }
     }
 
-    /// The next number, if a session is open and its window has room.
+    /// Assigns the next number to `call`. Returns `None` if no session is open or the window is full.
     pub fn assign_next(&mut self, call: CallId) -> Option<RequestId> {
         if self.free_sequence_number_count() == 0 {
             return None;
         }
+
         let session = self.id?;
         let sequence = self.next;
         self.next += 1;
@@ -78,34 +91,36 @@ impl SequenceNumbers {
         Some(RequestId { session, sequence, acked_below: self.lowest_unresolved_sequence() })
     }
 
-    /// The caller has the outcome of this number's write, or has dropped it: it will not be sent again.
+    /// Records that `number` will not be sent again, because its write has an outcome or has been abandoned.
     pub fn mark_resolved(&mut self, number: RequestId) {
         if self.id == Some(number.session) {
             self.unresolved.remove(&number.sequence);
         }
     }
 
-    /// All numbers of this session below the result are resolved. For an earlier session, the value from when `number` was drawn.
+    /// Returns the acknowledgement to send with `number`: all numbers of its session below the result are resolved. If
+    /// that session has ended, this is the value from when `number` was assigned.
     pub fn acked_below(&self, number: RequestId) -> u64 {
         if self.id == Some(number.session) { self.lowest_unresolved_sequence() } else { number.acked_below }
     }
 
-    /// Whether later writes have used up so much of the window that this number will soon hold them up.
+    /// Returns whether later writes have used so much of the window that `number` will soon hold them up.
     pub fn will_block_window(&self, number: RequestId) -> bool {
         self.id == Some(number.session)
             && self.next.saturating_sub(number.sequence) >= HELD_WRITE_SEQUENCE_LAG_MAX
     }
 
-    /// The call with the lowest unresolved number, which keeps the window from advancing.
+    /// Returns the call with the lowest unresolved number, which keeps the window from advancing.
     pub fn lowest_unresolved_call(&self) -> Option<CallId> {
         self.unresolved.iter().next().map(|(_, call)| *call)
     }
 
-    /// The call with the highest unresolved number.
+    /// Returns the call with the highest unresolved number.
     pub fn highest_unresolved_call(&self) -> Option<CallId> {
         self.unresolved.iter().next_back().map(|(_, call)| *call)
     }
 
+    /// Returns the start of the window: the lowest unresolved number, or the next number if all are resolved.
     fn lowest_unresolved_sequence(&self) -> u64 {
         self.unresolved.iter().next().map_or(self.next, |(sequence, _)| sequence)
     }

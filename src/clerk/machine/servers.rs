@@ -1,4 +1,19 @@
-//! The servers that a client knows: which are connected, which are suspect, and which is the current target of requests.
+//! The servers that a client knows, and the choice among them.
+//!
+//! A client does not know which server leads. [`ServerList`] keeps a best guess, the *current* server, which gets most
+//! requests. The guess changes in these ways:
+//!
+//! - A server that does not lead responds with a *redirect*, which may name the leader. The client follows it, and adds
+//!   the leader to the list if necessary.
+//! - If the current server loses its connection, names no leader or stays busy, the next server in the list becomes
+//!   current.
+//! - A server that stays silent also becomes *suspect* for a while. Its followers may still name it as their leader, so
+//!   redirects to a suspect server are ignored.
+//! - If the leader's address is wrong, redirects lead to a server that only redirects again. The client detects such a
+//!   *redirect loop*, and ignores redirects to that server for a while.
+//!
+//! The submodules add the state of connections (`links`), what servers report about their cluster and release
+//! (`cluster`), the pauses between retries (`pace`), and the timer of the search for a new leader (`search`).
 
 mod cluster;
 mod links;
@@ -16,19 +31,30 @@ use crate::wire::members::Address;
 
 /// How long a server with an outstanding request may send nothing before another server is tried.
 pub(in crate::clerk) const SERVER_SILENCE_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long a request may go unanswered at a server that answers others, and how long a server may refuse all requests as busy.
+
+/// How long a request may go unanswered at a server that answers other requests. Also how long a server may refuse all
+/// requests as busy before another server is tried.
 const REQUEST_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
+
 /// How long redirects to a silent or unreachable server are ignored, unless it responds meanwhile.
 const SERVER_SUSPECT_DURATION: Duration = Duration::from_millis(1_000);
-/// The first handshake timeout. Each failure doubles it: on a slow path or a busy machine, a fixed timeout would fail every attempt.
+
+/// The first handshake timeout. Each failure doubles it, because on a slow path or a busy machine a fixed timeout would
+/// fail every attempt.
 const HANDSHAKE_TIMEOUT_MIN: Duration = Duration::from_millis(500);
+
+/// The limit up to which failures double the handshake timeout.
 const HANDSHAKE_TIMEOUT_MAX: Duration = Duration::from_secs(4);
-/// How long redirects must keep leading to a server that does not lead, before they count as a circle. A leader that has just
-/// stepped down is named for a moment too.
+
+/// How long redirects must keep leading to a server that does not lead before they count as a loop. A shorter time
+/// would mistake a leader that has just stepped down, and is still named by its followers, for a loop.
 const REDIRECT_LOOP_DETECTION_TIME: Duration = Duration::from_millis(1_000);
-/// How long redirects into a circle are ignored: enough to try every other server.
+
+/// How long the redirects into a loop are ignored. This is enough time to try every other server.
 const REDIRECT_LOOP_AVOIDED_FOR: Duration = Duration::from_secs(5);
-/// The most servers in the list, including discovered ones. A redirect to a further server is not followed.
+
+/// The maximum number of servers in the list, including discovered ones. A redirect to a further server is not
+/// followed.
 pub(in crate::clerk) const KNOWN_SERVERS_MAX: usize = 64;
 
 /// A server, by its index in the client's list.
@@ -38,16 +64,16 @@ pub struct ServerId(pub usize);
 /// Where a server is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServerAddress {
-    /// The in-process node: connected from the start, and never reconnected once it is gone.
+    /// The node in this process. It is connected from the start, and is never dialed again once it is gone.
     Local {
         /// The address by which other members know the node. A redirect to that address means this server.
         alias: Option<Address>,
     },
-    /// On the network. A name is looked up before each connection.
+    /// A server on the network. A host name is resolved before each connection.
     Remote(Address),
 }
 
-/// Why a server could not be connected to.
+/// Why an attempt to connect to a server failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectFailure {
     /// The error message.
@@ -56,12 +82,13 @@ pub struct ConnectFailure {
     pub cause: ConnectFailureKind,
 }
 
-/// The kind of a connection failure. If several servers fail, the caller gets the kind that is declared last.
+/// The kind of a connection failure, from the least to the most permanent. If several servers fail, the caller is told
+/// of the most permanent failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectFailureKind {
-    /// No response.
+    /// The server did not respond.
     Silence,
-    /// The server responds, and may accept this client later.
+    /// The server refused the connection, but may accept this client later.
     Refusal,
     /// The server belongs to another cluster than this client's current one.
     OtherCluster,
@@ -77,30 +104,37 @@ impl From<&str> for ConnectFailure {
     }
 }
 
+/// The state of the connection to a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LinkState {
+    /// Not connected.
     Down {
+        /// The time from which the server may be dialed. Zero if it has never been dialed.
         retry_at: Duration,
     },
+    /// A connection attempt is running.
     Connecting {
+        /// The time at which the attempt began.
         since: Duration,
     },
+    /// Connected, and accepted as a server of this client's cluster.
     Up,
-    /// Never tried again: the in-process node has stopped, or a discovered server is no longer a member.
+    /// Never dialed again: the in-process node has stopped, or a discovered server is no longer a member.
     Gone,
 }
 
-/// What has come of the redirects to a server.
+/// What has come of the redirects to one server. This detects redirect loops.
 #[derive(Clone, Copy, Debug, Default)]
 struct RedirectHistory {
-    /// The leader whom the latest redirect named, until the server refuses a request.
+    /// The node that the latest redirect to this server named as the leader. Cleared when the server refuses a request.
     named: Option<NodeId>,
+    /// The latest series of refusals that followed redirects.
     refusals: Option<RefusalStreak>,
-    /// Until this time, redirects to the server are ignored. It still has its turn among the others.
+    /// The time until which redirects to the server are ignored. The server is still tried when it is next in the list.
     ignored_until: Duration,
 }
 
-/// A server's refusals of requests that were redirected to it, without a long pause between them.
+/// A series of refusals of redirected requests by one server, without a long pause between them.
 #[derive(Clone, Copy, Debug)]
 struct RefusalStreak {
     first_at: Duration,
@@ -108,14 +142,19 @@ struct RefusalStreak {
 }
 
 impl RedirectHistory {
-    /// The server does not lead, and names `leader`. If that is whom it was taken for, the leader's address is wrong.
+    /// Records that the server does not lead, and names `leader` instead. If a redirect led to this server, checks
+    /// whether the redirects form a loop.
     fn record_refusal(&mut self, now: Duration, leader: Option<NodeId>) {
         let Some(named) = self.named.take() else { return };
+
         let first_at = match self.refusals {
             Some(streak) if now < streak.last_at + REDIRECT_LOOP_DETECTION_TIME => streak.first_at,
             _ => now,
         };
         self.refusals = Some(RefusalStreak { first_at, last_at: now });
+
+        // If the server names the very node that it was taken for, that node's address is wrong. Otherwise it takes a
+        // long series of refusals to show a loop.
         if leader == Some(named) || first_at + REDIRECT_LOOP_DETECTION_TIME <= now {
             sometimes!("a clerk detected a redirect loop");
             self.refusals = None;
@@ -124,21 +163,22 @@ impl RedirectHistory {
     }
 }
 
+/// What the client knows about one server.
 #[derive(Debug)]
 struct KnownServer {
     address: ServerAddress,
-    /// The address that the name last resolved to, which other servers may use in redirects.
+    /// The address that the host name last resolved to, which other servers may use in redirects.
     found_at: Option<SocketAddr>,
-    /// One of the client's initial servers, which always stay in the list.
+    /// Whether the client was created with this server. Such a server always stays in the list.
     is_initial: bool,
     link: LinkState,
-    /// When the server last sent any response.
+    /// The time of the server's latest response of any kind.
     last_response_at: Duration,
-    /// When the first request after the server's last response was sent.
+    /// The time at which the first request since that response was sent, if any.
     awaited_since: Option<Duration>,
-    /// Since when the server has refused every request as busy.
+    /// The time since which the server has refused every request as busy.
     busy_since: Option<Duration>,
-    /// The server was silent. Until this time, redirects to it are ignored.
+    /// The time until which the server is suspect, because it was silent.
     suspect_until: Duration,
     redirects: RedirectHistory,
     /// The timeout of the next handshake.
@@ -147,16 +187,18 @@ struct KnownServer {
     unreached: Option<(Duration, ConnectFailure)>,
     /// What the server reported on its latest accepted connection.
     cluster: ReportedClusterId,
-    /// The server's welcome was of client protocol 3 or later.
+    /// Whether the server supports client protocol 3, of release 0.3.0.
     is_since_0_3: bool,
-    /// Or of client protocol 4 or later.
+    /// Whether the server supports client protocol 4, of release 0.4.0.
     is_since_0_4: bool,
-    /// Or of client protocol 5 or later.
+    /// Whether the server supports client protocol 5, of release 0.5.0.
     is_since_0_5: bool,
-    /// The latest connection was closed because of the server's cluster: late responses are ignored.
+    /// Whether the client closed the latest connection because of the server's cluster. Late responses are then
+    /// ignored.
     is_refused: bool,
     /// The node that the latest connection led to. One node may be in the list under several addresses.
     node: Option<NodeId>,
+    /// The node's heartbeat interval and election timeout, if it has reported them.
     timing: Option<ServerTiming>,
 }
 
@@ -166,6 +208,7 @@ impl KnownServer {
             ServerAddress::Remote(_) => LinkState::Down { retry_at: Duration::ZERO },
             ServerAddress::Local { .. } => LinkState::Up,
         };
+
         let never = Duration::ZERO;
         Self {
             address,
@@ -189,6 +232,7 @@ impl KnownServer {
         }
     }
 
+    /// Returns whether `address` is this server's own address, or the address that its name resolved to.
     fn has_address(&self, address: &Address) -> bool {
         let own = match &self.address {
             ServerAddress::Local { alias } => alias.as_ref(),
@@ -197,7 +241,7 @@ impl KnownServer {
         own == Some(address) || self.found_at.is_some_and(|found| address.socket() == Some(found))
     }
 
-    /// Whether the server is connected, and has this client's cluster id or is too old to report one.
+    /// Returns whether the server is connected, and either has this client's cluster id or is too old to report one.
     fn is_up_in_our_cluster(&self) -> bool {
         self.link == LinkState::Up && self.cluster != ReportedClusterId::NoId
     }
@@ -206,7 +250,8 @@ impl KnownServer {
         self.suspect_until > now
     }
 
-    /// Whether the server is unreachable from this client. A redirect to it then goes to the next server in the list instead.
+    /// Returns whether this client seems unable to connect to the server: the last attempt failed recently, or the
+    /// present attempt has run for `stagger`.
     fn is_unreachable(&self, now: Duration, stagger: Duration) -> bool {
         match self.link {
             LinkState::Up => false,
@@ -218,61 +263,64 @@ impl KnownServer {
         }
     }
 
-    /// Whether the server awaits a reconnect. A redirect to it then needs a pause, to avoid a busy loop.
+    /// Returns whether the server has been dialed before and is now disconnected. A redirect to it then needs a pause,
+    /// to avoid a busy loop.
     fn awaits_reconnect(&self) -> bool {
         matches!(self.link, LinkState::Down { retry_at } if retry_at > Duration::ZERO)
     }
 }
 
-/// The list of known servers. Never empty.
+/// The servers that a client knows. The list is never empty, and a server keeps its position in it.
 #[derive(Debug)]
 pub struct ServerList {
     list: Vec<KnownServer>,
+    /// The position in `list` of the current server.
     current: usize,
+    /// The pauses between retries, as derived from the servers' Raft timing.
     retry_timing: RetryTiming,
-    /// When to look whether the current server is silent, and a search for its successor is due.
+    /// The time at which to check whether the current server is silent, and to search for its successor if so.
     search_at: Option<Duration>,
 }
 
 impl ServerList {
-    /// The first address is tried first.
+    /// Creates the list from the client's initial servers. The first of them is tried first.
     pub fn new(addresses: Vec<ServerAddress>) -> Self {
         let list = addresses.into_iter().map(|address| KnownServer::new(address, true)).collect();
         Self { list, current: 0, retry_timing: RetryTiming::default(), search_at: None }
     }
 
-    /// The server that requests currently go to.
+    /// Returns the server that requests currently go to.
     pub fn current(&self) -> ServerId {
         ServerId(self.current)
     }
 
-    /// Whether the current server is connected.
+    /// Returns whether the current server is connected.
     pub fn current_is_up(&self) -> bool {
         self.is_up(self.current())
     }
 
-    /// Whether the server is connected.
+    /// Returns whether `server` is connected.
     pub fn is_up(&self, server: ServerId) -> bool {
         self.list.get(server.0).is_some_and(|server| server.link == LinkState::Up)
     }
 
-    /// Whether the current server has responded recently.
+    /// Returns whether the current server is connected and has responded within the silence timeout.
     pub fn current_responded_recently(&self, now: Duration) -> bool {
         let lately = |server: &KnownServer| now < server.last_response_at + SERVER_SILENCE_TIMEOUT;
         self.current_is_up() && self.list.get(self.current).is_some_and(lately)
     }
 
-    /// Whether any server is connected.
+    /// Returns whether any server is connected.
     pub fn any_is_up(&self) -> bool {
         self.list.iter().any(|server| server.link == LinkState::Up)
     }
 
-    /// Whether no server will ever be connected again.
+    /// Returns whether no server will ever be connected again.
     pub fn are_all_gone(&self) -> bool {
         self.list.iter().all(|server| server.link == LinkState::Gone)
     }
 
-    /// The in-process node, if it is up and not suspect.
+    /// Returns the in-process node, if it is connected and not suspect.
     pub fn usable_local_node(&self, now: Duration) -> Option<ServerId> {
         let usable = |server: &KnownServer| {
             matches!(server.address, ServerAddress::Local { .. })
@@ -282,7 +330,7 @@ impl ServerList {
         self.list.iter().position(usable).map(ServerId)
     }
 
-    /// The first server in the list that is up and not suspect. The in-process node comes first, then the servers as listed.
+    /// Returns the first server in the list that is connected and not suspect. An in-process node is first in the list.
     pub fn first_usable(&self, now: Duration) -> Option<ServerId> {
         self.list
             .iter()
@@ -290,7 +338,7 @@ impl ServerList {
             .map(ServerId)
     }
 
-    /// The server's address; `None` for the in-process node.
+    /// Returns the server's address, or `None` for the in-process node.
     pub fn address(&self, server: ServerId) -> Option<&Address> {
         match &self.list.get(server.0)?.address {
             ServerAddress::Local { .. } => None,
@@ -305,7 +353,8 @@ impl ServerList {
         }
     }
 
-    /// Takes the full list of members. A disconnected server that is not in it is dropped, unless it is an initial server.
+    /// Updates the list from the addresses of all members. A disconnected server that is no member is dropped, unless
+    /// it is an initial server.
     pub fn set_members(&mut self, members: &[Address]) {
         for server in self.list.iter_mut().filter(|server| !server.is_initial) {
             if matches!(server.link, LinkState::Down { .. })
@@ -314,12 +363,13 @@ impl ServerList {
                 server.link = LinkState::Gone;
             }
         }
+
         for member in members {
             self.find_or_add(member);
         }
     }
 
-    /// Records a response from the server.
+    /// Records a response from the server, which clears any suspicion of it.
     pub fn record_response(&mut self, now: Duration, server: ServerId) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.last_response_at = now;
@@ -329,11 +379,14 @@ impl ServerList {
         }
     }
 
-    /// Records a "busy" response. A node whose main loop hangs responds so for ever, leader or not, so the next server is tried
-    /// after a while. The server does not become suspect, so one redirect leads back to a leader that is merely busy.
+    /// Records a "busy" response, and switches to the next server if this one has been busy for long.
+    ///
+    /// A node whose main loop hangs responds "busy" for ever, whether or not it leads. The server does not become
+    /// suspect, so a single redirect leads back to a leader that is merely busy.
     pub fn record_busy_response(&mut self, now: Duration, server: ServerId) {
         let since = self.list.get(server.0).and_then(|found| found.busy_since).unwrap_or(now);
         self.record_response(now, server);
+
         if since + REQUEST_ATTEMPT_TIMEOUT <= now {
             sometimes!("a clerk left a server that stayed busy");
             self.switch_away_from(now, server);
@@ -350,8 +403,10 @@ impl ServerList {
         self.schedule_search_after_request(now);
     }
 
-    /// Records that a request to the server was abandoned. Calls with short deadlines may each end before the server has been
-    /// silent long enough to be suspect, so the silence is measured across calls.
+    /// Records that a call has stopped waiting for the server, and switches away from the server if it has been silent
+    /// for long.
+    ///
+    /// Calls with short deadlines may each end before the silence timeout, so the silence is measured across calls.
     pub fn record_abandoned_request(&mut self, now: Duration, server: ServerId) {
         let Some(found) = self.list.get_mut(server.0) else { return };
         if found.awaited_since.is_some_and(|awaited_since| awaited_since + SERVER_SILENCE_TIMEOUT <= now) {
@@ -362,8 +417,10 @@ impl ServerList {
         }
     }
 
-    /// When to check again on an unanswered request that was sent at `at`. A server that answers other requests gets more time,
-    /// and a silent one becomes suspect. `None`: resend the request to another server.
+    /// Checks on an unanswered request that was sent to `server` at time `at`. Returns the time of the next check, or
+    /// `None` if the request should be resent to another server.
+    ///
+    /// A silent server becomes suspect. A server that answers other requests gets more time.
     pub fn next_attempt_check_at(
         &mut self,
         now: Duration,
@@ -371,16 +428,19 @@ impl ServerList {
         at: Duration,
     ) -> Option<Duration> {
         let found = self.list.get_mut(server.0)?;
+
         let silent_at = found.last_response_at.max(at) + SERVER_SILENCE_TIMEOUT;
         if silent_at <= now {
             sometimes!("a clerk left a silent server");
             found.suspect_until = now + SERVER_SUSPECT_DURATION;
             return None;
         }
+
         (now < at + REQUEST_ATTEMPT_TIMEOUT).then(|| silent_at.min(at + REQUEST_ATTEMPT_TIMEOUT))
     }
 
-    /// If `server` is the current server, switches to the next one, preferably to one that is not suspect.
+    /// Switches to the next server in the list if `server` is the current one. Suspect servers are skipped, unless all
+    /// are suspect.
     pub fn switch_away_from(&mut self, now: Duration, server: ServerId) {
         if self.current == server.0 {
             let count = self.list.len().max(1);
@@ -390,7 +450,8 @@ impl ServerList {
         }
     }
 
-    /// Switches to a connected server that is not in `than`, preferring the current one. Returns false if there is none.
+    /// Switches to a connected server that is neither suspect nor in `than`, preferring the current server. Returns
+    /// `false` if there is none.
     pub fn switch_to_connected_except(&mut self, now: Duration, than: &[ServerId]) -> bool {
         let count = self.list.len();
         let mut others = (0..count).map(|step| (self.current + step) % count);
@@ -398,12 +459,14 @@ impl ServerList {
             let usable = |server: &KnownServer| server.link == LinkState::Up && !server.is_suspect(now);
             !than.contains(&ServerId(*at)) && self.list.get(*at).is_some_and(usable)
         };
+
         let found = others.find(is_another);
         self.current = found.unwrap_or(self.current);
         found.is_some()
     }
 
-    /// Follows a redirect. Returns the pause before the retry; `None`: retry at once.
+    /// Follows a redirect from the server `from` to `leader`. Returns the pause before the retry, or `None` to retry at
+    /// once.
     pub fn follow_redirect(
         &mut self,
         now: Duration,
@@ -413,6 +476,7 @@ impl ServerList {
         if let Some(refusing) = self.list.get_mut(from.0) {
             refusing.redirects.record_refusal(now, leader.map(|(id, _)| id));
         }
+
         if let Some((id, address)) = leader
             && let Some(at) = self.find_or_add(&address.into())
             && at != from.0
@@ -425,21 +489,28 @@ impl ServerList {
             found.redirects.named = Some(id);
             return found.awaits_reconnect().then_some(self.retry_timing.no_leader_pause);
         }
+
+        // No usable leader was named. Try the next server, after a pause in which an election can progress.
         self.switch_away_from(now, from);
         Some(self.retry_timing.no_leader_pause)
     }
 
+    /// Returns the position of the server with this address, after adding it if it is unknown. Returns `None` if the
+    /// list is full.
     pub(in crate::clerk) fn find_or_add(&mut self, address: &Address) -> Option<usize> {
         let is_forgotten = |server: &KnownServer| !server.is_initial && server.link == LinkState::Gone;
         let known = self.list.iter().position(|server| server.has_address(address) && !is_forgotten(server));
         known.or_else(|| {
             let new = KnownServer::new(ServerAddress::Remote(address.clone()), false);
+
+            // Reuse the position of a server that has been dropped.
             if let Some((at, place)) =
                 self.list.iter_mut().enumerate().find(|(_, server)| is_forgotten(server))
             {
                 *place = new;
                 return Some(at);
             }
+
             if self.list.len() >= KNOWN_SERVERS_MAX {
                 return None;
             }

@@ -1,4 +1,12 @@
-//! The session in which writes are numbered: opened for the first write, and closed when the client is dropped.
+//! Opens and closes the client's session.
+//!
+//! A *session* is the cluster's record of one client's writes, by which it detects retries. Opening one writes to the
+//! log, so a client only does that for its first write, and again after its session has ended. Writes are *blocked*
+//! until the session is open.
+//!
+//! The request to open a session belongs to no call, and has its own timer and retries. It is not idempotent: if the
+//! client gives up on a request and sends another, both may open a session. The client uses the first session that
+//! arrives, and closes any other.
 
 use std::time::Duration;
 
@@ -7,22 +15,28 @@ use super::{BUSY_BACKOFF_MAX, BUSY_BACKOFF_MIN, CallId, CallOutcome, ClientActio
 use crate::kv::SessionId;
 use crate::wire::client::{Refusal, Request, RequestBody, ResponseBody};
 
-/// A request to open a session, in flight.
+/// An unanswered request to open a session.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SessionOpening {
+    /// The request id.
     pub(super) request: u64,
+    /// The server that the request was sent to.
     pub(super) server: ServerId,
+    /// The time at which the request was sent.
     pub(super) at: Duration,
+    /// The time at which to check next whether the server is silent.
     check: Duration,
 }
 
 impl ClientMachine {
-    /// Opens a session if blocked writes need one, with one request at a time.
+    /// Sends a request to open a session if blocked writes need one, unless such a request is in flight or must wait
+    /// for a pause to end.
     pub(super) fn open_session_if_needed(&mut self) {
         let wanted = self.calls.first_awaiting_sequence_number().is_some() && !self.numbers.has_session();
         if !wanted || self.opening.is_some() || self.now < self.open_not_before {
             return;
         }
+
         let request = self.next_request_id();
         let server = self.servers.current();
         self.opening = Some(SessionOpening {
@@ -31,11 +45,12 @@ impl ClientMachine {
             at: self.now,
             check: self.first_silence_check_at(self.now),
         });
+
         self.servers.schedule_search_after_request(self.now);
         self.outputs.push(ClientAction::Send(server, Request { id: request, body: RequestBody::Open }));
     }
 
-    /// When the open request is to be checked, or may be retried.
+    /// Returns the time at which the request in flight must be checked, or at which a failed request may be retried.
     pub(super) fn session_open_due_at(&self) -> Option<Duration> {
         match self.opening {
             Some(opening) => Some(opening.check),
@@ -46,8 +61,11 @@ impl ClientMachine {
         }
     }
 
+    /// Checks on the request to open a session, if that is due. If it has taken too long, the next request goes to
+    /// another server.
     pub(super) fn check_session_open_timeout(&mut self) {
         let Some(opening) = self.opening.as_mut().filter(|opening| opening.check <= self.now) else { return };
+
         let server = opening.server;
         match self.servers.next_attempt_check_at(self.now, server, opening.at) {
             Some(check) => opening.check = check,
@@ -58,13 +76,14 @@ impl ClientMachine {
         }
     }
 
-    /// Stops waiting for the open request. Its response may still arrive.
+    /// Stops waiting for the request to open a session. Its response may still arrive.
     fn abandon_session_open(&mut self) {
         if self.opening.take().is_some() {
             sometimes!("a clerk stopped waiting for a session to open");
         }
     }
 
+    /// Schedules a retry if `request`, which could not be sent, was the request to open a session.
     pub(super) fn on_session_open_unsent(&mut self, request: u64) {
         if self.opening.is_some_and(|opening| opening.request == request) {
             self.opening = None;
@@ -72,10 +91,13 @@ impl ClientMachine {
         }
     }
 
+    /// Handles the response to the request to open a session.
     pub(super) fn on_session_open_response(&mut self, server: ServerId, body: Result<ResponseBody, Refusal>) {
         match body {
             Ok(ResponseBody::Opened { session }) => self.begin_session(session),
+            // The response makes no sense for this request.
             Ok(_) => self.servers.switch_away_from(self.now, server),
+            // In the next three cases, waiting would not get the blocked writes a session.
             Err(refusal @ (Refusal::NoSpace | Refusal::NoDescriptors)) => {
                 self.open_not_before = self.now + BUSY_BACKOFF_MAX;
                 self.fail_blocked_writes(&refusal);
@@ -84,6 +106,7 @@ impl ClientMachine {
             Err(refusal @ Refusal::Stopping) if self.ends_with_its_server() => {
                 self.fail_blocked_writes(&refusal)
             }
+            // Retry at the leader, or at the next server.
             Err(refusal) => {
                 let pause = self.follow_redirect(server, &refusal).unwrap_or(Duration::ZERO);
                 let pause = if refusal == Refusal::SessionTableFull { BUSY_BACKOFF_MAX } else { pause };
@@ -93,12 +116,16 @@ impl ClientMachine {
         }
     }
 
+    /// Starts to number writes in `session`.
     fn begin_session(&mut self, session: SessionId) {
         self.numbers.open_session(session);
         self.open_refusal = None;
     }
 
-    /// The first session to arrive is used. A surplus one is closed on a best-effort basis, as it would expire anyway.
+    /// Handles a session that was opened by a request which the client had given up on.
+    ///
+    /// The client uses the session if it has none yet. Otherwise it sends a single request to close it, without
+    /// retries, because the session would expire anyway.
     pub(super) fn on_late_session(&mut self, server: ServerId, session: SessionId) {
         if self.numbers.has_session() {
             let id = self.next_request_id();
@@ -110,13 +137,14 @@ impl ClientMachine {
         }
     }
 
-    /// Fails the writes that were never sent, where waiting would not get them a session.
+    /// Ends the blocked writes with `refusal`. They have no sequence number, so they were never executed.
     fn fail_blocked_writes(&mut self, refusal: &Refusal) {
         while let Some(id) = self.calls.first_awaiting_sequence_number() {
             self.finish_call(id, CallOutcome::NotDone(refusal.clone()));
         }
     }
 
+    /// Ends the call `id`, which has closed its session or found it gone.
     pub(super) fn on_session_closed(&mut self, id: CallId) {
         if let Some(ClientCall { kind: CallKind::Close(Some(session)), .. }) = self.calls.get(id) {
             self.numbers.end_session(*session);
@@ -124,11 +152,13 @@ impl ClientMachine {
         self.finish_call(id, CallOutcome::Done(ResponseBody::Closed));
     }
 
-    /// The request that closes the session of a dropped client, if a session is open and the current server is connected.
+    /// Ends the session of a client that is being dropped, and returns the request that closes it, with the server to
+    /// send it to. Returns `None` if no session is open or the current server is not connected.
     pub fn take_close_session_request(&mut self) -> Option<(ServerId, Request)> {
         if !self.servers.current_is_up() {
             return None;
         }
+
         let session = self.numbers.session_id()?;
         self.numbers.end_session(session);
         Some((

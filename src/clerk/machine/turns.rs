@@ -1,5 +1,11 @@
-//! The requests of a transaction that reads: reads that no quorum confirms, and the commit that ends a turn. A server of version
-//! 0.3.0 or earlier gets the plain ones.
+//! The requests of an interactive transaction, which reads first and then commits its writes if nothing that it read
+//! has changed.
+//!
+//! Its reads need no quorum, because the commit checks them anyway. After a conflict, the transaction asks the leader
+//! for a *turn*: a moment in which the leader holds back other writes to its keys. The commit then names the turn, and
+//! ends it.
+//!
+//! Servers of 0.3.0 and earlier support neither. They get a linearizable read and a plain transaction instead.
 
 use std::time::Duration;
 
@@ -10,12 +16,14 @@ use crate::wire::client::{Query, RequestBody};
 use crate::wire::turn::{TransactionTurnId, TransactionTurnRequest};
 
 impl ClientMachine {
-    /// Starts a read of the leader's state that asks no quorum. A commit or a confirmed read must check its result.
+    /// Starts a read of the leader's state that no quorum confirms. A deposed leader may answer it, so a commit or a
+    /// linearizable read must check its result.
     pub fn start_unconfirmed_read(&mut self, now: Duration, deadline: Duration, query: Query) -> CallId {
         self.start_node_call(now, deadline, RequestBody::ReadAtLeader { at_least: self.seen, query })
     }
 
-    /// Starts a transaction that ends this turn. Others wait for it, so it gets the next free sequence number.
+    /// Starts a transaction that ends `turn`. Other writes wait for the turn to end, so the transaction gets the next
+    /// free sequence number.
     pub fn start_transaction_in_turn(
         &mut self,
         now: Duration,
@@ -32,7 +40,11 @@ impl ClientMachine {
         self.insert_call(now, call)
     }
 
-    /// A refused write gives up a number that holds up later writes, if no attempt with that number can still be executed.
+    /// Takes the sequence number away from a write that was refused as busy, if that number will soon hold up later
+    /// writes. The write gets a new number at its next attempt.
+    ///
+    /// This lets a client go on writing while another transaction's turn holds back one of its writes. It is only safe
+    /// if no attempt with the old number can still be executed.
     pub(super) fn release_sequence_if_blocking(&mut self, id: CallId) {
         if let Some(ClientCall {
             kind: CallKind::Write { number, .. },
@@ -48,7 +60,8 @@ impl ClientMachine {
         }
     }
 
-    /// The form of a read that `server` can answer, and whether that server has turns.
+    /// Replaces a read that `server` is too old for by a plain linearizable read. Returns the request, and whether the
+    /// server supports turns.
     pub(super) fn downgrade_request(&self, server: ServerId, ask: RequestBody) -> (RequestBody, bool) {
         match (ask, self.servers.supports_0_4(server)) {
             (RequestBody::ReadAtLeader { query, .. }, false) => (RequestBody::Read(query), false),
@@ -60,6 +73,8 @@ impl ClientMachine {
     }
 }
 
+/// Turns a transaction into the commit that ends `turn`. Without a turn, and for other requests, returns `ask`
+/// unchanged.
 pub(super) fn attach_turn(ask: RequestBody, turn: Option<TransactionTurnId>) -> RequestBody {
     match (ask, turn) {
         (RequestBody::Transact(transact), Some(ticket)) => {

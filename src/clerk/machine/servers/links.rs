@@ -1,4 +1,12 @@
-//! The connection to each server: which one is dialed next, and why attempts have failed.
+//! Tracks the connection (*link*) to each server: which server is dialed next, and why attempts have failed.
+//!
+//! A client connects lazily. When a call needs a connection, the client dials the *current* server, its best guess at
+//! the leader. If that takes longer than a short delay, the *stagger*, it also dials the next server in the list, and
+//! so on. The first server that connects becomes current, so a dead server costs only the stagger instead of a whole
+//! handshake timeout.
+//!
+//! The client keeps each server's latest failure, to explain why a call has failed and to notice when further attempts
+//! cannot help.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,28 +16,29 @@ use super::{
     ServerAddress, ServerId, ServerList,
 };
 
-/// Pause before a server that could not be reached is tried again.
+/// The pause before a server is dialed again, after its connection has ended or could not be made.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
 impl ServerList {
-    /// The server's current handshake timeout.
+    /// Returns how long the next handshake with `server` may take.
     pub fn handshake_timeout(&self, server: ServerId) -> Duration {
         self.list.get(server.0).map_or(HANDSHAKE_TIMEOUT_MIN, |server| server.handshake)
     }
 
-    /// A connection was established.
+    /// Records a new connection. The server becomes current if the current server is not connected.
     pub fn mark_connected(&mut self, server: ServerId) {
         let Some(found) = self.list.get_mut(server.0) else { return };
         found.link = LinkState::Up;
         found.handshake = HANDSHAKE_TIMEOUT_MIN;
         found.unreached = None;
         found.is_refused = false;
+
         if !self.current_is_up() {
             self.current = server.0;
         }
     }
 
-    /// A connection could not be made.
+    /// Records a failed connection attempt, and gives the next handshake more time.
     pub fn record_connect_failure(&mut self, now: Duration, server: ServerId, why: ConnectFailure) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.unreached = Some((now, why));
@@ -38,30 +47,36 @@ impl ServerList {
         self.mark_disconnected(now, server);
     }
 
-    /// Why no server is connected: the latest failure of the most permanent kind.
+    /// Returns why no server is connected: the latest failure of the most permanent kind. Returns `None` if a server is
+    /// connected or none has failed.
     pub fn worst_connect_failure(&self) -> Option<&ConnectFailure> {
         let failures = self.list.iter().filter_map(|server| server.unreached.as_ref());
         let latest = failures.max_by_key(|(at, failure)| (failure.cause, *at));
         if self.any_is_up() { None } else { latest.map(|(_, failure)| failure) }
     }
 
-    /// Why the latest connection attempt to `address` failed, if it did.
+    /// Returns why the latest connection attempt to `address` failed, if it did.
     pub fn connect_failure_at(&self, address: SocketAddr) -> Option<&ConnectFailure> {
         let server = self.list.iter().find(|server| server.has_address(&address.into()))?;
         server.unreached.as_ref().map(|(_, failure)| failure)
     }
 
-    /// Whether redirects to `address` are ignored, because they have led in a circle.
+    /// Returns whether redirects to `address` are being ignored, because they have led to a server that only redirects
+    /// again.
     pub fn is_redirect_loop(&self, now: Duration, address: SocketAddr) -> bool {
         self.list
             .iter()
             .any(|server| server.has_address(&address.into()) && now < server.redirects.ignored_until)
     }
 
-    /// Whether every server has been tried and has failed permanently. Once one reports a revocation, silence counts as that.
+    /// Returns whether every server has been tried and has refused this client for good.
+    ///
+    /// Once a server reports that the client's key is revoked, any failure counts, because the servers that are down
+    /// would refuse the key too.
     pub fn have_all_failed_permanently(&self) -> bool {
         let is_revoked =
             self.worst_connect_failure().is_some_and(|failure| failure.cause == ConnectFailureKind::Revoked);
+
         let is_hopeless = |server: &KnownServer| {
             let cause = server.unreached.as_ref().map(|(_, failure)| failure.cause);
             match server.link {
@@ -72,39 +87,46 @@ impl ServerList {
                 LinkState::Down { .. } => cause == Some(ConnectFailureKind::Stranger),
             }
         };
+
         self.list.iter().all(is_hopeless) && !self.are_all_gone()
     }
 
-    /// Makes the next call try all servers again.
+    /// Forgets all failed connection attempts, so that the next call tries every server again.
     pub fn forget_failures(&mut self) {
         for server in self.list.iter_mut() {
             server.unreached = None;
         }
     }
 
-    /// A connection ended, or could not be made.
+    /// Records that a connection has ended or could not be made, and switches away from its server.
     pub fn mark_disconnected(&mut self, now: Duration, server: ServerId) {
         let Some(found) = self.list.get_mut(server.0) else { return };
+
         // The next connection starts without outstanding requests.
         found.awaited_since = None;
         found.link = match found.address {
             ServerAddress::Remote(_) => LinkState::Down { retry_at: now + RECONNECT_PAUSE },
             ServerAddress::Local { .. } => LinkState::Gone,
         };
+
         self.switch_away_from(now, server);
     }
 
-    /// Switches to a connected server, or returns one to connect to: the current server first, then the following ones while none
-    /// has responded.
+    /// Advances the search for a connection, going through the list from the current server on.
+    ///
+    /// Returns the next server to dial, and marks it as connecting. Returns `None` if no server should be dialed now,
+    /// or if a connected server was found, which then becomes current.
     pub fn next_to_connect(&mut self, now: Duration) -> Option<ServerId> {
         for step in 0..self.list.len() {
             let at = (self.current + step) % self.list.len();
             let server = self.list.get_mut(at)?;
+
             match server.link {
                 LinkState::Up => {
                     self.current = at;
                     return None;
                 }
+                // Give a recent attempt time to succeed before dialing another server.
                 LinkState::Connecting { since } if now < since + self.retry_timing.stagger => return None,
                 LinkState::Connecting { .. } | LinkState::Gone => {}
                 LinkState::Down { retry_at } if now < retry_at => {}
@@ -117,7 +139,7 @@ impl ServerList {
         None
     }
 
-    /// Returns every server that can be dialed now, for the benefit of later calls.
+    /// Returns every server that may be dialed now, and marks each as connecting when it is yielded.
     pub fn all_due_to_connect(&mut self, now: Duration) -> impl Iterator<Item = ServerId> {
         self.list.iter_mut().enumerate().filter_map(move |(at, server)| {
             let due = matches!(server.link, LinkState::Down { retry_at } if retry_at <= now);
@@ -128,7 +150,8 @@ impl ServerList {
         })
     }
 
-    /// When `next_to_connect` may have more to do. Only future times count, because all that was due has been done.
+    /// Returns the next time at which `next_to_connect` may have a server to dial. Only future times count, because
+    /// everything that was due has been done.
     pub fn next_connect_at(&self, now: Duration) -> Option<Duration> {
         let times = self.list.iter().filter_map(|server| match server.link {
             LinkState::Connecting { since } => Some(since + self.retry_timing.stagger),

@@ -1,20 +1,26 @@
-//! How soon a client retries, as it follows from the timing that its servers report.
+//! Derives the client's pauses between retries from the Raft timing that its servers report.
+//!
+//! A cluster with a short heartbeat interval replaces a dead leader quickly, and its clients should follow just as
+//! quickly. So each pause has a default, which suits servers that report no timing, and shrinks with the timing of the
+//! fastest server.
 
 use std::time::Duration;
 
 use crate::wire::client::ServerTiming;
 
-/// No server can make a client poll faster than this.
+/// The shortest heartbeat interval that the client believes, so that no server can make it poll faster than this.
 const ASSUMED_HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// The pauses of a client. None is longer than with servers that report no timing.
+/// The pauses of a client. None of them is longer than its default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::clerk::machine) struct RetryTiming {
-    /// The pause before a retry when no server names a reachable leader, and between two probes of a search.
+    /// The pause before a retry when no server names a reachable leader. Also the pause between two rounds of probes in
+    /// the search for a new leader.
     pub(in crate::clerk::machine) no_leader_pause: Duration,
-    /// How long a connection attempt runs before the next server is tried in parallel.
+    /// How long a connection attempt runs before the next server is dialed in parallel.
     pub(in crate::clerk::machine) stagger: Duration,
-    /// How long the leader must be silent before a successor can have been elected. `None`: unknown.
+    /// How long the leader must be silent before a successor can have been elected. `None` if no server has reported
+    /// its timing.
     pub(in crate::clerk::machine) search_after: Option<Duration>,
 }
 
@@ -29,16 +35,19 @@ impl Default for RetryTiming {
 }
 
 impl RetryTiming {
-    /// The pace for members with these timings. The quickest of them is the first to campaign.
+    /// Returns the pauses for servers with these timings. The fastest server decides, because it is the first to
+    /// campaign.
     pub(in crate::clerk::machine) fn from_server_timings(
         timings: impl Iterator<Item = ServerTiming>,
     ) -> Self {
         timings.fold(Self::default(), |retry_timing, timing| {
             let heartbeat =
                 Duration::from_millis(timing.heartbeat_ms.into()).max(ASSUMED_HEARTBEAT_INTERVAL_MIN);
-            // A follower's timer may have run for one heartbeat when the leader dies.
+
+            // A follower's election timer may already have run for one heartbeat interval when the leader dies.
             let election = Duration::from_millis(timing.election_min_ms.into()).saturating_sub(heartbeat);
             let election = election.max(heartbeat);
+
             Self {
                 no_leader_pause: retry_timing.no_leader_pause.min(heartbeat),
                 stagger: retry_timing.stagger.min(2 * heartbeat),

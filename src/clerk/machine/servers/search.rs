@@ -1,4 +1,9 @@
-//! What the search for the successor of a silent leader needs to know of the servers.
+//! The part of the server list that supports the search for the successor of a silent leader.
+//!
+//! When the *current* server, which gets the client's requests, has been silent for as long as an election takes, the
+//! client asks the other servers whether one of them leads (`machine/search.rs`). This module keeps the timer for that
+//! search. It also knows which node each server is, because one node may be listed under several addresses, and must
+//! not be taken for its own successor.
 
 use std::time::Duration;
 
@@ -9,12 +14,14 @@ use super::{LinkState, SERVER_SILENCE_TIMEOUT, SERVER_SUSPECT_DURATION, ServerId
 use crate::wire::client::ServerTiming;
 
 impl ServerList {
-    /// Records what a server's welcome says of its node.
+    /// Records the node id and the Raft timing from the *welcome*, a server's first message on a connection, and adapts
+    /// the client's pauses to that timing.
     pub fn record_welcome(&mut self, server: ServerId, node: NodeId, timing: Option<ServerTiming>) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.node = Some(node);
             found.timing = timing;
         }
+
         self.retry_timing =
             RetryTiming::from_server_timings(self.list.iter().filter_map(|server| server.timing));
     }
@@ -23,7 +30,10 @@ impl ServerList {
         self.retry_timing
     }
 
-    /// A request was sent `now`. There is no search if the calls leave a silent server sooner than it can have a successor.
+    /// Schedules a search in case a request that was sent at `now` gets no response.
+    ///
+    /// A search is pointless with a single server, and also if an election takes longer than the silence timeout, after
+    /// which the calls leave the server anyway.
     pub(in crate::clerk::machine) fn schedule_search_after_request(&mut self, now: Duration) {
         if let Some(after) = self
             .retry_timing
@@ -34,32 +44,35 @@ impl ServerList {
         }
     }
 
-    /// Makes a search due at this time at the latest.
+    /// Schedules a search at time `at`, unless an earlier one is scheduled.
     pub(in crate::clerk::machine) fn schedule_leader_search(&mut self, at: Duration) {
         self.search_at = Some(self.search_at.map_or(at, |earlier| earlier.min(at)));
     }
 
+    /// Returns the time of the next scheduled search, if any.
     pub(in crate::clerk::machine) fn leader_search_due_at(&self) -> Option<Duration> {
         self.search_at
     }
 
-    /// If a search is due, returns the silence that it takes.
+    /// Clears the timer if a search is due, and returns how long the current server must have been silent for the
+    /// search to go ahead. Returns `None` if no search is due, or if the current server is not connected.
     pub(in crate::clerk::machine) fn take_due_search(&mut self, now: Duration) -> Option<Duration> {
         self.search_at.take_if(|at| *at <= now)?;
         if self.current_is_up() { self.retry_timing.search_after } else { None }
     }
 
-    /// When the current server last sent any response.
+    /// Returns the time of the current server's latest response of any kind.
     pub(in crate::clerk::machine) fn current_last_response_at(&self) -> Duration {
         self.list.get(self.current).map_or(Duration::ZERO, |server| server.last_response_at)
     }
 
-    /// When the current server was first asked after that.
+    /// Returns the time of the first request to the current server since its latest response, if there was such a
+    /// request.
     pub(in crate::clerk::machine) fn current_server_unanswered_since(&self) -> Option<Duration> {
         self.list.get(self.current)?.awaited_since
     }
 
-    /// The connected servers that are another node than the current one.
+    /// Returns the connected servers that are a different node from the current server.
     pub(in crate::clerk::machine) fn other_connected_nodes(&self) -> Vec<ServerId> {
         let current = self.list.get(self.current).and_then(|server| server.node);
         let others = self
@@ -70,12 +83,13 @@ impl ServerList {
         others.map(|(at, _)| ServerId(at)).collect()
     }
 
-    /// Whether a connected server is this node.
+    /// Returns whether any connected server is `node`.
     pub(in crate::clerk::machine) fn is_connected_to_node(&self, node: NodeId) -> bool {
         self.list.iter().any(|server| server.link == LinkState::Up && server.node == Some(node))
     }
 
-    /// Leaves the silent current server for one that has proved to lead.
+    /// Switches to a server that has proved that it leads. The silent server becomes *suspect*, so that redirects back
+    /// to it are ignored for a while.
     pub(in crate::clerk::machine) fn switch_to_new_leader(&mut self, now: Duration, leader: ServerId) {
         if let Some(silent) = self.list.get_mut(self.current) {
             silent.suspect_until = now + SERVER_SUSPECT_DURATION;
