@@ -84,6 +84,7 @@ use self::members::MemberListRefresh;
 pub(super) use self::read_snapshots::READ_SNAPSHOT_CLOSE_TIMEOUT;
 use self::read_snapshots::ReadSnapshotLocations;
 pub use self::reads::Reads;
+use self::responses::Obstacle;
 use self::sequences::SequenceNumbers;
 use self::servers::ServerList;
 pub use self::servers::{ConnectFailure, ConnectFailureKind, ServerAddress, ServerId};
@@ -98,6 +99,9 @@ const BUSY_BACKOFF_MIN: Duration = Duration::from_millis(5);
 
 /// The longest pause of the backoff. It is also the pause after a refusal that is unlikely to be lifted soon.
 const BUSY_BACKOFF_MAX: Duration = Duration::from_millis(160);
+
+/// How often the backoff doubles its pause, which then has reached [`BUSY_BACKOFF_MAX`].
+const BUSY_BACKOFF_DOUBLINGS_MAX: u32 = 5;
 
 /// The deadline of a call that may wait for ever, and the time of a timer that never fires.
 pub(crate) const NO_DEADLINE: Duration = Duration::MAX;
@@ -184,7 +188,7 @@ pub struct ClientMachine {
     open_refusal: Option<Refusal>,
     /// The latest explanation from a node that serves no requests at present. A call that finds no leader reports this
     /// explanation.
-    obstacle: Option<(Duration, String)>,
+    obstacle: Option<Obstacle>,
     /// The request to open a session, while one is in flight.
     opening: Option<SessionOpening>,
     /// The earliest time at which another request to open a session may be sent.
@@ -196,7 +200,7 @@ pub struct ClientMachine {
     /// The schedule for fetching the list of members.
     member_refresh: MemberListRefresh,
     /// The server that holds each of this client's read snapshots.
-    holders: ReadSnapshotLocations,
+    snapshot_holders: ReadSnapshotLocations,
     /// The request id of the unanswered probe to each server, during a search for the leader.
     probes: BTreeMap<ServerId, u64>,
     /// The call that each unanswered request belongs to, by request id.
@@ -206,7 +210,7 @@ pub struct ClientMachine {
     /// The highest log index in this client's own responses.
     seen_in_responses: Index,
     /// The first call that began after `raise_seen_index` last reported an index above `seen_in_responses`.
-    first_since_saw: CallId,
+    first_call_after_raise: CallId,
     /// The time at which the latest successful linearizable read began. `seen` covers all writes that were acknowledged
     /// before that time.
     confirmed: Option<Duration>,
@@ -260,12 +264,12 @@ impl ClientMachine {
             calls: CallTable::default(),
             batches: WriteBatcher::default(),
             member_refresh: MemberListRefresh::default(),
-            holders: ReadSnapshotLocations::default(),
+            snapshot_holders: ReadSnapshotLocations::default(),
             probes: BTreeMap::new(),
             requests: IdMap::default(),
             seen: Index(0),
             seen_in_responses: Index(0),
-            first_since_saw: CallId(0),
+            first_call_after_raise: CallId(0),
             confirmed: None,
             found_no_fresh_server: false,
             is_refused_by_all: false,
@@ -292,24 +296,19 @@ impl ClientMachine {
 
     /// Returns the time at which [`tick`](Self::tick) must be called next, or `None` if no timer is running.
     pub fn next_tick_at(&self) -> Option<Duration> {
-        let call = self.calls.next_timer_at();
-
         // Connection attempts are only repeated while a call waits for a connection.
         let needs_link = !self.calls.are_all_sent() && !self.servers.current_is_up();
-        let link = if needs_link { self.servers.next_connect_at(self.now) } else { None };
+        let connect_at = if needs_link { self.servers.next_connect_at(self.now) } else { None };
 
-        [
-            call,
-            link,
+        let timers = [
+            self.calls.next_timer_at(),
+            connect_at,
             self.batches.next_timeout_at(),
             self.session_open_due_at(),
             self.member_refresh.next_refresh_at(),
-        ]
-        .into_iter()
-        .flatten()
-        .chain(self.servers.leader_search_due_at())
-        .min()
-        .filter(|at| *at != NO_DEADLINE)
+        ];
+        let earliest = timers.into_iter().flatten().chain(self.servers.leader_search_due_at()).min();
+        earliest.filter(|at| *at != NO_DEADLINE)
     }
 
     /// Returns the address of a server, or `None` for the in-process node.
@@ -352,13 +351,12 @@ impl ClientMachine {
 
     /// Starts a write, as part of a batch if possible.
     pub fn start_write(&mut self, now: Duration, deadline: Duration, command: Command) -> CallId {
-        self.write_in_batch(now, deadline, UnencodedWrite::Command((&command).into())).unwrap_or_else(|| {
-            self.start_call(
-                now,
-                deadline,
-                CallKind::Write { number: None, change: WritePayload::Command(command) },
-            )
-        })
+        if let Some(id) = self.write_in_batch(now, deadline, UnencodedWrite::Command((&command).into())) {
+            return id;
+        }
+
+        let kind = CallKind::Write { number: None, payload: WritePayload::Command(command) };
+        self.start_call(now, deadline, kind)
     }
 
     /// Starts a transaction, as part of a batch if possible.
@@ -368,13 +366,12 @@ impl ClientMachine {
         deadline: Duration,
         transaction: Transaction,
     ) -> CallId {
-        self.write_in_batch(now, deadline, UnencodedWrite::Transaction(&transaction)).unwrap_or_else(|| {
-            self.start_call(
-                now,
-                deadline,
-                CallKind::Write { number: None, change: WritePayload::Transaction(transaction) },
-            )
-        })
+        if let Some(id) = self.write_in_batch(now, deadline, UnencodedWrite::Transaction(&transaction)) {
+            return id;
+        }
+
+        let kind = CallKind::Write { number: None, payload: WritePayload::Transaction(transaction) };
+        self.start_call(now, deadline, kind)
     }
 
     /// Starts a transaction that renews TTLs.
@@ -382,14 +379,14 @@ impl ClientMachine {
     /// A backlog of writes must not cost the client its locks. The renewal therefore gets the next free sequence number
     /// ahead of all waiting writes, and is exempt from the limit on calls in flight.
     pub fn start_renewal(&mut self, now: Duration, deadline: Duration, transaction: Transaction) -> CallId {
-        let kind = CallKind::Write { number: None, change: WritePayload::Transaction(transaction) };
+        let kind = CallKind::Write { number: None, payload: WritePayload::Transaction(transaction) };
         self.insert_call(now, ClientCall::new(kind, deadline).into_urgent())
     }
 
-    /// Starts a call that sends `ask` as it is, such as a query about the cluster or an admin request. The request must
+    /// Starts a call that sends `body` as it is, such as a query about the cluster or an admin request. The request must
     /// be idempotent, because it may be sent several times.
-    pub fn start_node_call(&mut self, now: Duration, deadline: Duration, ask: RequestBody) -> CallId {
-        self.start_call(now, deadline, CallKind::NodeInfo(ask))
+    pub fn start_node_call(&mut self, now: Duration, deadline: Duration, body: RequestBody) -> CallId {
+        self.start_call(now, deadline, CallKind::Other(body))
     }
 
     /// Starts a call that closes the session. If no session is open, the call succeeds without a request.
@@ -412,7 +409,7 @@ impl ClientMachine {
         };
 
         // A change of cluster has removed the write's sequence number, so no server can tell its outcome.
-        if parked.doubtful && !parked.is_numbered_write() {
+        if parked.is_in_doubt && !parked.is_numbered_write() {
             return self.finish_call(call, CallOutcome::Expired);
         }
 
@@ -453,8 +450,9 @@ impl ClientMachine {
 
         // A call to a private map without a deadline is exempt, because a slow disk must not make it fail. Each such
         // call has a waiting caller, which bounds their number.
-        let is_exempt = call.is_urgent() || self.needs_no_timer(call.deadline());
-        if self.calls.len() + self.batches.writes_in_flight() >= CALLS_IN_FLIGHT_MAX && !is_exempt {
+        let is_exempt = call.is_urgent() || !self.needs_timer(call.deadline());
+        let is_at_limit = self.calls.len() + self.batches.writes_in_flight() >= CALLS_IN_FLIGHT_MAX;
+        if is_at_limit && !is_exempt {
             self.outputs.push(ClientAction::Finish(id, CallOutcome::Full(Limit::Calls)));
             return id;
         }
@@ -474,13 +472,13 @@ impl ClientMachine {
         if let CallKind::Write { number: Some(number), .. } = call.kind {
             self.numbers.mark_resolved(number);
         }
-        self.holders.record_call_end(&call.kind);
+        self.snapshot_holders.record_call_end(&call.kind);
     }
 
     /// Removes a call and reports its outcome to the driver.
-    fn finish_call(&mut self, id: CallId, ending: CallOutcome) {
+    fn finish_call(&mut self, id: CallId, outcome: CallOutcome) {
         self.remove_call(id);
-        self.outputs.push(ClientAction::Finish(id, ending));
+        self.outputs.push(ClientAction::Finish(id, outcome));
     }
 
     // ---- Time ----
@@ -528,7 +526,8 @@ impl ClientMachine {
     /// Records that a call stops waiting for its response. If its server has been silent for long, the client switches
     /// to another server.
     fn note_abandoned_request(&mut self, id: CallId) {
-        if let Some(&CallState::Sent { server, .. }) = self.calls.get(id).map(ClientCall::state) {
+        let Some(call) = self.calls.get(id) else { return };
+        if let CallState::Sent { server, .. } = *call.state() {
             self.servers.record_abandoned_request(self.now, server);
         }
     }
@@ -536,13 +535,13 @@ impl ClientMachine {
     /// Checks on a call whose request, sent to `server` at time `at`, has no response yet. The call either waits longer
     /// or is retried at another server.
     fn check_attempt_timeout(&mut self, id: CallId, server: ServerId, at: Duration) {
-        if let Some(check) = self.servers.next_attempt_check_at(self.now, server, at) {
-            return self.calls.set_state(id, CallState::Sent { server, at, check });
+        if let Some(check_at) = self.servers.next_attempt_check_at(self.now, server, at) {
+            return self.calls.set_state(id, CallState::Sent { server, at, check_at });
         }
 
         // Give up on this attempt. The server may still execute it.
         if let Some(call) = self.calls.get_mut(id) {
-            call.doubtful = true;
+            call.is_in_doubt = true;
         }
 
         if server == self.servers.current() {
@@ -555,9 +554,13 @@ impl ClientMachine {
     /// Resends the long polls that wait at a silent server. A long poll, such as a watch, lets the server hold back its
     /// response, so it would otherwise notice the silence only when that wait is over.
     fn resend_long_polls(&mut self, silent: ServerId) {
-        let waits = |call: &ClientCall| matches!(*call.state(), CallState::Sent { server, at, .. } if server == silent && at > self.now);
-        let waiting: Vec<_> = self.calls.iter().filter(|(_, call)| waits(call)).map(|(id, _)| id).collect();
-        for id in waiting {
+        // Only a long poll has its `at` in the future.
+        let long_polls = self.calls.ids_where(|call| match *call.state() {
+            CallState::Sent { server, at, .. } => server == silent && at > self.now,
+            CallState::Ready | CallState::Pausing(_) | CallState::Blocked | CallState::Parked => false,
+        });
+
+        for id in long_polls {
             self.calls.set_state(id, CallState::Ready);
         }
     }
@@ -565,7 +568,7 @@ impl ClientMachine {
     /// Pauses a call before its next attempt, twice as long as at its previous backoff.
     fn back_off(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        let pause = BUSY_BACKOFF_MIN * 2u32.saturating_pow(call.pauses.min(5));
+        let pause = BUSY_BACKOFF_MIN * 2u32.saturating_pow(call.pauses.min(BUSY_BACKOFF_DOUBLINGS_MAX));
         call.pauses = call.pauses.saturating_add(1);
         self.pause_call(id, pause.min(BUSY_BACKOFF_MAX));
     }
@@ -611,17 +614,12 @@ impl ClientMachine {
         let server = self.choose_server(id);
         let request = self.next_request_id();
 
-        let (body, is_since_0_4) = self.downgrade_request(server, body);
         // Do not send a request that the server cannot decode. Its refusal would not name the request, and so would put
         // other calls in doubt.
-        if body.needs_release_0_3() && !self.servers.supports_0_3(server)
-            || body.needs_release_0_4() && !is_since_0_4
-            || body.needs_release_0_5() && !self.servers.supports_0_5(server)
-        {
-            return self.finish_call(
-                id,
-                CallOutcome::NotDone(Refusal::AdminRequest(AdminError::Older { ids: Vec::new() })),
-            );
+        let body = self.downgrade_request(server, body);
+        if self.is_too_old_for(server, &body) {
+            let refusal = Refusal::AdminRequest(AdminError::Older { ids: Vec::new() });
+            return self.finish_call(id, CallOutcome::NotDone(refusal));
         }
 
         // A server without a cluster id may turn out to belong to another cluster, so do not trust a read of its local
@@ -631,21 +629,33 @@ impl ClientMachine {
 
         // Record the attempt.
         let Some(call) = self.calls.get_mut(id) else { return };
-        call.is_bound |= !is_unidentified;
+        if !is_unidentified {
+            call.is_bound = true;
+        }
         call.record_attempt(request, &body);
-        let turn = if is_since_0_4 { call.turn } else { None };
-        let body = turns::attach_turn(body, turn);
-        self.holders.record_request(&call.kind, request);
+        self.snapshot_holders.record_request(&call.kind, request);
         self.requests.insert(request, id);
+
+        // A transaction that has its keys to itself names that *turn*, if the server supports turns.
+        let turn = if self.servers.supports_0_4(server) { call.turn } else { None };
+        let body = turns::attach_turn(body, turn);
 
         // Start the silence timer. A long poll's response is not due before its wait is over.
         let at = self.now + call.kind.long_poll_wait();
-        self.calls.set_state(id, CallState::Sent { server, at, check: self.first_silence_check_at(at) });
+        self.calls.set_state(id, CallState::Sent { server, at, check_at: self.first_silence_check_at(at) });
         if at == self.now {
             self.servers.record_request(self.now, server);
         }
 
         self.outputs.push(ClientAction::Send(server, Request { id: request, body }));
+    }
+
+    /// Returns whether the release of `server` is too old to decode `body`.
+    #[inline]
+    fn is_too_old_for(&self, server: ServerId, body: &RequestBody) -> bool {
+        (body.needs_release_0_3() && !self.servers.supports_0_3(server))
+            || (body.needs_release_0_4() && !self.servers.supports_0_4(server))
+            || (body.needs_release_0_5() && !self.servers.supports_0_5(server))
     }
 
     /// Returns the request for a call's next attempt, or `None` if the call waits for a sequence number or has ended.
@@ -659,7 +669,7 @@ impl ClientMachine {
             CallKind::ReadAt { query, at_least, .. } => {
                 Some(RequestBody::ReadAt { at_least: *at_least, query: query.clone() })
             }
-            CallKind::NodeInfo(ask) => Some(ask.clone()),
+            CallKind::Other(body) => Some(body.clone()),
             CallKind::Stale { query, .. } => Some(RequestBody::Stale(query.clone())),
             CallKind::Close(Some(session)) => Some(RequestBody::Close { session: *session }),
             CallKind::Close(None) => {
@@ -685,11 +695,11 @@ impl ClientMachine {
 
         let Some(id) = self.requests.remove(&request) else { return };
         let Some(call) = self.calls.get_mut(id) else { return };
-        let latest = call.attempts.last() == Some(&request);
+        let is_latest = call.attempts.last() == Some(&request);
         call.mark_attempt_never_executed(request);
 
         // Retry only if the call is waiting for this very attempt.
-        if !call.is_sent() || !latest {
+        if !call.is_sent() || !is_latest {
             return;
         }
 

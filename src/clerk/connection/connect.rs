@@ -59,8 +59,8 @@ impl ConnectOptions {
 
         // A single server that is not on loopback rules out the development identity. Host names are not resolved yet,
         // so they are checked later, when the client connects.
-        let beyond = servers.iter().filter_map(Address::socket).find(|server| !is_loopback(*server));
-        let address = beyond.unwrap_or((Ipv4Addr::LOCALHOST, 0).into());
+        let non_loopback = servers.iter().filter_map(Address::socket).find(|server| !is_loopback(*server));
+        let address = non_loopback.unwrap_or((Ipv4Addr::LOCALHOST, 0).into());
 
         // With the development identity, every client has an operator's rights.
         let role = CertificateRole::Client(format!("operator-{}", std::process::id()));

@@ -47,27 +47,31 @@ impl LocalNodeConnection {
 
     async fn send_and_wait(&mut self, body: RequestBody) -> Result<ResponseBody> {
         self.last_request_id += 1;
-        let end = DeadlineCountdown::start(self.deadline);
+        let countdown = DeadlineCountdown::start(self.deadline);
+        self.send(Request { id: self.last_request_id, body })?;
 
-        // Send the request first, and then a probe after each period of silence.
-        let mut request = Some(Request { id: self.last_request_id, body });
         loop {
-            if let Some(request) = request.take()
-                && self.link.send(request) == SendOutcome::Gone
-            {
-                return Err(Error::Stopped);
-            }
-
-            match tokio::time::timeout(LIVENESS_PROBE_DELAY.min(end.remaining()), self.responses.recv()).await
-            {
+            let wait = LIVENESS_PROBE_DELAY.min(countdown.remaining());
+            let received = tokio::time::timeout(wait, self.responses.recv()).await;
+            match received {
                 Ok(Some(response)) if response.id == self.last_request_id => return Ok(response.body?),
-                Ok(Some(_probed)) => {}
+                // This responds to a probe, or to an earlier request that has timed out.
+                Ok(Some(_)) => {}
                 Ok(None) => return Err(Error::Stopped),
-                Err(_) if end.remaining().is_zero() => {
+                Err(_) if countdown.remaining().is_zero() => {
                     return Err(Error::NoAnswer { deadline: self.deadline });
                 }
-                Err(_) => request = Some(Request { id: LIVENESS_PROBE_REQUEST_ID, body: RequestBody::Quota }),
+                // The node has been silent for a while. Send a cheap request to see whether it is still there.
+                Err(_) => self.send(Request { id: LIVENESS_PROBE_REQUEST_ID, body: RequestBody::Quota })?,
             }
+        }
+    }
+
+    /// Passes a request to the node. Fails if the node has stopped.
+    fn send(&self, request: Request) -> Result<()> {
+        match self.link.send(request) {
+            SendOutcome::Sent | SendOutcome::Busy => Ok(()),
+            SendOutcome::Gone => Err(Error::Stopped),
         }
     }
 }
@@ -76,6 +80,7 @@ impl Clerk {
     /// Opens a new connection to this client's in-process node. Returns `None` if the client has no such node, or
     /// cannot connect to it.
     pub(crate) fn connect_to_local_node(&self) -> Option<LocalNodeConnection> {
+        // An in-process node is always the first server.
         let first = self.shared.apply_input(|state, _| state.links.first().cloned().flatten());
         let Connection { link: ServerLink::Local(node), .. } = first? else { return None };
 

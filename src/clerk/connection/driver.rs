@@ -66,7 +66,7 @@ pub(in crate::clerk) struct ClientCore {
     origin: ForkDetector,
     /// The state that a forked child uses instead of `state`, whose lock may be held by a thread that does not exist in
     /// the child. It is the state of a client that has shut down.
-    stand_in: OnceLock<Box<Mutex<ClientDriverState>>>,
+    forked_state: OnceLock<Box<Mutex<ClientDriverState>>>,
     /// Reads the in-process node's map directly, without the lock of `state`.
     pub(in crate::clerk) borrower: LentMapReader,
     /// Tells why the in-process node has failed, for error messages.
@@ -127,7 +127,7 @@ impl ClientCore {
             is_closed: AtomicBool::new(false),
             closing: Notify::new(),
             origin: ForkDetector::current_process(),
-            stand_in: OnceLock::new(),
+            forked_state: OnceLock::new(),
             borrower: LentMapReader::default(),
             node_failure: OnceLock::new(),
             replica: OnceLock::new(),
@@ -219,28 +219,28 @@ impl ClientCore {
 
     /// Does the I/O that an input has caused. The lock must not be held.
     fn perform_io(self: &Arc<Self>, work: PendingIo) {
-        if work.rearm {
+        if work.wakes_timer {
             self.timer.notify_one();
         }
         if let Some(flusher) = work.flusher {
             flusher.notify_one();
         }
 
-        for (caller, ending) in work.endings {
+        for (caller, outcome) in work.outcomes {
             // The send fails if the caller was dropped, and such a caller removes its call itself.
-            let _gone = caller.send(ending);
+            let _gone = caller.send(outcome);
         }
 
-        for PendingConnect { server, address, timeout, generation } in work.connects {
-            self.connect(server, address, timeout, generation);
+        for connect in work.connects {
+            self.connect(connect);
         }
 
         // Keep sending until no other thread has added a request in the meantime.
         let mut sends = work.sends;
         while !sends.is_empty() {
             // Send outside the lock, because the in-process node may respond synchronously.
-            for sending in sends {
-                self.send(sending);
+            for send in sends {
+                self.send(send);
             }
 
             let mut state = self.lock();
@@ -250,14 +250,15 @@ impl ClientCore {
     }
 
     /// Passes a request to its connection, and tells the state machine if that fails.
-    fn send(self: &Arc<Self>, PendingSend { server, to, request }: PendingSend) {
+    fn send(self: &Arc<Self>, send: PendingSend) {
+        let PendingSend { server, connection, request } = send;
         let ids = request.response_ids();
-        let (handed, generation) = match to {
+        let (outcome, generation) = match connection {
             Some(Connection { link, generation }) => (link.send(request), Some(generation)),
             None => (SendOutcome::Gone, None),
         };
 
-        match handed {
+        match outcome {
             SendOutcome::Sent => {}
             SendOutcome::Busy => self.apply_input(|state, now| {
                 for id in ids {
@@ -273,8 +274,10 @@ impl ClientCore {
         }
     }
 
-    /// Spawns a task that connects to `server`, and reports the result to the state machine.
-    fn connect(self: &Arc<Self>, server: ServerId, address: Address, timeout: Duration, generation: u64) {
+    /// Spawns a task that connects to a server, and reports the result to the state machine.
+    fn connect(self: &Arc<Self>, connect: PendingConnect) {
+        let PendingConnect { server, address, timeout, generation } = connect;
+
         // The task must not keep a dropped client alive.
         let weak = Arc::downgrade(self);
         let connector = self.connector.clone();
@@ -285,8 +288,8 @@ impl ClientCore {
 
             let Some(shared) = weak.upgrade() else { return };
             match link {
-                Ok((link, found_at)) => shared.apply_input(|state, now| {
-                    state.machine.set_resolved_address(server, found_at);
+                Ok((link, resolved_address)) => shared.apply_input(|state, now| {
+                    state.machine.set_resolved_address(server, resolved_address);
                     state.on_connected(now, server, Connection { link, generation });
                 }),
                 Err(error) => {
@@ -374,7 +377,7 @@ impl ClientCore {
     /// Returns the state that replaces the client's own in a forked child.
     #[cold]
     fn forked_state(&self) -> &Mutex<ClientDriverState> {
-        self.stand_in.get_or_init(|| {
+        self.forked_state.get_or_init(|| {
             let machine =
                 ClientMachine::new(vec![ServerAddress::Local { alias: None }], UNRESOLVED_WRITES_MAX);
             Box::new(Mutex::new(ClientDriverState { is_shut_down: true, ..ClientDriverState::new(machine) }))
@@ -387,9 +390,9 @@ struct PendingIo {
     connects: Vec<PendingConnect>,
     sends: SmallVec<[PendingSend; 1]>,
     /// The outcomes of the calls that have ended, each with the channel to its caller.
-    endings: Vec<(oneshot::Sender<CallOutcome>, CallOutcome)>,
+    outcomes: Vec<(oneshot::Sender<CallOutcome>, CallOutcome)>,
     /// Whether the timer task must be woken, because the next timer is earlier than it expects.
-    rearm: bool,
+    wakes_timer: bool,
     /// The task to wake so that it sends the open write batch.
     flusher: Option<Arc<Notify>>,
 }
@@ -406,7 +409,7 @@ struct PendingConnect {
 struct PendingSend {
     server: ServerId,
     /// The server's connection when the request was made, or `None` if it had none.
-    to: Option<Connection>,
+    connection: Option<Connection>,
     request: Request,
 }
 
@@ -433,8 +436,8 @@ impl ClientDriverState {
         let mut work = PendingIo {
             connects: Vec::new(),
             sends: SmallVec::new(),
-            endings: Vec::new(),
-            rearm: false,
+            outcomes: Vec::new(),
+            wakes_timer: false,
             flusher: None,
         };
 
@@ -448,27 +451,7 @@ impl ClientDriverState {
         }
 
         for output in outputs.drain(..) {
-            match output {
-                ClientAction::Connect(server) => {
-                    let generation = self.next_connection_generation();
-                    let address = self.machine.address(server).cloned();
-                    let timeout = self.machine.handshake_timeout(server);
-                    let connecting = |address| PendingConnect { server, address, timeout, generation };
-                    work.connects.extend(address.map(connecting));
-                }
-                ClientAction::Disconnect(server) => {
-                    if let Some(connection) = self.links.get_mut(server.0).and_then(Option::take) {
-                        connection.link.prevent_reuse();
-                    }
-                }
-                ClientAction::Send(server, request) => {
-                    let to = self.links.get(server.0).cloned().flatten();
-                    self.unsent.push(PendingSend { server, to, request });
-                }
-                ClientAction::Finish(id, ending) => {
-                    work.endings.extend(self.callers.remove(&id).map(|caller| (caller, ending)));
-                }
-            }
+            self.prepare_action(output, &mut work);
         }
         outputs.shrink_to(OUTPUT_BUFFER_CAPACITY_KEPT);
         self.outputs = outputs;
@@ -482,17 +465,46 @@ impl ClientDriverState {
         work.flusher = self.flushers.flusher_to_wake(&self.machine);
 
         // A timer that has become later needs no wake-up: the task then wakes early and finds nothing to do.
-        let wake = self.machine.next_tick_at();
-        work.rearm = match (wake, self.timer_at) {
-            (Some(wake), Some(timer_at)) => wake < timer_at,
+        let next_tick_at = self.machine.next_tick_at();
+        work.wakes_timer = match (next_tick_at, self.timer_at) {
+            (Some(next_tick_at), Some(timer_at)) => next_tick_at < timer_at,
             (Some(_), None) => true,
             (None, _) => false,
         };
-        if work.rearm {
-            self.timer_at = wake;
+        if work.wakes_timer {
+            self.timer_at = next_tick_at;
         }
 
         work
+    }
+
+    /// Does the part of `action` that needs the lock, and queues the rest.
+    #[inline]
+    fn prepare_action(&mut self, action: ClientAction, work: &mut PendingIo) {
+        match action {
+            ClientAction::Connect(server) => {
+                let generation = self.next_connection_generation();
+                let timeout = self.machine.handshake_timeout(server);
+                if let Some(address) = self.machine.address(server).cloned() {
+                    work.connects.push(PendingConnect { server, address, timeout, generation });
+                }
+            }
+            ClientAction::Disconnect(server) => {
+                if let Some(connection) = self.take_connection(server) {
+                    connection.link.prevent_reuse();
+                }
+            }
+            ClientAction::Send(server, request) => {
+                let connection = self.connection(server).cloned();
+                self.unsent.push(PendingSend { server, connection, request });
+            }
+            ClientAction::Finish(id, outcome) => {
+                // The calls that the machine starts by itself have no caller.
+                if let Some(caller) = self.callers.remove(&id) {
+                    work.outcomes.push((caller, outcome));
+                }
+            }
+        }
     }
 
     /// Takes the queued requests, and makes this thread responsible for sending them. Returns none while another thread
@@ -516,6 +528,11 @@ impl ClientDriverState {
         self.links.get(server.0)?.as_ref()
     }
 
+    /// Removes and returns the connection to `server`, if there is one.
+    fn take_connection(&mut self, server: ServerId) -> Option<Connection> {
+        self.links.get_mut(server.0)?.take()
+    }
+
     /// Registers a new connection, and passes what its server has reported to the state machine.
     pub(in crate::clerk) fn on_connected(&mut self, now: Duration, server: ServerId, connection: Connection) {
         // The machine judges the new server by the cluster of the in-process node, so bring that up to date first.
@@ -524,8 +541,9 @@ impl ClientDriverState {
         if self.links.len() <= server.0 {
             self.links.resize_with(server.0 + 1, || None);
         }
-        if let ServerLink::Remote(place) = &connection.link {
-            self.machine.on_welcome(server, place.welcome().node, place.welcome().timing);
+        if let ServerLink::Remote(handle) = &connection.link {
+            let welcome = handle.welcome();
+            self.machine.on_welcome(server, welcome.node, welcome.timing);
         }
         let info = connection.link.cluster_info();
         if let Some(slot) = self.links.get_mut(server.0) {
@@ -588,7 +606,8 @@ impl ConnectionEventForwarder {
     pub(crate) fn on_node_stopped(&self) {
         if let Some(shared) = self.shared.upgrade() {
             shared.apply_input(|state, now| {
-                if state.links.get_mut(self.server.0).and_then(Option::take).is_some() {
+                let was_connected = state.take_connection(self.server).is_some();
+                if was_connected {
                     state.machine.on_link_closed_cleanly(now, self.server);
                 }
             });
@@ -623,8 +642,10 @@ impl ConnectionListener for ConnectionEventForwarder {
         if let Some(shared) = self.shared.upgrade() {
             shared.apply_input(|state, now| {
                 // If the connection is not registered yet, `on_connected` will read the new cluster id.
-                let known = state.connection(self.server).filter(|known| known.generation == self.generation);
-                if let Some(info) = known.map(|known| known.link.cluster_info()) {
+                if let Some(connection) = state.connection(self.server)
+                    && connection.generation == self.generation
+                {
+                    let info = connection.link.cluster_info();
                     state.machine.on_server_cluster_info(now, self.server, info);
                 }
             });
@@ -651,12 +672,12 @@ impl Drop for ClientCore {
             return;
         }
 
-        let Some(Connection { link, .. }) = state.links.get(server.0).cloned().flatten() else { return };
-        let sent = link.send(request) == SendOutcome::Sent;
+        let Some(Connection { link, .. }) = state.connection(server).cloned() else { return };
+        let was_sent = link.send(request) == SendOutcome::Sent;
 
         // Keep a remote connection open for a moment, or the request would be lost with it.
         if let ServerLink::Remote(connection) = link
-            && sent
+            && was_sent
         {
             let kept = (connection, self.connector.clone());
             self.runtime.spawn(async move {
@@ -681,25 +702,25 @@ impl Drop for TimerTaskGuard {
 
 /// Ticks the state machine whenever a timer is due, until the client is closed or dropped. `timer` wakes the task when
 /// the next timer has moved.
-async fn run_client_timer_task(clock: TimerTaskGuard, timer: Arc<Notify>) {
+async fn run_client_timer_task(guard: TimerTaskGuard, timer: Arc<Notify>) {
     loop {
-        let Some(strong) = clock.0.upgrade() else { return };
+        let Some(client) = guard.0.upgrade() else { return };
         let wait = {
-            let mut state = strong.lock();
+            let mut state = client.lock();
             if state.is_shut_down {
                 return;
             }
             state.timer_at = state.machine.next_tick_at();
-            state.timer_at.map(|at| at.saturating_sub(strong.now()))
+            state.timer_at.map(|at| at.saturating_sub(client.now()))
         };
 
         if wait == Some(Duration::ZERO) {
-            strong.apply_input(|state, now| state.machine.tick(now));
+            client.apply_input(|state, now| state.machine.tick(now));
             continue;
         }
 
         // Hold only the weak reference while sleeping, so that the client can be dropped.
-        drop(strong);
+        drop(client);
         match wait {
             // After a timeout and after a notification alike, check again.
             Some(wait) => drop(tokio::time::timeout(wait, timer.notified()).await),

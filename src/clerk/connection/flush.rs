@@ -46,7 +46,8 @@ impl BatchFlushTasks {
     /// Returns the means to wake the task that flushes the open batch. Returns `None` if no batch is open, or if the
     /// task has been woken already.
     pub(super) fn flusher_to_wake(&mut self, machine: &ClientMachine) -> Option<Arc<Notify>> {
-        let is_in_process = machine.address(machine.open_batch_destination()?).is_none();
+        let server = machine.open_batch_destination()?;
+        let is_in_process = machine.address(server).is_none();
 
         // If the node's runtime has ended, the task for remote servers stands in.
         let [remote, in_process] = &mut self.0;
@@ -55,28 +56,32 @@ impl BatchFlushTasks {
             _ => remote.as_mut()?,
         };
 
-        (!std::mem::replace(&mut flusher.is_woken, true)).then(|| flusher.wake.clone())
+        if flusher.is_woken {
+            return None;
+        }
+        flusher.is_woken = true;
+        Some(flusher.wake.clone())
     }
 }
 
-/// Starts the flush task for `route` on `runtime`, and enables batching.
+/// Starts the flush task for `destination` on `runtime`, and enables batching.
 pub(in crate::clerk) fn start_flush_task(
     shared: &Arc<ClientCore>,
-    route: BatchDestination,
+    destination: BatchDestination,
     runtime: &Handle,
 ) {
     let wake = Arc::new(Notify::new());
     shared.apply_input(|state, _| {
-        state.flushers.0[route as usize] = Some(Flusher { wake: wake.clone(), is_woken: false });
+        state.flushers.0[destination as usize] = Some(Flusher { wake: wake.clone(), is_woken: false });
         state.machine.set_batching(true);
     });
-    runtime.spawn(BatchFlushTask { shared: Arc::downgrade(shared), route }.run(wake));
+    runtime.spawn(BatchFlushTask { shared: Arc::downgrade(shared), destination }.run(wake));
 }
 
 /// A flush task. It is dropped when its client or its runtime has ended, and then unregisters itself.
 struct BatchFlushTask {
     shared: Weak<ClientCore>,
-    route: BatchDestination,
+    destination: BatchDestination,
 }
 
 impl BatchFlushTask {
@@ -88,7 +93,8 @@ impl BatchFlushTask {
             let mut size = 0;
             loop {
                 let Some(shared) = self.shared.upgrade() else { return };
-                if shared.apply_input(|state, _| self.flush_unless_grown(state, &mut size)) {
+                let is_done = shared.apply_input(|state, _| self.flush_unless_grown(state, &mut size));
+                if is_done {
                     break;
                 }
 
@@ -102,23 +108,25 @@ impl BatchFlushTask {
     /// Sends the open batch if it still has `size` writes, as at the previous check, and otherwise updates `size`.
     /// Returns whether nothing is left to send.
     fn flush_unless_grown(&self, state: &mut ClientDriverState, size: &mut usize) -> bool {
-        let before = std::mem::replace(size, state.machine.open_batch_write_count());
-        let is_done = *size == 0 || *size == before;
+        let previous_size = *size;
+        *size = state.machine.open_batch_write_count();
+        let is_growing = *size != 0 && *size != previous_size;
+        if is_growing {
+            return false;
+        }
 
-        if let Some(flusher) = state.flushers.0[self.route as usize].as_mut()
-            && is_done
-        {
+        if let Some(flusher) = &mut state.flushers.0[self.destination as usize] {
             flusher.is_woken = false;
             state.machine.flush_batch();
         }
-        is_done
+        true
     }
 }
 
 impl Drop for BatchFlushTask {
     fn drop(&mut self) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.apply_input(|state, _| state.flushers.0[self.route as usize] = None);
+            shared.apply_input(|state, _| state.flushers.0[self.destination as usize] = None);
         }
     }
 }

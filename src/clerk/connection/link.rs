@@ -119,8 +119,28 @@ struct ConnectorInner {
     pool: ConnectionPool,
 }
 
-/// The connectors of this process's remote clients, each with its runtime and identity, for reuse by later clients.
-static SHARED_CONNECTORS: Mutex<Vec<(runtime::Id, Identity, Weak<ConnectorInner>)>> = Mutex::new(Vec::new());
+/// A connector that later clients with the same runtime and identity may reuse.
+struct SharedConnector {
+    runtime: runtime::Id,
+    identity: Identity,
+    inner: Weak<ConnectorInner>,
+}
+
+impl SharedConnector {
+    /// Returns the connector if it suits `runtime` and `identity`, is still in use, and its endpoint has not broken.
+    fn reuse_for(&self, runtime: runtime::Id, identity: &Identity) -> Option<Connector> {
+        if self.runtime != runtime || !self.identity.passes_for(identity) {
+            return None;
+        }
+
+        let inner = self.inner.upgrade()?;
+        let is_sound = inner.endpoint.as_ref().is_some_and(ClientEndpoint::is_sound);
+        if is_sound { Some(Connector(inner)) } else { None }
+    }
+}
+
+/// The connectors of this process's remote clients.
+static SHARED_CONNECTORS: Mutex<Vec<SharedConnector>> = Mutex::new(Vec::new());
 
 /// Tells whether this process is a fork of the process that first used [`SHARED_CONNECTORS`].
 static SHARED_CONNECTORS_ORIGIN: LazyLock<ForkDetector> = LazyLock::new(ForkDetector::current_process);
@@ -144,30 +164,26 @@ impl Connector {
     /// same time.
     pub(crate) fn shared_for_identity(identity: Identity) -> Result<Self, TlsError> {
         let runtime = Handle::current();
-        let may_be_orphaned = SHARED_CONNECTORS_ORIGIN.is_forked();
+        let is_forked = SHARED_CONNECTORS_ORIGIN.is_forked();
         let mut shared = match SHARED_CONNECTORS.try_lock() {
             Ok(shared) => shared,
             // In a forked child, the lock may be held by a thread of the parent and never be released. Do without
             // sharing.
-            Err(_) if may_be_orphaned => {
+            Err(_) if is_forked => {
                 return Ok(Self::new(ClientEndpoint::new(identity, TransportLimits::default(), &runtime)?));
             }
             Err(_) => SHARED_CONNECTORS.lock().unwrap_or_else(PoisonError::into_inner),
         };
 
-        // Reuse a connector that is still in use, unless its endpoint has broken.
-        shared.retain(|(_, _, inner)| inner.strong_count() > 0);
-        let same = shared.iter().filter(|(at, shown, _)| *at == runtime.id() && shown.passes_for(&identity));
-        if let Some(found) = same
-            .filter_map(|(_, _, inner)| inner.upgrade())
-            .find(|one| one.endpoint.as_ref().is_some_and(ClientEndpoint::is_sound))
-        {
-            return Ok(Self(found));
+        shared.retain(|entry| entry.inner.strong_count() > 0);
+        if let Some(connector) = shared.iter().find_map(|entry| entry.reuse_for(runtime.id(), &identity)) {
+            return Ok(connector);
         }
 
-        let made = Self::new(ClientEndpoint::new(identity.clone(), TransportLimits::default(), &runtime)?);
-        shared.push((runtime.id(), identity, Arc::downgrade(&made.0)));
-        Ok(made)
+        let connector =
+            Self::new(ClientEndpoint::new(identity.clone(), TransportLimits::default(), &runtime)?);
+        shared.push(SharedConnector { runtime: runtime.id(), identity, inner: Arc::downgrade(&connector.0) });
+        Ok(connector)
     }
 
     /// Resolves `name`, and tries its addresses in order until a connection succeeds. Returns the connection and its
@@ -178,25 +194,18 @@ impl Connector {
         timeout: Duration,
         listener: impl ConnectionListener + Clone,
     ) -> Result<(ServerLink, SocketAddr), ConnectFailure> {
-        let found = tokio::time::timeout(DNS_LOOKUP_TIMEOUT, lookup_host(name.as_str())).await;
-        let unknown = |why: &str| ConnectFailure {
-            why: format!("{name} cannot be resolved: {why}"),
-            cause: ConnectFailureKind::Silence,
-        };
-        let found = found.map_err(|_| unknown("no answer from the name service"))?;
-        let found: Vec<SocketAddr> =
-            found.map_err(|error| unknown(&error.to_string()))?.take(ADDRESSES_PER_HOST_MAX).collect();
+        let addresses = resolve(name).await?;
+        let timeout_per_address = timeout / u32::try_from(addresses.len().max(1)).unwrap_or(1);
 
-        let part = timeout / u32::try_from(found.len().max(1)).unwrap_or(1);
-        let mut failed = unknown("it has no address");
-        for address in found {
-            match self.connect(address, part, listener.clone()).await {
+        let mut last_failure = resolve_failure(name, "it has no address");
+        for address in addresses {
+            match self.connect(address, timeout_per_address, listener.clone()).await {
                 Ok(link) => return Ok((link, address)),
-                Err(failure) => failed = failure,
+                Err(failure) => last_failure = failure,
             }
         }
 
-        Err(failed)
+        Err(last_failure)
     }
 
     /// Connects to `address`, and sends the connection's events to `listener`.
@@ -219,4 +228,19 @@ impl Connector {
         let slot = pool.connect(endpoint, address, timeout, listener).await?;
         Ok(ServerLink::Remote(Arc::new(slot)))
     }
+}
+
+/// Returns the addresses to try for `name`.
+async fn resolve(name: &Address) -> Result<Vec<SocketAddr>, ConnectFailure> {
+    let lookup = tokio::time::timeout(DNS_LOOKUP_TIMEOUT, lookup_host(name.as_str())).await;
+    match lookup {
+        Ok(Ok(addresses)) => Ok(addresses.take(ADDRESSES_PER_HOST_MAX).collect()),
+        Ok(Err(error)) => Err(resolve_failure(name, &error.to_string())),
+        Err(_) => Err(resolve_failure(name, "no answer from the name service")),
+    }
+}
+
+/// Returns the failure for a name that cannot be resolved. It counts as temporary, like a server that is silent.
+fn resolve_failure(name: &Address, why: &str) -> ConnectFailure {
+    ConnectFailure { why: format!("{name} cannot be resolved: {why}"), cause: ConnectFailureKind::Silence }
 }

@@ -28,10 +28,13 @@ const CLIENTS_PER_CONNECTION_MAX: usize = 8;
 
 /// The number of slots that one connection ever assigns. No slot is reused, so a late response cannot reach another
 /// client.
-const ATTACHMENTS_MAX: u64 = 1 << 16;
+const SLOT_NUMBERS_MAX: u64 = 1 << 16;
 
 /// The position of the slot number in a request id. The bits below it hold the client's own id for the request.
 const REQUEST_ID_CLIENT_SLOT_SHIFT: u32 = 48;
+
+/// The bits of a request id that hold the client's own id.
+const REQUEST_ID_CLIENT_MASK: u64 = (1 << REQUEST_ID_CLIENT_SLOT_SHIFT) - 1;
 
 // The transport must not pack more bytes of requests into a frame than the protocol allows.
 const _: () = assert!(raftmap_net::PACK_BYTES_MAX <= pack::PACKED_FRAME_BYTES_MAX);
@@ -66,13 +69,13 @@ impl ConnectionPool {
 
         // Wait for the clients that are ahead in the group. One of them may open a connection with a free slot.
         let group = self.dial_group_for(address);
-        let turn = tokio::time::timeout(timeout, group.lock()).await;
+        let locked = tokio::time::timeout(timeout, group.lock()).await;
         if let Some(slot) = self.join_open_connection(address, &listener) {
             return Ok(slot);
         }
 
         // Dial, holding the group's lock.
-        let _turn = turn.map_err(|_| NodeConnectError::Timeout { addr: address, timeout })?;
+        let _dial_guard = locked.map_err(|_| NodeConnectError::Timeout { addr: address, timeout })?;
         let shared = Arc::new(SharedConnection::dial(endpoint, address, timeout).await?);
 
         // Take a slot before publishing the connection, or other clients could take them all.
@@ -104,7 +107,7 @@ impl ConnectionPool {
     ) -> Option<PooledConnectionHandle> {
         let mut all = lock(&self.open);
         let connections = all.get_mut(&address)?;
-        let slot = join_first_with_room(connections, listener);
+        let slot = take_first_free_slot(connections, listener);
         if connections.is_empty() {
             all.remove(&address);
         }
@@ -125,7 +128,7 @@ impl From<NodeConnectError> for ConnectFailure {
 }
 
 /// Removes the connections that have been dropped, and takes a slot on the first connection that has one free.
-fn join_first_with_room(
+fn take_first_free_slot(
     connections: &mut Vec<Weak<SharedConnection>>,
     listener: &Arc<dyn ConnectionListener>,
 ) -> Option<PooledConnectionHandle> {
@@ -181,6 +184,8 @@ impl PooledConnectionHandle {
     pub(in crate::clerk) fn cluster_info(&self) -> ServerClusterInfo {
         let ServerWelcome { era, cluster, timing, is_since_0_5, .. } =
             lock(&self.shared.slots).notice.unwrap_or(self.shared.welcome);
+
+        // A server reports its timing from release 0.4.0 on.
         ServerClusterInfo { era: Some(era), cluster, is_since_0_4: timing.is_some(), is_since_0_5 }
     }
 
@@ -189,22 +194,24 @@ impl PooledConnectionHandle {
         self.shared.welcome
     }
 
-    /// Stops the connection from assigning further slots.
+    /// Stops the connection from assigning further slots, by using up its slot numbers.
     pub(in crate::clerk) fn prevent_reuse(&self) {
-        lock(&self.shared.slots).next = ATTACHMENTS_MAX;
+        lock(&self.shared.slots).next = SLOT_NUMBERS_MAX;
     }
 
     /// Tags a request with this client's slot, encodes it, and queues it on the connection.
     pub(in crate::clerk) fn send(&self, request: Request) -> SendOutcome {
-        let request = Request { id: request.id | self.number << REQUEST_ID_CLIENT_SLOT_SHIFT, ..request };
+        let request = Request { id: request.id | (self.number << REQUEST_ID_CLIENT_SLOT_SHIFT), ..request };
         let SharedConnection { connection, welcome, .. } = &*self.shared;
 
         // A small request may be *packed* into one frame with others. Servers support that if they report a cluster id.
         let length = request.approximate_len();
-        let takes_packs =
-            welcome.cluster != ReportedClusterId::NotReported && length <= pack::PACKED_MESSAGE_BYTES_MAX;
-        let mut packed = Vec::with_capacity(if takes_packs { length } else { 0 });
-        let sent = if takes_packs && pack::try_encode_packed(&request, &mut packed) {
+        let supports_packs = welcome.cluster != ReportedClusterId::NotReported;
+        let may_pack = supports_packs && length <= pack::PACKED_MESSAGE_BYTES_MAX;
+        let mut packed = Vec::with_capacity(if may_pack { length } else { 0 });
+        let is_packed = may_pack && pack::try_encode_packed(&request, &mut packed);
+
+        let sent = if is_packed {
             connection.send_packed(pack::PACKED_FRAME_PREFIX, &packed)
         } else {
             match encode_request(&request) {
@@ -227,9 +234,9 @@ impl PooledConnectionHandle {
 
 impl Drop for PooledConnectionHandle {
     fn drop(&mut self) {
-        let left = lock(&self.shared.slots).listeners.remove(&self.number);
+        let listener = lock(&self.shared.slots).listeners.remove(&self.number);
         // Drop the listener outside the lock, because it may hold the last reference to other state.
-        drop(left);
+        drop(listener);
     }
 }
 
@@ -254,10 +261,8 @@ impl std::fmt::Debug for SlotTable {
 impl SlotTable {
     /// Assigns the next slot to `listener` and returns its number, or returns `None` if no slot may be assigned.
     fn assign_slot(&mut self, listener: &Arc<dyn ConnectionListener>) -> Option<u64> {
-        if self.is_closed
-            || self.listeners.len() >= CLIENTS_PER_CONNECTION_MAX
-            || self.next >= ATTACHMENTS_MAX
-        {
+        let is_full = self.listeners.len() >= CLIENTS_PER_CONNECTION_MAX;
+        if self.is_closed || is_full || self.next >= SLOT_NUMBERS_MAX {
             return None;
         }
 
@@ -283,7 +288,7 @@ impl ResponseRouter {
                 .extract_if(.., |response| response.id >> REQUEST_ID_CLIENT_SLOT_SHIFT == slot)
                 .collect();
             for response in own.iter_mut() {
-                response.id &= (1 << REQUEST_ID_CLIENT_SLOT_SHIFT) - 1;
+                response.id &= REQUEST_ID_CLIENT_MASK;
             }
 
             // Call the listener outside the lock. A slot whose client is gone has no listener.
@@ -293,48 +298,51 @@ impl ResponseRouter {
             }
         }
     }
+
+    /// Passes a frame to every client. A notice concerns all of them, and an undecodable request or response cannot be
+    /// attributed to one.
+    fn broadcast(&self, payload: &Bytes) {
+        let notice = ServerWelcome::decode_notice(payload);
+        let listeners: Vec<_> = {
+            let mut slots = lock(&self.0);
+            slots.notice = notice.or(slots.notice);
+            slots.listeners.values().cloned().collect()
+        };
+
+        for listener in &listeners {
+            match notice {
+                Some(_) => listener.on_cluster_info_changed(),
+                None => listener.on_response(decode_response(payload)),
+            }
+        }
+    }
 }
 
 impl ReplyHandler for ResponseRouter {
     fn reply(&mut self, payload: Bytes) {
+        // A packed frame has several responses. Skip any that cannot be decoded.
         if let Some(messages) = pack::split_packed_client_frame(&payload) {
-            let undecodable = |error: &WireError| tracing::warn!(%error, "cannot decode a response");
-            let responses = messages
-                .filter_map(|message| message.and_then(decode_response).inspect_err(undecodable).ok());
+            let log_error = |error: &WireError| tracing::warn!(%error, "cannot decode a response");
+            let responses =
+                messages.filter_map(|message| message.and_then(decode_response).inspect_err(log_error).ok());
             return self.route_responses(responses.collect());
         }
 
         match decode_response(&payload) {
             Ok(response) if response.id != UNDECODABLE_REQUEST_ID => self.route_responses(vec![response]),
-            // A notice concerns all clients, and an undecodable request or response cannot be attributed to one client.
-            // Pass both kinds to every client.
-            _ => {
-                let notice = ServerWelcome::decode_notice(&payload);
-                let all: Vec<_> = {
-                    let mut slots = lock(&self.0);
-                    slots.notice = notice.or(slots.notice);
-                    slots.listeners.values().cloned().collect()
-                };
-
-                for listener in all.iter() {
-                    match notice {
-                        Some(_) => listener.on_cluster_info_changed(),
-                        None => listener.on_response(decode_response(&payload)),
-                    };
-                }
-            }
+            _ => self.broadcast(&payload),
         }
     }
 
     fn closed(&mut self, reason: String) {
         tracing::debug!(reason, "connection closed");
-        let left = {
+        let listeners = {
             let mut slots = lock(&self.0);
             slots.is_closed = true;
             std::mem::take(&mut slots.listeners)
         };
 
-        for listener in left.into_values() {
+        for listener in listeners.into_values() {
             listener.on_closed();
         }
     }
@@ -400,7 +408,7 @@ mod tests {
             (0..=CLIENTS_PER_CONNECTION_MAX as u64).map(|_| slots.assign_slot(&listener)).collect::<Vec<_>>();
         assert_eq!(taken.iter().flatten().count(), CLIENTS_PER_CONNECTION_MAX);
         slots.listeners.clear();
-        slots.next = ATTACHMENTS_MAX;
+        slots.next = SLOT_NUMBERS_MAX;
         assert_eq!(slots.assign_slot(&listener), None);
     }
 }

@@ -83,16 +83,17 @@ impl LentMapCell {
     pub(crate) fn serve(&self, request: &RequestBody) -> Option<ResponseBody> {
         let query = request.query()?;
         let guard = self.loan.load();
-        let loan = guard
-            .as_ref()
-            .filter(|loan| loan.lent.is_linearizable && !loan.lent.is_overdue(time_since_boot))?;
+        let loan = guard.as_ref()?;
+        if !loan.lent.is_linearizable || loan.lent.is_overdue(time_since_boot) {
+            return None;
+        }
         if self.is_closed.load(Ordering::SeqCst) || query.longest_key_len() > KEY_BYTES_MAX as usize {
             return None;
         }
 
         // A hung disk must not block this thread, which also runs the timers of this process's own calls.
         let _ban = PageCacheBan::begin();
-        let answer = loan.lent.serve_query(query, || loan.age()).ok()??;
+        let Ok(Some(answer)) = loan.lent.serve_query(query, || loan.age()) else { return None };
         self.count_read();
         Some(answer)
     }
@@ -108,7 +109,8 @@ impl LentMapCell {
         thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % READ_COUNTER_STRIPES);
 
         // A thread that is exiting may have lost its thread-local, and then uses the first counter.
-        self.reads[STRIPE.try_with(|stripe| *stripe).unwrap_or(0)].0.fetch_add(1, Ordering::Relaxed);
+        let stripe = STRIPE.try_with(|stripe| *stripe).unwrap_or(0);
+        self.reads[stripe].0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -185,7 +187,7 @@ impl LentMapReader {
     pub(in crate::clerk) fn read_stamp(&self) -> Option<ReadStamp> {
         let shelf = self.shelf.get()?;
         let stamp = *shelf.stamp.load().as_deref()?;
-        (!shelf.is_closed.load(Ordering::SeqCst)).then_some(stamp)
+        if shelf.is_closed.load(Ordering::SeqCst) { None } else { Some(stamp) }
     }
 
     /// Returns the client's count of cluster changes, or `None` if that count is not final yet.
@@ -212,7 +214,10 @@ impl LentMapReader {
         let floor = ReadFreshnessFloor { seen: Index(self.seen.load(Ordering::Acquire)), confirmed };
 
         let guard = shelf.loan.load();
-        let loan = guard.as_ref().filter(|loan| loan.lent.is_fresh_enough(reads, floor, now))?;
+        let loan = guard.as_ref()?;
+        if !loan.lent.is_fresh_enough(reads, floor, now) {
+            return None;
+        }
         if shelf.is_closed.load(Ordering::SeqCst) || bound.is_some_and(|bound| bound != changes) {
             return None;
         }

@@ -31,6 +31,9 @@ pub(crate) const BATCHABLE_WRITE_BYTES_MAX: usize = 4_096;
 /// callers of those writes are likely to write again at about the same time.
 const CONCURRENT_WRITES_WINDOW: Duration = Duration::from_millis(2);
 
+/// The number of writes for which a new batch allocates its list of deadlines.
+const BATCH_INITIAL_CAPACITY: usize = 16;
+
 /// The open batch, and the batches that wait for their responses.
 #[derive(Debug, Default)]
 pub(super) struct WriteBatcher {
@@ -38,10 +41,10 @@ pub(super) struct WriteBatcher {
     is_enabled: bool,
     /// The time until which new writes count as concurrent: see [`CONCURRENT_WRITES_WINDOW`].
     expects_several_until: Duration,
-    /// The batch that is being filled, with the session and sequence number of its first write.
-    open: Option<(WriteBatchHeader, RequestId)>,
+    /// The batch that is being filled.
+    open: Option<OpenWriteBatch>,
     /// The encoded writes of the open batch.
-    commands: WriteBatchBuilder,
+    builder: WriteBatchBuilder,
     /// The batches in flight, in the order of sending. They are therefore also sorted by call id, request id and time.
     sent: VecDeque<SentWriteBatch>,
     /// The number of writes that have not ended, in the open batch and the sent batches together.
@@ -63,10 +66,18 @@ struct WriteBatchHeader {
     deadlines: Vec<Duration>,
 }
 
+/// A batch that further writes may still join.
+#[derive(Debug)]
+struct OpenWriteBatch {
+    header: WriteBatchHeader,
+    /// The session and sequence number of the first write.
+    first_number: RequestId,
+}
+
 /// A batch that waits for its responses.
 #[derive(Debug)]
 struct SentWriteBatch {
-    head: WriteBatchHeader,
+    header: WriteBatchHeader,
     /// The request id of the first write.
     first_request: u64,
     batch: WriteBatch,
@@ -86,15 +97,22 @@ impl WriteBatcher {
             return None;
         }
 
-        let oldest = self.sent.front().map(|sent| &sent.head).or(self.open.as_ref().map(|(head, _)| head));
-        oldest.map(|head| head.at + SERVER_SILENCE_TIMEOUT)
+        let oldest = match self.sent.front() {
+            Some(sent) => &sent.header,
+            None => &self.open.as_ref()?.header,
+        };
+        Some(oldest.at + SERVER_SILENCE_TIMEOUT)
     }
 
     /// Returns the position in `sent` of the batch that contains `id`, which is a call id or a request id. `first`
     /// returns the id of the same kind for a batch's first write.
     fn find_sent_batch(&self, id: u64, first: impl Fn(&SentWriteBatch) -> u64) -> Option<usize> {
+        // Only the last batch that starts at or before `id` can contain it.
         let at = self.sent.partition_point(|sent| first(sent) <= id).checked_sub(1)?;
-        self.sent.get(at).filter(|sent| id - first(sent) < sent.batch.count() as u64).map(|_| at)
+        let sent = self.sent.get(at)?;
+
+        let offset = id - first(sent);
+        if offset < sent.batch.count() as u64 { Some(at) } else { None }
     }
 }
 
@@ -109,27 +127,27 @@ impl ClientMachine {
 
     /// Returns the number of writes in the open batch.
     pub fn open_batch_write_count(&self) -> usize {
-        self.batches.open.as_ref().map_or(0, |(head, _)| head.deadlines.len())
+        self.batches.open.as_ref().map_or(0, |open| open.header.deadlines.len())
     }
 
     /// Returns the server that the open batch will be sent to, or `None` if no batch is open.
     pub fn open_batch_destination(&self) -> Option<ServerId> {
-        self.batches.open.as_ref().map(|(head, _)| head.server)
+        self.batches.open.as_ref().map(|open| open.header.server)
     }
 
     /// Sends the open batch, if there is one.
     pub fn flush_batch(&mut self) {
-        let Some((head, first)) = self.batches.open.take() else { return };
-        let batch = self.batches.commands.take_batch(first);
+        let Some(OpenWriteBatch { header, first_number }) = self.batches.open.take() else { return };
+        let batch = self.batches.builder.take_batch(first_number);
 
         // Each write has a request id of its own, so that the server can answer the writes separately.
         let first_request = self.next_request;
         self.next_request += batch.count() as u64;
 
-        self.servers.record_request(head.at, head.server);
+        self.servers.record_request(header.at, header.server);
         let request = Request { id: first_request, body: RequestBody::WriteBatch(batch.clone()) };
-        self.outputs.push(ClientAction::Send(head.server, request));
-        self.batches.sent.push_back(SentWriteBatch { head, first_request, batch, ended: 0 });
+        self.outputs.push(ClientAction::Send(header.server, request));
+        self.batches.sent.push_back(SentWriteBatch { header, first_request, batch, ended: 0 });
     }
 
     /// Starts a write as part of the open batch. Returns `None` if the write must be started as an ordinary call.
@@ -143,43 +161,63 @@ impl ClientMachine {
     ) -> Option<CallId> {
         let now = self.now.max(now);
         let server = self.servers.current();
-
-        let is_in_flight = |id| !self.calls.get(id).is_some_and(ClientCall::is_parked);
-        let is_concurrent = now < self.batches.expects_several_until
-            || self.numbers.highest_unresolved_call().is_some_and(is_in_flight);
-        let is_known = matches!(write, UnencodedWrite::Command(_)) || self.servers.supports_0_4(server);
-        let suits = is_known
-            && write.pair_bytes_bound() <= BATCHABLE_WRITE_BYTES_MAX
-            && deadline > now + SERVER_SILENCE_TIMEOUT;
-        if !(self.batches.is_enabled && is_concurrent && suits && self.can_batch_writes_to(server)) {
+        if !self.batches.is_enabled || !self.has_concurrent_writes(now) {
             return None;
         }
 
+        // Transactions in a batch need release 0.4.0. A deadline before the batch's timeout would need its own timer.
+        let is_supported = matches!(write, UnencodedWrite::Command(_)) || self.servers.supports_0_4(server);
+        let is_batchable = is_supported
+            && write.pair_bytes_bound() <= BATCHABLE_WRITE_BYTES_MAX
+            && deadline > now + SERVER_SILENCE_TIMEOUT;
+        if !is_batchable || !self.can_batch_writes_to(server) {
+            return None;
+        }
+
+        // Without a free sequence number, the write must wait as an ordinary call.
         let id = CallId(self.next_call);
         let number = self.numbers.assign_next(id)?;
         self.now = now;
         self.next_call = id.0 + 1;
 
         // If the write does not fit into the open batch, send that batch and begin another.
-        if !self.batches.commands.try_push(write) {
+        let fits = self.batches.builder.try_push(write);
+        if !fits {
             self.flush_batch();
-            self.batches.commands.try_push(write);
+            self.batches.builder.try_push(write);
         }
 
-        let head =
-            || WriteBatchHeader { first_call: id.0, server, at: now, deadlines: Vec::with_capacity(16) };
-        let (head, _) = self.batches.open.get_or_insert_with(|| (head(), number));
-        head.deadlines.push(deadline);
+        let open = self.batches.open.get_or_insert_with(|| {
+            let deadlines = Vec::with_capacity(BATCH_INITIAL_CAPACITY);
+            let header = WriteBatchHeader { first_call: id.0, server, at: now, deadlines };
+            OpenWriteBatch { header, first_number: number }
+        });
+        open.header.deadlines.push(deadline);
 
-        // The flag starts afresh with the first write after all batches have ended.
-        self.batches.is_timed =
-            self.batches.is_timed && self.batches.writes > 0 || !self.needs_no_timer(deadline);
+        let others_need_timer = self.batches.is_timed && self.batches.writes > 0;
+        self.batches.is_timed = others_need_timer || self.needs_timer(deadline);
         self.batches.writes += 1;
 
         if self.open_batch_write_count() == WRITES_PER_BATCH_MAX {
             self.flush_batch();
         }
         Some(id)
+    }
+
+    /// Returns whether other writes are in flight, or are expected in a moment.
+    #[inline]
+    fn has_concurrent_writes(&self, now: Duration) -> bool {
+        if now < self.batches.expects_several_until {
+            return true;
+        }
+
+        let Some(latest_write) = self.numbers.highest_unresolved_call() else { return false };
+        match self.calls.get(latest_write) {
+            // A parked write still has its number, but has already ended as unknown.
+            Some(call) => !call.is_parked(),
+            // The write is part of a batch.
+            None => true,
+        }
     }
 
     /// Returns whether an ordinary write would be sent at once, to a server of this client's cluster that supports
@@ -192,21 +230,21 @@ impl ClientMachine {
             && !self.has_unknown_cluster_id(server)
     }
 
-    /// Handles the results of successful writes with consecutive request ids, starting at `first`. `answer` turns a
+    /// Handles the results of successful writes with consecutive request ids, starting at `first`. `to_response` turns a
     /// result into the response that the write would have got alone.
     pub(super) fn on_batch_response<R>(
         &mut self,
         server: ServerId,
         first: u64,
         results: Vec<(Index, R)>,
-        answer: impl Fn(Index, R) -> ResponseBody,
+        to_response: impl Fn(Index, R) -> ResponseBody,
     ) {
         if results.len() > 1 {
             self.batches.expects_several_until = self.now + CONCURRENT_WRITES_WINDOW;
         }
 
         for (request, (index, result)) in (first..=u64::MAX).zip(results) {
-            let answer = answer(index, result);
+            let answer = to_response(index, result);
             match self.take_batched_write(request) {
                 Some(id) => {
                     self.record_response_index(index);
@@ -222,10 +260,13 @@ impl ClientMachine {
     /// in no batch, or is not the next of its batch to end.
     fn take_batched_write(&mut self, request: u64) -> Option<CallId> {
         let at = self.batches.find_sent_batch(request, |sent| sent.first_request)?;
-        let sent =
-            self.batches.sent.get_mut(at).filter(|sent| sent.first_request + sent.ended as u64 == request)?;
+        let sent = self.batches.sent.get_mut(at)?;
+        let next_to_end = sent.first_request + sent.ended as u64;
+        if request != next_to_end {
+            return None;
+        }
 
-        let id = CallId(sent.head.first_call + sent.ended as u64);
+        let id = CallId(sent.header.first_call + sent.ended as u64);
         self.numbers.mark_resolved(sent.batch.request_id_at(sent.ended));
         sent.ended += 1;
         self.batches.writes -= 1;
@@ -245,14 +286,15 @@ impl ClientMachine {
 
     /// Splits the batch that contains this call, if any.
     pub(super) fn split_batch_of_call(&mut self, call: CallId) {
-        if let Some(at) = self.batches.find_sent_batch(call.0, |sent| sent.head.first_call) {
+        if let Some(at) = self.batches.find_sent_batch(call.0, |sent| sent.header.first_call) {
             self.split_sent_batch(at);
         }
     }
 
     /// Splits the batches whose timeout has passed.
     pub(super) fn split_timed_out_batches(&mut self) {
-        while self.batches.sent.front().is_some_and(|sent| sent.head.at + SERVER_SILENCE_TIMEOUT <= self.now)
+        while let Some(oldest) = self.batches.sent.front()
+            && oldest.header.at + SERVER_SILENCE_TIMEOUT <= self.now
         {
             self.split_sent_batch(0);
         }
@@ -268,35 +310,30 @@ impl ClientMachine {
     /// Replaces the sent batch at position `at` by an ordinary call for each write that has not ended, as if each had
     /// been sent alone.
     fn split_sent_batch(&mut self, at: usize) {
-        let Some(SentWriteBatch { head, first_request, batch, ended }) = self.batches.sent.remove(at) else {
+        let Some(SentWriteBatch { header, first_request, batch, ended }) = self.batches.sent.remove(at)
+        else {
             return;
         };
         sometimes!("a write batch was split into single calls");
         self.batches.writes -= batch.count() - ended;
 
-        for (position, ((number, operation), deadline)) in
-            (0..).zip(batch.operations().zip(head.deadlines)).skip(ended)
-        {
-            let id = CallId(head.first_call + position);
+        let writes = batch.operations().zip(header.deadlines);
+        for (position, ((number, operation), deadline)) in (0..).zip(writes).skip(ended) {
+            let id = CallId(header.first_call + position);
             let request = first_request + position;
-            let change = match operation {
-                WriteOperation::Command(change) => WritePayload::Command(change.into()),
+            let payload = match operation {
+                WriteOperation::Command(command) => WritePayload::Command(command.into()),
                 WriteOperation::Transaction(transaction) => WritePayload::Transaction(transaction.into()),
             };
 
-            let mut call = ClientCall::new(CallKind::Write { number: Some(number), change }, deadline);
+            let mut call = ClientCall::new(CallKind::Write { number: Some(number), payload }, deadline);
             call.is_bound = true;
             call.attempts.push(request);
             self.requests.insert(request, id);
             self.calls.insert(id, call);
-            self.calls.set_state(
-                id,
-                CallState::Sent {
-                    server: head.server,
-                    at: head.at,
-                    check: self.first_silence_check_at(head.at),
-                },
-            );
+
+            let check_at = self.first_silence_check_at(header.at);
+            self.calls.set_state(id, CallState::Sent { server: header.server, at: header.at, check_at });
         }
     }
 }

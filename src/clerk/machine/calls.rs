@@ -30,7 +30,7 @@ pub(super) enum CallKind {
     Write {
         /// The session and sequence number. `None` until the first attempt, and after the number has been given up.
         number: Option<RequestId>,
-        change: WritePayload,
+        payload: WritePayload,
     },
     /// A linearizable read.
     Read {
@@ -60,7 +60,7 @@ pub(super) enum CallKind {
     /// Closes a session. With `None` there is no session, and the call succeeds without a request.
     Close(Option<SessionId>),
     /// Any other idempotent request to the leader.
-    NodeInfo(RequestBody),
+    Other(RequestBody),
 }
 
 /// Which server gets the first attempt of a read that any member may serve.
@@ -80,7 +80,7 @@ impl CallKind {
             Self::ReadAt { query: Query::WatchRequest(watch), .. } => {
                 Duration::from_millis(watch.wait_ms.into())
             }
-            Self::NodeInfo(RequestBody::Turn(request))
+            Self::Other(RequestBody::Turn(request))
                 if matches!(**request, TransactionTurnRequest::Take { .. }) =>
             {
                 turn::TRANSACTION_TURN_POLL_TIMEOUT
@@ -107,8 +107,8 @@ pub(super) enum CallState {
     /// The write waits for a sequence number, because no session is open or too many writes are unresolved.
     Blocked,
     /// The call waits for a response from `server`. The server's silence is measured from `at`, which is the time of
-    /// sending plus the wait of a long poll, and is next checked at `check`.
-    Sent { server: ServerId, at: Duration, check: Duration },
+    /// sending plus the wait of a long poll, and is next checked at `check_at`.
+    Sent { server: ServerId, at: Duration, check_at: Duration },
     /// The write has ended with an unknown outcome. It keeps its sequence number until the caller resumes or forgets
     /// it.
     Parked,
@@ -122,7 +122,7 @@ pub(super) struct ClientCall {
     deadline: Duration,
     state: CallState,
     /// Whether the call is in doubt: an attempt that got no definite response may have been executed.
-    pub(super) doubtful: bool,
+    pub(super) is_in_doubt: bool,
     /// The request ids of the attempts that were not definitely refused. A late response to any of them still counts.
     pub(super) attempts: SmallVec<[u64; 2]>,
     /// The number of backoff pauses so far.
@@ -135,7 +135,7 @@ pub(super) struct ClientCall {
     pub(super) outcome: Option<Box<CallOutcome>>,
     /// Whether the write has already moved to a new session after a `BadRequest`, which nodes of 0.1.0 send for another
     /// client's session. A second `BadRequest` has a different cause.
-    pub(super) renumbered: bool,
+    pub(super) was_renumbered: bool,
     /// Whether a change of cluster ends the call. This is so once the call has been sent to the current cluster, or if
     /// its caller asked for it.
     pub(super) is_bound: bool,
@@ -152,13 +152,13 @@ impl ClientCall {
             kind,
             deadline,
             state: CallState::Ready,
-            doubtful: false,
+            is_in_doubt: false,
             attempts: SmallVec::new(),
             pauses: 0,
             fallback: None,
             cancellation: None,
             outcome: None,
-            renumbered: false,
+            was_renumbered: false,
             is_bound: false,
             turn: None,
             is_urgent: false,
@@ -198,9 +198,15 @@ impl ClientCall {
         matches!(self.kind, CallKind::Write { number: Some(_), .. })
     }
 
+    /// Removes and returns the sequence number, if the call is a write that has one.
+    pub(super) fn take_sequence_number(&mut self) -> Option<RequestId> {
+        let CallKind::Write { number, .. } = &mut self.kind else { return None };
+        number.take()
+    }
+
     /// Returns whether this is a write that a server may have executed, counting the attempt in flight.
     pub(super) fn is_write_in_doubt(&self) -> bool {
-        self.is_numbered_write() && (self.doubtful || self.is_sent())
+        self.is_numbered_write() && (self.is_in_doubt || self.is_sent())
     }
 
     pub(super) fn is_sent_to(&self, server: ServerId) -> bool {
@@ -210,22 +216,23 @@ impl ClientCall {
     /// Returns whether this is an admin request whose caller must learn that it may have taken effect. A request to
     /// join is excepted, because the joining node simply asks again.
     pub(super) fn is_operator_request(&self) -> bool {
-        matches!(&self.kind, CallKind::NodeInfo(RequestBody::AdminRequest(request)) if !matches!(request, AdminRequest::Join(_)))
+        let CallKind::Other(RequestBody::AdminRequest(request)) = &self.kind else { return false };
+        !matches!(request, AdminRequest::Join(_))
     }
 
     /// Returns whether the call is a read or a write that servers of 0.1.0 cannot decode.
     pub(super) fn needs_release_0_2(&self) -> bool {
         match &self.kind {
-            CallKind::Write { change: WritePayload::Transaction(_), .. } | CallKind::ReadAt { .. } => true,
+            CallKind::Write { payload: WritePayload::Transaction(_), .. } | CallKind::ReadAt { .. } => true,
             CallKind::Read { query, .. } | CallKind::Stale { query, .. } => {
                 matches!(
                     query,
                     Query::Select(_) | Query::WatchRequest(_) | Query::Entry { .. } | Query::Snapshot(_)
                 )
             }
-            CallKind::Write { change: WritePayload::Command(_), .. }
+            CallKind::Write { payload: WritePayload::Command(_), .. }
             | CallKind::Close(_)
-            | CallKind::NodeInfo(_) => false,
+            | CallKind::Other(_) => false,
         }
     }
 
@@ -251,11 +258,11 @@ impl ClientCall {
     fn next_timer_at(&self) -> Option<Duration> {
         let at = match self.state {
             CallState::Pausing(until) => until.min(self.deadline),
-            CallState::Sent { check, .. } => check.min(self.deadline),
+            CallState::Sent { check_at, .. } => check_at.min(self.deadline),
             CallState::Ready | CallState::Blocked => self.deadline,
             CallState::Parked => NO_DEADLINE,
         };
-        Some(at).filter(|at| *at != NO_DEADLINE)
+        if at == NO_DEADLINE { None } else { Some(at) }
     }
 }
 
@@ -278,6 +285,16 @@ impl CallTable {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (CallId, &ClientCall)> {
         self.all.iter().map(|(id, call)| (id, &**call))
+    }
+
+    /// Returns the ids of all calls, oldest first.
+    pub(super) fn ids(&self) -> Vec<CallId> {
+        self.iter().map(|(id, _)| id).collect()
+    }
+
+    /// Returns the ids of the calls that satisfy `predicate`, oldest first.
+    pub(super) fn ids_where(&self, predicate: impl Fn(&ClientCall) -> bool) -> Vec<CallId> {
+        self.iter().filter(|(_, call)| predicate(call)).map(|(id, _)| id).collect()
     }
 
     pub(super) fn get(&self, id: CallId) -> Option<&ClientCall> {
@@ -324,7 +341,9 @@ impl CallTable {
             CallState::Pausing(_) | CallState::Sent { .. } | CallState::Parked => {}
         }
 
-        self.timers.extend(call.next_timer_at().map(|at| (at, id)));
+        if let Some(at) = call.next_timer_at() {
+            self.timers.insert((at, id));
+        }
     }
 
     /// Removes a call from the queue for its state, and stops its timer.
@@ -368,7 +387,9 @@ impl CallTable {
 
     /// Removes the earliest timer if it is due, and returns the call that it belongs to.
     pub(super) fn take_due_timer(&mut self, now: Duration) -> Option<CallId> {
-        self.timers.first().filter(|(at, _)| *at <= now)?;
+        if self.next_timer_at()? > now {
+            return None;
+        }
         self.timers.pop_first().map(|(_, id)| id)
     }
 }

@@ -51,7 +51,8 @@ impl ClientCall {
     pub(super) fn record_attempt(&mut self, request: u64, body: &RequestBody) {
         self.attempts.push(request);
         if let Some(cancellation) = &mut self.cancellation
-            && matches!(body, RequestBody::Transact(transact) if transact.transaction.cancels_in_doubt_write())
+            && let RequestBody::Transact(transact) = body
+            && transact.transaction.cancels_in_doubt_write()
         {
             cancellation.attempts.push(request);
             cancellation.was_rejected = false;
@@ -69,8 +70,9 @@ impl ClientCall {
 
         // A write stays in doubt only while an attempt of the write itself may still be executed.
         if self.is_numbered_write() {
-            self.doubtful &=
+            let has_write_attempt =
                 self.attempts.iter().any(|attempt| !self.is_write_cancellation_attempt(*attempt));
+            self.is_in_doubt &= has_write_attempt;
         }
 
         was_cancellation
@@ -87,22 +89,23 @@ impl ClientCall {
     /// any transaction with the same sequence number, so an attempt of the write may get the cancellation's reply. If
     /// instead the write's own first condition was unmet, the write had no effect either.
     pub(super) fn outcome_if_write_cancelled(&self, answer: &ResponseBody) -> Option<CallOutcome> {
+        let cancellation = self.cancellation.as_ref()?;
+        if cancellation.attempts.is_empty() {
+            return None;
+        }
+
         let is_unmet = matches!(
             answer,
             ResponseBody::Transacted { result: Ok(Transacted::Unmet { condition: 0, .. }), .. }
         );
-        let cancellation = self
-            .cancellation
-            .as_ref()
-            .filter(|cancellation| is_unmet && !cancellation.attempts.is_empty())?;
-        Some(CallOutcome::NotDone(cancellation.refusal.clone()))
+        if is_unmet { Some(CallOutcome::NotDone(cancellation.refusal.clone())) } else { None }
     }
 
     /// Returns the write's refusal as the call's outcome, if every attempt of the write itself has been refused and the
     /// cancellation is therefore no longer needed.
     pub(super) fn outcome_if_all_refused(&self) -> Option<CallOutcome> {
         let cancellation = self.cancellation.as_ref()?;
-        (!self.doubtful).then(|| CallOutcome::NotDone(cancellation.refusal.clone()))
+        if self.is_in_doubt { None } else { Some(CallOutcome::NotDone(cancellation.refusal.clone())) }
     }
 }
 
@@ -121,14 +124,19 @@ impl ClientMachine {
             // A cancellation is under way. Alternate between the write and the cancellation.
             (Some(cancellation), _) => {
                 cancellation.is_due = !was_cancellation;
-                cancellation.was_rejected |= was_cancellation && matches!(refusal, Refusal::AdminRequest(_));
+
+                // A leader that is too old for transactions responds with an admin error.
+                if was_cancellation && matches!(refusal, Refusal::AdminRequest(_)) {
+                    cancellation.was_rejected = true;
+                }
             }
             // A transaction that writes nothing has no effect even if an earlier attempt is executed.
-            (None, CallKind::Write { change, .. }) if change.cancelling_transaction().is_none() => {
+            (None, CallKind::Write { payload, .. }) if payload.cancelling_transaction().is_none() => {
                 return self.finish_call(id, CallOutcome::NotDone(refusal));
             }
             // Releases before 0.3.0 have no quota, and accept nothing on a full disk, not even a cancellation.
             (None, _) if !self.servers.supports_0_3(server) => {}
+            // Start to cancel the write, without a pause.
             (None, _) => {
                 sometimes!("a cancellation was sent for a write in doubt");
                 let attempts = SmallVec::new();
@@ -152,14 +160,15 @@ impl ClientMachine {
         id: CallId,
         was_cancellation: bool,
     ) -> bool {
-        let Some(cancellation) = self.calls.get_mut(id).and_then(|call| call.cancellation.as_mut()) else {
-            return false;
-        };
+        let Some(call) = self.calls.get_mut(id) else { return false };
+        let Some(cancellation) = &mut call.cancellation else { return false };
 
         // A refusal of the write is worth a further attempt only if a cancellation may have taken its number.
-        let can_ask = !cancellation.was_rejected && self.servers.supports_0_3(server);
-        if !was_cancellation && (!can_ask || cancellation.attempts.is_empty()) {
-            return false;
+        if !was_cancellation {
+            let took_no_number = cancellation.was_rejected || cancellation.attempts.is_empty();
+            if took_no_number || !self.servers.supports_0_3(server) {
+                return false;
+            }
         }
 
         cancellation.is_due = !was_cancellation;

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::calls::ClientCall;
-use super::{CallId, CallOutcome, ClientMachine};
+use super::{CallOutcome, ClientMachine};
 use crate::wire::client::Refusal;
 
 impl ClientMachine {
@@ -15,8 +15,7 @@ impl ClientMachine {
     pub fn end_calls_without_effect(&mut self, now: Duration) {
         self.begin_input(now);
 
-        let harmless = self.calls.iter().filter(|(_, call)| !may_have_been_executed(call));
-        for id in harmless.map(|(id, _)| id).collect::<Vec<CallId>>() {
+        for id in self.calls.ids_where(|call| !may_have_been_executed(call)) {
             self.finish_call(id, CallOutcome::NotDone(Refusal::Stopping));
         }
     }

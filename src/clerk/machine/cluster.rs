@@ -111,10 +111,11 @@ impl ClientMachine {
 
         // The in-process node is polled, so most of its reports are repeats. The client of a shared map must not skip
         // the repeat from a new host process, because that report makes the host usable.
-        let is_known =
-            self.servers.address(server).is_none() && self.cluster.own_node.replace(info) == Some(info);
-        if is_known && !self.awaits_host() {
-            return;
+        if self.is_own_node(server) {
+            let previous = self.cluster.own_node.replace(info);
+            if previous == Some(info) && !self.awaits_host() {
+                return;
+            }
         }
 
         match self.judge_server_cluster(server, info) {
@@ -123,25 +124,21 @@ impl ClientMachine {
                 self.change_cluster(server, info);
                 self.accept_server(server, info);
             }
-            ServerClusterVerdict::Refuse(cause, why) => {
-                self.disconnect_for_wrong_cluster(server);
-                if cause == ConnectFailureKind::OtherCluster && !self.servers.any_is_up_in_our_cluster() {
-                    // The decision to change cluster needs a recent connection attempt to every server.
-                    self.outputs.extend(self.servers.all_due_to_connect(self.now).map(ClientAction::Connect));
-                }
-
-                let address = self.servers.address(server).map_or("", Address::as_str);
-                let why = format!("{address} {why}");
-                self.on_connect_failed(now, server, ConnectFailure { why, cause });
-            }
+            ServerClusterVerdict::Refuse(cause, why) => self.refuse_server(now, server, cause, &why),
         }
+    }
+
+    /// Returns whether `server` is the in-process node, which has no network address.
+    #[inline]
+    fn is_own_node(&self, server: ServerId) -> bool {
+        self.servers.address(server).is_none()
     }
 
     /// Decides whether to accept `server`, refuse it, or change to its cluster. See the table in the module docs.
     fn judge_server_cluster(&self, server: ServerId, info: ServerClusterInfo) -> ServerClusterVerdict {
         let ours = &self.cluster;
-        let theirs = info.cluster.id();
-        if theirs.is_some() && theirs == ours.id {
+        let their_id = info.cluster.id();
+        if their_id.is_some() && their_id == ours.id {
             return ServerClusterVerdict::Accept;
         }
 
@@ -149,54 +146,70 @@ impl ClientMachine {
         if let Some(pinned) = ours.id
             && ours.is_pinned
         {
-            let (cause, what) = match info.cluster {
-                ReportedClusterId::Id(id) => {
-                    (ConnectFailureKind::Stranger, format!("belongs to cluster {id}"))
-                }
-                ReportedClusterId::NoId => (ConnectFailureKind::Refusal, "has no cluster id yet".into()),
-                ReportedClusterId::NotReported => {
-                    (ConnectFailureKind::Refusal, "is too old to report its cluster id".into())
-                }
-            };
-            return ServerClusterVerdict::Refuse(
-                cause,
-                format!("{what}, and this client is pinned to cluster {pinned}"),
-            );
+            return refusal_by_pinned_client(pinned, info.cluster);
         }
 
         // Accept a server whose report does not contradict what the client knows.
         let era = info.era.unwrap_or(ours.era);
-        let conflict = theirs.zip(ours.id);
-        if era == ours.era && conflict.is_none() {
+        let ids_conflict = their_id.is_some() && ours.id.is_some();
+        if era == ours.era && !ids_conflict {
             return ServerClusterVerdict::Accept;
         }
 
         // The client always follows its own node.
-        if self.servers.address(server).is_none() {
+        if self.is_own_node(server) {
             return ServerClusterVerdict::Change;
         }
 
-        let refuse = |why| ServerClusterVerdict::Refuse(ConnectFailureKind::OtherCluster, why);
         // Members from before a restore may still form a quorum, with a different history.
         if era < ours.era {
-            return refuse(format!(
+            let why = format!(
                 "has restore epoch {era}, and this client has seen a cluster with epoch {}: if that one was abandoned, \
                  restart this client",
                 ours.era
-            ));
+            );
+            return ServerClusterVerdict::Refuse(ConnectFailureKind::OtherCluster, why);
         }
 
-        let stays = match ours.own_node {
-            Some(own) => own.cluster.id().is_some() || era > ours.era && own.era.is_some(),
-            None => era == ours.era && self.servers.another_server_may_respond(self.now, server),
-        };
-        match conflict {
-            _ if !stays => ServerClusterVerdict::Change,
-            Some((theirs, ours)) => {
-                refuse(format!("belongs to cluster {theirs}, and this client uses cluster {ours}"))
-            }
-            None => refuse(format!("has restore epoch {era}, and this client's node has epoch {}", ours.era)),
+        if !self.must_stay_in_cluster(server, era) {
+            return ServerClusterVerdict::Change;
         }
+
+        let why = match (their_id, ours.id) {
+            (Some(theirs), Some(ours)) => {
+                format!("belongs to cluster {theirs}, and this client uses cluster {ours}")
+            }
+            _ => format!("has restore epoch {era}, and this client's node has epoch {}", ours.era),
+        };
+        ServerClusterVerdict::Refuse(ConnectFailureKind::OtherCluster, why)
+    }
+
+    /// Returns whether the client keeps its cluster although `server` belongs to another, whose restore epoch is `era`.
+    fn must_stay_in_cluster(&self, server: ServerId, era: u32) -> bool {
+        let is_later_epoch = era > self.cluster.era;
+        match self.cluster.own_node {
+            // A node's own client stays with that node, once the node has a cluster id or a log of an earlier epoch.
+            Some(own_node) => {
+                let has_log = own_node.era.is_some();
+                own_node.cluster.id().is_some() || (is_later_epoch && has_log)
+            }
+            // Any other client follows a restore at once. Otherwise it stays while its cluster may still respond.
+            None => era == self.cluster.era && self.servers.another_server_may_respond(self.now, server),
+        }
+    }
+
+    /// Disconnects from a server of the wrong cluster, and treats that as a failed attempt to connect.
+    fn refuse_server(&mut self, now: Duration, server: ServerId, cause: ConnectFailureKind, why: &str) {
+        self.disconnect_for_wrong_cluster(server);
+
+        // The decision to change cluster needs a recent connection attempt to every server.
+        if cause == ConnectFailureKind::OtherCluster && !self.servers.any_is_up_in_our_cluster() {
+            self.outputs.extend(self.servers.all_due_to_connect(self.now).map(ClientAction::Connect));
+        }
+
+        let address = self.servers.address(server).map_or("", Address::as_str);
+        let why = format!("{address} {why}");
+        self.on_connect_failed(now, server, ConnectFailure { why, cause });
     }
 
     /// Records what an accepted server has reported, and starts to use its connection.
@@ -231,21 +244,21 @@ impl ClientMachine {
         self.cluster.era = info.era.unwrap_or(self.cluster.era);
 
         // If the old cluster never returned anything, the client has nothing to forget.
-        if !std::mem::take(&mut self.cluster.is_used) {
+        let was_used = std::mem::take(&mut self.cluster.is_used);
+        if !was_used {
             return;
         }
 
-        let name = |id: Option<ClusterUuid>| id.map_or_else(|| "unknown".into(), |id| id.to_string());
         tracing::warn!(
-            from = %name(from),
-            to = %name(self.cluster.id),
+            from = %describe_cluster_id(from),
+            to = %describe_cluster_id(self.cluster.id),
             era = self.cluster.era,
             "the servers belong to another cluster now: it was restored or bootstrapped again"
         );
         self.cluster.changes += 1;
 
         // End the calls and the session of the old cluster.
-        for id in self.calls.iter().map(|(id, _)| id).collect::<Vec<_>>() {
+        for id in self.calls.ids() {
             self.detach_from_old_cluster(id);
         }
         if let Some(session) = self.numbers.session_id() {
@@ -274,12 +287,16 @@ impl ClientMachine {
             }
             // In the new cluster this session id may be another client's.
             CallKind::Close(session) => *session = None,
-            CallKind::Read { .. } | CallKind::NodeInfo(_) => {}
+            CallKind::Read { .. } | CallKind::Other(_) => {}
         }
 
+        // A parked write has already ended as unknown. Without a sequence number, it ends as expired if it is resumed.
         if call.is_parked() {
-            // `resume_unknown_call` ends it: a parked write without a sequence number counts as expired.
-        } else if in_doubt {
+            return;
+        }
+
+        // No server can tell any more whether a write that was sent to the old cluster has been executed.
+        if in_doubt {
             self.finish_call(id, CallOutcome::Expired);
         } else if call.is_bound || depends_on_versions(call) {
             self.finish_call(id, CallOutcome::ClusterChanged);
@@ -299,8 +316,9 @@ impl ClientMachine {
             self.on_server_cluster_info(self.now, server, info);
         }
 
+        let has_data = answer.index().is_some();
         self.cluster.is_used |=
-            answer.index().is_some() || matches!(answer, ResponseBody::Opened { .. } | ResponseBody::Granted);
+            has_data || matches!(answer, ResponseBody::Opened { .. } | ResponseBody::Granted);
     }
 
     /// Records that the cluster has returned data.
@@ -313,28 +331,48 @@ impl ClientMachine {
     pub(super) fn has_unknown_cluster_id(&self, server: ServerId) -> bool {
         self.cluster.id.is_some()
             && self.servers.reported_cluster_id(server) == ReportedClusterId::NoId
-            && self.servers.address(server).is_some()
+            && !self.is_own_node(server)
+    }
+}
+
+/// Returns the refusal of a server that has `reported` something other than the `pinned` cluster id.
+fn refusal_by_pinned_client(pinned: ClusterUuid, reported: ReportedClusterId) -> ServerClusterVerdict {
+    let (cause, what) = match reported {
+        ReportedClusterId::Id(id) => (ConnectFailureKind::Stranger, format!("belongs to cluster {id}")),
+        ReportedClusterId::NoId => (ConnectFailureKind::Refusal, "has no cluster id yet".into()),
+        ReportedClusterId::NotReported => {
+            (ConnectFailureKind::Refusal, "is too old to report its cluster id".into())
+        }
+    };
+    ServerClusterVerdict::Refuse(cause, format!("{what}, and this client is pinned to cluster {pinned}"))
+}
+
+/// Formats a cluster id for the log.
+fn describe_cluster_id(id: Option<ClusterUuid>) -> String {
+    match id {
+        Some(id) => id.to_string(),
+        None => "unknown".into(),
     }
 }
 
 /// Turns any read into a linearizable read, which no leader serves before it has reported its cluster id. Other
 /// requests are returned unchanged.
-pub(super) fn as_linearizable_read(ask: RequestBody) -> RequestBody {
+pub(super) fn as_linearizable_read(body: RequestBody) -> RequestBody {
     if let RequestBody::Stale(query)
     | RequestBody::ReadAt { query, .. }
     | RequestBody::ReadAtLeader { query, .. }
-    | RequestBody::StampedRead { query, .. } = ask
+    | RequestBody::StampedRead { query, .. } = body
     {
         RequestBody::Read(query)
     } else {
-        ask
+        body
     }
 }
 
 /// Returns whether the call is a write whose conditions may name versions that were read in the old cluster.
 fn depends_on_versions(call: &ClientCall) -> bool {
-    let CallKind::Write { change, .. } = &call.kind else { return false };
-    match change {
+    let CallKind::Write { payload, .. } = &call.kind else { return false };
+    match payload {
         WritePayload::Command(command) => matches!(command, Command::CompareAndPut { version: 1.., .. }),
         WritePayload::Transaction(transaction) => transaction.has_conditions(),
     }

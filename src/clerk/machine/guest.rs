@@ -10,7 +10,6 @@
 
 use std::time::Duration;
 
-use super::calls::CallKind;
 use super::{CallOutcome, ClientMachine, ServerId};
 use crate::wire::client::Refusal;
 
@@ -62,7 +61,7 @@ impl ClientMachine {
         // A call that times out reports its latest refusal. Forget that the old host was stopping, or the caller would
         // be told that the map is closed.
         self.open_refusal.take_if(|refusal| *refusal == Refusal::Stopping);
-        for id in Vec::from_iter(self.calls.iter().map(|(id, _)| id)) {
+        for id in self.calls.ids() {
             if let Some(call) = self.calls.get_mut(id) {
                 call.fallback.take_if(|fallback| *fallback == CallOutcome::NotDone(Refusal::Stopping));
             }
@@ -90,14 +89,22 @@ impl ClientMachine {
     /// free its number, so writes without a deadline would wait for as long as its caller keeps the error. If that
     /// caller resumes the write later, it ends as `Expired`.
     pub(super) fn abandon_stranded_writes(&mut self) {
-        while self.is_private
-            && self.numbers.free_sequence_number_count() == 0
-            && let Some(call) = self.numbers.lowest_unresolved_call().and_then(|id| self.calls.get_mut(id))
-            && call.is_parked()
-            && call.attempts.iter().all(|attempt| *attempt < self.first_request_to_server)
-            && let CallKind::Write { number, .. } = &mut call.kind
-            && let Some(number) = number.take()
-        {
+        if !self.is_private {
+            return;
+        }
+
+        // It is always the oldest unresolved write that holds back new numbers.
+        while self.numbers.free_sequence_number_count() == 0 {
+            let Some(id) = self.numbers.lowest_unresolved_call() else { return };
+            let Some(call) = self.calls.get_mut(id) else { return };
+
+            let is_stranded = call.is_parked()
+                && call.attempts.iter().all(|attempt| *attempt < self.first_request_to_server);
+            if !is_stranded {
+                return;
+            }
+
+            let Some(number) = call.take_sequence_number() else { return };
             call.outcome = Some(Box::new(CallOutcome::Expired));
             self.numbers.mark_resolved(number);
         }

@@ -9,6 +9,12 @@ use std::collections::VecDeque;
 /// The number of empty slots that are tolerated in addition to one per value, so that a small map is rarely compacted.
 const ID_MAP_SPARE_SLOTS_MAX: usize = 32;
 
+/// The queue's allocation shrinks once its capacity exceeds this multiple of its slots, plus [`SPARE_CAPACITY_MAX`].
+const CAPACITY_TO_SLOTS_RATIO_MAX: usize = 4;
+
+/// The unused capacity, in slots, that is always tolerated, so that a small map is never reallocated to shrink.
+const SPARE_CAPACITY_MAX: usize = 1_024;
+
 /// A map that is ordered by id. Its memory is proportional to the number of values, however far apart their ids are.
 #[derive(Debug)]
 pub struct IdMap<K, V> {
@@ -27,12 +33,14 @@ impl<K, V> Default for IdMap<K, V> {
 impl<K: Copy + Ord + Into<u64>, V> IdMap<K, V> {
     /// Returns `Ok` with the position of the slot of `id`, or `Err` with the position at which it would be inserted.
     fn find_slot(&self, id: K) -> Result<usize, usize> {
-        let Some((last, _)) = self.slots.back().filter(|(last, _)| id <= *last) else {
-            return Err(self.slots.len());
+        let last_id = match self.slots.back() {
+            Some((last_id, _)) if id <= *last_id => *last_id,
+            _ => return Err(self.slots.len()),
         };
 
         // Recent ids usually have no gaps, so the distance from the last id gives the position.
-        let guess = ((self.slots.len() - 1) as u64).saturating_sub((*last).into() - id.into()) as usize;
+        let distance: u64 = last_id.into() - id.into();
+        let guess = ((self.slots.len() - 1) as u64).saturating_sub(distance) as usize;
         if self.slots[guess].0 == id {
             Ok(guess)
         } else {
@@ -52,7 +60,8 @@ impl<K: Copy + Ord + Into<u64>, V> IdMap<K, V> {
 
     /// Returns the value of `id`.
     pub fn get(&self, id: &K) -> Option<&V> {
-        self.slots[self.find_slot(*id).ok()?].1.as_ref()
+        let at = self.find_slot(*id).ok()?;
+        self.slots[at].1.as_ref()
     }
 
     /// Returns the value of `id`, for modification.
@@ -64,10 +73,17 @@ impl<K: Copy + Ord + Into<u64>, V> IdMap<K, V> {
     /// Sets the value of `id`, replacing any previous value.
     pub fn insert(&mut self, id: K, value: V) {
         match self.find_slot(id) {
-            Ok(at) => self.len -= usize::from(self.slots[at].1.replace(value).is_some()),
-            Err(at) => self.slots.insert(at, (id, Some(value))),
+            Ok(at) => {
+                let previous = self.slots[at].1.replace(value);
+                if previous.is_none() {
+                    self.len += 1;
+                }
+            }
+            Err(at) => {
+                self.slots.insert(at, (id, Some(value)));
+                self.len += 1;
+            }
         }
-        self.len += 1;
     }
 
     /// Removes and returns the value of `id`.
@@ -85,8 +101,8 @@ impl<K: Copy + Ord + Into<u64>, V> IdMap<K, V> {
             self.slots.retain(|slot| slot.1.is_some());
         }
 
-        // Release the memory that a burst has left behind.
-        if self.slots.capacity() > 4 * self.slots.len() + ID_MAP_SPARE_SLOTS_MAX * ID_MAP_SPARE_SLOTS_MAX {
+        // Release the memory that a burst has left behind, but keep capacity for the map to double.
+        if self.slots.capacity() > CAPACITY_TO_SLOTS_RATIO_MAX * self.slots.len() + SPARE_CAPACITY_MAX {
             self.slots.shrink_to(2 * self.slots.len());
         }
 

@@ -54,9 +54,13 @@ impl LentClock {
     /// Returns `None` if a private map has not renewed the loan in time. Only its replica knows how much of that delay
     /// counts.
     fn log_time_after(self, age: Duration) -> Option<LogTime> {
+        let is_private_map = self.deadline.is_some();
+        if is_private_map && age > self.runs_for {
+            return None;
+        }
+
         let counted_ms = age.min(self.runs_for).as_millis() as u64;
-        (age <= self.runs_for || self.deadline.is_none())
-            .then_some(LogTime(self.log_time.0.saturating_add(counted_ms)))
+        Some(LogTime(self.log_time.0.saturating_add(counted_ms)))
     }
 }
 
@@ -86,19 +90,27 @@ impl LentMap {
         floor: ReadFreshnessFloor,
         now: impl FnOnce() -> Duration,
     ) -> bool {
-        let needs_no_quorum = || match reads {
+        if self.map.applied_index() < floor.seen {
+            return false;
+        }
+        if self.is_linearizable {
+            return true;
+        }
+
+        // The state may lack recent writes of other clients.
+        match reads {
             Reads::Newest => false,
             Reads::Within(age) => floor.is_fresher_than(age, now()),
             Reads::Own | Reads::Any => true,
-        };
-        self.map.applied_index() >= floor.seen && (self.is_linearizable || needs_no_quorum())
+        }
     }
 
     /// Returns whether the loan's deadline has passed. Only a private map with TTLs has a deadline, so no other read
     /// pays for calling `uptime`.
     #[inline]
     pub fn is_overdue(&self, uptime: impl FnOnce() -> Duration) -> bool {
-        self.clock.and_then(|clock| clock.deadline).is_some_and(|deadline| uptime() > deadline)
+        let Some(LentClock { deadline: Some(deadline), .. }) = self.clock else { return false };
+        uptime() > deadline
     }
 
     /// Answers `query` from the lent state. `age` returns how long the loan has lasted.
@@ -121,11 +133,14 @@ impl LentMap {
             Query::Scan(scan) => Some(ResponseBody::Page { index, page: map.scan(scan)? }),
             Query::Len => Some(ResponseBody::Len { index, pairs: map.len() as u64 }),
             Query::Select(select) => {
-                let clock = if matches!(select.wanted, SelectTarget::Ttls(_)) { self.clock } else { None };
-                let Some(now) = clock.map_or(Some(map.log_time()), |clock| clock.log_time_after(age()))
-                else {
-                    return Ok(None);
+                // Only a query for TTLs needs the present time.
+                let wants_ttls = matches!(select.wanted, SelectTarget::Ttls(_));
+                let now = match self.clock {
+                    Some(clock) if wants_ttls => clock.log_time_after(age()),
+                    _ => Some(map.log_time()),
                 };
+                let Some(now) = now else { return Ok(None) };
+
                 Some(ResponseBody::Selected { index, selected: map.select(select, now)? })
             }
             Query::Snapshot(request) => match &**request {
@@ -142,7 +157,8 @@ impl LentMap {
     /// Returns a clone of the state that `query` needs, whose reads may wait for the disk.
     #[must_use]
     pub fn blocking_clone_for(&self, query: &Query) -> Self {
-        self.blocking_clone(if let Query::Snapshot(request) = query { request.id() } else { None })
+        let snapshot = if let Query::Snapshot(request) = query { request.id() } else { None };
+        self.blocking_clone(snapshot)
     }
 
     /// Returns a clone of the map and of the given read snapshot, whose reads may wait for the disk.

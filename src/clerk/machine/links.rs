@@ -15,25 +15,32 @@ use crate::wire::client::Refusal;
 impl ClientMachine {
     /// Returns the server for a call's next attempt.
     pub(super) fn choose_server(&self, id: CallId) -> ServerId {
+        let current = self.servers.current();
+        let Some(call) = self.calls.get(id) else { return current };
+
         // Only the server that holds a read snapshot can serve it.
-        let holder = self.calls.get(id).and_then(|call| self.holders.server_holding_snapshot_for(&call.kind));
-        if let Some(holder) = holder.filter(|holder| self.servers.is_up(*holder)) {
+        if let Some(holder) = self.snapshot_holders.server_holding_snapshot_for(&call.kind)
+            && self.servers.is_up(holder)
+        {
             return holder;
         }
 
+        let is_first_attempt = call.attempts.is_empty() && call.fallback.is_none();
+        if !is_first_attempt {
+            return current;
+        }
+
         // The first attempt of a read that any member may serve goes to the nearest server.
-        let first = self.calls.get(id).filter(|call| call.attempts.is_empty() && call.fallback.is_none());
-        let near = first.and_then(|call| match call.kind {
+        let nearest = match call.kind {
             CallKind::Stale { .. } => self.servers.usable_local_node(self.now),
             CallKind::ReadAt { first: FirstServerChoice::Nearest, .. } => self.servers.first_usable(self.now),
             CallKind::ReadAt { .. }
             | CallKind::Read { .. }
             | CallKind::Write { .. }
             | CallKind::Close(_)
-            | CallKind::NodeInfo(_) => None,
-        });
-
-        near.unwrap_or(self.servers.current())
+            | CallKind::Other(_) => None,
+        };
+        nearest.unwrap_or(current)
     }
 
     /// Moves on from `server` after its refusal, to the leader that it names or else to the next server. Returns the
@@ -59,8 +66,10 @@ impl ClientMachine {
 
         // A server of 0.2.0 reports no cluster id. If it follows the leader of another cluster, it must no longer count
         // as part of this client's cluster, or it would keep the client from changing cluster.
-        let failure = leader.and_then(|(_, address)| self.servers.connect_failure_at(address));
-        if failure.is_some_and(|failure| failure.cause == ConnectFailureKind::OtherCluster) {
+        if let Some((_, address)) = leader
+            && let Some(failure) = self.servers.connect_failure_at(address)
+            && failure.cause == ConnectFailureKind::OtherCluster
+        {
             self.servers.assume_no_cluster_id(server);
         }
 
@@ -94,13 +103,16 @@ impl ClientMachine {
         self.is_refused_by_all = true;
 
         for id in self.calls.unsent_ids() {
-            if let Some(call) =
-                self.calls.get_mut(id).filter(|call| !(call.doubtful && call.is_numbered_write()))
-            {
-                // Forget an earlier refusal, which would hide the real reason and suggest a retry.
-                call.fallback.take_if(|fallback| matches!(fallback, CallOutcome::NotDone(_)));
-                self.end_without_response(id);
+            let Some(call) = self.calls.get_mut(id) else { continue };
+            if call.is_in_doubt && call.is_numbered_write() {
+                continue;
             }
+
+            // Forget an earlier refusal, which would hide the real reason and suggest a retry.
+            if matches!(call.fallback, Some(CallOutcome::NotDone(_))) {
+                call.fallback = None;
+            }
+            self.end_without_response(id);
         }
 
         // Let the next call try all servers again.
@@ -135,7 +147,7 @@ impl ClientMachine {
 
     /// Returns the calls that wait for a response from `server`.
     fn calls_sent_to(&self, server: ServerId) -> Vec<CallId> {
-        self.calls.iter().filter(|(_, call)| call.is_sent_to(server)).map(|(id, _)| id).collect()
+        self.calls.ids_where(|call| call.is_sent_to(server))
     }
 
     /// Records that the connection to `server` is gone, and makes the calls that were sent on it ready for a retry.
@@ -156,7 +168,7 @@ impl ClientMachine {
 
         for id in self.calls_sent_to(server) {
             if let Some(call) = self.calls.get_mut(id) {
-                call.doubtful = true;
+                call.is_in_doubt = true;
             }
             self.calls.set_state(id, CallState::Ready);
         }

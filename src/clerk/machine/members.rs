@@ -48,12 +48,15 @@ impl ClientMachine {
     /// Brings the next refresh forward, because the membership may have changed.
     pub(super) fn refresh_members_soon(&mut self) {
         let soon = self.now + MEMBER_REFRESH_DELAY_AFTER_REDIRECT;
-        self.member_refresh.due = self.member_refresh.due.map(|due| due.min(soon));
+        if let Some(due) = self.member_refresh.due {
+            self.member_refresh.due = Some(due.min(soon));
+        }
     }
 
     /// Requests the list of members if a refresh is due, and schedules the next refresh.
     pub(super) fn refresh_members_if_due(&mut self) {
-        if self.member_refresh.due.is_none_or(|due| due > self.now) {
+        let Some(due) = self.member_refresh.due else { return };
+        if self.now < due {
             return;
         }
 
@@ -65,8 +68,8 @@ impl ClientMachine {
             return;
         }
 
-        self.member_refresh.in_flight =
-            Some(self.start_node_call(self.now, self.now + MEMBER_REFRESH_TIMEOUT, RequestBody::Members));
+        let call = self.start_node_call(self.now, self.now + MEMBER_REFRESH_TIMEOUT, RequestBody::Members);
+        self.member_refresh.in_flight = Some(call);
     }
 
     /// Cancels the refresh in flight, if any.
@@ -90,18 +93,25 @@ impl ClientMachine {
 
     /// Updates the known servers from a list of members, unless the list is empty or older than an earlier one.
     pub(super) fn update_servers_from(&mut self, members: &Members) {
-        let of = (members.era, members.index);
-        if of < self.member_refresh.latest || members.members.is_empty() {
+        let version = (members.era, members.index);
+        if version < self.member_refresh.latest || members.members.is_empty() {
             return;
         }
-        self.member_refresh.latest = of;
+        self.member_refresh.latest = version;
 
-        let stay = members.members.iter().filter(|member| member.role != MemberRole::Leaving);
-        // A node that listens on a wildcard address and advertises no other does not know its own address.
-        let can_be_called = |address: &Address| {
-            address.socket().is_none_or(|socket| !socket.ip().is_unspecified() && socket.port() > 0)
-        };
-        let addresses = stay.filter_map(|member| member.address.clone()).filter(can_be_called);
-        self.servers.set_members(&addresses.collect::<Vec<_>>());
+        let staying = members.members.iter().filter(|member| member.role != MemberRole::Leaving);
+        let addresses: Vec<Address> =
+            staying.filter_map(|member| member.address.clone()).filter(is_dialable).collect();
+        self.servers.set_members(&addresses);
+    }
+}
+
+/// Returns whether a client can connect to `address`. A node that listens on a wildcard address and advertises no other
+/// does not know its own address, and reports the wildcard.
+fn is_dialable(address: &Address) -> bool {
+    match address.socket() {
+        Some(socket) => !socket.ip().is_unspecified() && socket.port() > 0,
+        // The address is a host name.
+        None => true,
     }
 }

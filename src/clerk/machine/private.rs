@@ -10,7 +10,6 @@
 
 use std::time::Duration;
 
-use super::calls::CallKind;
 use super::servers::SERVER_SILENCE_TIMEOUT;
 use super::{CallId, CallOutcome, ClientMachine, NO_DEADLINE};
 use crate::wire::client::{Refusal, ResponseBody};
@@ -27,9 +26,9 @@ impl ClientMachine {
         if self.is_private { NO_DEADLINE } else { at + SERVER_SILENCE_TIMEOUT }
     }
 
-    /// Returns whether a call with this deadline needs no timer at all.
-    pub(super) fn needs_no_timer(&self, deadline: Duration) -> bool {
-        self.is_private && deadline == NO_DEADLINE
+    /// Returns whether a call with this deadline needs a timer, for its deadline or to check for silence.
+    pub(super) fn needs_timer(&self, deadline: Duration) -> bool {
+        !self.is_private || deadline != NO_DEADLINE
     }
 
     /// Stores the late response to a parked write, and frees the write's sequence number.
@@ -47,25 +46,23 @@ impl ClientMachine {
 
         match body {
             Ok(answer) => {
-                call.outcome = Some(Box::new(
-                    call.outcome_if_write_cancelled(&answer).unwrap_or(CallOutcome::Done(answer)),
-                ))
+                let outcome = call.outcome_if_write_cancelled(&answer).unwrap_or(CallOutcome::Done(answer));
+                call.outcome = Some(Box::new(outcome));
             }
             // The write may still be executed.
             Err(Refusal::Lost) => return,
             Err(_) => {
                 call.mark_attempt_never_executed(request);
-                if call.doubtful {
+                if call.is_in_doubt {
                     return;
                 }
+
                 // No attempt was executed. If that leaves no outcome, the write starts afresh when it is resumed.
                 call.outcome = call.outcome_if_all_refused().map(Box::new);
             }
         }
 
-        if let CallKind::Write { number, .. } = &mut call.kind
-            && let Some(number) = number.take()
-        {
+        if let Some(number) = call.take_sequence_number() {
             self.numbers.mark_resolved(number);
         }
         if let Some(index) = index {
@@ -82,15 +79,15 @@ impl ClientMachine {
 
     /// Adapts the outcome of a call that ends without a result. A private map that has not begun to serve, or that
     /// another process is about to take over, is merely slow, so such a refusal is reported as `NoAnswer`.
-    pub(super) fn outcome_for_private_map(&self, ending: CallOutcome) -> CallOutcome {
-        match ending {
+    pub(super) fn outcome_for_private_map(&self, outcome: CallOutcome) -> CallOutcome {
+        match outcome {
             CallOutcome::NotDone(Refusal::NotLeader { .. } | Refusal::Lost | Refusal::AdminRequest(_))
                 if self.is_private =>
             {
                 CallOutcome::NoAnswer
             }
             CallOutcome::NotDone(Refusal::Stopping) if self.is_guest() => CallOutcome::NoAnswer,
-            ending => ending,
+            outcome => outcome,
         }
     }
 }

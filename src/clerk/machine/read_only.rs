@@ -22,7 +22,7 @@ impl ClientMachine {
     /// A *guest*, which uses a map that another process runs, must even refuse a transaction that changes nothing. That
     /// transaction needs a session, and opening one would write to the other process's log.
     pub(super) fn needs_write_access(&self, call: &CallKind) -> bool {
-        call.changes_map() || self.is_guest() && matches!(call, CallKind::Write { .. })
+        call.changes_map() || (self.is_guest() && matches!(call, CallKind::Write { .. }))
     }
 }
 
@@ -30,12 +30,12 @@ impl CallKind {
     /// Returns whether the call may change the map, its settings or its files.
     pub(super) fn changes_map(&self) -> bool {
         match self {
-            Self::Write { change: WritePayload::Command(_), .. } => true,
-            Self::Write { change: WritePayload::Transaction(transaction), .. } => {
+            Self::Write { payload: WritePayload::Command(_), .. } => true,
+            Self::Write { payload: WritePayload::Transaction(transaction), .. } => {
                 !transaction.changes_nothing()
             }
-            Self::NodeInfo(ask) => {
-                matches!(ask, RequestBody::AdminRequest(_) | RequestBody::Init(_) | RequestBody::Compact)
+            Self::Other(body) => {
+                matches!(body, RequestBody::AdminRequest(_) | RequestBody::Init(_) | RequestBody::Compact)
             }
             Self::Read { .. } | Self::ReadAt { .. } | Self::Stale { .. } | Self::Close(_) => false,
         }

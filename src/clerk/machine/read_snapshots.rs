@@ -35,7 +35,8 @@ pub(super) struct ReadSnapshotLocations {
 impl ReadSnapshotLocations {
     /// Returns the server that holds the read snapshot which `call` reads or closes, if that server is known.
     pub(super) fn server_holding_snapshot_for(&self, call: &CallKind) -> Option<ServerId> {
-        self.held.get(&read_snapshot_request(call)?.id()?).copied()
+        let id = read_snapshot_request(call)?.id()?;
+        self.held.get(&id).copied()
     }
 
     /// Remembers the token if `call` opens a snapshot, so that a late response to the request `attempt` can be
@@ -94,8 +95,8 @@ impl ClientMachine {
     ) {
         self.begin_input(now);
 
-        let is_surplus = |id: &ReadSnapshotId| id.token == token && Some(*id) != except;
-        let surplus: Vec<_> = self.holders.held.keys().copied().filter(is_surplus).collect();
+        let held = self.snapshot_holders.held.keys().copied();
+        let surplus: Vec<_> = held.filter(|id| id.token == token && Some(*id) != except).collect();
         for id in surplus {
             self.close_read_snapshot(id);
         }
@@ -103,7 +104,7 @@ impl ClientMachine {
 
     /// Closes a snapshot that `server` has just opened, unless a caller has received it.
     pub(super) fn close_unclaimed_snapshot(&mut self, server: ServerId, id: ReadSnapshotId) {
-        match self.holders.held.get(&id) {
+        match self.snapshot_holders.held.get(&id) {
             // A caller has received this very snapshot.
             Some(holder) if *holder == server => {}
             // The caller has a snapshot with the same id at another server. An ordinary close would be routed to that
@@ -117,7 +118,7 @@ impl ClientMachine {
             }
             None => {
                 // Record the holder, so that the close is routed to it.
-                self.holders.held.insert(id, server);
+                self.snapshot_holders.held.insert(id, server);
                 self.close_read_snapshot(id);
             }
         }
@@ -136,14 +137,13 @@ fn close_read_snapshot_query(id: ReadSnapshotId) -> Query {
 
 /// Returns the request in `call`, if the call opens, reads or closes a read snapshot.
 fn read_snapshot_request(call: &CallKind) -> Option<&ReadSnapshotRequest> {
-    match call {
+    let query = match call {
         CallKind::Read { query, .. } | CallKind::ReadAt { query, .. } | CallKind::Stale { query, .. } => {
-            if let Query::Snapshot(request) = query {
-                Some(request)
-            } else {
-                None
-            }
+            query
         }
-        CallKind::Write { .. } | CallKind::Close(_) | CallKind::NodeInfo(_) => None,
-    }
+        CallKind::Write { .. } | CallKind::Close(_) | CallKind::Other(_) => return None,
+    };
+
+    let Query::Snapshot(request) = query else { return None };
+    Some(request)
 }

@@ -64,7 +64,6 @@ impl ClientMachine {
         reads: Reads,
         stamp: Option<ReadStamp>,
     ) -> CallId {
-        let is_within = |age| self.read_floor().is_fresher_than(age, now);
         let kind = match (&query, reads) {
             // A watch or mirror continues from its own index. The leader is the first to know of a change.
             (Query::WatchRequest(watch), _) if watch.through != MirrorLoadProgress::Nothing => {
@@ -80,7 +79,10 @@ impl ClientMachine {
                 CallKind::ReadAt { at_least: Index(0), query, first: FirstServerChoice::Leader }
             }
             (_, Reads::Newest) => CallKind::Read { query, begun: now, stamp },
-            (_, Reads::Within(age)) if !is_within(age) => CallKind::Read { query, begun: now, stamp },
+            // The client's last linearizable read is too old to vouch for `seen`.
+            (_, Reads::Within(age)) if !self.read_floor().is_fresher_than(age, now) => {
+                CallKind::Read { query, begun: now, stamp }
+            }
             (_, Reads::Own | Reads::Within(_)) | (Query::WatchRequest(_), Reads::Any) => {
                 CallKind::ReadAt { query, at_least: self.seen, first: FirstServerChoice::Nearest }
             }
@@ -98,7 +100,7 @@ impl ClientMachine {
     /// Records a log index that another client has seen, so that this client's reads see it too.
     pub fn raise_seen_index(&mut self, index: Index) {
         if index > self.seen_in_responses {
-            self.first_since_saw = CallId(self.next_call);
+            self.first_call_after_raise = CallId(self.next_call);
         }
         self.seen = self.seen.max(index);
     }
@@ -107,7 +109,9 @@ impl ClientMachine {
     pub(super) fn record_response_index(&mut self, index: Index) {
         // Stale reads wait for an up-to-date server again, unless `seen` came from another client and this response
         // does not reach it.
-        self.found_no_fresh_server &= self.seen_in_responses < self.seen && index < self.seen;
+        let is_seen_from_other_client = self.seen_in_responses < self.seen;
+        let still_lags = is_seen_from_other_client && index < self.seen;
+        self.found_no_fresh_server &= still_lags;
 
         self.seen = self.seen.max(index);
         self.seen_in_responses = self.seen_in_responses.max(index);
@@ -124,7 +128,7 @@ impl ClientMachine {
 
                 // A linearizable read covers all that any client saw before the read began, so a higher index came from
                 // another log.
-                if id >= self.first_since_saw {
+                if id >= self.first_call_after_raise {
                     self.seen = self.seen_in_responses;
                     self.found_no_fresh_server = false;
                 }
@@ -149,8 +153,8 @@ impl ClientMachine {
         let Some(call) = self.calls.get_mut(id) else { return };
 
         // Keep the newest response, and remember that this server lags.
-        let held = call.stale_response().and_then(ResponseBody::index);
-        if held <= older.index() {
+        let best_index = call.stale_response().and_then(ResponseBody::index);
+        if best_index <= older.index() {
             call.fallback = Some(CallOutcome::Done(older));
         }
         if let CallKind::Stale { behind, .. } = &mut call.kind
@@ -160,7 +164,7 @@ impl ClientMachine {
         }
 
         // At the first lagging response, limit the search to half of the call's remaining time.
-        if held.is_none() {
+        if best_index.is_none() {
             let left = call.deadline().saturating_sub(self.now);
             self.calls.set_deadline(id, self.now + FRESH_SERVER_SEARCH_TIMEOUT.min(left / 2));
         }
@@ -185,7 +189,8 @@ impl ClientMachine {
             return;
         };
 
-        if self.servers.switch_to_connected_except(self.now, behind) {
+        let has_untried_server = self.servers.switch_to_connected_except(self.now, behind);
+        if has_untried_server {
             return self.calls.set_state(id, CallState::Ready);
         }
 
@@ -196,9 +201,9 @@ impl ClientMachine {
 
     /// Records whether a stale read ends with a lagging response. If so, it has tried every server, and the next stale
     /// read skips the wait.
-    pub(super) fn note_if_all_servers_lag(&mut self, id: CallId, ending: &CallOutcome) {
+    pub(super) fn note_if_all_servers_lag(&mut self, id: CallId, outcome: &CallOutcome) {
         if let Some(ClientCall { kind: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
-            && matches!(ending, CallOutcome::Done(_))
+            && matches!(outcome, CallOutcome::Done(_))
             && self.seen == *seen
         {
             self.found_no_fresh_server = true;

@@ -25,9 +25,17 @@ use crate::wire::members::AdminError;
 /// The response id that servers use for a request that they cannot decode.
 const UNDECODABLE_REQUEST_ID: u64 = 0;
 
-/// How long the client remembers an *obstacle*, a node's explanation of why it serves no requests. A client that is
-/// looking for the leader asks every server again within this time.
+/// How long the client remembers an [`Obstacle`]. A client that is looking for the leader asks every server again within
+/// this time.
 const OBSTACLE_LIFETIME: Duration = Duration::from_secs(3);
+
+/// A node's explanation of why it serves no requests at present.
+#[derive(Debug)]
+pub(super) struct Obstacle {
+    /// The time at which the explanation arrived.
+    heard_at: Duration,
+    why: String,
+}
 
 impl ClientMachine {
     /// Handles a response from a server.
@@ -49,8 +57,11 @@ impl ClientMachine {
             Ok(_) | Err(_) => self.servers.record_response(self.now, server),
         }
 
-        self.obstacle.take_if(|(heard_at, _)| self.now >= *heard_at + OBSTACLE_LIFETIME);
-        match response.body.map_err(|refusal| self.note_obstacle(refusal)) {
+        self.obstacle.take_if(|obstacle| self.now >= obstacle.heard_at + OBSTACLE_LIFETIME);
+        let body = response.body.map_err(|refusal| self.note_obstacle(refusal));
+
+        match body {
+            // A *probe* asks a server whether it has become the leader, and belongs to no call.
             body if self.probes.get(&server) == Some(&response.id) => self.on_probe_response(server, &body),
             Ok(ResponseBody::WrittenBatch(results)) => {
                 self.on_batch_response(server, response.id, results, |index, reply| ResponseBody::Written {
@@ -73,7 +84,7 @@ impl ClientMachine {
     /// refusal into a plain redirect. Other refusals are returned unchanged.
     fn note_obstacle(&mut self, refusal: Refusal) -> Refusal {
         let Refusal::NotServing { leader, why } = refusal else { return refusal };
-        self.obstacle = Some((self.now, why));
+        self.obstacle = Some(Obstacle { heard_at: self.now, why });
         Refusal::NotLeader { leader }
     }
 
@@ -85,7 +96,7 @@ impl ClientMachine {
         body: Result<ResponseBody, Refusal>,
     ) {
         self.split_batch_of_request(request);
-        let opened_snapshot = self.holders.take_opened_snapshot(request, &body);
+        let opened_snapshot = self.snapshot_holders.take_opened_snapshot(request, &body);
         if request == UNDECODABLE_REQUEST_ID {
             self.cancel_member_refresh();
             self.on_undecodable_request(server);
@@ -96,38 +107,58 @@ impl ClientMachine {
             self.on_session_open_response(server, body);
         } else if let Ok(ResponseBody::Opened { session }) = body {
             self.on_late_session(server, session);
-        } else if let Some(id) = self.requests.remove(&request)
-            // A *parked* write, which has ended as unknown, can ignore the response. Resuming the write resends its
-            // sequence number, for which the server still has the reply.
-            && let Some(is_parked) = self.calls.get(id).map(ClientCall::is_parked)
-            && (!is_parked || self.is_private)
-        {
-            match body {
-                body if is_parked => self.on_parked_response(id, request, body),
-                Ok(answer) => self.on_success(server, id, answer),
-                Err(refusal) => self.on_refusal(server, id, request, refusal),
-            }
-        } else if let Err(refusal @ Refusal::NotLeader { .. }) = body
-            && server == self.servers.current()
-        {
-            // The redirect is too late for its call. Follow it anyway, or later calls with equally short deadlines
-            // would all fail at this server.
-            self.follow_redirect(server, &refusal);
+        } else {
+            self.on_call_response(server, request, body);
         }
 
+        // A read snapshot whose caller no longer waits for it must be closed again.
         if let Some(snapshot) = opened_snapshot {
             self.close_unclaimed_snapshot(server, snapshot);
+        }
+    }
+
+    /// Handles the response to an attempt of a call. The call may have ended already.
+    #[inline]
+    fn on_call_response(&mut self, server: ServerId, request: u64, body: Result<ResponseBody, Refusal>) {
+        let Some(id) = self.requests.remove(&request) else { return self.on_late_response(server, &body) };
+        let Some(call) = self.calls.get(id) else { return self.on_late_response(server, &body) };
+
+        // A *parked* write has ended as unknown. In a cluster it can ignore the response, because resuming the write
+        // resends its sequence number, for which the server still has the reply.
+        if call.is_parked() {
+            if self.is_private {
+                self.on_parked_response(id, request, body);
+            } else {
+                self.on_late_response(server, &body);
+            }
+            return;
+        }
+
+        match body {
+            Ok(answer) => self.on_success(server, id, answer),
+            Err(refusal) => self.on_refusal(server, id, request, refusal),
+        }
+    }
+
+    /// Handles a response that is too late for its call. A redirect is followed anyway, or later calls with equally short
+    /// deadlines would all fail at this server.
+    fn on_late_response(&mut self, server: ServerId, body: &Result<ResponseBody, Refusal>) {
+        if let Err(refusal @ Refusal::NotLeader { .. }) = body
+            && server == self.servers.current()
+        {
+            self.follow_redirect(server, refusal);
         }
     }
 
     /// Handles a server's report that it could not decode a request. The report does not say which request, so this
     /// deals with every call at that server that release 0.1.0 may not support.
     fn on_undecodable_request(&mut self, server: ServerId) {
-        let is_new =
-            |call: &ClientCall| call.needs_release_0_2() || matches!(call.kind, CallKind::NodeInfo(_));
-        let new = self.calls.iter().filter(|(_, call)| is_new(call) && call.is_sent_to(server));
+        let affected = self.calls.ids_where(|call| {
+            let may_be_unsupported = call.needs_release_0_2() || matches!(call.kind, CallKind::Other(_));
+            may_be_unsupported && call.is_sent_to(server)
+        });
 
-        for id in new.map(|(id, _)| id).collect::<Vec<_>>() {
+        for id in affected {
             let Some(call) = self.calls.get_mut(id) else { continue };
             let older = AdminError::Older { ids: Vec::new() };
             match &call.kind {
@@ -146,7 +177,7 @@ impl ClientMachine {
                 | CallKind::Read { .. }
                 | CallKind::Stale { .. }
                 | CallKind::Close(_)
-                | CallKind::NodeInfo(_) => self.on_unsupported_request(id, older),
+                | CallKind::Other(_) => self.on_unsupported_request(id, older),
             }
         }
     }
@@ -155,9 +186,9 @@ impl ClientMachine {
     /// have executed it.
     fn on_unsupported_request(&mut self, id: CallId, error: AdminError) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        let ending = CallOutcome::NotDone(Refusal::AdminRequest(error));
-        call.set_fallback(ending.clone());
-        if call.doubtful { self.pause_call(id, BUSY_BACKOFF_MAX) } else { self.finish_call(id, ending) }
+        let outcome = CallOutcome::NotDone(Refusal::AdminRequest(error));
+        call.set_fallback(outcome.clone());
+        if call.is_in_doubt { self.pause_call(id, BUSY_BACKOFF_MAX) } else { self.finish_call(id, outcome) }
     }
 
     /// Handles a successful response to the call `id`.
@@ -170,11 +201,11 @@ impl ClientMachine {
         }
 
         if let Some(call) = self.calls.get(id) {
-            if let Some(ending) = call.outcome_if_write_cancelled(&answer) {
+            if let Some(outcome) = call.outcome_if_write_cancelled(&answer) {
                 sometimes!("a cancellation settled a write in doubt");
-                return self.finish_call(id, ending);
+                return self.finish_call(id, outcome);
             }
-            self.holders.record_response(&call.kind, server, &answer);
+            self.snapshot_holders.record_response(&call.kind, server, &answer);
         }
 
         // A stale read prefers a server that has applied all that this client has seen.
@@ -196,26 +227,39 @@ impl ClientMachine {
         let Some(call) = self.calls.get_mut(id) else { return };
 
         // `Lost` is the only refusal after which the attempt may still be executed.
-        call.doubtful |= refusal == Refusal::Lost;
-        let was_cancellation = refusal != Refusal::Lost && call.mark_attempt_never_executed(request);
-        if let Some(ending) = call.outcome_if_all_refused() {
-            return self.finish_call(id, ending);
+        let was_cancellation = if refusal == Refusal::Lost {
+            call.is_in_doubt = true;
+            false
+        } else {
+            call.mark_attempt_never_executed(request)
+        };
+
+        if let Some(outcome) = call.outcome_if_all_refused() {
+            return self.finish_call(id, outcome);
         }
 
         call.set_fallback(CallOutcome::NotDone(refusal.clone()));
-        let is_doubtful_write = call.doubtful && call.is_numbered_write();
 
         // These refusals may only mean that the write and its cancellation have met under one sequence number.
-        if matches!(refusal, Refusal::SessionExpired | Refusal::BadRequest { .. })
-            && self.alternate_write_and_cancellation(server, id, was_cancellation)
-        {
-            return;
+        if matches!(refusal, Refusal::SessionExpired | Refusal::BadRequest { .. }) {
+            let is_retried = self.alternate_write_and_cancellation(server, id, was_cancellation);
+            if is_retried {
+                return;
+            }
         }
 
+        self.retry_or_finish(server, id, was_cancellation, refusal);
+    }
+
+    /// Decides from the kind of `refusal` whether the call `id` ends or is tried again. `was_cancellation` tells whether
+    /// the refused attempt was a cancellation of the call's write.
+    fn retry_or_finish(&mut self, server: ServerId, id: CallId, was_cancellation: bool, refusal: Refusal) {
         let is_last_server = self.ends_with_its_server();
         let Some(call) = self.calls.get_mut(id) else { return };
+        let is_write_in_doubt = call.is_in_doubt && call.is_numbered_write();
+
         match refusal {
-            Refusal::Stopping if is_last_server && !is_doubtful_write => {
+            Refusal::Stopping if is_last_server && !is_write_in_doubt => {
                 self.finish_call(id, CallOutcome::NotDone(refusal));
             }
             // Another server may be able to help.
@@ -234,6 +278,7 @@ impl ClientMachine {
             Refusal::AdminRequest(_) if was_cancellation => {
                 self.on_refusal_in_doubt(server, id, was_cancellation, refusal)
             }
+            // The cluster does not support the request yet. Wait if its upgrade is under way.
             Refusal::AdminRequest(AdminError::UnderWay { .. }) if call.needs_release_0_2() => {
                 self.back_off(id)
             }
@@ -242,12 +287,14 @@ impl ClientMachine {
             }
             Refusal::SessionExpired => self.on_session_expired(id),
             // Nodes of 0.1.0 report in this way that the session belongs to another client.
-            Refusal::BadRequest { .. } if call.is_in_session() && (call.doubtful || !call.renumbered) => {
-                call.renumbered = true;
+            Refusal::BadRequest { .. }
+                if call.is_in_session() && (call.is_in_doubt || !call.was_renumbered) =>
+            {
+                call.was_renumbered = true;
                 self.on_session_expired(id);
             }
             // This node would not apply a cancellation either.
-            Refusal::NoDescriptors if is_doubtful_write => self.end_without_response(id),
+            Refusal::NoDescriptors if is_write_in_doubt => self.end_without_response(id),
             // Waiting would not help.
             Refusal::NoSpace
             | Refusal::NoDescriptors
@@ -257,10 +304,13 @@ impl ClientMachine {
             | Refusal::BadRequest { .. }
             | Refusal::AdminRequest(_)
             | Refusal::PermissionDenied { .. }
-            | Refusal::NotAllowed => match is_doubtful_write {
-                true => self.on_refusal_in_doubt(server, id, was_cancellation, refusal),
-                false => self.finish_call(id, CallOutcome::NotDone(refusal)),
-            },
+            | Refusal::NotAllowed => {
+                if is_write_in_doubt {
+                    self.on_refusal_in_doubt(server, id, was_cancellation, refusal);
+                } else {
+                    self.finish_call(id, CallOutcome::NotDone(refusal));
+                }
+            }
         }
     }
 
@@ -271,29 +321,31 @@ impl ClientMachine {
 
         // Park a write in doubt. It keeps its sequence number, so that the caller can resume it.
         if call.is_write_in_doubt() {
-            call.doubtful = true;
+            call.is_in_doubt = true;
             self.calls.set_state(id, CallState::Parked);
             return self.outputs.push(ClientAction::Finish(id, CallOutcome::Unknown));
         }
 
-        if call.is_operator_request() && (call.doubtful || call.is_sent()) {
+        if call.is_operator_request() && (call.is_in_doubt || call.is_sent()) {
             let waits_for = "the response to the request, which may have taken effect".into();
-            return self.finish_call(
-                id,
-                CallOutcome::NotDone(Refusal::AdminRequest(AdminError::UnderWay { waits_for })),
-            );
+            let refusal = Refusal::AdminRequest(AdminError::UnderWay { waits_for });
+            return self.finish_call(id, CallOutcome::NotDone(refusal));
         }
 
-        let ending = self.outcome_for_private_map(self.why_not_executed(id));
-        self.note_if_all_servers_lag(id, &ending);
-        self.finish_call(id, ending);
+        let outcome = self.outcome_for_private_map(self.why_not_executed(id));
+        self.note_if_all_servers_lag(id, &outcome);
+        self.finish_call(id, outcome);
     }
 
     /// Returns why the leader cannot be reached at the address `leader`, or `None` if no problem is known.
     fn why_leader_unreachable(&self, leader: SocketAddr) -> Option<String> {
-        let is_circle = self.servers.is_redirect_loop(self.now, leader);
-        let failure = self.servers.connect_failure_at(leader).map(|failure| failure.why.clone());
-        failure.or_else(|| is_circle.then(|| "the node that answers there does not lead".into()))
+        if let Some(failure) = self.servers.connect_failure_at(leader) {
+            return Some(failure.why.clone());
+        }
+        if self.servers.is_redirect_loop(self.now, leader) {
+            return Some("the node that answers there does not lead".into());
+        }
+        None
     }
 
     /// Returns the outcome of a call whose last response was a redirect. `leader` is the node that the redirect named,
@@ -302,10 +354,10 @@ impl ClientMachine {
         // Prefer a node's own explanation, unless the client cannot even connect to the leader.
         let is_connect_failing =
             leader.is_some_and(|(_, address)| self.servers.connect_failure_at(address).is_some());
-        if let Some((_, why)) = self.obstacle.as_ref()
+        if let Some(obstacle) = &self.obstacle
             && !is_connect_failing
         {
-            return CallOutcome::NotDone(Refusal::NotServing { leader, why: why.clone() });
+            return CallOutcome::NotDone(Refusal::NotServing { leader, why: obstacle.why.clone() });
         }
 
         let Some((leader, address)) = leader else {
@@ -321,34 +373,33 @@ impl ClientMachine {
     fn why_not_executed(&self, id: CallId) -> CallOutcome {
         let call = self.calls.get(id);
 
-        let blocked = call.is_some_and(ClientCall::awaits_sequence_number);
-        if let Some(limit) = self.full_window_limit()
-            && blocked
-        {
+        // A write may have waited in vain for a sequence number, behind too many other writes.
+        let is_blocked = call.is_some_and(ClientCall::awaits_sequence_number);
+        if is_blocked && let Some(limit) = self.full_window_limit() {
             return CallOutcome::Full(limit);
         }
 
+        // No process has taken over a shared map.
         if let Some(hostless @ Refusal::NotServing { .. }) = self.refusal_without_server() {
             return CallOutcome::NotDone(hostless);
         }
 
         // Use the latest refusal. For a write that waits for a session, that is the refusal to open the session.
-        let open_refusal = if blocked { self.open_refusal.clone().map(CallOutcome::NotDone) } else { None };
-        let fallback = open_refusal.or_else(|| call.and_then(|call| call.fallback.clone()));
+        let fallback = match &self.open_refusal {
+            Some(refusal) if is_blocked => Some(CallOutcome::NotDone(refusal.clone())),
+            _ => call.and_then(|call| call.fallback.clone()),
+        };
         match fallback {
-            Some(CallOutcome::NotDone(Refusal::NotLeader { leader })) => {
-                return self.why_no_leader_served(leader);
-            }
+            Some(CallOutcome::NotDone(Refusal::NotLeader { leader })) => self.why_no_leader_served(leader),
             Some(CallOutcome::NotDone(Refusal::Stopping)) if self.obstacle.is_some() => {
-                return self.why_no_leader_served(None);
+                self.why_no_leader_served(None)
             }
-            _ => {}
+            Some(outcome) => outcome,
+            // If no server has responded, report why the connections have failed.
+            None => match self.servers.worst_connect_failure() {
+                Some(failure) => CallOutcome::Unreached(failure.why.clone()),
+                None => CallOutcome::NoAnswer,
+            },
         }
-
-        // If no server has responded, report why the connections have failed.
-        fallback.unwrap_or_else(|| match self.servers.worst_connect_failure() {
-            Some(failure) => CallOutcome::Unreached(failure.why.clone()),
-            None => CallOutcome::NoAnswer,
-        })
     }
 }

@@ -28,15 +28,18 @@ impl ClientMachine {
 
     /// Probes the other servers if a search is due and the current server has been silent for long enough.
     pub(super) fn maybe_search_for_leader(&mut self) {
-        let Some(after) = self.servers.take_due_search(self.now) else { return };
+        let Some(election_time) = self.servers.take_due_search(self.now) else { return };
 
         // If the server has responded recently, there is no need to scan the calls.
-        let heard = Some(self.servers.current_last_response_at()).filter(|heard| self.now < *heard + after);
-        match heard.or_else(|| self.silent_since()) {
+        let last_response_at = self.servers.current_last_response_at();
+        let has_responded = self.now < last_response_at + election_time;
+        let silent_since = if has_responded { Some(last_response_at) } else { self.silent_since() };
+
+        match silent_since {
             // No successor can have been elected yet. Check again when one can.
-            Some(since) if self.now < since + after => {
+            Some(since) if self.now < since + election_time => {
                 self.probes.clear();
-                self.servers.schedule_leader_search(since + after);
+                self.servers.schedule_leader_search(since + election_time);
             }
             Some(since) if self.now < since + SERVER_SILENCE_TIMEOUT => self.probe_other_servers(),
             // Either no response is outstanding, or the calls now leave the server by their own timers.
@@ -50,17 +53,19 @@ impl ClientMachine {
 
         // Collect the times at which the outstanding requests were sent.
         let calls = self.calls.iter().filter_map(|(_, call)| match *call.state() {
-            CallState::Sent { server, at, .. } => (server == current).then_some(at),
-            CallState::Ready | CallState::Pausing(_) | CallState::Blocked | CallState::Parked => None,
+            CallState::Sent { server, at, .. } if server == current => Some(at),
+            CallState::Sent { .. }
+            | CallState::Ready
+            | CallState::Pausing(_)
+            | CallState::Blocked
+            | CallState::Parked => None,
         });
         let batch = self.batches.next_timeout_at().map(|due| due.saturating_sub(SERVER_SILENCE_TIMEOUT));
         let opening = self.opening.filter(|opening| opening.server == current).map(|opening| opening.at);
 
         // A recent request counts even if its call has ended, because calls with short deadlines may all have ended.
-        let ended = self
-            .servers
-            .current_server_unanswered_since()
-            .filter(|asked| self.now < *asked + SERVER_SILENCE_TIMEOUT);
+        let unanswered_since = self.servers.current_server_unanswered_since();
+        let ended = unanswered_since.filter(|sent_at| self.now < *sent_at + SERVER_SILENCE_TIMEOUT);
 
         let oldest = calls.chain(batch).chain(opening).chain(ended).min()?;
         Some(oldest.max(self.servers.current_last_response_at()))
@@ -75,8 +80,8 @@ impl ClientMachine {
             if !self.probes.contains_key(&server) {
                 let id = self.next_request_id();
                 self.probes.insert(server, id);
-                self.outputs
-                    .push(ClientAction::Send(server, Request { id, body: RequestBody::Read(Query::Len) }));
+                let probe = Request { id, body: RequestBody::Read(Query::Len) };
+                self.outputs.push(ClientAction::Send(server, probe));
             }
         }
 
@@ -106,8 +111,8 @@ impl ClientMachine {
 
     /// Returns whether the current server is still silent, and `server` is connected and is another node.
     fn may_replace_silent_server(&self, server: ServerId) -> bool {
-        let waited = self.silent_since().zip(self.servers.retry_timing().search_after);
-        waited.is_some_and(|(since, after)| since + after <= self.now)
-            && self.servers.other_connected_nodes().contains(&server)
+        let Some(since) = self.silent_since() else { return false };
+        let Some(election_time) = self.servers.retry_timing().search_after else { return false };
+        since + election_time <= self.now && self.servers.other_connected_nodes().contains(&server)
     }
 }

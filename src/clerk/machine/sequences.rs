@@ -18,11 +18,15 @@ use super::id_map::IdMap;
 use crate::kv::{RequestId, SessionId};
 use crate::wire::turn::HELD_WRITE_SEQUENCE_LAG_MAX;
 
+/// A session's first number is a random `u64` divided by this. That leaves at least three quarters of the range for the
+/// session's writes, so its numbers cannot overflow.
+const FIRST_SEQUENCE_DIVISOR: u64 = 4;
+
 /// The client's session, if one is open, and its sequence numbers.
 #[derive(Debug)]
 pub struct SequenceNumbers {
     /// The open session.
-    id: Option<SessionId>,
+    session: Option<SessionId>,
     /// The sequence number for the next write.
     next: u64,
     /// The call that holds each unresolved number.
@@ -40,42 +44,42 @@ impl SequenceNumbers {
     /// Starts without a session. `window` is the size of the window, and `random` picks each session's first number.
     pub fn new(window: u64, random: impl FnMut() -> u64 + Send + 'static) -> Self {
         let random = SequenceRng(Box::new(random));
-        Self { id: None, next: 1, unresolved: IdMap::default(), window, random }
+        Self { session: None, next: 1, unresolved: IdMap::default(), window, random }
     }
 
     /// Returns the id of the open session, if any.
     pub fn session_id(&self) -> Option<SessionId> {
-        self.id
+        self.session
     }
 
     /// Returns whether a session is open.
     pub fn has_session(&self) -> bool {
-        self.id.is_some()
+        self.session.is_some()
     }
 
-    /// Starts a new session. Its numbers begin at a random point in the lowest quarter of the `u64` range, so they
-    /// cannot overflow.
+    /// Starts a new session, whose numbers begin at a random point.
     pub fn open_session(&mut self, id: SessionId) {
-        self.id = Some(id);
-        self.next = 1 + (self.random.0)() / 4;
+        self.session = Some(id);
+        self.next = 1 + (self.random.0)() / FIRST_SEQUENCE_DIVISOR;
         self.unresolved.clear();
     }
 
     /// Ends the session `id`, which has expired or was closed. Does nothing if a newer session is open.
     pub fn end_session(&mut self, id: SessionId) {
-        if self.id == Some(id) {
-            self.id = None;
+        if self.session == Some(id) {
+            self.session = None;
             self.unresolved.clear();
         }
     }
 
     /// Returns how many numbers could be assigned now. Without a session that is 0.
     pub fn free_sequence_number_count(&self) -> u64 {
-        if self.id.is_some() {
-            (self.lowest_unresolved_sequence() + self.window).saturating_sub(self.next)
-        } else {
-            0
+        if self.session.is_none() {
+            return 0;
         }
+
+        let window_end = self.lowest_unresolved_sequence() + self.window;
+        window_end.saturating_sub(self.next)
     }
 
     /// Assigns the next number to `call`. Returns `None` if no session is open or the window is full.
@@ -84,7 +88,7 @@ impl SequenceNumbers {
             return None;
         }
 
-        let session = self.id?;
+        let session = self.session?;
         let sequence = self.next;
         self.next += 1;
         self.unresolved.insert(sequence, call);
@@ -93,7 +97,7 @@ impl SequenceNumbers {
 
     /// Records that `number` will not be sent again, because its write has an outcome or has been abandoned.
     pub fn mark_resolved(&mut self, number: RequestId) {
-        if self.id == Some(number.session) {
+        if self.session == Some(number.session) {
             self.unresolved.remove(&number.sequence);
         }
     }
@@ -101,12 +105,16 @@ impl SequenceNumbers {
     /// Returns the acknowledgement to send with `number`: all numbers of its session below the result are resolved. If
     /// that session has ended, this is the value from when `number` was assigned.
     pub fn acked_below(&self, number: RequestId) -> u64 {
-        if self.id == Some(number.session) { self.lowest_unresolved_sequence() } else { number.acked_below }
+        if self.session == Some(number.session) {
+            self.lowest_unresolved_sequence()
+        } else {
+            number.acked_below
+        }
     }
 
     /// Returns whether later writes have used so much of the window that `number` will soon hold them up.
     pub fn will_block_window(&self, number: RequestId) -> bool {
-        self.id == Some(number.session)
+        self.session == Some(number.session)
             && self.next.saturating_sub(number.sequence) >= HELD_WRITE_SEQUENCE_LAG_MAX
     }
 

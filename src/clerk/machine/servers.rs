@@ -147,6 +147,7 @@ impl RedirectHistory {
     fn record_refusal(&mut self, now: Duration, leader: Option<NodeId>) {
         let Some(named) = self.named.take() else { return };
 
+        // Continue the series of refusals, or start a new one after a long pause.
         let first_at = match self.refusals {
             Some(streak) if now < streak.last_at + REDIRECT_LOOP_DETECTION_TIME => streak.first_at,
             _ => now,
@@ -163,12 +164,20 @@ impl RedirectHistory {
     }
 }
 
+/// A connection attempt that has failed.
+#[derive(Debug)]
+struct FailedAttempt {
+    /// The time of the failure.
+    at: Duration,
+    failure: ConnectFailure,
+}
+
 /// What the client knows about one server.
 #[derive(Debug)]
 struct KnownServer {
     address: ServerAddress,
     /// The address that the host name last resolved to, which other servers may use in redirects.
-    found_at: Option<SocketAddr>,
+    resolved_address: Option<SocketAddr>,
     /// Whether the client was created with this server. Such a server always stays in the list.
     is_initial: bool,
     link: LinkState,
@@ -182,9 +191,9 @@ struct KnownServer {
     suspect_until: Duration,
     redirects: RedirectHistory,
     /// The timeout of the next handshake.
-    handshake: Duration,
-    /// The time and reason of the latest connection attempt, if it failed.
-    unreached: Option<(Duration, ConnectFailure)>,
+    handshake_timeout: Duration,
+    /// The latest connection attempt, if it failed.
+    failed_attempt: Option<FailedAttempt>,
     /// What the server reported on its latest accepted connection.
     cluster: ReportedClusterId,
     /// Whether the server supports client protocol 3, of release 0.3.0.
@@ -195,7 +204,7 @@ struct KnownServer {
     is_since_0_5: bool,
     /// Whether the client closed the latest connection because of the server's cluster. Late responses are then
     /// ignored.
-    is_refused: bool,
+    is_foreign: bool,
     /// The node that the latest connection led to. One node may be in the list under several addresses.
     node: Option<NodeId>,
     /// The node's heartbeat interval and election timeout, if it has reported them.
@@ -212,7 +221,7 @@ impl KnownServer {
         let never = Duration::ZERO;
         Self {
             address,
-            found_at: None,
+            resolved_address: None,
             is_initial,
             link,
             last_response_at: never,
@@ -220,13 +229,13 @@ impl KnownServer {
             busy_since: None,
             suspect_until: never,
             redirects: RedirectHistory::default(),
-            handshake: HANDSHAKE_TIMEOUT_MIN,
-            unreached: None,
+            handshake_timeout: HANDSHAKE_TIMEOUT_MIN,
+            failed_attempt: None,
             cluster: ReportedClusterId::NotReported,
             is_since_0_3: false,
             is_since_0_4: false,
             is_since_0_5: false,
-            is_refused: false,
+            is_foreign: false,
             node: None,
             timing: None,
         }
@@ -238,7 +247,8 @@ impl KnownServer {
             ServerAddress::Local { alias } => alias.as_ref(),
             ServerAddress::Remote(own) => Some(own),
         };
-        own == Some(address) || self.found_at.is_some_and(|found| address.socket() == Some(found))
+        own == Some(address)
+            || self.resolved_address.is_some_and(|resolved| address.socket() == Some(resolved))
     }
 
     /// Returns whether the server is connected, and either has this client's cluster id or is too old to report one.
@@ -250,6 +260,23 @@ impl KnownServer {
         self.suspect_until > now
     }
 
+    /// Returns whether the server is connected and not suspect.
+    #[inline]
+    fn is_usable(&self, now: Duration) -> bool {
+        self.link == LinkState::Up && !self.is_suspect(now)
+    }
+
+    /// Returns whether this is a discovered server that is no longer a member, so that its position may be reused.
+    fn is_dropped(&self) -> bool {
+        !self.is_initial && self.link == LinkState::Gone
+    }
+
+    /// Returns whether redirects to the server are ignored: it is suspect, unreachable, or the end of a redirect loop.
+    fn is_avoided(&self, now: Duration, stagger: Duration) -> bool {
+        let is_in_loop = now < self.redirects.ignored_until;
+        self.is_suspect(now) || self.is_unreachable(now, stagger) || is_in_loop
+    }
+
     /// Returns whether this client seems unable to connect to the server: the last attempt failed recently, or the
     /// present attempt has run for `stagger`.
     fn is_unreachable(&self, now: Duration, stagger: Duration) -> bool {
@@ -258,7 +285,7 @@ impl KnownServer {
             LinkState::Gone => true,
             LinkState::Connecting { since } => since + stagger <= now,
             LinkState::Down { .. } => {
-                self.unreached.as_ref().is_some_and(|(at, _)| now < *at + SERVER_SUSPECT_DURATION)
+                self.failed_attempt.as_ref().is_some_and(|attempt| now < attempt.at + SERVER_SUSPECT_DURATION)
             }
         }
     }
@@ -306,8 +333,8 @@ impl ServerList {
 
     /// Returns whether the current server is connected and has responded within the silence timeout.
     pub fn current_responded_recently(&self, now: Duration) -> bool {
-        let lately = |server: &KnownServer| now < server.last_response_at + SERVER_SILENCE_TIMEOUT;
-        self.current_is_up() && self.list.get(self.current).is_some_and(lately)
+        let Some(current) = self.list.get(self.current) else { return false };
+        current.link == LinkState::Up && now < current.last_response_at + SERVER_SILENCE_TIMEOUT
     }
 
     /// Returns whether any server is connected.
@@ -322,20 +349,16 @@ impl ServerList {
 
     /// Returns the in-process node, if it is connected and not suspect.
     pub fn usable_local_node(&self, now: Duration) -> Option<ServerId> {
-        let usable = |server: &KnownServer| {
-            matches!(server.address, ServerAddress::Local { .. })
-                && server.link == LinkState::Up
-                && !server.is_suspect(now)
-        };
-        self.list.iter().position(usable).map(ServerId)
+        let position = self.list.iter().position(|server| {
+            let is_local = matches!(server.address, ServerAddress::Local { .. });
+            is_local && server.is_usable(now)
+        });
+        position.map(ServerId)
     }
 
     /// Returns the first server in the list that is connected and not suspect. An in-process node is first in the list.
     pub fn first_usable(&self, now: Duration) -> Option<ServerId> {
-        self.list
-            .iter()
-            .position(|server| server.link == LinkState::Up && !server.is_suspect(now))
-            .map(ServerId)
+        self.list.iter().position(|server| server.is_usable(now)).map(ServerId)
     }
 
     /// Returns the server's address, or `None` for the in-process node.
@@ -348,8 +371,8 @@ impl ServerList {
 
     /// Records the address that the server's name resolved to.
     pub fn set_resolved_address(&mut self, server: ServerId, address: SocketAddr) {
-        if let Some(found) = self.list.get_mut(server.0) {
-            found.found_at = Some(address);
+        if let Some(known) = self.list.get_mut(server.0) {
+            known.resolved_address = Some(address);
         }
     }
 
@@ -357,9 +380,8 @@ impl ServerList {
     /// it is an initial server.
     pub fn set_members(&mut self, members: &[Address]) {
         for server in self.list.iter_mut().filter(|server| !server.is_initial) {
-            if matches!(server.link, LinkState::Down { .. })
-                && !members.iter().any(|member| server.has_address(member))
-            {
+            let is_down = matches!(server.link, LinkState::Down { .. });
+            if is_down && !members.iter().any(|member| server.has_address(member)) {
                 server.link = LinkState::Gone;
             }
         }
@@ -371,11 +393,11 @@ impl ServerList {
 
     /// Records a response from the server, which clears any suspicion of it.
     pub fn record_response(&mut self, now: Duration, server: ServerId) {
-        if let Some(found) = self.list.get_mut(server.0) {
-            found.last_response_at = now;
-            found.awaited_since = None;
-            found.busy_since = None;
-            found.suspect_until = Duration::ZERO;
+        if let Some(known) = self.list.get_mut(server.0) {
+            known.last_response_at = now;
+            known.awaited_since = None;
+            known.busy_since = None;
+            known.suspect_until = Duration::ZERO;
         }
     }
 
@@ -384,21 +406,21 @@ impl ServerList {
     /// A node whose main loop hangs responds "busy" for ever, whether or not it leads. The server does not become
     /// suspect, so a single redirect leads back to a leader that is merely busy.
     pub fn record_busy_response(&mut self, now: Duration, server: ServerId) {
-        let since = self.list.get(server.0).and_then(|found| found.busy_since).unwrap_or(now);
+        let since = self.list.get(server.0).and_then(|known| known.busy_since).unwrap_or(now);
         self.record_response(now, server);
 
         if since + REQUEST_ATTEMPT_TIMEOUT <= now {
             sometimes!("a clerk left a server that stayed busy");
             self.switch_away_from(now, server);
-        } else if let Some(found) = self.list.get_mut(server.0) {
-            found.busy_since = Some(since);
+        } else if let Some(known) = self.list.get_mut(server.0) {
+            known.busy_since = Some(since);
         }
     }
 
     /// Records that a request was sent to the server.
     pub fn record_request(&mut self, now: Duration, server: ServerId) {
-        if let Some(found) = self.list.get_mut(server.0) {
-            found.awaited_since.get_or_insert(now);
+        if let Some(known) = self.list.get_mut(server.0) {
+            known.awaited_since.get_or_insert(now);
         }
         self.schedule_search_after_request(now);
     }
@@ -408,11 +430,13 @@ impl ServerList {
     ///
     /// Calls with short deadlines may each end before the silence timeout, so the silence is measured across calls.
     pub fn record_abandoned_request(&mut self, now: Duration, server: ServerId) {
-        let Some(found) = self.list.get_mut(server.0) else { return };
-        if found.awaited_since.is_some_and(|awaited_since| awaited_since + SERVER_SILENCE_TIMEOUT <= now) {
+        let Some(known) = self.list.get_mut(server.0) else { return };
+        let Some(awaited_since) = known.awaited_since else { return };
+
+        if awaited_since + SERVER_SILENCE_TIMEOUT <= now {
             sometimes!("a clerk left a server that was silent to all its calls");
-            found.suspect_until = now + SERVER_SUSPECT_DURATION;
-            found.awaited_since = None;
+            known.suspect_until = now + SERVER_SUSPECT_DURATION;
+            known.awaited_since = None;
             self.switch_away_from(now, server);
         }
     }
@@ -427,42 +451,46 @@ impl ServerList {
         server: ServerId,
         at: Duration,
     ) -> Option<Duration> {
-        let found = self.list.get_mut(server.0)?;
+        let known = self.list.get_mut(server.0)?;
 
-        let silent_at = found.last_response_at.max(at) + SERVER_SILENCE_TIMEOUT;
+        let silent_at = known.last_response_at.max(at) + SERVER_SILENCE_TIMEOUT;
         if silent_at <= now {
             sometimes!("a clerk left a silent server");
-            found.suspect_until = now + SERVER_SUSPECT_DURATION;
+            known.suspect_until = now + SERVER_SUSPECT_DURATION;
             return None;
         }
 
-        (now < at + REQUEST_ATTEMPT_TIMEOUT).then(|| silent_at.min(at + REQUEST_ATTEMPT_TIMEOUT))
+        let give_up_at = at + REQUEST_ATTEMPT_TIMEOUT;
+        if now < give_up_at { Some(silent_at.min(give_up_at)) } else { None }
     }
 
     /// Switches to the next server in the list if `server` is the current one. Suspect servers are skipped, unless all
     /// are suspect.
     pub fn switch_away_from(&mut self, now: Duration, server: ServerId) {
-        if self.current == server.0 {
-            let count = self.list.len().max(1);
-            let mut others = (1..=count).map(|step| (server.0 + step) % count);
-            let trusted = |other: &usize| self.list.get(*other).is_some_and(|other| !other.is_suspect(now));
-            self.current = others.find(trusted).unwrap_or((server.0 + 1) % count);
+        if self.current != server.0 {
+            return;
         }
+
+        // Go round the list once, ending with `server` itself.
+        let count = self.list.len().max(1);
+        let mut candidates = (1..=count).map(|step| (server.0 + step) % count);
+        let trusted = candidates.find(|at| self.list.get(*at).is_some_and(|other| !other.is_suspect(now)));
+        self.current = trusted.unwrap_or((server.0 + 1) % count);
     }
 
-    /// Switches to a connected server that is neither suspect nor in `than`, preferring the current server. Returns
+    /// Switches to a connected server that is neither suspect nor in `except`, preferring the current server. Returns
     /// `false` if there is none.
-    pub fn switch_to_connected_except(&mut self, now: Duration, than: &[ServerId]) -> bool {
+    pub fn switch_to_connected_except(&mut self, now: Duration, except: &[ServerId]) -> bool {
         let count = self.list.len();
-        let mut others = (0..count).map(|step| (self.current + step) % count);
-        let is_another = |at: &usize| {
-            let usable = |server: &KnownServer| server.link == LinkState::Up && !server.is_suspect(now);
-            !than.contains(&ServerId(*at)) && self.list.get(*at).is_some_and(usable)
-        };
+        for step in 0..count {
+            let at = (self.current + step) % count;
+            if !except.contains(&ServerId(at)) && self.list[at].is_usable(now) {
+                self.current = at;
+                return true;
+            }
+        }
 
-        let found = others.find(is_another);
-        self.current = found.unwrap_or(self.current);
-        found.is_some()
+        false
     }
 
     /// Follows a redirect from the server `from` to `leader`. Returns the pause before the retry, or `None` to retry at
@@ -477,17 +505,21 @@ impl ServerList {
             refusing.redirects.record_refusal(now, leader.map(|(id, _)| id));
         }
 
-        if let Some((id, address)) = leader
-            && let Some(at) = self.find_or_add(&address.into())
-            && at != from.0
-            && let Some(found) = self.list.get_mut(at)
-            && !found.is_suspect(now)
-            && !found.is_unreachable(now, self.retry_timing.stagger)
-            && found.redirects.ignored_until <= now
-        {
-            self.current = at;
-            found.redirects.named = Some(id);
-            return found.awaits_reconnect().then_some(self.retry_timing.no_leader_pause);
+        if let Some((id, address)) = leader {
+            let position = self.find_or_add(&address.into());
+            if let Some(at) = position
+                && at != from.0
+                && let Some(target) = self.list.get_mut(at)
+                && !target.is_avoided(now, self.retry_timing.stagger)
+            {
+                self.current = at;
+                target.redirects.named = Some(id);
+                return if target.awaits_reconnect() {
+                    Some(self.retry_timing.no_leader_pause)
+                } else {
+                    None
+                };
+            }
         }
 
         // No usable leader was named. Try the next server, after a pause in which an election can progress.
@@ -498,24 +530,23 @@ impl ServerList {
     /// Returns the position of the server with this address, after adding it if it is unknown. Returns `None` if the
     /// list is full.
     pub(in crate::clerk) fn find_or_add(&mut self, address: &Address) -> Option<usize> {
-        let is_forgotten = |server: &KnownServer| !server.is_initial && server.link == LinkState::Gone;
-        let known = self.list.iter().position(|server| server.has_address(address) && !is_forgotten(server));
-        known.or_else(|| {
-            let new = KnownServer::new(ServerAddress::Remote(address.clone()), false);
+        let position =
+            self.list.iter().position(|server| server.has_address(address) && !server.is_dropped());
+        if position.is_some() {
+            return position;
+        }
 
-            // Reuse the position of a server that has been dropped.
-            if let Some((at, place)) =
-                self.list.iter_mut().enumerate().find(|(_, server)| is_forgotten(server))
-            {
-                *place = new;
-                return Some(at);
-            }
+        // Reuse the position of a server that has been dropped.
+        let new = KnownServer::new(ServerAddress::Remote(address.clone()), false);
+        if let Some(at) = self.list.iter().position(KnownServer::is_dropped) {
+            self.list[at] = new;
+            return Some(at);
+        }
 
-            if self.list.len() >= KNOWN_SERVERS_MAX {
-                return None;
-            }
-            self.list.push(new);
-            Some(self.list.len() - 1)
-        })
+        if self.list.len() >= KNOWN_SERVERS_MAX {
+            return None;
+        }
+        self.list.push(new);
+        Some(self.list.len() - 1)
     }
 }

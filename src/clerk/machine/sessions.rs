@@ -25,15 +25,15 @@ pub(super) struct SessionOpening {
     /// The time at which the request was sent.
     pub(super) at: Duration,
     /// The time at which to check next whether the server is silent.
-    check: Duration,
+    check_at: Duration,
 }
 
 impl ClientMachine {
     /// Sends a request to open a session if blocked writes need one, unless such a request is in flight or must wait
     /// for a pause to end.
     pub(super) fn open_session_if_needed(&mut self) {
-        let wanted = self.calls.first_awaiting_sequence_number().is_some() && !self.numbers.has_session();
-        if !wanted || self.opening.is_some() || self.now < self.open_not_before {
+        let is_needed = self.calls.first_awaiting_sequence_number().is_some() && !self.numbers.has_session();
+        if !is_needed || self.opening.is_some() || self.now < self.open_not_before {
             return;
         }
 
@@ -43,7 +43,7 @@ impl ClientMachine {
             request,
             server,
             at: self.now,
-            check: self.first_silence_check_at(self.now),
+            check_at: self.first_silence_check_at(self.now),
         });
 
         self.servers.schedule_search_after_request(self.now);
@@ -52,23 +52,25 @@ impl ClientMachine {
 
     /// Returns the time at which the request in flight must be checked, or at which a failed request may be retried.
     pub(super) fn session_open_due_at(&self) -> Option<Duration> {
-        match self.opening {
-            Some(opening) => Some(opening.check),
-            None => {
-                let wanted = self.calls.first_awaiting_sequence_number().is_some();
-                (wanted && self.open_not_before > self.now).then_some(self.open_not_before)
-            }
+        if let Some(opening) = self.opening {
+            return Some(opening.check_at);
         }
+
+        let has_blocked_writes = self.calls.first_awaiting_sequence_number().is_some();
+        if has_blocked_writes && self.now < self.open_not_before { Some(self.open_not_before) } else { None }
     }
 
     /// Checks on the request to open a session, if that is due. If it has taken too long, the next request goes to
     /// another server.
     pub(super) fn check_session_open_timeout(&mut self) {
-        let Some(opening) = self.opening.as_mut().filter(|opening| opening.check <= self.now) else { return };
+        let Some(opening) = &mut self.opening else { return };
+        if self.now < opening.check_at {
+            return;
+        }
 
         let server = opening.server;
         match self.servers.next_attempt_check_at(self.now, server, opening.at) {
-            Some(check) => opening.check = check,
+            Some(check_at) => opening.check_at = check_at,
             None => {
                 self.abandon_session_open();
                 self.servers.switch_away_from(self.now, server);
@@ -78,7 +80,8 @@ impl ClientMachine {
 
     /// Stops waiting for the request to open a session. Its response may still arrive.
     fn abandon_session_open(&mut self) {
-        if self.opening.take().is_some() {
+        let abandoned = self.opening.take();
+        if abandoned.is_some() {
             sometimes!("a clerk stopped waiting for a session to open");
         }
     }
@@ -129,8 +132,8 @@ impl ClientMachine {
     pub(super) fn on_late_session(&mut self, server: ServerId, session: SessionId) {
         if self.numbers.has_session() {
             let id = self.next_request_id();
-            self.outputs
-                .push(ClientAction::Send(server, Request { id, body: RequestBody::Close { session } }));
+            let request = Request { id, body: RequestBody::Close { session } };
+            self.outputs.push(ClientAction::Send(server, request));
         } else {
             self.begin_session(session);
             self.abandon_session_open();
@@ -161,9 +164,7 @@ impl ClientMachine {
 
         let session = self.numbers.session_id()?;
         self.numbers.end_session(session);
-        Some((
-            self.servers.current(),
-            Request { id: self.next_request, body: RequestBody::Close { session } },
-        ))
+        let request = Request { id: self.next_request, body: RequestBody::Close { session } };
+        Some((self.servers.current(), request))
     }
 }

@@ -31,11 +31,8 @@ impl ClientMachine {
         transaction: Transaction,
         turn: Option<TransactionTurnId>,
     ) -> CallId {
-        let mut call = ClientCall::new(
-            CallKind::Write { number: None, change: WritePayload::Transaction(transaction) },
-            deadline,
-        )
-        .into_urgent();
+        let kind = CallKind::Write { number: None, payload: WritePayload::Transaction(transaction) };
+        let mut call = ClientCall::new(kind, deadline).into_urgent();
         call.turn = turn;
         self.insert_call(now, call)
     }
@@ -46,40 +43,42 @@ impl ClientMachine {
     /// This lets a client go on writing while another transaction's turn holds back one of its writes. It is only safe
     /// if no attempt with the old number can still be executed.
     pub(super) fn release_sequence_if_blocking(&mut self, id: CallId) {
-        if let Some(ClientCall {
-            kind: CallKind::Write { number, .. },
-            doubtful: false,
-            cancellation: None,
-            attempts,
-            ..
-        }) = self.calls.get_mut(id)
-            && attempts.is_empty()
-            && let Some(outrun) = number.take_if(|number| self.numbers.will_block_window(*number))
+        let Some(call) = self.calls.get_mut(id) else { return };
+        let may_be_executed = call.is_in_doubt || call.cancellation.is_some() || !call.attempts.is_empty();
+        if may_be_executed {
+            return;
+        }
+
+        let CallKind::Write { number, .. } = &mut call.kind else { return };
+        if let Some(assigned) = *number
+            && self.numbers.will_block_window(assigned)
         {
-            self.numbers.mark_resolved(outrun);
+            *number = None;
+            self.numbers.mark_resolved(assigned);
         }
     }
 
-    /// Replaces a read that `server` is too old for by a plain linearizable read. Returns the request, and whether the
-    /// server supports turns.
-    pub(super) fn downgrade_request(&self, server: ServerId, ask: RequestBody) -> (RequestBody, bool) {
-        match (ask, self.servers.supports_0_4(server)) {
-            (RequestBody::ReadAtLeader { query, .. }, false) => (RequestBody::Read(query), false),
-            (RequestBody::StampedRead { query, .. }, has_turns) if !self.servers.supports_0_5(server) => {
-                (RequestBody::Read(query), has_turns)
+    /// Replaces a read that `server` is too old for by a plain linearizable read.
+    pub(super) fn downgrade_request(&self, server: ServerId, body: RequestBody) -> RequestBody {
+        match body {
+            RequestBody::ReadAtLeader { query, .. } if !self.servers.supports_0_4(server) => {
+                RequestBody::Read(query)
+            }
+            RequestBody::StampedRead { query, .. } if !self.servers.supports_0_5(server) => {
+                RequestBody::Read(query)
             }
             other => other,
         }
     }
 }
 
-/// Turns a transaction into the commit that ends `turn`. Without a turn, and for other requests, returns `ask`
+/// Turns a transaction into the commit that ends `turn`. Without a turn, and for other requests, returns `body`
 /// unchanged.
-pub(super) fn attach_turn(ask: RequestBody, turn: Option<TransactionTurnId>) -> RequestBody {
-    match (ask, turn) {
-        (RequestBody::Transact(transact), Some(ticket)) => {
-            RequestBody::Turn(TransactionTurnRequest::Commit { turn_id: ticket, transact }.into())
+pub(super) fn attach_turn(body: RequestBody, turn: Option<TransactionTurnId>) -> RequestBody {
+    match (body, turn) {
+        (RequestBody::Transact(transact), Some(turn_id)) => {
+            RequestBody::Turn(TransactionTurnRequest::Commit { turn_id, transact }.into())
         }
-        (ask, _) => ask,
+        (body, _) => body,
     }
 }

@@ -22,8 +22,9 @@ impl ClientMachine {
         let call = self.calls.get_mut(call_id)?;
         let is_cancellation_due = call.cancellation.as_ref().is_some_and(|cancellation| cancellation.is_due);
         let server_has_cancellations = self.servers.supports_0_3(self.servers.current());
-        let CallKind::Write { number, change } = &mut call.kind else { return None };
+        let CallKind::Write { number, payload } = &mut call.kind else { return None };
 
+        // The first attempt assigns the number. If none is free, the write waits.
         if number.is_none() {
             *number = self.numbers.assign_next(call_id);
         }
@@ -37,12 +38,12 @@ impl ClientMachine {
 
         if is_cancellation_due
             && server_has_cancellations
-            && let Some(transaction) = change.cancelling_transaction()
+            && let Some(transaction) = payload.cancelling_transaction()
         {
             return Some(RequestBody::Transact(Transact { id, transaction }));
         }
 
-        Some(match change.clone() {
+        Some(match payload.clone() {
             WritePayload::Command(command) => RequestBody::Write(Write { id, command }),
             WritePayload::Transaction(transaction) => RequestBody::Transact(Transact { id, transaction }),
         })
@@ -70,7 +71,7 @@ impl ClientMachine {
             return Some(Limit::Unresolved);
         }
 
-        self.servers.current_responded_recently(self.now).then_some(Limit::Writes)
+        if self.servers.current_responded_recently(self.now) { Some(Limit::Writes) } else { None }
     }
 
     /// Handles the refusal of a call because its session has expired or belongs to another client.
@@ -84,7 +85,7 @@ impl ClientMachine {
                     self.numbers.end_session(number.session);
                 }
 
-                if call.doubtful {
+                if call.is_in_doubt {
                     self.finish_call(id, CallOutcome::Expired);
                 } else {
                     call.fallback = None;
@@ -92,10 +93,9 @@ impl ClientMachine {
                 }
             }
             CallKind::Close(_) => self.on_session_closed(id),
-            CallKind::Read { .. }
-            | CallKind::ReadAt { .. }
-            | CallKind::Stale { .. }
-            | CallKind::NodeInfo(_) => self.finish_call(id, CallOutcome::NotDone(Refusal::SessionExpired)),
+            CallKind::Read { .. } | CallKind::ReadAt { .. } | CallKind::Stale { .. } | CallKind::Other(_) => {
+                self.finish_call(id, CallOutcome::NotDone(Refusal::SessionExpired))
+            }
         }
     }
 }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{ConnectFailure, ConnectFailureKind, KnownServer, LinkState, ServerId, ServerList};
+use super::{ConnectFailureKind, KnownServer, LinkState, ServerId, ServerList};
 use crate::wire::client::ReportedClusterId;
 
 /// How long a failed connection attempt counts as evidence that a server is down. This is longer than the longest
@@ -22,17 +22,19 @@ impl ServerList {
     /// Records the cluster id that the server reports. Any report, even that it has no id yet, shows that the server is
     /// of release 0.3.0 or later.
     pub fn set_reported_cluster_id(&mut self, server: ServerId, cluster: ReportedClusterId) {
-        if let Some(found) = self.list.get_mut(server.0) {
-            found.cluster = cluster;
-            found.is_since_0_3 = cluster != ReportedClusterId::NotReported;
+        if let Some(known) = self.list.get_mut(server.0) {
+            known.cluster = cluster;
+            known.is_since_0_3 = cluster != ReportedClusterId::NotReported;
         }
     }
 
     /// Treats the server as having no cluster id if it is too old to report one, so that it no longer counts as part of
     /// this client's cluster.
     pub fn assume_no_cluster_id(&mut self, server: ServerId) {
-        if let Some(found) = self.list.get_mut(server.0).filter(|found| !found.is_since_0_3) {
-            found.cluster = ReportedClusterId::NoId;
+        if let Some(known) = self.list.get_mut(server.0)
+            && !known.is_since_0_3
+        {
+            known.cluster = ReportedClusterId::NoId;
         }
     }
 
@@ -43,9 +45,9 @@ impl ServerList {
 
     /// Records whether the server can decode the requests that the releases 0.4.0 and 0.5.0 added.
     pub fn set_supported_requests(&mut self, server: ServerId, is_since_0_4: bool, is_since_0_5: bool) {
-        if let Some(found) = self.list.get_mut(server.0) {
-            found.is_since_0_4 = is_since_0_4;
-            found.is_since_0_5 = is_since_0_5;
+        if let Some(known) = self.list.get_mut(server.0) {
+            known.is_since_0_4 = is_since_0_4;
+            known.is_since_0_5 = is_since_0_5;
         }
     }
 
@@ -62,14 +64,14 @@ impl ServerList {
     /// Marks the server as *foreign*: it was refused because of its cluster, and its responses are ignored until its
     /// next connection is accepted.
     pub fn mark_foreign(&mut self, server: ServerId) {
-        if let Some(found) = self.list.get_mut(server.0) {
-            found.is_refused = true;
+        if let Some(known) = self.list.get_mut(server.0) {
+            known.is_foreign = true;
         }
     }
 
     /// Returns whether the server's latest connection was closed because of its cluster.
     pub fn is_foreign(&self, server: ServerId) -> bool {
-        self.list.get(server.0).is_some_and(|server| server.is_refused)
+        self.list.get(server.0).is_some_and(|server| server.is_foreign)
     }
 
     /// Returns the connected servers, without the in-process node.
@@ -83,20 +85,24 @@ impl ServerList {
         self.list.iter().any(KnownServer::is_up_in_our_cluster)
     }
 
-    /// Returns whether a server other than `than` may still respond for this client's cluster. A server may if it is
-    /// connected and in this cluster, has not failed recently, or refused the connection without reporting its cluster.
-    pub fn another_server_may_respond(&self, now: Duration, than: ServerId) -> bool {
-        let has_failed = |(at, failure): &(Duration, ConnectFailure)| {
-            now < *at + CONNECT_FAILURE_REMEMBERED_FOR && failure.cause != ConnectFailureKind::Refusal
-        };
+    /// Returns whether a server other than `except` may still respond for this client's cluster.
+    pub fn another_server_may_respond(&self, now: Duration, except: ServerId) -> bool {
+        self.list.iter().enumerate().any(|(at, server)| at != except.0 && server.may_respond(now))
+    }
+}
 
-        let may_answer = |server: &KnownServer| match server.link {
-            LinkState::Up | LinkState::Gone => server.is_up_in_our_cluster(),
+impl KnownServer {
+    /// Returns whether the server may still respond for this client's cluster.
+    fn may_respond(&self, now: Duration) -> bool {
+        match self.link {
+            LinkState::Up | LinkState::Gone => self.is_up_in_our_cluster(),
             LinkState::Down { .. } | LinkState::Connecting { .. } => {
-                !server.unreached.as_ref().is_some_and(has_failed)
-            }
-        };
+                let Some(attempt) = &self.failed_attempt else { return true };
 
-        self.list.iter().enumerate().any(|(at, server)| at != than.0 && may_answer(server))
+                // An old failure proves nothing. Nor does a refusal: that server is alive, and its cluster is unknown.
+                let is_old = now >= attempt.at + CONNECT_FAILURE_REMEMBERED_FOR;
+                is_old || attempt.failure.cause == ConnectFailureKind::Refusal
+            }
+        }
     }
 }

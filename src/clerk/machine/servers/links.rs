@@ -12,8 +12,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::{
-    ConnectFailure, ConnectFailureKind, HANDSHAKE_TIMEOUT_MAX, HANDSHAKE_TIMEOUT_MIN, KnownServer, LinkState,
-    ServerAddress, ServerId, ServerList,
+    ConnectFailure, ConnectFailureKind, FailedAttempt, HANDSHAKE_TIMEOUT_MAX, HANDSHAKE_TIMEOUT_MIN,
+    KnownServer, LinkState, ServerAddress, ServerId, ServerList,
 };
 
 /// The pause before a server is dialed again, after its connection has ended or could not be made.
@@ -22,16 +22,16 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 impl ServerList {
     /// Returns how long the next handshake with `server` may take.
     pub fn handshake_timeout(&self, server: ServerId) -> Duration {
-        self.list.get(server.0).map_or(HANDSHAKE_TIMEOUT_MIN, |server| server.handshake)
+        self.list.get(server.0).map_or(HANDSHAKE_TIMEOUT_MIN, |server| server.handshake_timeout)
     }
 
     /// Records a new connection. The server becomes current if the current server is not connected.
     pub fn mark_connected(&mut self, server: ServerId) {
-        let Some(found) = self.list.get_mut(server.0) else { return };
-        found.link = LinkState::Up;
-        found.handshake = HANDSHAKE_TIMEOUT_MIN;
-        found.unreached = None;
-        found.is_refused = false;
+        let Some(known) = self.list.get_mut(server.0) else { return };
+        known.link = LinkState::Up;
+        known.handshake_timeout = HANDSHAKE_TIMEOUT_MIN;
+        known.failed_attempt = None;
+        known.is_foreign = false;
 
         if !self.current_is_up() {
             self.current = server.0;
@@ -40,9 +40,9 @@ impl ServerList {
 
     /// Records a failed connection attempt, and gives the next handshake more time.
     pub fn record_connect_failure(&mut self, now: Duration, server: ServerId, why: ConnectFailure) {
-        if let Some(found) = self.list.get_mut(server.0) {
-            found.unreached = Some((now, why));
-            found.handshake = (found.handshake * 2).min(HANDSHAKE_TIMEOUT_MAX);
+        if let Some(known) = self.list.get_mut(server.0) {
+            known.failed_attempt = Some(FailedAttempt { at: now, failure: why });
+            known.handshake_timeout = (known.handshake_timeout * 2).min(HANDSHAKE_TIMEOUT_MAX);
         }
         self.mark_disconnected(now, server);
     }
@@ -50,15 +50,19 @@ impl ServerList {
     /// Returns why no server is connected: the latest failure of the most permanent kind. Returns `None` if a server is
     /// connected or none has failed.
     pub fn worst_connect_failure(&self) -> Option<&ConnectFailure> {
-        let failures = self.list.iter().filter_map(|server| server.unreached.as_ref());
-        let latest = failures.max_by_key(|(at, failure)| (failure.cause, *at));
-        if self.any_is_up() { None } else { latest.map(|(_, failure)| failure) }
+        if self.any_is_up() {
+            return None;
+        }
+
+        let attempts = self.list.iter().filter_map(|server| server.failed_attempt.as_ref());
+        let worst = attempts.max_by_key(|attempt| (attempt.failure.cause, attempt.at))?;
+        Some(&worst.failure)
     }
 
     /// Returns why the latest connection attempt to `address` failed, if it did.
     pub fn connect_failure_at(&self, address: SocketAddr) -> Option<&ConnectFailure> {
         let server = self.list.iter().find(|server| server.has_address(&address.into()))?;
-        server.unreached.as_ref().map(|(_, failure)| failure)
+        server.failed_attempt.as_ref().map(|attempt| &attempt.failure)
     }
 
     /// Returns whether redirects to `address` are being ignored, because they have led to a server that only redirects
@@ -76,35 +80,23 @@ impl ServerList {
     pub fn have_all_failed_permanently(&self) -> bool {
         let is_revoked =
             self.worst_connect_failure().is_some_and(|failure| failure.cause == ConnectFailureKind::Revoked);
-
-        let is_hopeless = |server: &KnownServer| {
-            let cause = server.unreached.as_ref().map(|(_, failure)| failure.cause);
-            match server.link {
-                LinkState::Up => false,
-                LinkState::Gone => true,
-                LinkState::Connecting { .. } | LinkState::Down { .. } if is_revoked => cause.is_some(),
-                LinkState::Connecting { .. } => false,
-                LinkState::Down { .. } => cause == Some(ConnectFailureKind::Stranger),
-            }
-        };
-
-        self.list.iter().all(is_hopeless) && !self.are_all_gone()
+        self.list.iter().all(|server| server.has_failed_permanently(is_revoked)) && !self.are_all_gone()
     }
 
     /// Forgets all failed connection attempts, so that the next call tries every server again.
     pub fn forget_failures(&mut self) {
         for server in self.list.iter_mut() {
-            server.unreached = None;
+            server.failed_attempt = None;
         }
     }
 
     /// Records that a connection has ended or could not be made, and switches away from its server.
     pub fn mark_disconnected(&mut self, now: Duration, server: ServerId) {
-        let Some(found) = self.list.get_mut(server.0) else { return };
+        let Some(known) = self.list.get_mut(server.0) else { return };
 
         // The next connection starts without outstanding requests.
-        found.awaited_since = None;
-        found.link = match found.address {
+        known.awaited_since = None;
+        known.link = match known.address {
             ServerAddress::Remote(_) => LinkState::Down { retry_at: now + RECONNECT_PAUSE },
             ServerAddress::Local { .. } => LinkState::Gone,
         };
@@ -142,11 +134,13 @@ impl ServerList {
     /// Returns every server that may be dialed now, and marks each as connecting when it is yielded.
     pub fn all_due_to_connect(&mut self, now: Duration) -> impl Iterator<Item = ServerId> {
         self.list.iter_mut().enumerate().filter_map(move |(at, server)| {
-            let due = matches!(server.link, LinkState::Down { retry_at } if retry_at <= now);
-            due.then(|| {
-                server.link = LinkState::Connecting { since: now };
-                ServerId(at)
-            })
+            let is_due = matches!(server.link, LinkState::Down { retry_at } if retry_at <= now);
+            if !is_due {
+                return None;
+            }
+
+            server.link = LinkState::Connecting { since: now };
+            Some(ServerId(at))
         })
     }
 
@@ -159,5 +153,20 @@ impl ServerList {
             LinkState::Up | LinkState::Gone => None,
         });
         times.filter(|at| *at > now).min()
+    }
+}
+
+impl KnownServer {
+    /// Returns whether further attempts to connect to this server cannot succeed. `is_revoked` tells whether any server
+    /// has reported that the client's key is revoked.
+    fn has_failed_permanently(&self, is_revoked: bool) -> bool {
+        let cause = self.failed_attempt.as_ref().map(|attempt| attempt.failure.cause);
+        match self.link {
+            LinkState::Up => false,
+            LinkState::Gone => true,
+            LinkState::Connecting { .. } | LinkState::Down { .. } if is_revoked => cause.is_some(),
+            LinkState::Connecting { .. } => false,
+            LinkState::Down { .. } => cause == Some(ConnectFailureKind::Stranger),
+        }
     }
 }

@@ -11,6 +11,15 @@ use crate::wire::client::ServerTiming;
 /// The shortest heartbeat interval that the client believes, so that no server can make it poll faster than this.
 const ASSUMED_HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
+/// The default and upper limit of [`RetryTiming::no_leader_pause`].
+const NO_LEADER_PAUSE_MAX: Duration = Duration::from_millis(25);
+
+/// The default and upper limit of [`RetryTiming::stagger`].
+const STAGGER_MAX: Duration = Duration::from_millis(100);
+
+/// The length of [`RetryTiming::stagger`] in heartbeat intervals, if that is below its limit.
+const STAGGER_HEARTBEATS: u32 = 2;
+
 /// The pauses of a client. None of them is longer than its default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::clerk::machine) struct RetryTiming {
@@ -26,11 +35,7 @@ pub(in crate::clerk::machine) struct RetryTiming {
 
 impl Default for RetryTiming {
     fn default() -> Self {
-        Self {
-            no_leader_pause: Duration::from_millis(25),
-            stagger: Duration::from_millis(100),
-            search_after: None,
-        }
+        Self { no_leader_pause: NO_LEADER_PAUSE_MAX, stagger: STAGGER_MAX, search_after: None }
     }
 }
 
@@ -40,19 +45,25 @@ impl RetryTiming {
     pub(in crate::clerk::machine) fn from_server_timings(
         timings: impl Iterator<Item = ServerTiming>,
     ) -> Self {
-        timings.fold(Self::default(), |retry_timing, timing| {
-            let heartbeat =
-                Duration::from_millis(timing.heartbeat_ms.into()).max(ASSUMED_HEARTBEAT_INTERVAL_MIN);
+        let mut pauses = Self::default();
+        for timing in timings {
+            pauses.shorten_for(timing);
+        }
+        pauses
+    }
 
-            // A follower's election timer may already have run for one heartbeat interval when the leader dies.
-            let election = Duration::from_millis(timing.election_min_ms.into()).saturating_sub(heartbeat);
-            let election = election.max(heartbeat);
+    /// Shortens each pause that is too long for a server with this timing.
+    fn shorten_for(&mut self, timing: ServerTiming) {
+        let heartbeat = Duration::from_millis(timing.heartbeat_ms.into()).max(ASSUMED_HEARTBEAT_INTERVAL_MIN);
+        self.no_leader_pause = self.no_leader_pause.min(heartbeat);
+        self.stagger = self.stagger.min(STAGGER_HEARTBEATS * heartbeat);
 
-            Self {
-                no_leader_pause: retry_timing.no_leader_pause.min(heartbeat),
-                stagger: retry_timing.stagger.min(2 * heartbeat),
-                search_after: Some(retry_timing.search_after.map_or(election, |other| other.min(election))),
-            }
-        })
+        // A follower's election timer may already have run for one heartbeat interval when the leader dies.
+        let election_timeout = Duration::from_millis(timing.election_min_ms.into());
+        let earliest_election = election_timeout.saturating_sub(heartbeat).max(heartbeat);
+        self.search_after = match self.search_after {
+            Some(shortest) => Some(shortest.min(earliest_election)),
+            None => Some(earliest_election),
+        };
     }
 }

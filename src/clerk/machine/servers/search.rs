@@ -17,9 +17,9 @@ impl ServerList {
     /// Records the node id and the Raft timing from the *welcome*, a server's first message on a connection, and adapts
     /// the client's pauses to that timing.
     pub fn record_welcome(&mut self, server: ServerId, node: NodeId, timing: Option<ServerTiming>) {
-        if let Some(found) = self.list.get_mut(server.0) {
-            found.node = Some(node);
-            found.timing = timing;
+        if let Some(known) = self.list.get_mut(server.0) {
+            known.node = Some(node);
+            known.timing = timing;
         }
 
         self.retry_timing =
@@ -35,18 +35,18 @@ impl ServerList {
     /// A search is pointless with a single server, and also if an election takes longer than the silence timeout, after
     /// which the calls leave the server anyway.
     pub(in crate::clerk::machine) fn schedule_search_after_request(&mut self, now: Duration) {
-        if let Some(after) = self
-            .retry_timing
-            .search_after
-            .filter(|after| *after < SERVER_SILENCE_TIMEOUT && self.list.len() > 1)
-        {
-            self.schedule_leader_search(now + after);
+        let Some(election_time) = self.retry_timing.search_after else { return };
+        if election_time < SERVER_SILENCE_TIMEOUT && self.list.len() > 1 {
+            self.schedule_leader_search(now + election_time);
         }
     }
 
     /// Schedules a search at time `at`, unless an earlier one is scheduled.
     pub(in crate::clerk::machine) fn schedule_leader_search(&mut self, at: Duration) {
-        self.search_at = Some(self.search_at.map_or(at, |earlier| earlier.min(at)));
+        self.search_at = match self.search_at {
+            Some(scheduled) => Some(scheduled.min(at)),
+            None => Some(at),
+        };
     }
 
     /// Returns the time of the next scheduled search, if any.
@@ -57,7 +57,11 @@ impl ServerList {
     /// Clears the timer if a search is due, and returns how long the current server must have been silent for the
     /// search to go ahead. Returns `None` if no search is due, or if the current server is not connected.
     pub(in crate::clerk::machine) fn take_due_search(&mut self, now: Duration) -> Option<Duration> {
-        self.search_at.take_if(|at| *at <= now)?;
+        if now < self.search_at? {
+            return None;
+        }
+        self.search_at = None;
+
         if self.current_is_up() { self.retry_timing.search_after } else { None }
     }
 
@@ -74,13 +78,15 @@ impl ServerList {
 
     /// Returns the connected servers that are a different node from the current server.
     pub(in crate::clerk::machine) fn other_connected_nodes(&self) -> Vec<ServerId> {
-        let current = self.list.get(self.current).and_then(|server| server.node);
-        let others = self
-            .list
-            .iter()
-            .enumerate()
-            .filter(|(_, server)| server.link == LinkState::Up && server.node != current);
-        others.map(|(at, _)| ServerId(at)).collect()
+        let current_node = self.list.get(self.current).and_then(|server| server.node);
+
+        let mut others = Vec::new();
+        for (at, server) in self.list.iter().enumerate() {
+            if server.link == LinkState::Up && server.node != current_node {
+                others.push(ServerId(at));
+            }
+        }
+        others
     }
 
     /// Returns whether any connected server is `node`.
