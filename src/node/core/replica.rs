@@ -56,7 +56,7 @@ use self::stall::StallWatch;
 use self::status::ReplicaCounters;
 use self::turns::TransactionTurnQueue;
 pub use self::wall_clock::{BootId, ClockReading, WallClockAnchor, WallClockMapping};
-use self::writes::admission::Admission;
+use self::writes::bounds::BoundsState;
 use self::writes::quota::VoterLimits;
 pub use self::writes::quota::automatic_quota;
 use self::writes::rounds::Rounds;
@@ -144,7 +144,7 @@ pub struct Replica {
     read_stamp: Option<ReadStamp>,
     member_requests: MemberListRequests,
     voter_limits: VoterLimits,
-    admission: Admission,
+    bounds: BoundsState,
     process: ProcessShareState,
     descriptors: DescriptorWatch,
     stall_watch: StallWatch,
@@ -227,7 +227,7 @@ impl Replica {
             read_stamp: None,
             member_requests: MemberListRequests::default(),
             voter_limits: VoterLimits::new(config.tables),
-            admission: Admission::default(),
+            bounds: BoundsState::default(),
             process: ProcessShareState::new(),
             descriptors: DescriptorWatch::default(),
             stall_watch: StallWatch::default(),

@@ -268,7 +268,7 @@ impl Replica {
             // A private map has no follower that could ask for them before their segment is sealed.
             self.raft.mark_evictable_through(last.position.index);
         }
-        self.admission.release_through(last.position.index);
+        self.bounds.release_through(last.position.index);
         self.throttle_snapshot_writing(host);
         if self.tables.should_throttle_merges(entries) {
             host.request_background_pause();

@@ -202,7 +202,7 @@ impl Replica {
         self.counters.leader_changes += u64::from(is_new && state.leader.is_some());
         self.soft_state = state;
         self.write_latencies.forget_in_flight();
-        self.admission.release_through(Index(u64::MAX));
+        self.bounds.release_through(Index(u64::MAX));
         self.leader_address = state.leader.and_then(|id| self.redirect_socket_of(id));
         if state.role == RoleKind::Leader {
             self.expiry.restart_at(now, self.map.log_time());

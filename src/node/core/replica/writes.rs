@@ -1,6 +1,6 @@
 //! Writes on the leader: from a request to its entry.
 
-pub(super) mod admission;
+pub(super) mod bounds;
 mod full_disk;
 mod headroom;
 mod log_space;
@@ -173,7 +173,7 @@ impl Replica {
             return self.start_cold_quota_check(origin, write.into(), host);
         };
         let position = self.append_write(at, write, host)?;
-        self.admission.reserve(position.index, reservation);
+        self.bounds.reserve(position.index, reservation);
         self.pending.add_write(position, retry_id, origin);
         self.write_latencies.on_proposed(origin.arrived_at);
         Ok(())

@@ -37,7 +37,7 @@ struct Bound {
 
 /// What the writes that this leader has proposed, and not applied, take of the bounds.
 #[derive(Debug, Default)]
-pub(in crate::node::core::replica) struct Admission {
+pub(in crate::node::core::replica) struct BoundsState {
     /// For each of their entries, the most that it adds.
     reservations: VecDeque<(Index, PerBound<u64>)>,
     reserved: PerBound<u64>,
@@ -72,7 +72,7 @@ pub(super) struct Exemption {
     headroom_bytes: PerBound<u64>,
 }
 
-impl Admission {
+impl BoundsState {
     /// Counts the proposed entry at `index` until [`release_through`](Self::release_through).
     pub(super) fn reserve(&mut self, index: Index, reservation: Reservation) {
         let Reservation::Growth { bytes, exemption } = reservation else { return };
@@ -107,7 +107,7 @@ impl Admission {
 
 impl Replica {
     #[inline]
-    fn bounds(&self) -> PerBound<Option<Bound>> {
+    fn current_bounds(&self) -> PerBound<Option<Bound>> {
         let quota = self.quota();
         let set_by = quota.set_by.unwrap_or(QuotaSource::Setting);
         let quota = quota.limit.map(|limit| Bound { used: quota.used, limit, set_by });
@@ -152,19 +152,19 @@ impl Replica {
     /// Lets the headrooms follow the bounds, and warns once when 80 % of any bound is used.
     pub(super) fn watch_bounds(&mut self) {
         let view = self.view();
-        let mut bounds = self.bounds();
+        let mut bounds = self.current_bounds();
         let quota = bounds[QUOTA];
-        let admission = &mut self.admission;
+        let state = &mut self.bounds;
         if bounds[ROOM].is_none_or(|room| room.used < room.limit) {
-            admission.follower_awaited_since = None;
+            state.follower_awaited_since = None;
         }
-        let before = std::mem::replace(&mut admission.quota, quota.map(|quota| quota.limit));
+        let before = std::mem::replace(&mut state.quota, quota.map(|quota| quota.limit));
         if let Some(quota) = quota.filter(|quota| before.is_some_and(|before| quota.limit < before)) {
-            admission.headrooms[QUOTA].restart_at(quota.used);
+            state.headrooms[QUOTA].restart_at(quota.used);
         }
         for at in [TTLS, ROOM] {
             if let Some(Bound { used, limit, .. }) = bounds[at] {
-                admission.headrooms[at].update(used, used + admission.reserved[at], limit, None);
+                state.headrooms[at].update(used, used + state.reserved[at], limit, None);
             }
         }
         if let Some(room) = &mut bounds[ROOM] {
@@ -174,7 +174,7 @@ impl Replica {
         let fullest =
             |tenths: u64| bounds.iter().flatten().find(|bound| bound.used > bound.limit / 10 * tenths);
         if let Some(Bound { used, limit, set_by }) = fullest(8)
-            && !std::mem::replace(&mut admission.has_warned, true)
+            && !std::mem::replace(&mut state.has_warned, true)
         {
             let bound = match set_by {
                 QuotaSource::Merge { .. } => {
@@ -192,7 +192,7 @@ impl Replica {
             };
             tracing::warn!(used, quota = limit, %set_by, "{bound}: delete keys, add to what sets it, or see `Clerk::set_quota`");
         }
-        admission.has_warned &= fullest(7).is_some();
+        state.has_warned &= fullest(7).is_some();
     }
 
     /// What a write takes, if this leader may propose it. `None`: it is near a bound, and its trial needs the disk. `tried` is the
@@ -204,7 +204,7 @@ impl Replica {
         write: WriteRef<'_>,
         tried: Option<FootprintGrowth>,
     ) -> Result<Option<Reservation>, Refusal> {
-        let mut bounds = self.bounds();
+        let mut bounds = self.current_bounds();
         let mut bytes = [write.operation.footprint_growth_bound(), 0, 0];
         if bounds[TTLS].is_some() {
             bytes[TTLS] = self.map.ttl_bytes_growth_bound(write.operation);
@@ -215,7 +215,7 @@ impl Replica {
         {
             bytes[ROOM] = DiskBudget::cost_of_write(bytes[QUOTA]);
         }
-        let mut pending = self.admission.reserved;
+        let mut pending = self.bounds.reserved;
         // Of an earlier leader's entries only the size is known, until they are applied.
         let has_caught_up = self.map.applied().term == self.soft_state.term;
         if !has_caught_up {
@@ -252,7 +252,7 @@ impl Replica {
         let is_expiry_due = self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest());
         let cannot_succeed = match growth.conditions {
             WriteConditionState::Met => false,
-            WriteConditionState::Unmet => self.admission.reservations.is_empty() && !is_expiry_due,
+            WriteConditionState::Unmet => self.bounds.reservations.is_empty() && !is_expiry_due,
             WriteConditionState::Outdated => true,
         };
         if cannot_succeed {
@@ -266,11 +266,11 @@ impl Replica {
         let mut exemption: Option<Exemption> = None;
         for (at, bound) in bounds.into_iter().enumerate() {
             let Some(bound @ Bound { used, limit, .. }) = bound else { continue };
-            let expected = used + self.admission.reserved[at];
+            let expected = used + self.bounds.reserved[at];
             if expected + gross[at] <= limit {
                 continue;
             }
-            if growth.changed.iter().any(|key| self.admission.freed_keys.contains(key)) {
+            if growth.changed.iter().any(|key| self.bounds.freed_keys.contains(key)) {
                 return Err(wait_for_earlier_writes());
             }
             if gross[at] == 0 {
@@ -282,10 +282,9 @@ impl Replica {
                 continue;
             }
             let automatic = if at == QUOTA { self.voter_limits.automatic_quota() } else { None };
-            self.admission.headrooms[at].update(used, expected, limit, automatic);
-            let fits =
-                |bytes| share.is_some_and(|share| self.admission.headrooms[at].fits(share, used, bytes));
-            if fits(self.admission.headroom_taken(at) + net[at]) {
+            self.bounds.headrooms[at].update(used, expected, limit, automatic);
+            let fits = |bytes| share.is_some_and(|share| self.bounds.headrooms[at].fits(share, used, bytes));
+            if fits(self.bounds.headroom_taken(at) + net[at]) {
                 exemption.headroom_bytes[at] = net[at];
             } else if fits(net[at]) || growth.conditions == WriteConditionState::Unmet {
                 return Err(wait_for_earlier_writes());
@@ -314,7 +313,7 @@ impl Replica {
             }
             QuotaSource::Merge { space, needed, .. } => {
                 needed < space
-                    && now < *self.admission.follower_awaited_since.get_or_insert(now) + FOLLOWER_ROOM_TIMEOUT
+                    && now < *self.bounds.follower_awaited_since.get_or_insert(now) + FOLLOWER_ROOM_TIMEOUT
             }
             QuotaSource::Ttls => self.rises_to_version_5(),
             QuotaSource::Setting | QuotaSource::Member { .. } | QuotaSource::Process { .. } => false,
