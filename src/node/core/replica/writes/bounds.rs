@@ -22,17 +22,54 @@ const MAP_GROWTH_PER_LOG_BYTE: u64 = 4;
 /// Writes wait this long for a follower that could merge its tables, or catch up. Then the refusal names the one without room.
 const FOLLOWER_ROOM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One value for each bound, at [`QUOTA`], [`TTLS`] and [`ROOM`].
-type PerBound<T> = [T; 3];
-const QUOTA: usize = 0;
-const TTLS: usize = 1;
-const ROOM: usize = 2;
+/// Names one of the three bounds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum BoundKind {
+    Quota,
+    Ttls,
+    Merge,
+}
+
+/// One value for each bound.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PerBound<T> {
+    quota: T,
+    ttls: T,
+    merge: T,
+}
+
+impl<T> PerBound<T> {
+    fn get(&self, kind: BoundKind) -> &T {
+        match kind {
+            BoundKind::Quota => &self.quota,
+            BoundKind::Ttls => &self.ttls,
+            BoundKind::Merge => &self.merge,
+        }
+    }
+
+    fn get_mut(&mut self, kind: BoundKind) -> &mut T {
+        match kind {
+            BoundKind::Quota => &mut self.quota,
+            BoundKind::Ttls => &mut self.ttls,
+            BoundKind::Merge => &mut self.merge,
+        }
+    }
+}
 
 #[derive(Clone, Copy, Debug)]
 struct Bound {
     used: u64,
     limit: u64,
     set_by: QuotaSource,
+}
+
+impl Bound {
+    /// Returns whether a write of `bytes` stays within the limit, after `pending` bytes of earlier writes. A write that adds
+    /// nothing always fits.
+    #[inline]
+    fn fits(&self, pending: u64, bytes: u64) -> bool {
+        bytes == 0 || self.used + pending + bytes <= self.limit
+    }
 }
 
 /// What the writes that this leader has proposed, and not applied, take of the bounds.
@@ -77,9 +114,9 @@ impl BoundsState {
     pub(super) fn reserve(&mut self, index: Index, reservation: Reservation) {
         let Reservation::Growth { bytes, exemption } = reservation else { return };
         self.reservations.push_back((index, bytes));
-        for (reserved, bytes) in self.reserved.iter_mut().zip(bytes) {
-            *reserved += bytes;
-        }
+        self.reserved.quota += bytes.quota;
+        self.reserved.ttls += bytes.ttls;
+        self.reserved.merge += bytes.merge;
         if let Some(exemption) = exemption {
             self.freed_keys.extend(exemption.freed_keys.iter().cloned());
             self.exemptions.push_back((index, exemption));
@@ -89,9 +126,9 @@ impl BoundsState {
     /// Frees what is reserved for the entries up to `index`, which are applied or never will be.
     pub(in crate::node::core::replica) fn release_through(&mut self, index: Index) {
         while let Some((_, bytes)) = pop_through(&mut self.reservations, index) {
-            for (reserved, bytes) in self.reserved.iter_mut().zip(bytes) {
-                *reserved -= bytes;
-            }
+            self.reserved.quota -= bytes.quota;
+            self.reserved.ttls -= bytes.ttls;
+            self.reserved.merge -= bytes.merge;
         }
         while let Some((_, exemption)) = pop_through(&mut self.exemptions, index) {
             for key in &exemption.freed_keys {
@@ -100,8 +137,8 @@ impl BoundsState {
         }
     }
 
-    fn headroom_taken(&self, bound: usize) -> u64 {
-        self.exemptions.iter().map(|(_, exemption)| exemption.headroom_bytes[bound]).sum()
+    fn headroom_taken(&self, kind: BoundKind) -> u64 {
+        self.exemptions.iter().map(|(_, exemption)| *exemption.headroom_bytes.get(kind)).sum()
     }
 }
 
@@ -112,19 +149,16 @@ impl Replica {
         let set_by = quota.set_by.unwrap_or(QuotaSource::Setting);
         let quota = quota.limit.map(|limit| Bound { used: quota.used, limit, set_by });
         if !self.map_outgrows_a_voter() {
-            return [quota, None, None];
+            return PerBound { quota, ttls: None, merge: None };
         }
         let limit = ttl_memory_limit(&self.map, self.voter_limits.ttl_bytes);
-        [
-            quota,
-            limit.map(|limit| Bound { used: self.map.ttl_bytes(), limit, set_by: QuotaSource::Ttls }),
-            self.room_bound(),
-        ]
+        let ttls = limit.map(|limit| Bound { used: self.map.ttl_bytes(), limit, set_by: QuotaSource::Ttls });
+        PerBound { quota, ttls, merge: self.merge_bound() }
     }
 
     /// The room of this node, or of the follower that it lacks for a quorum. Either is measured by this node's need, which follows
     /// the writes at once.
-    fn room_bound(&self) -> Option<Bound> {
+    fn merge_bound(&self) -> Option<Bound> {
         let view = self.view();
         let own_id = self.membership.node_id();
         let own = self.tables.budget(&self.map, view);
@@ -153,26 +187,27 @@ impl Replica {
     pub(super) fn watch_bounds(&mut self) {
         let view = self.view();
         let mut bounds = self.current_bounds();
-        let quota = bounds[QUOTA];
+        let quota = bounds.quota;
         let state = &mut self.bounds;
-        if bounds[ROOM].is_none_or(|room| room.used < room.limit) {
+        if bounds.merge.is_none_or(|room| room.used < room.limit) {
             state.follower_awaited_since = None;
         }
         let before = std::mem::replace(&mut state.quota, quota.map(|quota| quota.limit));
         if let Some(quota) = quota.filter(|quota| before.is_some_and(|before| quota.limit < before)) {
-            state.headrooms[QUOTA].restart_at(quota.used);
+            state.headrooms.quota.restart_at(quota.used);
         }
-        for at in [TTLS, ROOM] {
-            if let Some(Bound { used, limit, .. }) = bounds[at] {
-                state.headrooms[at].update(used, used + state.reserved[at], limit, None);
-            }
+        if let Some(Bound { used, limit, .. }) = bounds.ttls {
+            state.headrooms.ttls.update(used, used + state.reserved.ttls, limit, None);
         }
-        if let Some(room) = &mut bounds[ROOM] {
+        if let Some(Bound { used, limit, .. }) = bounds.merge {
+            state.headrooms.merge.update(used, used + state.reserved.merge, limit, None);
+        }
+        if let Some(room) = &mut bounds.merge {
             // Merges keep what is superseded within the room.
             room.used = room.used.saturating_sub(self.tables.reclaimable_file_bytes(&self.map, view));
         }
-        let fullest =
-            |tenths: u64| bounds.iter().flatten().find(|bound| bound.used > bound.limit / 10 * tenths);
+        let all = [bounds.quota, bounds.ttls, bounds.merge];
+        let fullest = |tenths: u64| all.iter().flatten().find(|bound| bound.used > bound.limit / 10 * tenths);
         if let Some(Bound { used, limit, set_by }) = fullest(8)
             && !std::mem::replace(&mut state.has_warned, true)
         {
@@ -204,30 +239,34 @@ impl Replica {
         write: WriteRef<'_>,
         tried: Option<FootprintGrowth>,
     ) -> Result<Option<Reservation>, Refusal> {
-        let mut bounds = self.current_bounds();
-        let mut bytes = [write.operation.footprint_growth_bound(), 0, 0];
-        if bounds[TTLS].is_some() {
-            bytes[TTLS] = self.map.ttl_bytes_growth_bound(write.operation);
+        let bounds = self.current_bounds();
+        let mut bytes = PerBound { quota: write.operation.footprint_growth_bound(), ttls: 0, merge: 0 };
+        if bounds.ttls.is_some() {
+            bytes.ttls = self.map.ttl_bytes_growth_bound(write.operation);
         }
         let stores_values = write.operation.stores_values();
         if self.map_outgrows_a_voter()
             && (stores_values || self.map.allows_ttls_in_tables() && write.operation.has_touch())
         {
-            bytes[ROOM] = DiskBudget::cost_of_write(bytes[QUOTA]);
+            bytes.merge = DiskBudget::cost_of_write(bytes.quota);
         }
         let mut pending = self.bounds.reserved;
         // Of an earlier leader's entries only the size is known, until they are applied.
         let has_caught_up = self.map.applied().term == self.soft_state.term;
         if !has_caught_up {
-            pending[QUOTA] += self.raft.raft_state_bytes() * MAP_GROWTH_PER_LOG_BYTE;
+            pending.quota += self.raft.raft_state_bytes() * MAP_GROWTH_PER_LOG_BYTE;
         }
-        for (at, bound) in bounds.iter_mut().enumerate() {
-            bound.take_if(|bound| bytes[at] == 0 || bound.used + pending[at] + bytes[at] <= bound.limit);
-        }
-        match bounds {
-            [None, None, None] => Ok(Some(Reservation::Growth { bytes, exemption: None })),
+        let near = PerBound {
+            quota: bounds.quota.filter(|bound| !bound.fits(pending.quota, bytes.quota)),
+            ttls: bounds.ttls.filter(|bound| !bound.fits(pending.ttls, bytes.ttls)),
+            merge: bounds.merge.filter(|bound| !bound.fits(pending.merge, bytes.merge)),
+        };
+        match near {
+            PerBound { quota: None, ttls: None, merge: None } => {
+                Ok(Some(Reservation::Growth { bytes, exemption: None }))
+            }
             _ if !has_caught_up => Err(Refusal::Busy),
-            _ => self.admit_near_bounds(now, &write.into(), stores_values, bounds, bytes, tried),
+            _ => self.admit_near_bounds(now, &write.into(), stores_values, near, bytes, tried),
         }
     }
 
@@ -242,11 +281,11 @@ impl Replica {
         tried: Option<FootprintGrowth>,
     ) -> Result<Option<Reservation>, Refusal> {
         // An overwrite takes room too, so no trial could help.
-        if let Some(room) = bounds[ROOM]
+        if let Some(room) = bounds.merge
             && stores_values
             && HeadroomShare::of_shape(request).is_none()
         {
-            return Err(self.refusal_at(now, room, bytes[ROOM]));
+            return Err(self.refusal_at(now, room, bytes.merge));
         }
         let Ok(growth) = tried.map_or_else(|| self.map.growth_of(request), Ok) else { return Ok(None) };
         let is_expiry_due = self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest());
@@ -260,36 +299,38 @@ impl Replica {
         }
         let share = HeadroomShare::of(request, &growth);
         // A renewal takes no room, and a key's first TTL does.
-        let on_disk = |growth| if stores_values { bytes[ROOM] } else { DiskBudget::cost_of_write(growth) };
-        let gross = [growth.gross, bytes[TTLS], on_disk(growth.gross)];
-        let net = [growth.net, growth.ttl_net, on_disk(growth.net)];
+        let on_disk = |growth| if stores_values { bytes.merge } else { DiskBudget::cost_of_write(growth) };
+        let gross = PerBound { quota: growth.gross, ttls: bytes.ttls, merge: on_disk(growth.gross) };
+        let net = PerBound { quota: growth.net, ttls: growth.ttl_net, merge: on_disk(growth.net) };
         let mut exemption: Option<Exemption> = None;
-        for (at, bound) in bounds.into_iter().enumerate() {
-            let Some(bound @ Bound { used, limit, .. }) = bound else { continue };
-            let expected = used + self.bounds.reserved[at];
-            if expected + gross[at] <= limit {
+        for kind in [BoundKind::Quota, BoundKind::Ttls, BoundKind::Merge] {
+            let Some(bound @ Bound { used, limit, .. }) = *bounds.get(kind) else { continue };
+            let (gross, net) = (*gross.get(kind), *net.get(kind));
+            let expected = used + *self.bounds.reserved.get(kind);
+            if expected + gross <= limit {
                 continue;
             }
             if growth.changed.iter().any(|key| self.bounds.freed_keys.contains(key)) {
                 return Err(wait_for_earlier_writes());
             }
-            if gross[at] == 0 {
+            if gross == 0 {
                 continue;
             }
             let exemption = exemption
                 .get_or_insert_with(|| Exemption { freed_keys: growth.freed.clone(), ..Default::default() });
-            if net[at] == 0 || expected + net[at] <= limit {
+            if net == 0 || expected + net <= limit {
                 continue;
             }
-            let automatic = if at == QUOTA { self.voter_limits.automatic_quota() } else { None };
-            self.bounds.headrooms[at].update(used, expected, limit, automatic);
-            let fits = |bytes| share.is_some_and(|share| self.bounds.headrooms[at].fits(share, used, bytes));
-            if fits(self.bounds.headroom_taken(at) + net[at]) {
-                exemption.headroom_bytes[at] = net[at];
-            } else if fits(net[at]) || growth.conditions == WriteConditionState::Unmet {
+            let automatic = if kind == BoundKind::Quota { self.voter_limits.automatic_quota() } else { None };
+            self.bounds.headrooms.get_mut(kind).update(used, expected, limit, automatic);
+            let fits =
+                |bytes| share.is_some_and(|share| self.bounds.headrooms.get(kind).fits(share, used, bytes));
+            if fits(self.bounds.headroom_taken(kind) + net) {
+                *exemption.headroom_bytes.get_mut(kind) = net;
+            } else if fits(net) || growth.conditions == WriteConditionState::Unmet {
                 return Err(wait_for_earlier_writes());
             } else {
-                return Err(self.refusal_at(now, bound, net[at]));
+                return Err(self.refusal_at(now, bound, net));
             }
         }
         Ok(Some(Reservation::Growth { bytes, exemption }))
