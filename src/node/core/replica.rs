@@ -1,6 +1,27 @@
-//! One member's replica: the Raft core, the map and the pending requests, without a clock, a thread or a socket.
-//! [`Replica::step`] takes inputs; [`Replica::advance`] carries out their effects through a [`ReplicaHost`], in the order that safety
-//! requires. The node's task drives it over real disks and networks, the simulator over simulated ones.
+//! The replica: everything that one node decides, as a state machine without a clock, a thread or a socket.
+//!
+//! A [`Replica`] joins the Raft core, the map that the log is applied to, and the client requests that wait for either.
+//! Its *driver* is the node's task in production, and the simulator in tests. The driver repeats two calls:
+//!
+//! 1. [`Replica::step`] takes one input: a tick of the clock, a peer's message, a client's request, or the result of a
+//!    background job. The driver passes in the inputs that are waiting.
+//! 2. [`Replica::advance`] does the work that those inputs have caused, in the order that Raft requires: it sends
+//!    messages, persists entries, applies committed entries, and responds to clients.
+//!
+//! The replica reaches the outside only through its *effects*: the [`ReplicaHost`] that most methods receive as `host`.
+//! Slow work, such as writing a snapshot, is handed out as a [`BackgroundJob`], whose result returns as an input.
+//!
+//! This file holds the state. The methods are spread over the submodules by topic:
+//!
+//! | topic | modules |
+//! |---|---|
+//! | the driver's calls | `inputs`, `ready`, `idle` |
+//! | client requests | `requests`, `writes`, `reads`, `turns`, `pending`, `apply` |
+//! | disk and memory | `snapshots`, `tables`, `process_share` |
+//! | the expiry of keys and sessions | `expiry` |
+//! | a private map, which has no network | `private_time`, `wall_clock`, `earlier_runs` |
+//! | giving up leadership | `leaving`, `no_lead` |
+//! | reports to operators | `status`, `members`, `stall`, `descriptors` |
 
 mod apply;
 pub(in crate::node) mod descriptors;
@@ -77,124 +98,159 @@ use crate::node::core::transfers::Transfers;
 use crate::raft::{FollowerLogRegression, Raft, ReadStamp, RoleKind, SoftState};
 use crate::wire::client::Refusal;
 
-/// A replica's own settings.
+/// The settings of a replica, apart from those of its Raft core.
 #[derive(Clone, Debug)]
 pub struct ReplicaConfig {
-    /// The bound of Raft state in bytes; `None` never snapshots.
+    /// The log bound: the size of the log, in bytes, near which a snapshot is taken. With `None`, the log of a map in
+    /// memory has no bound.
     pub max_raft_state: Option<u64>,
-    /// How far that bound grows with the map.
+    /// How far the log bound grows with the map.
     pub log_growth: LogGrowthPolicy,
-    /// Bytes of frames on disk, of any kind, at which a snapshot is due: elections and truncations write
-    /// frames too, and a log may grow by them alone.
+    /// The size of the log on disk, in bytes of records of any kind, at which a snapshot is due. Elections and
+    /// truncations write records too, so the log may grow without any new entry.
     pub log_bytes_max: u64,
-    /// Bytes by which the map must shrink, and by half, before that alone starts a compaction.
+    /// A map that has lost more than half of its size, and more than this many bytes, is compacted early.
     pub shrink_threshold_bytes: u64,
-    /// The size of the smallest segment, if the log's segments grow.
+    /// The size of the log's smallest segment file, in bytes. `None` if the segments do not grow.
     pub first_segment_bytes: Option<u64>,
-    /// Where members are reached, for hints to clients.
+    /// The configured addresses of the members, used to redirect clients.
     pub addresses: BTreeMap<NodeId, SocketAddr>,
-    /// Maximum of pending writes, and of pending reads. Overflow gets [`Refusal::Busy`].
+    /// The maximum number of pending writes, and also of pending reads. Further requests get [`Refusal::Busy`].
     pub pending_max: usize,
-    /// Pending writes from which on further ones wait for the next replication round. Fewer leave the processors idle anyway.
+    /// Once this many writes are pending, further writes wait for the next replication round. With fewer, the
+    /// processors are idle anyway, so batching would gain nothing.
     pub writes_before_batching: usize,
-    /// Bytes of recent changes that are kept for watches. A quarter of that until the first watch request.
+    /// The bytes of recent changes that are kept for watches. Only a quarter is kept until the first watch request.
     pub history_bytes: usize,
-    /// The Raft core's bound of its tail in memory, while the map has its process to itself.
+    /// The bytes of recent entries that the Raft core keeps in memory, if no other map runs in this process.
     pub tail_bytes: usize,
-    /// The same for its uncommitted entries.
+    /// The bytes of uncommitted entries that the Raft core allows, if no other map runs in this process.
     pub uncommitted_bytes: u64,
-    /// The bounds of the read snapshots that are held for clients.
+    /// The limits on read snapshots, which are past states of the map that are held for clients.
     pub read_snapshots: ReadSnapshotLimits,
-    /// The bounds of a map that outgrows memory.
+    /// The size limits for a map that outgrows memory and moves to tables on disk.
     pub tables: TableSizeLimits,
     /// Whether this node transfers leadership as soon as it can.
     pub no_lead: bool,
-    /// The time in which the scrub reads all tables; `None`: there is no scrub.
+    /// The time in which the scrub, a background check for damage, reads all tables once. `None` disables the scrub.
     pub scrub_period: Option<Duration>,
-    /// Whether a damaged map is replaced by a leader's. If not, the node stops when it needs the lost bytes.
+    /// Whether a damaged map is replaced by the leader's copy. If not, the node stops when it needs the lost bytes.
     pub repair_enabled: bool,
 }
 
 /// The Raft core, the map and the pending requests of one member.
 pub struct Replica {
     raft: Raft,
+    /// The keys, values and client sessions, as of the last applied entry.
     map: StateMachine,
+    /// The committed entries that are not applied yet.
     backlog: ApplyBacklog,
+    /// Decides on flushes, merges and repairs, for a map that is larger than memory.
     tables: Tables,
+    /// Tracks the snapshots that are being sent to other members.
     transfers: Transfers,
+    /// The reads that background jobs serve from the disk.
     cold_reads: ColdReads,
+    /// Knows which cluster this node belongs to, and which peers it admits.
     membership: Membership,
+    /// Reads log entries back from the disk after the Raft core has dropped them from memory.
     evicted: EvictedLogReader,
     config: ReplicaConfig,
+    /// The clock of log time, by which keys and sessions expire.
     expiry: LogClock,
-    /// `Some` in a private map.
+    /// The extra clocks of a private map. `None` on a node with a network.
     private_time: Option<PrivateMapClocks>,
-    /// `Some` while a private map removes what earlier runs have left.
+    /// `Some` while a private map removes the sessions and keys that earlier runs have left.
     cleanup: Option<StartupCleanup>,
+    /// When a node with [`ReplicaConfig::no_lead`] next tries to transfer leadership.
     no_lead: LeaderTransferSchedule,
+    /// The writes that wait for the next replication round.
     rounds: Rounds,
+    /// The writes that are being collected into one log entry.
     open_span: OpenSpan,
+    /// The requests that wait for the log.
     pending: PendingRequests,
+    /// The transactions that have exclusive use of some keys, or wait for it.
     turns: TransactionTurnQueue,
+    /// The recent changes, and the requests that wait for further changes.
     watches: Watches,
+    /// The past states of the map that are held for clients.
     read_snapshots: ReadSnapshots,
-    /// `Some` while the map is lent.
+    /// `Some` while the in-process client holds a clone of the map, which it reads directly.
     map_loan: Option<LentMapState>,
-    /// The stamp that the in-process client has.
+    /// The stamp last given to the in-process client. A read that carries it spares the leader a round of heartbeats.
     read_stamp: Option<ReadStamp>,
+    /// The requests for the member list that wait for the voters to respond.
     member_requests: MemberListRequests,
+    /// The limits that follow from the voters' memory and disks.
     voter_limits: VoterLimits,
+    /// How much of the quota and the other bounds is reserved for unapplied writes.
     bounds: BoundsState,
+    /// This map's share of the memory of the process.
     process: ProcessShareState,
+    /// Detects that the process has run out of file descriptors.
     descriptors: DescriptorWatch,
+    /// Detects that this node has stopped applying entries.
     stall_watch: StallWatch,
+    /// This node's latest snapshot, and the snapshot that is being written.
     snapshot: SnapshotState,
+    /// The progress of a compaction that returns disk space early.
     compaction: CompactionState,
-    /// Snapshots that arrived since the last `advance`, or while there is no leader. The core installs at most one.
+    /// The snapshots that have arrived since the last `advance`, or while there was no leader. The Raft core installs
+    /// at most one of them.
     received_snapshots: Vec<ReceivedSnapshot>,
     disk: LogDiskStats,
     write_latencies: WriteLatencies,
     counters: ReplicaCounters,
+    /// The failure that forces this node to stop. The next `advance` returns it.
     fault: Option<StopReason>,
+    /// The role, term and leader, as the Raft core last reported them in a `Ready`.
     soft_state: SoftState,
     /// The leader's address, for redirects.
     leader_address: Option<SocketAddr>,
-    /// The last log index recovered at startup, lowered by truncations. Only a leader can tell which of these entries are
-    /// committed: until they are applied, the map lacks acknowledged writes that are on this node's own disk.
+    /// The last log index recovered at startup, lowered by truncations. Only a leader can tell which of the recovered
+    /// entries are committed. Until they are applied, the map may lack acknowledged writes that are on this node's own
+    /// disk.
     recovered_last_index: Index,
     /// The latest term in which this node has proposed the cluster id.
     cluster_id_proposed_term: Term,
-    /// The node is asked to stop.
+    /// `Some` once the node has been asked to stop.
     shutdown: Option<ShutdownTimers>,
-    /// The cancellations that this node has appended since its disk filled up.
+    /// The number of write cancellations that this node has appended since its disk filled up.
     cancellations_on_full_disk: u32,
-    /// Members that lost acknowledged entries: how many since the start, and the latest.
+    /// How often a follower was found to have lost acknowledged entries since the start, and the latest case.
     regressions: (u64, Option<FollowerLogRegression>),
 }
 
-/// What the log writer has last reported.
+/// The figures that the log writer has last reported.
 #[derive(Default)]
 struct LogDiskStats {
+    /// The durations of the log's syncs.
     syncs: LogSyncLatencies,
     counters: WalCounters,
+    /// The size of the data directory's files, apart from tables.
     disk_bytes: u64,
+    /// The bytes of log that a restart would read.
     log_bytes: u64,
+    /// The free bytes on the disk. `u64::MAX` until the first report.
     free_bytes: u64,
 }
 
 /// How many requests and snapshots a replica currently holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HeldCounts {
-    /// Requests of clients that wait for the log.
+    /// The client requests that wait for the log or for the disk.
     pub pending_requests: usize,
-    /// Turns, and the writes that they hold back.
+    /// The transactions that have or await exclusive use of their keys, plus the writes that they hold back.
     pub turns: usize,
-    /// Snapshots that arrived and were neither installed nor discarded.
+    /// The snapshots that have arrived, and are neither installed nor discarded.
     pub received_snapshots: usize,
 }
 
 impl Replica {
-    /// A replica that resumes from `raft` and `map`, which are at the same snapshot.
+    /// Creates a replica from the state recovered at startup. `raft` and `map` must be at the same snapshot.
+    ///
+    /// `sealed` lists the log's finished segment files, and `latest` is the newest snapshot on disk.
     pub fn new(
         raft: Raft,
         map: StateMachine,
@@ -213,6 +269,7 @@ impl Replica {
             scrub_period: config.scrub_period,
             repair_enabled: config.repair_enabled,
         };
+
         let mut replica = Self {
             raft,
             backlog: ApplyBacklog::default(),
@@ -256,20 +313,23 @@ impl Replica {
             cancellations_on_full_disk: 0,
             regressions: (0, None),
         };
+
         replica.update_log_bound();
         replica.update_peak_map_size();
         replica
     }
 
+    /// Returns the reason why this node must stop, if there is one.
     fn check_fault(&self) -> Result<(), StopReason> {
         self.fault.as_ref().or(self.membership.stop_reason()).map_or(Ok(()), |fault| Err(fault.clone()))
     }
 
+    /// Returns the refusal that redirects a client to the leader.
     fn not_leader_refusal(&self) -> Refusal {
         Refusal::NotLeader { leader: self.other_leader() }
     }
 
-    /// The same with the reason, while this node waits for a repair or for room.
+    /// Returns a redirect to the leader. While this node waits for a repair or for disk space, the refusal says so.
     fn not_serving_refusal(&self) -> Refusal {
         match self.tables_wait_message() {
             Some(why) => Refusal::NotServing {
@@ -280,6 +340,7 @@ impl Replica {
         }
     }
 
+    /// Returns the leader's id and address, if both are known and the leader is another node.
     fn other_leader(&self) -> Option<(NodeId, SocketAddr)> {
         if self.soft_state.role == RoleKind::Leader {
             return None;
@@ -287,18 +348,19 @@ impl Replica {
         self.soft_state.leader.zip(self.leader_address)
     }
 
+    /// Returns whether this node is the only member of its cluster.
     fn is_sole_member(&self) -> bool {
-        // A joiner replays configurations in which another node was alone.
+        // Compare the id, not just the count: a joining node replays configurations in which another node was alone.
         let members = self.raft.configuration().members_and_leaving_voters();
         members.map(|(id, _)| *id).eq([self.membership.node_id()])
     }
 
-    /// Whether the disk lacks room for more log, or for the snapshot that would allow compaction.
+    /// Returns whether the disk has no free space for more log, or for the snapshot that would shorten the log.
     fn is_disk_full(&self) -> bool {
         self.raft.is_disk_full() || self.snapshot.lacked_space()
     }
 
-    /// How many requests and snapshots this replica holds. None is held forever.
+    /// Returns how many requests and snapshots this replica holds. Each of them is released eventually.
     pub fn held_counts(&self) -> HeldCounts {
         HeldCounts {
             pending_requests: self.pending.count() + self.rounds.queued_writes() + self.cold_reads.count(),
@@ -307,36 +369,36 @@ impl Replica {
         }
     }
 
-    /// How often a member reported less than it had acknowledged to this leader, and the latest case.
+    /// Returns how often a member reported a shorter log than it had acknowledged to this leader, and the latest case.
     pub fn follower_regressions(&self) -> (u64, Option<FollowerLogRegression>) {
         self.regressions
     }
 
-    /// Role, term and leader, as far as this node knows.
+    /// Returns the role, term and leader, as far as this node knows.
     pub fn soft_state(&self) -> SoftState {
         self.soft_state
     }
 
-    /// The map as this node has applied it.
+    /// Returns the map as this node has applied it.
     pub fn map(&self) -> &StateMachine {
         &self.map
     }
 
-    /// Which cluster this node belongs to, and which peers it admits.
+    /// Returns which cluster this node belongs to, and which peers it admits.
     pub fn membership(&self) -> &Membership {
         &self.membership
     }
 
-    /// The state of the map's tables.
+    /// Returns the state of the map's tables.
     pub fn tables(&self) -> &Tables {
         &self.tables
     }
 
-    /// The Raft core, for external checks.
+    /// Returns the Raft core, for checks from outside.
     pub fn raft(&self) -> &Raft {
         &self.raft
     }
 }
 
-/// The hard state of a node that has just written the bootstrap entry.
+/// The hard state of a node that has just written the bootstrap entry, the first entry of a new cluster.
 pub const BOOTSTRAP_HARD_STATE: HardState = HardState { term: Term(1), vote: None };

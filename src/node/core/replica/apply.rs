@@ -1,8 +1,19 @@
-//! Committed entries: from the log to the map, and to the responses.
+//! Applies committed entries to the map, and responds to the clients that wait for them.
 //!
-//! A map in memory is changed in place. With tables, the replica applies a [batch](self::batch) to a clone, against the block
-//! cache alone. At the first miss it gives the batch to a job, and goes on with heartbeats, commits and reads of the applied state.
-//! One batch is out at a time. Meanwhile no entry is applied and the tree is not frozen.
+//! A map that fits in memory is changed in place. A larger map keeps most of its pairs in tables on disk, and only the
+//! latest changes in a *tree* in memory. A write looks up the value that it replaces, so it may need the disk. The
+//! replica must not wait for the disk, and therefore applies such a map's entries in batches:
+//!
+//! 1. The committed entries join the [`ApplyBacklog`].
+//! 2. The replica applies a [batch](self::batch) of them to a clone of the map, using only the block cache.
+//! 3. At the first cache miss, it drops the clone and gives the batch to a background job. Meanwhile it goes on with
+//!    heartbeats, commits, and reads of the applied state.
+//! 4. When the batch is done, in step 2 or by the job, the replica *adopts* the clone as its map, and responds.
+//!
+//! At most one job runs at a time. While it runs, no other entry is applied, and the tree is not frozen for a flush.
+//!
+//! The in-process client may hold a clone of the map, the *lent map*. That clone is withdrawn while the map changes,
+//! and lent again afterwards.
 
 pub(super) mod batch;
 mod responses;
@@ -30,24 +41,27 @@ use crate::raft::entry::{self, EntryKind};
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::client::response_for_outcome;
 
-/// Responses leave after this many indexes, so that in-process callers run while the next ones are applied.
+/// The number of writes after which the collected responses are sent, so that in-process callers can run while further
+/// writes are applied.
 const APPLIED_INDEXES_PER_RESPONSE_FLUSH: u64 = 64;
-/// Ticks between a failed read and the next try of its batch.
+/// The ticks between a failed read of a table and the next attempt to apply the batch.
 const APPLY_READ_RETRY_TICKS: u32 = 10;
 
-/// The committed entries that the map has yet to take.
+/// The committed entries that are not applied yet.
 #[derive(Debug, Default)]
 pub(super) struct ApplyBacklog {
-    /// At most those of one `Ready`: the Raft core holds further ones back.
+    /// The entries, in log order. They come from at most one `Ready`, because the Raft core holds further entries back.
     entries: VecDeque<Entry>,
-    /// A job has the first of them, or had them before a snapshot replaced the map.
+    /// Whether a job is applying the first entries. It stays set if a snapshot replaces the map meanwhile.
     has_running_job: bool,
-    /// What it has returned.
+    /// The job's result, from its arrival until the next `advance`.
     result: Option<Box<Result<AppliedEntryBatch, ApplyBatchError>>>,
+    /// The ticks until a batch is tried again after a failed read.
     retry_ticks: u32,
 }
 
 impl ApplyBacklog {
+    /// Returns whether no entry waits and no job runs.
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty() && !self.has_running_job
     }
@@ -56,11 +70,12 @@ impl ApplyBacklog {
         self.has_running_job
     }
 
+    /// Stores the job's result for the next `advance`.
     pub(super) fn on_job_finished(&mut self, result: Box<Result<AppliedEntryBatch, ApplyBatchError>>) {
         self.result = Some(result);
     }
 
-    /// A snapshot has replaced the map, and covers all of these entries.
+    /// Drops all entries, because a snapshot that covers them has replaced the map.
     pub(super) fn clear(&mut self) {
         self.entries.clear();
     }
@@ -70,15 +85,17 @@ impl ApplyBacklog {
     }
 }
 
-/// The responses that have not left yet.
+/// The responses to applied writes that have not been sent yet.
 struct UnsentResponses {
     responses: ResponseBatcher,
-    /// The indexes applied since the last responses left.
+    /// The number of log indexes applied since responses were last sent.
     indexes: u64,
+    /// When the first of these writes began to be applied. For metrics only.
     since: Duration,
 }
 
-/// Passes the results of writes on to watches and clients.
+/// Passes the results of writes on to watches and clients. It borrows single parts of the replica, so that the map can
+/// be changed at the same time.
 struct WriteResultDispatcher<'a, H> {
     now: Duration,
     watches: &'a mut Watches,
@@ -89,6 +106,7 @@ struct WriteResultDispatcher<'a, H> {
 }
 
 impl Replica {
+    /// Applies newly committed entries. Entries that need the disk stay in the backlog.
     pub(super) fn apply_committed(
         &mut self,
         now: Duration,
@@ -97,14 +115,16 @@ impl Replica {
     ) -> Result<(), StopReason> {
         let Some(last) = committed.last().map(|entry| entry.position.index) else { return Ok(()) };
         self.write_latencies.on_committed(last, now);
+
         if self.backlog.is_empty() && self.tables.may_apply_in_place(&self.map, self.view()) {
             return self.apply_in_place(now, &committed, host);
         }
+
         self.backlog.entries.extend(committed);
         self.apply_backlog(now, host).map(drop)
     }
 
-    /// Applies as much of the backlog as it can without waiting. Returns whether that was anything.
+    /// Applies as much of the backlog as is possible without waiting. Returns whether any entry was applied.
     pub(super) fn apply_backlog(
         &mut self,
         now: Duration,
@@ -114,21 +134,26 @@ impl Replica {
             self.raft.pause_applying(self.tables.awaits_repair(), false);
             return Ok(false);
         }
+
+        // Take the result of a finished job.
         let before = self.map.applied();
         if let Some(result) = self.backlog.result.take() {
             self.backlog.has_running_job = false;
             self.handle_batch_result(now, *result, host)?;
         }
+
+        // A damaged map applies nothing until a leader's copy has replaced it.
         if self.tables.awaits_repair() {
-            // Not as blocked: it may be the only node that can be elected.
+            // Do not report the node as blocked, which would end its leadership: it may be the only electable node.
             self.raft.pause_applying(true, false);
             return Ok(false);
         }
+
         while !self.backlog.has_running_job
             && self.backlog.retry_ticks == 0
             && !self.backlog.entries.is_empty()
         {
-            // Under load a batch is out at all other times.
+            // A snapshot cannot freeze the tree while a job runs. Under load, this is the only moment without one.
             self.maybe_snapshot(host);
             if self.tables.apply_awaits_freeze(&self.map, self.view()) {
                 sometimes!("entries waited for a table to be written");
@@ -136,13 +161,15 @@ impl Replica {
             }
             self.apply_next_batch(now, host)?;
         }
+
+        // Hold further entries back while some wait. A leader that stays blocked on its disk steps down.
         let is_waiting = !self.backlog.entries.is_empty();
         let is_blocked = self.backlog.has_running_job || self.backlog.retry_ticks > 0 || self.is_disk_full();
         self.raft.pause_applying(is_waiting, is_waiting && is_blocked);
         Ok(self.map.applied() != before)
     }
 
-    /// Whether committed entries wait for another try of a read, or of writing a table.
+    /// Returns whether applying depends on a retry, of either a failed read or a table that could not be written.
     pub(super) fn apply_awaits_retry(&self) -> bool {
         self.backlog.retry_ticks > 0
             || self.apply_waits_for_space()
@@ -150,15 +177,16 @@ impl Replica {
                 && self.tables.apply_awaits_freeze(&self.map, self.view())
     }
 
-    /// Whether committed entries wait for disk space.
+    /// Returns whether committed entries wait because the tree is full and the disk has no space to flush it.
     pub(super) fn apply_waits_for_space(&self) -> bool {
         !self.backlog.entries.is_empty()
             && self.is_disk_full()
             && self.tables.apply_awaits_freeze(&self.map, self.view())
     }
 
-    /// Applies the first entries of the backlog, or gives them to a job. Raft's own entries end a batch, and read no table.
+    /// Applies the first entries of the backlog, or gives them to a job if they need the disk.
     fn apply_next_batch(&mut self, now: Duration, host: &mut impl ReplicaHost) -> Result<(), StopReason> {
+        // A batch holds only client commands. Raft's own entries read no table, and are applied in place.
         let holds_commands = |entry: &&Entry| {
             matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Command | EntryKind::Span))
         };
@@ -167,6 +195,8 @@ impl Replica {
             let next = self.backlog.entries.pop_front();
             return self.apply_in_place(now, next.as_slice(), host);
         }
+
+        // Try the batch with the block cache alone.
         let tree_bytes_max = self.tables.tree_bytes_max(&self.map, self.view());
         match apply_to_clone(self.map.clone(), commands.clone(), tree_bytes_max) {
             Ok(applied) => self.adopt_applied_batch(now, applied, host),
@@ -185,6 +215,7 @@ impl Replica {
         Ok(())
     }
 
+    /// Adopts the batch that a job has applied, or schedules a retry if the job could not read a table.
     fn handle_batch_result(
         &mut self,
         now: Duration,
@@ -207,6 +238,7 @@ impl Replica {
                     self.on_needed_block_damaged(damage, host);
                     return self.check_fault();
                 }
+
                 sometimes!("a batch of entries failed to read a table");
                 tracing::warn!(error = chain(&error), "entries could not be applied; trying again");
             }
@@ -214,7 +246,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Makes the state after a batch the map's, in one step.
+    /// Replaces the map by the clone to which a batch was applied, and responds to the batch's clients.
     fn adopt_applied_batch(
         &mut self,
         now: Duration,
@@ -225,6 +257,8 @@ impl Replica {
         for entry in entries.iter() {
             self.membership.learn_cluster_id(entry, &self.map, &mut self.raft, host);
         }
+
+        // Swap the maps, and tell the watches what the batch has changed.
         self.withdraw_lent_map(host);
         let before = self.map.replace_with_later_clone(applied.map);
         for (index, key, effect) in applied.changes.changes_after(0) {
@@ -232,6 +266,8 @@ impl Replica {
         }
         self.count_span_transactions(applied.span_transactions);
         self.lend_map(host);
+
+        // Respond first and drop the old map afterwards, because freeing its memory takes time.
         let mut unsent = UnsentResponses::new(host);
         let Self { watches, pending, write_latencies, .. } = self as &mut Self;
         let mut answering =
@@ -241,9 +277,11 @@ impl Replica {
         }
         unsent.send(&mut self.write_latencies, host);
         drop(before);
+
         self.after_apply(&entries, host);
     }
 
+    /// Applies `entries` to the map itself, and responds to their clients. The entries must not need the disk.
     fn apply_in_place(
         &mut self,
         now: Duration,
@@ -253,29 +291,36 @@ impl Replica {
         self.withdraw_lent_map(host);
         let mut unsent = UnsentResponses::new(host);
         let applied = entries.iter().try_for_each(|entry| self.apply_entry(now, entry, host, &mut unsent));
+
         if applied.is_ok() {
-            // Before the responses, so that a caller who reads next finds the map.
+            // Lend the map before responding, so that a caller who reads next finds it.
             self.lend_map(host);
         }
         unsent.send(&mut self.write_latencies, host);
         applied.map(|()| self.after_apply(entries, host))
     }
 
+    /// Tells the rest of the replica that `entries` are applied.
     fn after_apply(&mut self, entries: &[Entry], host: &mut impl ReplicaHost) {
         let Some(last) = entries.last() else { return };
         self.raft.on_applied(last.position.index);
         if self.process.is_divided() {
-            // A private map has no follower that could ask for them before their segment is sealed.
+            // Leave the memory to the other maps of this process. A private map has no follower that could ask for
+            // these entries before their segment is sealed.
             self.raft.mark_evictable_through(last.position.index);
         }
         self.bounds.release_through(last.position.index);
+
+        // Slow the background work down, so that it does not compete with the writes.
         self.throttle_snapshot_writing(host);
         if self.tables.should_throttle_merges(entries) {
             host.request_background_pause();
         }
+
         self.membership.advance_commit_mark(last, self.soft_state.term);
     }
 
+    /// Applies one entry in place, and adds the responses to its writes to `unsent`.
     fn apply_entry(
         &mut self,
         now: Duration,
@@ -288,7 +333,8 @@ impl Replica {
             EntryKind::NoOp => {
                 self.map.skip_entry(position);
                 if self.soft_state.role == RoleKind::Leader && position.term == self.soft_state.term {
-                    // All entries of earlier terms are applied: log time continues from the latest of them.
+                    // All entries of earlier terms are applied. Log time, the clock for TTLs, continues from the last
+                    // of them.
                     self.expiry.restart_at(now, self.map.log_time());
                 }
             }
@@ -318,6 +364,7 @@ impl Replica {
         Ok(())
     }
 
+    /// Counts transactions that were applied from spans, which are entries with several writes.
     fn count_span_transactions(&mut self, transactions: usize) {
         if transactions > 0 {
             sometimes!("a transaction was applied from a span");
@@ -331,7 +378,7 @@ impl<H: ReplicaHost> WriteObserver for WriteResultDispatcher<'_, H> {
         self.watches.on_key_changed(index, key, effect);
     }
 
-    /// Answers the requests that wait for the command at `position`.
+    /// Queues a response for each request that waits for the write at `position`.
     fn on_outcome(&mut self, position: Position, outcome: ApplyOutcome) {
         let body = response_for_outcome(outcome);
         let is_batched = self.pending.next_write_is_batched();
@@ -339,6 +386,7 @@ impl<H: ReplicaHost> WriteObserver for WriteResultDispatcher<'_, H> {
         for requester in requesters {
             self.unsent.responses.push(requester, &body, is_batched);
         }
+
         self.unsent.indexes += 1;
         if self.unsent.indexes == APPLIED_INDEXES_PER_RESPONSE_FLUSH {
             self.unsent.send(self.write_latencies, self.host);
@@ -351,12 +399,15 @@ impl UnsentResponses {
         Self { responses: ResponseBatcher::default(), indexes: 0, since: host.monotonic_time() }
     }
 
+    /// Sends the collected responses, and records how long applying and sending took.
     fn send(&mut self, stages: &mut WriteLatencies, host: &mut impl ReplicaHost) {
         let ResponseBatcher { list, request_count } = std::mem::take(&mut self.responses);
+
         let done = host.monotonic_time();
         host.reply_all(list);
         let sent = host.monotonic_time();
         stages.on_answered(request_count, done.saturating_sub(self.since), sent.saturating_sub(done));
+
         self.indexes = 0;
         self.since = sent;
     }

@@ -1,6 +1,15 @@
-//! Log time: the clock by which TTLs and sessions expire. It is the last logged time plus the leader's monotonic time since its
-//! election, so it never goes back and ignores wall clocks. It stands still during an outage: while there is no leader, or the
-//! leader's process is paused. A [private map](super::private_time) counts a pause, and may follow the wall clock instead.
+//! Log time: the clock by which keys with a TTL and client sessions expire.
+//!
+//! All members must expire the same keys at the same log index, so none of them may consult its own clock. Instead, the
+//! leader writes a time into each entry, and a key expires when an entry with a late enough time is applied.
+//!
+//! The leader's log time is the last time in the log at its election, plus its monotonic time since then. So log time
+//! never goes back, and ignores wall clocks. It stands still during an outage: while there is no leader, or while the
+//! leader's process is paused. A [private map](super::private_time), which has no network, does count a pause, and may
+//! follow the wall clock.
+//!
+//! Without writes, no entry would carry the time forward. The leader then proposes a *time entry*, whose only effect is
+//! to advance log time. [`LogClock`] decides when one is due.
 
 use std::time::Duration;
 
@@ -9,57 +18,65 @@ use raftmap_storage::types::Index;
 use crate::config::{RAFT_TICK, duration_to_ticks};
 use crate::kv::{LogTime, StateMachine};
 
-/// Maximum time counted between two clock readings. A leader reads the clock at each tick, so a longer gap means that its process
-/// was paused, and perhaps all others too.
+/// The most time that is counted between two readings of the clock. A leader reads the clock at each tick, so a longer
+/// gap means that its process was paused, and perhaps all other processes too.
 pub(super) const LOG_CLOCK_STEP_MAX: Duration = Duration::from_secs(1);
 
-/// Ticks between two entries that only advance log time.
+/// The minimum ticks between two time entries, while no key has a TTL.
 const TIME_ENTRY_INTERVAL_TICKS: u32 = 100;
-/// Ticks between two entries that only advance log time, while there are keys with a TTL.
+/// The minimum ticks between two time entries, while some key has a TTL.
 const TTL_TIME_ENTRY_INTERVAL_TICKS: u32 = 10;
-/// Log time that may pass without an entry while there are keys with a TTL. The next leader continues from the last entry, so a
-/// leader change extends a TTL by this much at most.
+/// The most log time, in milliseconds, that may pass without an entry while some key has a TTL. The next leader
+/// continues from the last entry, so a change of leader extends a TTL by at most this much.
 const UNLOGGED_TIME_MS_MAX: u64 = 5_000;
-/// Log time that may pass without an entry at the start of a term, while there are keys with a TTL. The allowance doubles up to
-/// `UNLOGGED_TIME_MS_MAX`, so that at least half of a short term's time counts towards TTLs.
+/// The log time, in milliseconds, that may pass without an entry at the start of a term. The allowance doubles up to
+/// [`UNLOGGED_TIME_MS_MAX`], so that at least half of a short term counts towards TTLs.
 const FIRST_UNLOGGED_TIME_MS: u64 = 250;
 
 /// The longest pause between two entries that remove expired keys.
 const REMOVAL_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// For what, besides expired keys, the leader proposes an entry that only advances log time.
+/// The reasons for which a leader proposes a time entry, besides expired keys.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TimeEntryPolicy {
+    /// Whether a time entry is proposed when a session is due to expire.
     pub(super) expires_sessions: bool,
-    /// So that the next leader can continue from there, while there are keys with a TTL.
+    /// Whether time entries are proposed regularly while some key has a TTL, so that the next leader continues from a
+    /// recent time.
     pub(super) writes_log_time: bool,
 }
 
-/// The leader's clock: it stamps entries, and decides when sessions and TTLs need an entry in order to expire.
+/// The leader's clock. It gives each entry its log time, and decides when a time entry is due.
 #[derive(Debug)]
 pub(super) struct LogClock {
-    /// Log time at the start of this term.
+    /// The log time at the last restart of this clock, which is usually the start of the term.
     base: LogTime,
-    /// Time counted since `base`.
+    /// The time counted since `base`.
     elapsed: Duration,
-    /// The latest reading of the host's clock.
+    /// The latest reading of the monotonic clock.
     last_reading: Duration,
+    /// The log time at `last_reading`.
     latest: LogTime,
-    /// Ticks until the next entry that only advances log time may be proposed.
+    /// The ticks until the next time entry may be proposed.
     ticks_until_entry: u32,
     removal: RemovalPace,
     pub(super) policy: TimeEntryPolicy,
 }
 
-/// Many keys may expire at once, and writes wait behind the entries that remove them. So one such entry is in the log at a time,
-/// and the pause after it is as long as it has taken.
+/// Paces the time entries that remove expired keys.
+///
+/// Many keys may expire at once, and writes wait behind the entries that remove them. So only one such entry is
+/// unapplied at a time, and it is followed by a pause as long as the entry took.
 #[derive(Clone, Copy, Debug)]
 enum RemovalPace {
+    /// The latest entry, at `index`, is not applied yet.
     Unapplied { index: Index, proposed_at: Duration },
+    /// The latest entry is applied. Keys that it left behind are removed from this monotonic time on.
     PausedUntil(Duration),
 }
 
 impl LogClock {
+    /// Creates a clock for a map whose log time is `latest`.
     pub(super) fn new(latest: LogTime) -> Self {
         let policy = TimeEntryPolicy { expires_sessions: true, writes_log_time: true };
         Self {
@@ -73,8 +90,10 @@ impl LogClock {
         }
     }
 
-    /// This node leads from `now` on, and the log has reached `latest`. Log time that this node counted in an earlier term
-    /// and never wrote is discarded: later leaders have continued from the written time.
+    /// Restarts the clock so that it shows `latest` at the monotonic time `now`.
+    ///
+    /// Log time that this node counted in an earlier term and never wrote is discarded, because later leaders have
+    /// continued from the written time.
     pub(super) fn restart_at(&mut self, now: Duration, latest: LogTime) {
         self.base = latest;
         self.latest = latest;
@@ -82,28 +101,33 @@ impl LogClock {
         self.last_reading = now;
     }
 
+    /// Returns the log time at the latest reading of the clock.
     pub(super) fn latest(&self) -> LogTime {
         self.latest
     }
 
-    /// The log time for an entry created `now`. Must also be called at each tick.
+    /// Advances the clock to `now`, and returns the log time for a new entry. Must also be called at each tick, because
+    /// a long gap between two calls is not counted in full.
     pub(super) fn log_time_at(&mut self, now: Duration) -> LogTime {
         self.elapsed += now.saturating_sub(self.last_reading).min(LOG_CLOCK_STEP_MAX);
         self.last_reading = self.last_reading.max(now);
+
         let led = u64::try_from(self.elapsed.as_millis()).unwrap_or(u64::MAX);
         self.latest = self.latest.max(LogTime(self.base.0.saturating_add(led)));
         self.latest
     }
 
-    /// Shortens the pause by the ticks that the host has slept through.
+    /// Shortens the wait for the next time entry by the ticks that the driver has slept through.
     pub(super) fn deduct_slept_ticks(&mut self, now: Duration) {
         self.ticks_until_entry = self
             .ticks_until_entry
             .saturating_sub(duration_to_ticks(now.saturating_sub(self.last_reading)).saturating_sub(1));
     }
 
-    /// Counts the time since the latest reading in a private map, whose host may have slept through it. It was paused if it woke
-    /// up late.
+    /// Advances the clock of a private map, whose driver sleeps while nothing is due.
+    ///
+    /// A sleep that ends on time counts in full. Waking up late means that the process was paused, which may count only
+    /// in part.
     pub(super) fn count_idle_sleep(&mut self, now: Duration, map: &StateMachine) {
         let slept = now.saturating_sub(self.last_reading);
         if slept > LOG_CLOCK_STEP_MAX {
@@ -115,8 +139,10 @@ impl LogClock {
         self.log_time_at(now);
     }
 
-    /// How much of a pause of a private map's process counts. TTLs run on through it. But no holder could renew a lease meanwhile,
-    /// so each lease keeps half of its remaining time. Without TTLs, the pause would only age the sessions.
+    /// Returns the most time that is counted for a pause of a private map's process.
+    ///
+    /// TTLs run on through a pause. But no client could renew a lease meanwhile, so each lease keeps half of its
+    /// remaining time. Without TTLs, counting the pause would only age the sessions.
     fn counted_pause_max(&self, map: &StateMachine) -> Duration {
         if map.keys_with_ttl_count() == 0 {
             return LOG_CLOCK_STEP_MAX;
@@ -127,44 +153,54 @@ impl LogClock {
         first_lease_end.map_or(Duration::MAX, half_of_rest).max(LOG_CLOCK_STEP_MAX)
     }
 
-    /// The log time at which an entry is due that only advances it.
+    /// Returns the log time at which the next time entry is due, or `None` if nothing depends on the time.
     fn time_entry_due_at(&self, map: &StateMachine) -> Option<LogTime> {
         let key_expiry = map.next_key_expiry();
+
+        // A checkpoint saves the time for the next leader. Its interval is the time logged in this term so far, within
+        // limits.
         let logged = map.log_time().0;
         let unwritten =
             logged.saturating_sub(self.base.0).clamp(FIRST_UNLOGGED_TIME_MS, UNLOGGED_TIME_MS_MAX);
         let needs_checkpoint = key_expiry.is_some() && self.policy.writes_log_time;
         let checkpoint = needs_checkpoint.then(|| LogTime(logged.saturating_add(unwritten)));
+
         let session_expiry = if self.policy.expires_sessions { map.next_session_expiry() } else { None };
         [key_expiry, checkpoint, session_expiry].into_iter().flatten().min()
     }
 
-    /// The time from the latest reading until such an entry is due.
+    /// Returns the time from the latest reading until the next time entry is due, or `None` if none ever is.
     pub(super) fn time_until_entry(&self, map: &StateMachine) -> Option<Duration> {
         self.time_entry_due_at(map).map(|due| Duration::from_millis(due.0.saturating_sub(self.latest.0)))
     }
 
+    /// Advances the timers by one tick. `applied` is the map's applied index.
     pub(super) fn tick(&mut self, now: Duration, applied: Index) {
         self.ticks_until_entry = self.ticks_until_entry.saturating_sub(1);
+
         if let RemovalPace::Unapplied { index, proposed_at } = self.removal
             && index <= applied
         {
-            // Only an entry that has taken longer than a tick is measured. After the last one the node may have slept.
+            // Count only the time beyond one tick. Cap the pause, because the node may have slept since the last
+            // removal.
             let took = now.saturating_sub(proposed_at).saturating_sub(RAFT_TICK);
             self.removal = RemovalPace::PausedUntil(now + took.min(REMOVAL_PAUSE_MAX));
         }
     }
 
-    /// The entry at `index` removes expired keys.
+    /// Records that the entry at `index` removes expired keys.
     pub(super) fn on_removal_proposed(&mut self, now: Duration, index: Index) {
         self.removal = RemovalPace::Unapplied { index, proposed_at: now };
     }
 
-    /// An entry of an earlier term may never be applied.
+    /// Stops waiting for the latest removal. Called at an election, since an entry of an earlier term may never be
+    /// applied.
     pub(super) fn forget_removal(&mut self) {
         self.removal = RemovalPace::PausedUntil(Duration::ZERO);
     }
 
+    /// Returns whether the next time entry must wait for the previous removal. `has_left_keys` says that the map still
+    /// has expired keys.
     fn is_removal_paced(&self, now: Duration, has_left_keys: bool) -> bool {
         match self.removal {
             RemovalPace::Unapplied { .. } => true,
@@ -172,18 +208,22 @@ impl LogClock {
         }
     }
 
-    /// Whether the leader should propose an entry now, because log time stands still without writes. If so, a pause begins.
+    /// Returns whether the leader should propose a time entry now. If so, the wait for the next one begins.
     pub(super) fn poll_time_entry(&mut self, now: Duration, map: &StateMachine) -> bool {
         let is_paced = self.is_removal_paced(now, map.has_expired_keys());
         let now = self.log_time_at(now);
         let key_expiry = map.next_key_expiry();
         let due = self.time_entry_due_at(map);
+
+        // A key may have got its TTL during the longer wait for sessions.
         if key_expiry.is_some() {
             self.ticks_until_entry = self.ticks_until_entry.min(TTL_TIME_ENTRY_INTERVAL_TICKS);
         }
         if is_paced || self.ticks_until_entry > 0 || due.is_none_or(|due| due > now) {
             return false;
         }
+
+        // Continue at the next tick if expired keys are left.
         self.ticks_until_entry = match key_expiry {
             Some(_) if map.has_expired_keys() => 1,
             Some(_) => TTL_TIME_ENTRY_INTERVAL_TICKS,

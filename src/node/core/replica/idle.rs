@@ -1,4 +1,11 @@
-//! How long an idle replica may sleep. Its host defers the ticks meanwhile, and delivers them together when it wakes up.
+//! Decides how long an idle replica may sleep.
+//!
+//! The replica counts time in ticks, but most ticks of an idle node do nothing. So its *driver*, the task that feeds it
+//! inputs, asks how many ticks may pass before one has an effect. The driver sleeps for that long, or until the next
+//! input, and then delivers the deferred ticks together.
+//!
+//! A busy replica needs every tick. An idle replica with peers may defer a few. An idle leader without peers may sleep
+//! until one of its timers is due.
 
 use std::time::Duration;
 
@@ -6,15 +13,16 @@ use super::Replica;
 use crate::config::duration_to_ticks;
 use crate::node::core::tables::SWEEP_DELAY_TICKS;
 
-/// The most ticks that a replica with peers defers: waking up costs more than the work of an idle tick.
+/// The most ticks that a replica with peers defers. Deferring pays because waking up costs more than an idle tick.
 const IDLE_DEFERRED_TICKS_MAX: u32 = 8;
-/// The longest sleep while a timer counts ticks. After a longer one the host delivers this many ticks, so that each periodic check,
-/// such as that of the memory limit, runs before the next request.
+/// The longest sleep, in ticks, while some timer counts ticks. After a longer sleep the driver delivers this many
+/// ticks, so that each periodic check, such as that of the memory limit, runs before the next request.
 pub const IDLE_SLEEP_TICKS_MAX: u32 = 300;
 const _: () = assert!(SWEEP_DELAY_TICKS <= IDLE_SLEEP_TICKS_MAX);
 
 impl Replica {
-    /// The number of ticks until one does something, at least 1. `u32::MAX`: none will before the next input.
+    /// Returns the number of ticks until one has an effect, which is at least 1. `u32::MAX` means that no tick has an
+    /// effect before the next input.
     pub fn ticks_until_next_action(&self) -> u32 {
         let is_quiet = self.held_counts().pending_requests == 0
             && self.turns.entry_count() == 0
@@ -30,6 +38,7 @@ impl Replica {
         if !is_quiet {
             return 1;
         }
+
         let is_at_rest = self.raft.is_idle_sole_leader()
             && self.membership.is_quiescent()
             && self.snapshot.has_no_retry_pending()
@@ -39,6 +48,7 @@ impl Replica {
         if !is_at_rest {
             return self.raft.ticks_until_due().min(IDLE_DEFERRED_TICKS_MAX);
         }
+
         let may_expire = self.config.read_snapshots.lifetime != Duration::MAX;
         let read_snapshots = (may_expire && self.read_snapshots.count() > 0).then_some(IDLE_SLEEP_TICKS_MAX);
         let watches = self.watches.ticks_until_timeout().map(|ticks| ticks.min(IDLE_SLEEP_TICKS_MAX));

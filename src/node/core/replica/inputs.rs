@@ -1,4 +1,8 @@
-//! A replica's inputs: each goes to the Raft core, to membership, or to the part of the replica that waits for it.
+//! Takes the replica's inputs, and routes each to the part that handles it.
+//!
+//! [`Replica::step`] is the entry point for everything that happens to a node: ticks of the clock, messages from peers,
+//! client requests, and the results of the log writer and of background jobs. Most inputs only change state. The
+//! messages, log writes and responses that follow are produced in batches by [`Replica::advance`].
 
 use std::time::Duration;
 
@@ -18,7 +22,7 @@ use crate::wire::client::{Refusal, Response};
 use crate::wire::handshake::PeerNote;
 
 impl Replica {
-    /// Takes one input. `now` is the host's monotonic clock, from which only log time is derived.
+    /// Handles one input. `now` is the driver's monotonic clock. Raft's timeouts count ticks, and do not depend on it.
     pub fn step(&mut self, now: Duration, input: ReplicaInput, host: &mut impl ReplicaHost) {
         match input {
             ReplicaInput::Tick => self.tick(now, host),
@@ -46,7 +50,8 @@ impl Replica {
                 }
                 let base = self.tables.base();
                 self.on_durable(now, durable);
-                // Before a received snapshot is acknowledged: the leader may send the next one at once.
+                // Report the new tables before a received snapshot is acknowledged, because the leader may send the
+                // next snapshot at once.
                 if base != self.tables.base() {
                     self.broadcast_table_report(host);
                 }
@@ -105,33 +110,41 @@ impl Replica {
         }
     }
 
+    /// Handles a new connection to a peer, the end of a connection, or a note from a peer.
     fn on_peer_event(&mut self, event: PeerEvent, host: &mut impl ReplicaHost) {
         let connected = if let PeerEvent::Connected(contact) = &event { Some(contact.id) } else { None };
         let disconnected = if let PeerEvent::Disconnected(peer) = event { Some(peer) } else { None };
+
         if let PeerEvent::Note(peer, PeerNote::Tables(report)) = event
             && self.membership.accepts_table_reports(peer)
         {
             self.transfers.on_report(peer, report);
         }
+
         self.membership.on_peer_event(event, &mut self.raft, &mut self.evicted, host);
+
         if let Some(peer) = connected.or(disconnected) {
             self.reset_table_reports(peer, host);
         }
         if let Some(peer) = connected {
             self.membership.reprobe_peer(peer, host);
         }
+
         if let Some(read_job) = self.evicted.take_next_read() {
             host.start_job(BackgroundJob::ReadEvicted(read_job));
         }
         self.leader_address = self.soft_state.leader.and_then(|id| self.redirect_socket_of(id));
     }
 
+    /// Handles the log writer's report that a sync has finished.
     fn on_durable(&mut self, now: Duration, durable: LogSyncReport) {
         self.disk.syncs.record(durable.sync_duration);
         if let Some(through) = durable.through {
             self.write_latencies.on_durable(through, now);
         }
         self.record_disk_usage(&durable);
+
+        // `through` is `None` if the sync completed only a part of a large batch.
         if let Some(through) = durable.through {
             self.tables.on_durable(through);
         }
@@ -140,18 +153,22 @@ impl Replica {
             None => self.raft.on_sync_progress(),
         }
         self.raft.set_preallocated_bytes(durable.log_capacity_bytes, durable.expects_spare);
+
         if let Some(segment) = durable.sealed {
-            // Must follow `on_durable`: the core treats only durable entries as sealed.
+            // The Raft core may drop the entries of a finished segment from memory. This must follow `on_durable`,
+            // because the core drops only durable entries.
             self.raft.mark_evictable_through(segment.last());
             self.evicted.add_segment(segment);
         }
         self.evicted.drop_segments_through(self.raft.release_unneeded_evicted_entries());
     }
 
+    /// Records the sizes that the log writer has reported. The bound on the log's size follows the free disk space.
     pub(super) fn record_disk_usage(&mut self, durable: &LogSyncReport) {
         self.disk.counters = durable.counters;
         self.disk.disk_bytes = durable.disk_bytes;
         self.disk.log_bytes = durable.log_bytes;
+
         if durable.free_bytes != self.disk.free_bytes {
             self.tables.on_free_bytes_changed(&self.map, durable.free_bytes);
             self.apply_log_bound();
@@ -159,6 +176,7 @@ impl Replica {
         self.disk.free_bytes = durable.free_bytes;
     }
 
+    /// Handles the result of reading back entries that the Raft core had dropped from memory.
     fn on_evicted_read(
         &mut self,
         entries: Result<Vec<Entry>, EvictedReadError>,
@@ -166,6 +184,7 @@ impl Replica {
     ) {
         match self.evicted.on_read_finished(entries) {
             Ok(()) => {}
+            // The snapshot covers the entry, so this node can do without it.
             Err(UnreadableEntry { from, error }) if from <= self.raft.snapshot_index() => {
                 sometimes!("an entry that only a follower needed could not be read");
                 tracing::warn!(entry = %from, error = chain(&error), "cannot read a log entry; followers that need it will be sent a snapshot");
@@ -175,6 +194,7 @@ impl Replica {
                 return self.fault = Some(StopReason::Storage(chain(&error)));
             }
         }
+
         self.raft.on_evicted_read();
         self.membership.confirm_commit_marks(&self.raft, &mut self.evicted, host);
         if let Some(read_job) = self.evicted.take_next_read() {
@@ -182,29 +202,37 @@ impl Replica {
         }
     }
 
+    /// Advances all timers by one tick, and proposes the entries that have become due.
     pub(super) fn tick(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         let is_held = self.membership.is_held_at_startup(&self.raft);
         if !is_held {
             self.raft.tick();
         }
+
+        // A node that cannot learn of new commits sends its waiting readers to the leader.
         if is_held || self.raft.cannot_catch_up() {
             self.pending.fail_reads_awaiting_replay(&self.not_leader_refusal(), host);
             self.watches.refuse_all(self.map.applied().index.0, &self.not_leader_refusal(), host);
         }
+
         self.watches.tick(self.map.applied().index.0);
         self.read_snapshots.release_expired(now);
+
         self.membership.tick(&mut self.raft, host);
         self.propose_cluster_id();
         self.update_quota();
         self.maybe_decline_leadership(now);
+
         self.snapshot.tick();
         self.backlog.tick_read_retry_delay();
         self.tick_tables(now, host);
         if self.apply_waits_for_space() {
             self.pending.fail_unapplied_reads(&Refusal::NoSpace, host);
         }
+
         self.watch_descriptors(now, host);
         self.watch_for_stall(host);
+
         self.expiry.tick(now, self.map.applied_index());
         self.shutdown = self.shutdown.map(ShutdownTimers::tick);
         self.update_private_time(now, host);

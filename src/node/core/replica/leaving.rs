@@ -1,22 +1,30 @@
-//! An orderly stop. A membership change is finished first: during joint consensus the old voters are still needed, so the others
-//! may have no quorum without this node, although they are a majority of the new ones. A leader then transfers leadership.
+//! Stops a node without disrupting its cluster.
+//!
+//! A node that is asked to stop takes these steps, each with a time limit:
+//!
+//! 1. It waits for a membership change in progress. Joint consensus needs a quorum of the old voters too, so the others
+//!    may have no quorum without this node, even if they are a majority of the new voters.
+//! 2. If it leads, it transfers leadership, so that the cluster need not wait for an election timeout.
+//!
+//! A sole member also answers the writes in its log, and a private map (one without a network) finishes the work on its
+//! tables. The replica's driver polls [`Replica::is_ready_to_stop`] to learn when all of this is done.
 
 use std::time::Duration;
 
 use super::{Replica, ReplicaHost};
 use crate::raft::RoleKind;
 
-/// Maximum ticks that a stopping node waits for a membership change, which takes three round trips and two syncs.
+/// The most ticks that a stopping node waits for a membership change, which takes three round trips and two syncs.
 const SHUTDOWN_MEMBERSHIP_WAIT_TICKS: u32 = 200;
-/// Maximum ticks that a stopping leader waits for its successor: a supervisor may give the node no more than a second.
+/// The most ticks that a stopping leader waits for its successor. A supervisor may give the node only a second to stop.
 const SHUTDOWN_LEADER_TRANSFER_TICKS: u32 = 50;
 
 /// How many more ticks a stopping node waits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ShutdownTimers {
-    /// For a membership change to end.
+    /// The ticks left for a membership change to end.
     membership_change_ticks: u32,
-    /// For another leader; `None` until the transfer is due.
+    /// The ticks left for another node to become leader. `None` until the leadership transfer begins.
     transfer_ticks: Option<u32>,
 }
 
@@ -31,28 +39,32 @@ impl ShutdownTimers {
 }
 
 impl Replica {
+    /// Begins the orderly stop. Writes that are already queued are proposed first.
     pub(super) fn begin_shutdown(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         self.begin_write_round(now, host);
         self.shutdown = Some(ShutdownTimers::INITIAL);
         self.transfer_leadership_if_stopping(now);
     }
 
-    /// Begins the shutdown of a shared map's host that hands over, once it has finished its work. A node that shuts down refuses
-    /// writes, so the guests would otherwise wait for that work too.
+    /// Begins the shutdown of a shared map's host, once the work on its tables is done.
+    ///
+    /// The *host* is the process that runs a map for other processes, its *guests*. When it closes the map, it hands
+    /// over to one of them. A node that shuts down refuses writes, so it finishes its work first: otherwise the guests
+    /// would have to wait for that work.
     #[inline]
     pub(super) fn advance_hand_over(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         if !self.tables.is_handing_over() || self.shutdown.is_some() {
             return;
         }
 
-        // The job that has just ended may call for another.
+        // The job that has just ended may have made another job due.
         self.maintain_tables(host);
         if self.must_finish_work() {
             return;
         }
 
-        // The next host has no history from before the latest snapshot. A waiting watch that learns how far it has come needs
-        // none of that, and so reports no gap.
+        // The next host has no history of changes from before the latest snapshot. Tell each waiting watch the current
+        // index, so that it needs none of that history and reports no gap.
         self.watches.wake_all(self.map.applied_index().0);
         self.begin_shutdown(now, host);
     }
@@ -67,29 +79,32 @@ impl Replica {
         }
     }
 
+    /// Returns whether a membership change is in progress and the time to wait for it has not run out.
     fn awaits_membership_change(&self, leaving: ShutdownTimers) -> bool {
         leaving.membership_change_ticks > 0 && self.raft.is_changing_members()
     }
 
-    /// Whether this node was asked to stop and need not wait: no membership change needs it, and another node leads or the
-    /// leadership transfer has failed.
+    /// Returns whether this node was asked to stop and has nothing left to wait for.
     pub fn is_ready_to_stop(&self) -> bool {
         let Some(leaving @ ShutdownTimers { transfer_ticks: Some(ticks), .. }) = self.shutdown else {
             return false;
         };
+
         let succeeded = match self.soft_state.role {
             RoleKind::Leader => !self.raft.is_transferring_leadership(),
             RoleKind::Follower | RoleKind::PreCandidate | RoleKind::Candidate => {
                 self.soft_state.leader.is_some()
             }
         };
+
         (ticks == 0 || succeeded)
             && !self.awaits_membership_change(leaving)
             && !self.must_finish_writes()
             && !self.must_finish_work()
     }
 
-    /// Whether a private map has [work](crate::node::core::tables) that its next run would begin again, and that nothing holds up.
+    /// Returns whether a private map must first finish [work on its tables](crate::node::core::tables), which its next
+    /// run would otherwise begin again. It does not wait if a lack of disk space or descriptors blocks the work.
     fn must_finish_work(&self) -> bool {
         let must_finish_snapshot = self.snapshot.is_writing() && self.tables.awaits_next_snapshot();
         self.private_time.is_some()

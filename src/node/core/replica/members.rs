@@ -1,8 +1,11 @@
 //! Serves requests for the member list and each member's health, as this node knows them.
 //!
-//! A follower answers at once. A leader first counts its voters ([`Raft::start_voter_liveness_check`](crate::raft::Raft::start_voter_liveness_check)).
-//! A request never joins a check that began before it arrived, and at most one check begins in a tick, so the
-//! heartbeats do not grow with the number of clients.
+//! A follower answers at once. A leader also reports how many more voters may fail before the cluster loses its quorum.
+//! To find that out, it runs a *liveness check*: it sends heartbeats, and counts the voters that respond
+//! ([`Raft::start_voter_liveness_check`](crate::raft::Raft::start_voter_liveness_check)).
+//!
+//! A request never joins a check that began before it arrived, so its answer is fresh. At most one check begins per
+//! tick, so the number of heartbeats does not grow with the number of clients.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -16,14 +19,14 @@ use crate::raft::{Incarnation, RaftStatus, RoleKind, ToleratedVoterFailures, Vot
 use crate::wire::client::{Refusal, Response, ResponseBody};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members};
 
-/// Pending requests for the member list at a leader.
+/// The requests for the member list that wait for a liveness check at a leader.
 #[derive(Debug, Default)]
 pub(super) struct MemberListRequests {
-    /// Requests that arrived since the latest check began.
+    /// The requests that have arrived since the latest check began.
     queued: Vec<Requester>,
-    /// Running checks, oldest first, each with the requests that it answers.
+    /// The running checks, oldest first, each with the requests that it answers.
     running: VecDeque<(VoterLivenessCheck, Vec<Requester>)>,
-    /// The check that began last, running or not.
+    /// The check that began last, whether or not it has ended.
     latest_check: Option<VoterLivenessCheck>,
 }
 
@@ -45,6 +48,7 @@ impl MemberListRequests {
 }
 
 impl Replica {
+    /// Answers a request for the member list, or queues it for the next liveness check if this node leads.
     pub(super) fn handle_members_request(&mut self, requester: Requester, host: &mut impl ReplicaHost) {
         if self.raft.soft_state().role != RoleKind::Leader {
             self.reply_members(&[requester], None, host);
@@ -55,8 +59,8 @@ impl Replica {
         }
     }
 
-    /// Begins a check for the queued requests, and answers those whose check has ended. Its heartbeats leave with
-    /// the next `Ready`.
+    /// Begins a check for the queued requests, and answers the requests whose check has ended. The heartbeats of a new
+    /// check are sent with the next `Ready`.
     pub(super) fn answer_members_requests(&mut self, host: &mut impl ReplicaHost) {
         let requests = &mut self.member_requests;
         if !requests.queued.is_empty()
@@ -69,7 +73,8 @@ impl Replica {
                 None => self.reply_members(&requesters, None, host),
             }
         }
-        // A later check requires at least as much as an earlier one, so none ends before the oldest.
+
+        // A later check requires at least as much as an earlier one, so the oldest check always ends first.
         while let Some((check, _)) = self.member_requests.running.front() {
             let mut failed = self.damaged_members();
             failed.extend(self.is_stalled().then(|| self.membership.node_id()));
@@ -78,17 +83,21 @@ impl Replica {
                 ToleratedVoterFailures::Voters(voters) => u32::try_from(voters).ok(),
                 ToleratedVoterFailures::NotLeader => None,
             };
+
             let Some((_, requesters)) = self.member_requests.running.pop_front() else { return };
             self.reply_members(&requesters, tolerates, host);
         }
     }
 
-    /// The members that await repair, this one included. Their logs fill up, and their maps are no copy to rely on.
+    /// Returns the members that await the repair of a damaged table, including this node. They count as failed, because
+    /// their logs fill up and their maps are no reliable copy.
     fn damaged_members(&self) -> Vec<NodeId> {
         let own = self.tables.awaits_repair().then(|| self.membership.node_id());
         self.transfers.damaged_peers().map(|(id, _)| id).chain(own).collect()
     }
 
+    /// Sends the member list to `requesters`. `tolerates` is the number of further voter failures that the cluster
+    /// survives, if known.
     fn reply_members(&self, requesters: &[Requester], tolerates: Option<u32>, host: &mut impl ReplicaHost) {
         // Until the leader has committed the end of joint consensus, the next leader may still need the old voters.
         let knows_commit =
@@ -98,24 +107,28 @@ impl Replica {
         } else {
             self.raft.configuration()
         };
+
         let members = self.member_list(tolerates, in_force);
         for &Requester { client, id } in requesters {
             host.reply(client, Response { id, body: Ok(ResponseBody::Members(Box::new(members.clone()))) });
         }
     }
 
-    /// The leader and the members, without their progress.
+    /// Returns the leader and the members, without their replication progress.
     pub fn cluster_view(&self) -> ClusterView {
         let Members { leader, members, .. } = self.member_list(None, self.raft.configuration());
         let members = members.into_iter().map(|member| MemberStatus { heard_ms: None, matched: 0, ..member });
         ClusterView { leader, members: members.collect() }
     }
 
-    /// The members of the newest configuration. Only a leader knows their progress. A new voter is still joining while `in_force`
-    /// or the newest configuration needs a quorum of the old ones.
+    /// Returns the members of the newest configuration. Only a leader knows their progress.
+    ///
+    /// `in_force` is the configuration that a next leader may still use. A new voter is listed as joining while either
+    /// configuration needs a quorum of the old voters.
     fn member_list(&self, tolerates: Option<u32>, in_force: &Configuration) -> Members {
         let status = self.raft.status();
         let configuration = self.raft.configuration();
+
         let listed = configuration.members.iter().map(|(id, member)| {
             let listed = self.member_status(&status, *id, member);
             let is_new =
@@ -129,8 +142,10 @@ impl Replica {
             role: MemberRole::Leaving,
             ..self.member_status(&status, *id, member)
         });
+
         let mut members: Vec<MemberStatus> = listed.chain(leaving).collect();
         members.sort_by_key(|member| member.id);
+
         Members {
             node: status.id.0,
             leader: status.leader.map(|leader| leader.0),
@@ -144,7 +159,8 @@ impl Replica {
         }
     }
 
-    /// Where clients are sent for this node, whether or not it is a member.
+    /// Returns the address at which clients reach node `id`. `member` is its record in the configuration, if it has
+    /// one.
     fn client_address_of(&self, id: NodeId, member: Option<&Member>) -> Option<Address> {
         let incarnation = Incarnation { id, disk: member.map_or(WILDCARD_DISK_ID, |member| member.disk) };
         let configured = self.config.addresses.get(&id).copied().map(Address::from);
@@ -152,18 +168,20 @@ impl Replica {
         self.membership.address_for_clients(incarnation, listed, configured.as_ref())
     }
 
-    /// The same for a redirect, which cannot hold a name.
+    /// Returns the socket address of node `id` for a redirect, which cannot carry a DNS name.
     pub(super) fn redirect_socket_of(&self, id: NodeId) -> Option<SocketAddr> {
         let address = self.client_address_of(id, self.raft.configuration().member(id));
         address.and_then(|address| address.socket()).or_else(|| self.membership.socket_of(id))
     }
 
+    /// Describes one member. A leader reports its own durable index as its progress.
     fn member_status(&self, status: &RaftStatus, id: NodeId, member: &Member) -> MemberStatus {
         let (heard_ms, matched) = match status.peers.iter().find(|peer| peer.id == id) {
             Some(peer) => (peer.heard_ms, peer.matched),
             None if id == status.id && status.role == RoleKind::Leader => (Some(0), status.durable),
             None => (None, Index(0)),
         };
+
         MemberStatus {
             id: id.0,
             disk: Some(member.disk).filter(|disk| *disk != WILDCARD_DISK_ID),

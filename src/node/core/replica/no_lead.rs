@@ -1,5 +1,8 @@
-//! A voter that does not keep leadership. It must still be electable, because it may be the only live member with the latest
-//! write. Once elected, it brings another voter up to date and transfers leadership to it.
+//! Gives leadership away on a voter that is configured not to lead.
+//!
+//! Such a voter must still be electable, because it may be the only live member that has the latest write. Once
+//! elected, it replicates its log as any leader does. As soon as another voter has caught up, it transfers leadership
+//! to that voter. If the transfer fails, it tries the next voter after a growing pause.
 
 use std::time::Duration;
 
@@ -9,22 +12,26 @@ use super::Replica;
 use crate::raft::membership::request::AdminRequest;
 use crate::raft::{PeerStatus, RoleKind};
 
-/// A successor was heard at most this long ago. Writes are refused during a transfer, so none is tried towards a silent member.
+/// A successor must have responded within this many milliseconds. Writes are refused during a transfer, so a transfer
+/// to a silent member would only block them.
 const SUCCESSOR_SILENCE_MS_MAX: u64 = 100;
-/// A new leader waits this long, so that a client that asked for it hears why it will not stay.
+/// How long a new leader waits before its first transfer, so that a client that asked for this leader can hear why it
+/// will not stay.
 const FIRST_LEADER_TRANSFER_DELAY: Duration = Duration::from_millis(250);
 /// The shortest pause between two transfers.
 const TRANSFER_BACKOFF_MIN: Duration = Duration::from_secs(1);
+/// The longest pause between two transfers.
 const TRANSFER_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// The latest transfer.
+/// Decides when to try the next leadership transfer, and to which voter.
 #[derive(Debug, Default)]
 pub(super) struct LeaderTransferSchedule {
+    /// The target of the latest transfer.
     last_target: Option<NodeId>,
     last_transfer_at: Duration,
-    /// The time until the next may begin.
+    /// The pause between the latest transfer and the next.
     backoff: Duration,
-    /// The latest tick at which this node did not lead.
+    /// The time of the latest tick at which this node did not lead.
     followed_at: Duration,
 }
 
@@ -33,13 +40,16 @@ impl LeaderTransferSchedule {
         now >= self.last_transfer_at + self.backoff && now >= self.followed_at + FIRST_LEADER_TRANSFER_DELAY
     }
 
-    /// The successor, in turn. The pause doubles while transfers fail, or leadership comes back from such a voter
-    /// of release 0.3.0, which does not announce it.
+    /// Picks the next of the `candidates` in round-robin order, and starts the pause. Returns `None` if there is none.
     fn choose_successor(&mut self, now: Duration, able: &[NodeId]) -> Option<NodeId> {
         let to = *able.iter().find(|id| Some(**id) > self.last_target).or(able.first())?;
+
+        // Double the pause if the previous transfer was recent. Either it failed, or its target gave leadership back: a
+        // voter of release 0.3.0 does not announce that it declines to lead.
         let is_again = now < self.last_transfer_at + 2 * self.backoff;
         self.backoff =
             if is_again { TRANSFER_BACKOFF_MAX.min(2 * self.backoff) } else { TRANSFER_BACKOFF_MIN };
+
         self.last_target = Some(to);
         self.last_transfer_at = now;
         Some(to)
@@ -47,7 +57,8 @@ impl LeaderTransferSchedule {
 }
 
 impl Replica {
-    /// Whether this node refuses a request to make `to` the leader. A leader knows that of its peers, before anything has changed.
+    /// Returns whether node `to` is known to decline leadership. Each node knows that of itself, and a leader also
+    /// knows it of its peers.
     pub(super) fn target_declines_leadership(&self, to: NodeId) -> bool {
         match to == self.raft.status().id {
             true => self.config.no_lead,
@@ -55,10 +66,13 @@ impl Replica {
         }
     }
 
+    /// Begins a leadership transfer if this node leads against its configuration and a successor is available. Called
+    /// at each tick.
     pub(super) fn maybe_decline_leadership(&mut self, now: Duration) {
         if self.soft_state.role != RoleKind::Leader {
             self.no_lead.followed_at = now;
         }
+
         // The commit index is known only once an entry of this term is applied.
         let leads =
             self.soft_state.role == RoleKind::Leader && self.map.applied().term == self.soft_state.term;
@@ -69,6 +83,7 @@ impl Replica {
         {
             return;
         }
+
         let status = self.raft.status();
         let configuration = self.raft.configuration();
         let is_able = |peer: &&PeerStatus| {
@@ -78,6 +93,7 @@ impl Replica {
             is_voter && is_heard && peer.matched >= status.committed && would_stay
         };
         let able: Vec<NodeId> = status.peers.iter().filter(is_able).map(|peer| peer.id).collect();
+
         if let Some(to) = self.no_lead.choose_successor(now, &able) {
             sometimes!("a no-lead voter began a leadership transfer");
             self.propose_final_log_time(now);

@@ -1,5 +1,18 @@
-//! Requests that wait for the log: writes by the position of their entry, reads by their ReadIndex round and then by the index
-//! that must be applied. Each gets exactly one response, also when leadership is lost or the node stops.
+//! Holds the client requests that wait for the log. Each request gets exactly one response, even if leadership is lost
+//! or the node stops.
+//!
+//! A write waits until the entry at its log position is applied. A retry of a pending write is attached to the same
+//! entry.
+//!
+//! A linearizable read passes through four queues (ReadIndex, Raft thesis 6.4):
+//!
+//! 1. It is *queued* until the leader begins the next round of heartbeats.
+//! 2. It belongs to that *round* until a quorum has responded.
+//! 3. It is *confirmed*, and waits until the round's commit index is applied.
+//! 4. It is *ready*, and the replica answers it.
+//!
+//! Reads with weaker guarantees enter at a later step. A ready read that turns out to need the disk is *cold*, and may
+//! wait once more, for a reader thread.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,78 +24,84 @@ use crate::kv::{SessionId, SessionOwner, WriteFingerprint};
 use crate::raft::ReadId;
 use crate::wire::client::{Query, Refusal, Response};
 
-/// Maximum bytes of the queries of all pending reads. Overflow gets [`Refusal::Busy`].
+/// The maximum total size of the queries of all pending reads. Further reads get [`Refusal::Busy`].
 const PENDING_READ_BYTES_MAX: usize = 64 << 20;
 
 /// A pending read, and the destination of its response.
 #[derive(Debug)]
 pub struct ReadWaiter {
-    /// The connection.
+    /// The client's connection.
     pub client: ClientId,
     /// The request's id.
     pub id: u64,
-    /// The query.
+    /// What the client wants to read.
     pub query: Query,
-    /// When it reached the replica.
+    /// When the request reached the replica.
     pub arrived_at: Duration,
 }
 
-/// Identifies a write: its session, its sequence number, the session's owner, and the command's fingerprint. A cloned process, or
-/// a session of another log, may use the same numbers for another command.
+/// Identifies a write by its session, its sequence number, the session's owner, and a fingerprint of its command.
+///
+/// The first two are not enough: a cloned process, or a session of another log, may use the same numbers for a
+/// different command.
 pub type WriteId = (SessionId, u64, SessionOwner, WriteFingerprint);
 
-/// The request that a write came in.
+/// The request that a write arrived in.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteOrigin {
-    /// The destination of its response.
+    /// The destination of the write's response.
     pub requester: Requester,
-    /// When it reached the replica.
+    /// When the request reached the replica.
     pub arrived_at: Duration,
-    /// It came in a write batch, so its response may be part of one.
+    /// Whether the write arrived in a batch. Its response may then be merged with those of the batch's other writes.
     pub is_batched: bool,
 }
 
+/// A proposed write, and the requests that wait for its outcome.
 #[derive(Debug)]
 struct WriteWaiter {
-    /// The entry that the write became.
+    /// The write's position in the log.
     position: Position,
-    /// `None` for requests without a sequence number, and for the writes of a batch.
+    /// The id by which retries find this write. `None` for a request without a sequence number, and for the writes of a
+    /// batch.
     write: Option<WriteId>,
     /// The first request for this write.
     origin: WriteOrigin,
-    /// Retries of the same write.
+    /// The later requests for the same write.
     retries: Vec<Requester>,
 }
 
 /// The pending writes and reads of a replica.
 #[derive(Debug)]
 pub struct PendingRequests {
-    /// In log order. A write that lost its entry is refused before another one takes the index.
+    /// The proposed writes, in log order. A write whose entry is lost is refused before another write takes its index.
     writes: VecDeque<WriteWaiter>,
-    /// The index of each write that has a sequence number.
+    /// The log index of each write that has a [`WriteId`].
     index_by_write_id: BTreeMap<WriteId, Index>,
     /// The number of retries that wait for the entry of an earlier request.
     retry_count: usize,
-    /// Reads for which no round has begun.
+    /// The reads that wait for the next round to begin.
     queued_reads: Vec<ReadWaiter>,
-    /// Reads by the round that confirms them, oldest first.
+    /// The reads of each unconfirmed round, oldest round first.
     read_rounds: VecDeque<(ReadId, Vec<ReadWaiter>)>,
-    /// Confirmed reads by the index they wait for.
+    /// The confirmed reads, by the index that must be applied before they are answered.
     confirmed_reads: BTreeMap<Index, Vec<ReadWaiter>>,
-    /// Stale reads that wait until the log recovered at startup is applied.
+    /// The stale reads that wait until the log recovered at startup is applied.
     reads_awaiting_replay: Vec<ReadWaiter>,
-    /// Reads that can be answered.
+    /// The reads that can be answered now.
     ready_reads: VecDeque<ReadWaiter>,
-    /// Reads that could be answered, and wait for a job that reads tables.
+    /// The reads that need the disk, and wait for an idle reader thread.
     cold_reads: VecDeque<ReadWaiter>,
+    /// The number of reads in all queues.
     read_count: usize,
-    /// Bytes of the queries of all pending reads.
+    /// The total size of the queries of all reads.
     read_bytes: usize,
+    /// The maximum number of writes, and also of reads.
     max: usize,
 }
 
 impl PendingRequests {
-    /// An empty set, for at most `max` writes and `max` reads.
+    /// Creates an empty set for at most `max` writes and `max` reads.
     pub fn new(max: usize) -> Self {
         Self {
             writes: VecDeque::new(),
@@ -100,38 +119,40 @@ impl PendingRequests {
         }
     }
 
-    /// Whether one more write would be too many.
+    /// Returns whether the limit on pending writes is reached.
     pub fn is_full_of_writes(&self) -> bool {
         self.write_count() >= self.max
     }
 
-    /// How many writes wait, retries included.
+    /// Returns the number of pending writes, including retries.
     pub fn write_count(&self) -> usize {
         self.writes.len() + self.retry_count
     }
 
-    /// Whether one more read would be too many. Writes that cannot be committed do not count: reads go on.
+    /// Returns whether a limit on pending reads is reached. Writes do not count, so reads go on while writes cannot
+    /// commit.
     pub fn is_full_of_reads(&self) -> bool {
         self.read_count >= self.max || self.read_bytes >= PENDING_READ_BYTES_MAX
     }
 
-    /// How many requests wait.
+    /// Returns the number of pending requests.
     pub fn count(&self) -> usize {
         self.write_count() + self.read_count
     }
 
-    /// A write waits for its entry. With `write`, its retries wait for the same entry.
+    /// Adds a write that was proposed at `position`. If `write` gives its id, retries can be attached to it.
     pub fn add_write(&mut self, position: Position, write: Option<WriteId>, origin: WriteOrigin) {
         self.index_by_write_id.extend(write.map(|write| (write, position.index)));
         self.writes.push_back(WriteWaiter { position, write, origin, retries: Vec::new() });
     }
 
-    /// Whether the next write to be answered came in a batch.
+    /// Returns whether the next write to be answered arrived in a batch.
     pub fn next_write_is_batched(&self) -> bool {
         self.writes.front().is_some_and(|waiter| waiter.origin.is_batched)
     }
 
-    /// Attaches a retry to the entry of a pending write. `false`: no such write is pending.
+    /// Attaches a retry to a pending write, so that both get the same response. Returns `false` if the write is not
+    /// pending.
     pub fn attach_retry(&mut self, write: &WriteId, requester: Requester) -> bool {
         let place = self.index_by_write_id.get(write).map(|index| self.write_count_before_index(*index));
         let Some(waiter) = place.and_then(|place| self.writes.get_mut(place)) else { return false };
@@ -140,13 +161,14 @@ impl PendingRequests {
         true
     }
 
-    /// How many writes wait for entries before `index`.
+    /// Returns the number of writes below `index`, which is also the place in `writes` of a write at `index`.
     fn write_count_before_index(&self, index: Index) -> usize {
         self.writes.partition_point(|waiter| waiter.position.index < index)
     }
 
-    /// The requests that wait for the entry applied at `position`. Requests for another term's entry at that index are refused:
-    /// their entry is lost.
+    /// Removes and returns the requests that wait for the entry that was just applied at `position`.
+    ///
+    /// A write that was proposed at the same index in another term has lost its entry, and is refused.
     pub fn take_requesters_at<H: ReplicaHost>(
         &mut self,
         now: Duration,
@@ -160,6 +182,7 @@ impl PendingRequests {
             other => (None, other),
         };
         self.refuse_writes(lost, &Refusal::Lost, host);
+
         if let Some(waiter) =
             here.as_ref().filter(|waiter| waiter.write.is_some() || waiter.origin.is_batched)
         {
@@ -168,6 +191,7 @@ impl PendingRequests {
         here.map(|waiter| self.remove_write(waiter)).into_iter().flatten()
     }
 
+    /// Updates the bookkeeping for a write that was taken out of `writes`, and returns all of its requests.
     fn remove_write(&mut self, waiter: WriteWaiter) -> impl Iterator<Item = Requester> + use<> {
         if let Some(write) = &waiter.write {
             self.index_by_write_id.remove(write);
@@ -176,41 +200,43 @@ impl PendingRequests {
         [waiter.origin.requester].into_iter().chain(waiter.retries)
     }
 
-    /// Entries from `from` on were replaced.
+    /// Refuses the writes at index `from` and above as lost, for example because their entries were truncated.
     pub fn fail_writes_from(&mut self, from: Index, host: &mut impl ReplicaHost) {
         let lost = self.writes.split_off(self.write_count_before_index(from));
         self.refuse_writes(lost, &Refusal::Lost, host);
     }
 
-    /// A snapshot replaced all entries up to `through`: their outcome is unknown.
+    /// Refuses the writes up to index `through` as lost. A snapshot has replaced their entries, so their outcome is
+    /// unknown.
     pub fn fail_writes_through(&mut self, through: Index, host: &mut impl ReplicaHost) {
         let kept = self.writes.split_off(self.write_count_before_index(through.next()));
         let lost = std::mem::replace(&mut self.writes, kept);
         self.refuse_writes(lost, &Refusal::Lost, host);
     }
 
-    /// A read waits for the next round.
+    /// Queues a read for the next round.
     pub fn queue_read(&mut self, read: ReadWaiter) {
         self.count_read(&read);
         self.queued_reads.push(read);
     }
 
+    /// Counts a new read against the limits.
     fn count_read(&mut self, read: &ReadWaiter) {
         self.read_count += 1;
         self.read_bytes += read.query.memory_bytes();
     }
 
-    /// Whether a round is wanted.
+    /// Returns whether any read waits for a round to begin.
     pub fn has_queued_reads(&self) -> bool {
         !self.queued_reads.is_empty()
     }
 
-    /// The queued reads wait for this round from now on.
+    /// Moves all queued reads into the round `id`.
     pub fn start_read_round(&mut self, id: ReadId) {
         self.read_rounds.push_back((id, std::mem::take(&mut self.queued_reads)));
     }
 
-    /// The round is confirmed: its reads wait for `index` to be applied.
+    /// Records that a quorum has confirmed the round `id`. Its reads wait until `index` is applied.
     pub fn on_read_index_confirmed(&mut self, id: ReadId, index: Index) {
         if let Some(at) = self.read_rounds.iter().position(|(round, _)| *round == id)
             && let Some((_, reads)) = self.read_rounds.remove(at)
@@ -219,7 +245,7 @@ impl PendingRequests {
         }
     }
 
-    /// A read that needs no round waits for `index` to be applied.
+    /// Queues a read that needs no round, until `index` is applied.
     pub fn queue_confirmed_read(&mut self, index: Index, read: ReadWaiter) {
         self.count_read(&read);
         self.confirmed_reads.entry(index).or_default().push(read);
@@ -237,37 +263,38 @@ impl PendingRequests {
         self.reads_awaiting_replay.push(read);
     }
 
-    /// The log recovered at startup is applied: the reads that waited for it can be answered.
+    /// Makes the reads ready that waited for the log recovered at startup.
     pub fn on_log_replayed(&mut self) {
         self.ready_reads.extend(self.reads_awaiting_replay.drain(..));
     }
 
-    /// Refuses the reads that wait for the log recovered at startup: no leader has told in time how much of it is committed.
+    /// Refuses the reads that wait for the log recovered at startup, when no leader has said in time how much of it is
+    /// committed.
     pub fn fail_reads_awaiting_replay(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
         let reads = std::mem::take(&mut self.reads_awaiting_replay);
         self.refuse_reads(reads, refusal, host);
     }
 
-    /// Everything up to here is applied.
+    /// Makes the confirmed reads ready, given that all entries up to `through` are applied.
     pub fn release_reads_through(&mut self, through: Index) {
         while let Some(first) = self.confirmed_reads.first_entry().filter(|first| *first.key() <= through) {
             self.ready_reads.extend(first.remove());
         }
     }
 
-    /// Whether a read can be answered.
+    /// Returns whether any read can be answered now.
     pub fn has_ready_reads(&self) -> bool {
         !self.ready_reads.is_empty()
     }
 
-    /// The keys of the next reads that can be answered, as long as those are `get`s.
+    /// Returns the keys of the next ready reads, up to the first read that is not a `get`.
     pub fn ready_read_keys(&self) -> impl Iterator<Item = &[u8]> {
         self.ready_reads
             .iter()
             .map_while(|read| if let Query::Get { key } = &read.query { Some(&key[..]) } else { None })
     }
 
-    /// The next read that can be answered.
+    /// Removes and returns the next read to answer. If a reader thread is idle, the cold reads go first.
     pub fn next_ready_read(&mut self, has_idle_reader: bool) -> Option<ReadWaiter> {
         let cold = if has_idle_reader { self.cold_reads.pop_front() } else { None };
         let read = cold.or_else(|| self.ready_reads.pop_front())?;
@@ -276,13 +303,13 @@ impl PendingRequests {
         Some(read)
     }
 
-    /// Holds a read that the block cache could not serve, until there is an idle reader.
+    /// Holds a read that the block cache could not serve, until a reader thread is idle.
     pub fn queue_cold_read(&mut self, read: ReadWaiter) {
         self.count_read(&read);
         self.cold_reads.push_back(read);
     }
 
-    /// The query that has waited longest for an idle reader.
+    /// Returns the query that has waited longest for a reader thread.
     pub fn first_cold_query(&self) -> Option<&Query> {
         self.cold_reads.front().map(|read| &read.query)
     }
@@ -294,7 +321,7 @@ impl PendingRequests {
         self.refuse_reads(reads, refusal, host);
     }
 
-    /// These rounds will never be confirmed here: their reads are refused.
+    /// Refuses the reads of the rounds `ids`, which this node will never confirm.
     pub fn fail_read_rounds(&mut self, ids: &[ReadId], refusal: &Refusal, host: &mut impl ReplicaHost) {
         for id in ids {
             if let Some(at) = self.read_rounds.iter().position(|(round, _)| round == id)
@@ -305,16 +332,17 @@ impl PendingRequests {
         }
     }
 
-    /// No round can begin here: the reads that wait for one are refused.
+    /// Refuses the reads that wait for a round, when this node cannot begin one.
     pub fn fail_queued_reads(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
         let reads = std::mem::take(&mut self.queued_reads);
         self.refuse_reads(reads, refusal, host);
     }
 
-    /// Refuses all pending requests: leadership is lost, or the node stops.
+    /// Refuses all pending writes with `writes`, and all pending reads with `reads`.
     pub fn fail_all(&mut self, writes: &Refusal, reads: &Refusal, host: &mut impl ReplicaHost) {
         let lost = std::mem::take(&mut self.writes);
         self.refuse_writes(lost, writes, host);
+
         let mut all = std::mem::take(&mut self.queued_reads);
         all.extend(std::mem::take(&mut self.read_rounds).into_iter().flat_map(|(_, reads)| reads));
         all.extend(std::mem::take(&mut self.confirmed_reads).into_values().flatten());

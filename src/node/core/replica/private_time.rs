@@ -1,12 +1,16 @@
-//! Time in a private map: its sessions never expire, it sleeps while nothing is due, and its log time may follow the
-//! [wall clock](super::wall_clock).
+//! Keeps time in a private map, which has no network and whose clients live in its own process.
 //!
-//! Only an entry removes a key, so a replica that was stopped or suspended wakes up with keys that have long expired. No request
-//! may see them. The map is therefore lent with a deadline, after which readers ask the replica, and the replica first
-//! [cleans up](super::earlier_runs).
+//! Keys and sessions expire by [log time](super::expiry), the time that the leader writes into each entry. A private
+//! map differs from a cluster in three ways:
 //!
-//! Every release must compute the same map from a log, so no session is exempt from its TTL. The replica renews the sessions
-//! instead, and only when it is about to append an entry whose log time could otherwise expire them.
+//! - **It sleeps while nothing is due.** The sleep must be added to log time on waking up. Optionally, log time follows
+//!   the [wall clock](super::wall_clock) instead.
+//! - **It may wake up late**, if its process was stopped or suspended. Only an entry removes a key, so the map then
+//!   holds keys that have long expired, and no request may see them. The clone of the map that is *lent* to in-process
+//!   readers therefore has a deadline. After it, readers ask the replica, which first [cleans up](super::earlier_runs).
+//! - **Its sessions never expire.** But every release must compute the same map from a log, so no session can be exempt
+//!   from its TTL. The replica renews the sessions instead, and does so only when it is about to append an entry whose
+//!   log time could expire them.
 
 use std::time::Duration;
 
@@ -20,19 +24,22 @@ use crate::kv::{Command, LogTime, Proposal, Request, RequestId, Write};
 use crate::raft::RoleKind;
 use crate::wire::client::Refusal;
 
-/// The longest sleep while a TTL runs by the wall clock. Timers do not notice that it is set, or that the machine is suspended.
+/// The longest sleep while a TTL runs by the wall clock. A timer does not notice that the clock is set, or that the
+/// machine is suspended.
 const WALL_CLOCK_TTL_SLEEP_MAX: Duration = Duration::from_secs(60);
 
-/// How long after the end of a TTL the replica may wake up. It then removes the key beside the requests, and otherwise before them.
+/// How long after the end of a TTL the replica may wake up and still serve requests while it removes the key. If it is
+/// later than that, requests wait for the removal.
 const EXPIRY_DELAY_MAX: Duration = Duration::from_millis(250);
 
-/// The most renewals in a row: nearly two years with the default session TTL. After a longer sleep or leap of the wall clock the
-/// sessions expire, and their client opens a new one.
+/// The most renewals in a row, which cover nearly two years with the default session TTL. After a longer sleep or jump
+/// of the wall clock, the sessions expire, and their client opens a new one.
 const RENEWALS_IN_A_ROW_MAX: u64 = 32_768;
 
 /// The clocks of a private map.
 #[derive(Debug)]
 pub(super) struct PrivateMapClocks {
+    /// Derives log time from the machine's clocks. `None` if TTLs run only while the map is open.
     wall_clock: Option<WallClockMapping>,
     /// The machine's uptime when log time was last brought up to date, if it is known.
     uptime: Option<Duration>,
@@ -41,6 +48,7 @@ pub(super) struct PrivateMapClocks {
 }
 
 impl PrivateMapClocks {
+    /// Creates the clocks, and tells `expiry` not to propose the entries that a private map does not need.
     pub(super) fn new(wall_clock: Option<WallClockMapping>, expiry: &mut LogClock) -> Self {
         expiry.policy = TimeEntryPolicy { expires_sessions: false, writes_log_time: wall_clock.is_none() };
         Self { wall_clock, uptime: None, sessions_renewed_at: None }
@@ -48,22 +56,25 @@ impl PrivateMapClocks {
 }
 
 impl Replica {
-    /// How long this node may sleep before a TTL or a session needs a tick. `None`: neither ever does.
+    /// Returns how long this node may sleep before a key or a session needs a tick to expire. `None` means for ever.
     pub(in crate::node) fn time_until_expiry_check(&self) -> Option<Duration> {
         let sleep = self.expiry.time_until_entry(&self.map)?;
         Some(match &self.private_time {
             Some(PrivateMapClocks { wall_clock: None, .. }) => sleep,
             Some(PrivateMapClocks { wall_clock: Some(_), .. }) => sleep.min(WALL_CLOCK_TTL_SLEEP_MAX),
-            // Any other leader takes a longer gap for a pause of its process.
+            // The leader of a cluster would take a gap beyond this limit for a pause of its process. Stay below it.
             None => sleep.min(LOG_CLOCK_STEP_MAX * 9 / 10),
         })
     }
 
-    /// Brings the log time of a private map up to date, before it is read. If the replica has missed the end of a TTL, requests
-    /// then wait until the expired keys are removed.
+    /// Brings the log time of a private map up to date. Must be called before log time is read.
+    ///
+    /// If the replica has missed the end of a TTL, a cleanup begins, and requests wait until the expired keys are
+    /// removed.
     pub(super) fn update_private_time(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         let Some(time) = &mut self.private_time else { return };
-        // Log time is known once the earlier terms are applied.
+
+        // Log time is known only once the entries of earlier terms are applied.
         if self.soft_state.role != RoleKind::Leader || self.map.applied().term != self.soft_state.term {
             return;
         }
@@ -85,7 +96,8 @@ impl Replica {
         }
     }
 
-    /// Sets log time by the machine's clocks. The anchor is stored before any entry has that log time.
+    /// Sets log time from the machine's clocks. If their relation to log time has changed, it is stored before any
+    /// entry carries the new time.
     fn follow_machine_clocks(&mut self, now: Duration, reading: ClockReading, host: &mut impl ReplicaHost) {
         let Some(PrivateMapClocks { wall_clock: Some(mapping), .. }) = &mut self.private_time else { return };
         let log = LogProgress {
@@ -105,37 +117,45 @@ impl Replica {
         }
     }
 
-    /// Whether log time has just leapt from `before` to well after the end of a TTL.
+    /// Returns whether log time has just jumped from `before` to well after the end of a TTL.
     fn has_missed_expiry_since(&self, before: LogTime) -> bool {
         let time_since = |then: LogTime| Duration::from_millis(self.expiry.latest().0.saturating_sub(then.0));
 
-        // A removal that is under way keeps its pace through a short delay, or that would make requests wait for all of its keys.
+        // If a removal is already under way, a short delay does not count. Otherwise requests would have to wait for
+        // all of its keys.
         let leap = time_since(before);
         leap > EXPIRY_DELAY_MAX
             && self.map.next_key_expiry().is_some_and(|end| time_since(end) > EXPIRY_DELAY_MAX)
             && (leap >= LOG_CLOCK_STEP_MAX || !self.map.has_expired_keys())
     }
 
-    /// The uptime until which a lent map may be read. By then the replica has removed the next key that expires, unless it was kept
-    /// from running. `None`: no key has a TTL, or this is no private map.
+    /// Returns the machine's uptime until which a lent map may be read. By then the replica has removed the next key
+    /// that expires, unless it was kept from running.
+    ///
+    /// Returns `None` if no key has a TTL, or this is not a private map.
     pub(super) fn loan_deadline(&self) -> Option<Duration> {
         let uptime = self.private_time.as_ref()?.uptime?;
         let left_ms = self.map.next_key_expiry()?.0.saturating_sub(self.expiry.latest().0);
 
-        // Whole milliseconds, as log time has: each new deadline is a new loan.
+        // Round to milliseconds, as log time does. The map is lent anew whenever the deadline changes.
         let uptime_ms = u64::try_from(uptime.as_millis()).ok()?;
         Some(Duration::from_millis(uptime_ms.saturating_add(left_ms)) + EXPIRY_DELAY_MAX)
     }
 
-    /// Keeps the sessions of a private map from expiring by an entry that is stamped `now`, in steps of half their TTL.
+    /// Renews the sessions of a private map, so that an entry with the log time of `now` does not expire them.
+    ///
+    /// After a long sleep one renewal is not enough, because the renewing entry would itself expire the sessions. So
+    /// they are renewed repeatedly, in steps of half their TTL.
     pub(super) fn renew_private_map_sessions(&mut self, now: Duration) -> Result<(), Refusal> {
         if self.expiry.policy.expires_sessions {
             return Ok(());
         }
+
         let step = self.map.limits().session_ttl_ms.div_ceil(2);
         while let Some(time) = self.private_time.as_mut()
             && self.cleanup.as_ref().is_none_or(StartupCleanup::keeps_clients)
         {
+            // Start afresh if there is nothing to renew, or if renewing would take too many entries.
             let latest = self.expiry.log_time_at(now);
             let is_near =
                 |renewed: &LogTime| latest.0.saturating_sub(renewed.0) / step.max(1) <= RENEWALS_IN_A_ROW_MAX;
@@ -145,10 +165,12 @@ impl Replica {
                 time.sessions_renewed_at = Some(latest);
                 break;
             };
+
             let at = LogTime(renewed.0.saturating_add(step));
             if at > latest || at == renewed {
                 break;
             }
+
             for (session, owner) in self.map.clone().session_owners() {
                 // Sequence numbers begin at 1, so this write is refused. It still counts as a use of its session.
                 let id = RequestId { session, sequence: 0, acked_below: 0 };

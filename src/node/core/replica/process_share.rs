@@ -1,5 +1,8 @@
-//! A replica's part of its process: it reports what its map takes, and sizes its tables and queues by
-//! [what it is left](crate::node::core::tables::memory).
+//! Fits a replica into its share of the memory of its process.
+//!
+//! A process may open several maps, which then use the same memory. Each replica reports how much its map takes, and is
+//! told [its share](crate::node::core::tables::memory) in response. It sizes its caches and queues by that share. A map
+//! that outgrows its share moves from memory to tables on disk.
 
 use std::time::Duration;
 
@@ -11,14 +14,14 @@ use crate::node::core::tables::memory::{MapUsage, ProcessShare};
 use crate::raft::RoleKind;
 use crate::wire::client::REQUEST_BYTES_MAX;
 
-/// The latest report, and its response.
+/// The usage that this replica has last reported, and the share that it was given.
 #[derive(Debug)]
 pub(super) struct ProcessShareState {
     reported: MapUsage,
-    /// No other map has changed the share since.
+    /// Whether `share` is up to date. Another map's report can invalidate it.
     is_current: bool,
     share: ProcessShare,
-    /// The log that the start has found was not all applied at the last look.
+    /// Whether the log recovered at startup was still being applied at the latest check.
     is_replaying: bool,
 }
 
@@ -32,18 +35,19 @@ impl ProcessShareState {
         }
     }
 
+    /// Records that another map has changed the share, so that the replica asks for it again.
     pub(super) fn invalidate(&mut self) {
         self.is_current = false;
     }
 
-    /// Whether other maps use the same memory.
+    /// Returns whether other maps use the same memory.
     pub(super) fn is_divided(&self) -> bool {
         self.share.maps > 1
     }
 }
 
 impl Replica {
-    /// Reports the map's usage if that has changed.
+    /// Reports the map's usage and adopts the resulting share, if either may have changed.
     #[inline]
     pub(super) fn report_usage(&mut self, host: &mut impl ReplicaHost) {
         let usage = self.tables.usage(&self.map, self.process.reported.peak_bytes);
@@ -52,9 +56,11 @@ impl Replica {
             self.process.is_current = true;
             self.follow_process_share(host.report_usage(usage));
         }
+
         self.process.is_replaying &= self.map.applied_index() < self.recovered_last_index;
     }
 
+    /// Resizes the caches and queues to a new share. Stops the node if the map that it is recovering does not fit.
     fn follow_process_share(&mut self, UsageResponse { share, others_bytes }: UsageResponse) {
         if std::mem::replace(&mut self.process.share, share) != share {
             self.tables.set_process_share(share);
@@ -64,6 +70,7 @@ impl Replica {
                 self.update_log_bound();
             }
         }
+
         if self.process.is_replaying
             && let Err(shortage) = self.tables.check_replayed_map_fits(&self.map, self.view(), others_bytes)
         {
@@ -71,16 +78,20 @@ impl Replica {
         }
     }
 
-    /// A few of the largest requests still fit into a queue that is in use.
+    /// Divides the limits of the replica's queues by the number of `maps` in the process.
     fn divide_queues(&mut self, maps: usize) {
+        // A queue that is in use must still hold two of the largest requests.
         let busy_part = |whole: usize| (whole / maps).max(whole.min(2 * REQUEST_BYTES_MAX));
+
         let history_bytes = self.config.history_bytes;
         self.watches.set_history_bytes(history_bytes / maps, busy_part(history_bytes));
+
         let uncommitted_bytes = busy_part(self.config.uncommitted_bytes as usize) as u64;
         self.raft.set_memory_limits(self.config.tail_bytes / maps, uncommitted_bytes);
     }
 
-    /// Whether an idle map must move to tables, and lacks the entry after its snapshot that a table needs.
+    /// Returns whether the map must move to tables, but cannot because no entry follows its latest snapshot. A table is
+    /// written by a new snapshot, and an idle map would never get the entry for one.
     pub(super) fn table_move_needs_entry(&self) -> bool {
         self.process.is_divided()
             && self.soft_state.role == RoleKind::Leader
@@ -89,7 +100,7 @@ impl Replica {
             && !self.is_disk_full()
     }
 
-    /// Proposes that entry.
+    /// Proposes an entry without effect, if the map needs one in order to move to tables.
     pub(super) fn propose_table_move_entry(&mut self, now: Duration) {
         if self.table_move_needs_entry() {
             let _retried_at_the_next_tick = self.append_stamped_request(now, Request::Tick);

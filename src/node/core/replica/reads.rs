@@ -1,4 +1,23 @@
-//! Reads: confirmed in shared ReadIndex rounds, and answered in bounded batches.
+//! Serves reads.
+//!
+//! A read first waits until this node's map is recent enough for the guarantee that the client has asked for:
+//!
+//! | guarantee | served by | waits for |
+//! |---|---|---|
+//! | linearizable | the leader | a round of heartbeats (ReadIndex, Raft thesis 6.4) |
+//! | at least a given index | any member that has applied the index | nothing |
+//! | the leader's state, unconfirmed | the leader | nothing |
+//! | stale | any member | the log recovered at startup to be applied |
+//!
+//! All linearizable reads that arrive together share one round. A read of the second or third kind that cannot be
+//! served here is treated as linearizable, which on a follower means a redirect to the leader.
+//!
+//! [`Replica::answer_reads`] then answers the reads that are ready. It gives each a *cost*, and stops at a budget, so
+//! that a flood of reads cannot delay heartbeats and writes.
+//!
+//! The submodules hold the special cases: reads that need the disk ([`cold_reads`]), reads on the caller's own thread
+//! from a *lent* clone of the map ([`lending`]), reads that a follower confirms ([`stamps`]), and requests for changes
+//! ([`watches`]).
 
 pub(super) mod cold_reads;
 pub(super) mod lending;
@@ -20,14 +39,15 @@ use crate::node::core::membership::NotServing;
 use crate::raft::{ReadIndexError, RoleKind};
 use crate::wire::client::{Query, Refusal, Response, ResponseBody};
 
-/// Maximum cost of the reads in one batch. A read of a value or of the length costs 1.
+/// The budget for one batch of reads. Reading one value, or the number of pairs, costs 1.
 const READ_BATCH_COST_MAX: usize = 256;
-/// Cost of a read of a page, which has up to a mebibyte.
+/// The cost of reading one page of a scan, which holds up to a mebibyte.
 pub(super) const SCAN_PAGE_READ_COST: usize = 64;
-/// Cost of a read that the block cache could not serve.
+/// The cost of a read that misses the block cache and is passed on to a reader thread.
 const COLD_READ_COST: usize = 4;
 
 impl Replica {
+    /// Queues a read for the next round of heartbeats, or refuses it if this node does not lead or is overloaded.
     pub(super) fn queue_linearizable_read(&mut self, read: ReadWaiter, host: &mut impl ReplicaHost) {
         let refusal = if self.soft_state.role != RoleKind::Leader || !self.is_in_serving_cluster() {
             self.not_leader_refusal()
@@ -39,8 +59,10 @@ impl Replica {
         host.reply(read.client, Response { id: read.id, body: Err(refusal) });
     }
 
-    /// A node without other members has acknowledged, and shown, only what it has applied. So its reads need not wait for the
-    /// entries that wait for the disk.
+    /// Handles a linearizable read.
+    ///
+    /// A sole member has acknowledged and shown only what it has applied. So its reads do not wait for committed
+    /// entries that are held up by the disk.
     pub(super) fn handle_linearizable_read(&mut self, read: ReadWaiter, host: &mut impl ReplicaHost) {
         match !self.backlog.is_empty()
             && self.applied_state_is_linearizable()
@@ -51,18 +73,24 @@ impl Replica {
         }
     }
 
-    /// Any member that has applied `at_least` serves the read. Otherwise it redirects to the leader, which is faster than waiting
-    /// for replication. The leader confirms the read, so a response below `at_least` means a different log.
+    /// Handles a read that must see all entries up to `at_least`.
+    ///
+    /// Any member that has applied that index serves the read. A follower that has not redirects to the leader, which
+    /// is faster than waiting for replication. A leader that has not confirms the read with a quorum, so a response
+    /// below `at_least` tells the client that this is a different log.
     pub(super) fn handle_read_at(&mut self, at_least: Index, read: ReadWaiter, host: &mut impl ReplicaHost) {
         let applied = self.map.applied().index;
         let requester = Requester { client: read.client, id: read.id };
         let is_led = self.soft_state.leader.is_some() && !self.raft.cannot_catch_up();
         let is_follower = self.soft_state.role == RoleKind::Follower;
+
         match read.query {
-            // Silence from a member that is partitioned, or accepts no entries, would look like "nothing has changed".
+            // A member that is partitioned, or accepts no entries, must not hold a watch. Its silence would look like
+            // "nothing has changed".
             Query::WatchRequest(_) if !is_led || is_follower && !self.raft.has_room_for_entries() => {
                 self.queue_linearizable_read(read, host)
             }
+            // A follower learns of commits a little late. A watch that is willing to wait lets it catch up.
             Query::WatchRequest(watch)
                 if is_follower
                     && applied.0 < watch.after
@@ -81,7 +109,10 @@ impl Replica {
         }
     }
 
-    /// A leader that has applied an entry of its term has every write that it or an earlier leader has acknowledged.
+    /// Handles a read of the leader's applied state, which no quorum confirms.
+    ///
+    /// A leader that has applied an entry of its own term has every write that it or an earlier leader has
+    /// acknowledged.
     pub(super) fn handle_leader_local_read(
         &mut self,
         at_least: Index,
@@ -98,13 +129,13 @@ impl Replica {
         }
     }
 
-    /// Whether nothing but the Raft core could keep this node from serving reads as a leader.
+    /// Returns whether membership and a private map's startup cleanup both allow this node to serve reads as a leader.
     fn serves_as_leader(&self) -> bool {
         self.membership.why_not_serving(&self.raft).is_none() && !self.awaits_cleanup()
     }
 
-    /// Whether this node's map belongs to a cluster: its log is not empty, `init` is not still in progress, and it is
-    /// not a restored copy that may yet give way.
+    /// Returns whether this node's map belongs to a working cluster: its log is not empty, `init` has finished, and it
+    /// is not a restored copy that may yet give way to another.
     pub(super) fn is_in_serving_cluster(&self) -> bool {
         self.raft.is_bootstrapped()
             && !matches!(
@@ -113,18 +144,19 @@ impl Replica {
             )
     }
 
-    /// Every read that arrived since the last round shares the next one.
+    /// Begins a round of heartbeats for all reads that have arrived since the last round.
     pub(super) fn start_read_round(&mut self, host: &mut impl ReplicaHost) {
-        // Reads wait for the cluster id as they do for the term's first entry.
+        // A new cluster's reads wait for its id, just as they wait for the term's first entry.
         let awaits_id = || {
             self.soft_state.role == RoleKind::Leader && self.membership.why_not_serving(&self.raft).is_some()
         };
         if !self.pending.has_queued_reads() || awaits_id() || self.awaits_cleanup() {
             return;
         }
+
         match self.raft.read_index() {
             Ok(id) => self.pending.start_read_round(id),
-            // The term's first entry is not committed yet (thesis 6.4, step 1): reads wait for it.
+            // The reads stay queued, most often until the term's first entry is committed (thesis 6.4, step 1).
             Err(ReadIndexError::NotReady | ReadIndexError::Busy { .. }) => {}
             Err(ReadIndexError::NotLeader { .. }) => {
                 self.pending.fail_queued_reads(&self.not_leader_refusal(), host)
@@ -132,6 +164,7 @@ impl Replica {
         }
     }
 
+    /// Answers a batch of the reads that are ready, and of the watches that were woken.
     pub(super) fn answer_reads(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         let applied = self.map.applied().index;
         self.read_snapshots.enforce_memory_limit(&mut self.map);
@@ -139,7 +172,8 @@ impl Replica {
         if applied >= self.recovered_last_index {
             self.pending.on_log_replayed();
         }
-        // A read that needs no confirmation is ready at once, and must not see what a cleanup is about to remove.
+
+        // A read that needs no confirmation is ready at once, but must not see keys that a cleanup is about to remove.
         let cost_max = if self.awaits_cleanup() { 0 } else { READ_BATCH_COST_MAX };
         let mut cost = 0;
         let mut responses = Vec::new();
@@ -154,12 +188,16 @@ impl Replica {
             };
             cost += self.answer_read(now, read, host, &mut responses);
         }
+
         self.start_gathered_cold_reads(host);
-        // Every `advance` ends here. Before the responses, so that a new read snapshot is lent when its client learns of it.
+
+        // Every `advance` ends here, so this keeps the lent map current. It comes before the responses, so that a new
+        // read snapshot is already lent when its client learns of it.
         self.lend_map(host);
         host.reply_all(responses);
         self.grant_transaction_turns(now, host);
-        // Watches have their own budget, so that neither they nor reads starve the other.
+
+        // Watches have their own budget, so that reads and watches cannot starve each other.
         let mut cost = 0;
         let is_leader = self.soft_state.role == RoleKind::Leader;
         let source = WatchContext { map: &self.map, is_leader, redirect: self.not_leader_refusal() };
@@ -170,12 +208,16 @@ impl Replica {
         }
     }
 
-    /// The log time from which the TTLs of a read are measured.
+    /// Returns the log time from which a read measures the remaining TTL of a key. Only a leader's clock runs between
+    /// entries.
     pub(super) fn log_time_for_ttls(&self) -> LogTime {
         if self.soft_state.role == RoleKind::Leader { self.expiry.latest() } else { self.map.log_time() }
     }
 
-    /// Adds the response to `responses`, unless it is a watch's or needs the disk. Returns its cost.
+    /// Answers one read, and returns its cost.
+    ///
+    /// The response is normally added to `responses`. A watch is answered directly or waits for a change, and a read
+    /// that needs the disk is passed on to a reader thread.
     fn answer_read(
         &mut self,
         now: Duration,
@@ -195,7 +237,7 @@ impl Replica {
             }
             query => match self.execute_query(now, &query) {
                 Ok((cost, response)) => {
-                    // Readiness checks ask for the length, and would pass for load.
+                    // Readiness probes ask for the length, and would look like load in the metrics.
                     if !matches!(query, Query::Len) {
                         host.record_latency(LatencyKind::Read, now.saturating_sub(arrived_at));
                     }
@@ -205,11 +247,14 @@ impl Replica {
                 Err(_) => query,
             },
         };
+
+        // The read needs a block that is not in the cache.
         self.start_cold_read(ReadWaiter { client, id, query, arrived_at }, host);
         COLD_READ_COST
     }
 
-    /// The answer to a query from memory and the block cache, and its cost.
+    /// Runs a query against memory and the block cache, and returns its cost and its response. Fails if it needs the
+    /// disk.
     #[inline]
     fn execute_query(&mut self, now: Duration, query: &Query) -> ReadResult<(usize, ResponseBody)> {
         let index = self.map.applied().index;

@@ -1,4 +1,14 @@
-//! Carries out the Raft core's `Ready` through the host, in the order that safety requires: send, persist, apply.
+//! Does the work that the replica's inputs have caused.
+//!
+//! The Raft core performs no I/O. It collects what must be done in a [`Ready`]: messages to send, entries to persist,
+//! and committed entries to apply. [`Replica::advance`] takes these steps:
+//!
+//! 1. It gives the queued reads and writes to the Raft core.
+//! 2. It carries out each `Ready`, in the order that safety requires: send, persist, apply.
+//! 3. It starts the background work that is due, and answers the reads that have become ready.
+//!
+//! One call does a bounded amount of work, so that the *driver*, the task that runs the replica, can deliver ticks and
+//! messages in between.
 
 use std::time::Duration;
 
@@ -10,26 +20,28 @@ use crate::node::core::stop::{StopReason, chain};
 use crate::raft::{LeaderLacksEntries, Ready, RoleKind, SoftState, StaleDirectoryReport, entry};
 use crate::wire::client::Refusal;
 
-/// Whether everything that was ready is done.
+/// Whether [`Replica::advance`] has done all the work that was ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum ReplicaAdvanceOutcome {
-    /// All of it.
+    /// No work is left until the next input.
     Done,
-    /// Work is left. Process new inputs and ticks first, because other members wait to hear from this node, then call again.
+    /// Work is left. The driver should deliver new inputs and ticks first, because other members wait to hear from this
+    /// node, and then call `advance` again.
     MoreWork,
 }
 
-/// The limits of a small batch: entries, and bytes per entry.
+/// The most writes in a batch that the replica syncs on its own thread.
 const INLINE_SYNC_ENTRIES_MAX: usize = 2;
 
+/// The largest entry, in bytes, in a batch that the replica syncs on its own thread.
 const INLINE_SYNC_ENTRY_BYTES_MAX: usize = 4_096;
 
 impl Replica {
-    /// Carries out what is ready. Call after one or several steps: their effects are batched.
+    /// Does the work that is ready. Call it after one or more calls of [`Replica::step`], whose effects it batches.
     ///
     /// # Errors
-    /// The log on this disk, or an entry that a majority committed, cannot be read: the node must stop.
+    /// Returns the reason why the node must stop, for example because its log or a committed entry cannot be read.
     pub fn advance(
         &mut self,
         now: Duration,
@@ -39,6 +51,7 @@ impl Replica {
         if outcome.is_ok() {
             self.update_read_stamp(host);
         } else {
+            // A node that stops must not serve or confirm any further in-process read.
             self.withdraw_lent_map(host);
             self.withdraw_read_stamp(host);
         }
@@ -54,21 +67,26 @@ impl Replica {
         self.report_usage(host);
         self.check_fault()?;
         self.choose_page_cache_reads();
+
         self.advance_hand_over(now, host);
         self.transfer_leadership_if_stopping(now);
+
         self.answer_members_requests(host);
         self.start_read_round(host);
-        // A node that does not lead has no pending writes, and so refuses new ones at once.
+        // Batch writes only under load. A node that does not lead has no pending writes, so it refuses new writes at
+        // once.
         if self.rounds.may_begin_next(now, self.raft.commit_index())
             || self.pending.write_count() < self.config.writes_before_batching
         {
             self.begin_write_round(now, host);
         }
+
         while self.raft.has_ready() {
             let ready =
                 self.raft.ready(&mut self.evicted).map_err(|error| StopReason::Storage(chain(&error)))?;
             self.handle_ready(now, ready, host)?;
             self.check_fault()?;
+
             if self.raft.has_entries_to_apply() {
                 // Under load there may always be more to apply, so snapshots and reads cannot wait until that ends.
                 self.maybe_snapshot(host);
@@ -77,14 +95,17 @@ impl Replica {
                 return Ok(ReplicaAdvanceOutcome::MoreWork);
             }
         }
+
         let has_applied = self.apply_backlog(now, host)?;
         self.report_usage(host);
         self.check_fault()?;
+
         let has_cleaned = self.advance_startup_cleanup(now, host);
         self.discard_late_received_snapshots(host);
         self.maybe_snapshot(host);
         self.maintain_tables(host);
         self.answer_reads(now, host);
+
         let has_reads = self.pending.has_ready_reads()
             || self.pending.first_cold_query().is_some() && self.has_idle_disk_reader();
         let has_more = has_applied
@@ -97,15 +118,17 @@ impl Replica {
         Ok(if has_more { ReplicaAdvanceOutcome::MoreWork } else { ReplicaAdvanceOutcome::Done })
     }
 
-    /// The order is the one that Raft requires: send messages, persist, apply.
+    /// Carries out one `Ready`. Raft requires this order: send messages, persist entries, apply entries.
     fn handle_ready(
         &mut self,
         now: Duration,
         ready: Ready,
         host: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
+        // In-process reads must stop relying on the old role before any peer hears of the new one.
         self.withdraw_outdated_loan(host);
         self.update_read_stamp(host);
+
         if let Some(LeaderLacksEntries { leader, committed, shown }) = ready.contradiction {
             let why = format!(
                 "this node has entry {committed}, which is committed, and node {leader}, elected by the others, has {shown}: some \
@@ -122,12 +145,14 @@ impl Replica {
                 "the data directory is {why}; start the node again, and it is rebuilt from the other members"
             )));
         }
+
         let is_withheld = |to| {
             self.soft_state.role == RoleKind::Leader && self.membership.is_replaced_incarnation_connected(to)
         };
         for outbound in ready.messages.into_iter().filter(|outbound| !is_withheld(outbound.to)) {
             host.send(outbound);
         }
+
         let marked = ready.batch.as_ref().and_then(|(number, batch)| Some((*number, batch.snapshot?)));
         if let Some((number, batch)) = ready.batch {
             let last = batch.entries.last().map(|entry| entry.position.index);
@@ -139,6 +164,7 @@ impl Replica {
                 self.write_latencies.on_submitted(number, last, now);
             }
         }
+
         if let Some(state) = ready.status {
             self.on_role_changed(now, state, host);
         }
@@ -147,8 +173,10 @@ impl Replica {
             self.recovered_last_index = self.recovered_last_index.min(from.prev());
             self.pending.fail_writes_from(from, host);
         }
+
         if let Some(snapshot) = ready.restore {
-            // Or the end of the loan would drop the old map on this thread.
+            // Take back the clone that is lent to in-process readers first. Otherwise it would be the last owner of the
+            // old map, and would free it on this thread.
             self.withdraw_lent_map(host);
             self.install_snapshot(snapshot, host)?;
             self.update_repair(host);
@@ -156,20 +184,23 @@ impl Replica {
         if let Some((number, mark)) = marked {
             self.tables.on_snapshot_submitted(number, mark.snapshot.position.index)
         }
-        // Before anything is acknowledged: the cluster id is recorded first.
+
+        // Membership must record the cluster id before any write is acknowledged.
         self.membership.refresh_from_raft(&self.raft, host);
         self.check_fault()?;
         if let Some(configuration) = &ready.configuration {
             host.publish_configuration(configuration);
             host.publish_cluster_view(self.cluster_view());
-            // A leader may have moved since it was elected.
+            // The leader's address may have changed since its election.
             self.leader_address = self.soft_state.leader.and_then(|id| self.redirect_socket_of(id));
         }
+
         self.apply_committed(now, ready.committed, host)?;
         self.pending.fail_read_rounds(&ready.reads_failed, &self.not_leader_refusal(), host);
         for (id, index) in ready.reads {
             self.pending.on_read_index_confirmed(id, index);
         }
+
         for read_job in self.evicted.take_jobs() {
             host.start_job(BackgroundJob::ReadEvicted(read_job));
         }
@@ -186,8 +217,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Whether this node may block while the batch is synced. A node without peers may. In a cluster only a minority of followers
-    /// do, so that a quorum still responds to the leader if all disks stall at once.
+    /// Returns whether the replica may sync `batch` on its own thread, which saves two thread switches but blocks it.
+    ///
+    /// The batch must be small, and hold only entries. A node without peers may block. In a cluster only a minority of
+    /// followers may, so that a quorum still responds to the leader if all disks stall at once.
     fn may_sync_inline(&self, batch: &Batch) -> bool {
         let Batch { entries, hard_state: None, truncate: None, snapshot: None } = batch else { return false };
         let indexes = entries.iter().map(|entry| entry::log_indexes_spanned(&entry.payload) as usize).sum();
@@ -196,26 +229,32 @@ impl Replica {
         is_small && (self.raft.is_spare_follower() || self.is_sole_member())
     }
 
+    /// Handles a change of this node's role, its term, or the known leader.
     fn on_role_changed(&mut self, now: Duration, state: SoftState, host: &mut impl ReplicaHost) {
         let was_leader = self.soft_state.role == RoleKind::Leader;
         let is_new = (state.term, state.leader) != (self.soft_state.term, self.soft_state.leader);
         self.counters.leader_changes += u64::from(is_new && state.leader.is_some());
         self.soft_state = state;
+
+        // Drop what was tracked for the writes that this node proposed as a leader.
         self.write_latencies.forget_in_flight();
         self.bounds.release_through(Index(u64::MAX));
+
         self.leader_address = state.leader.and_then(|id| self.redirect_socket_of(id));
         if state.role == RoleKind::Leader {
             self.expiry.restart_at(now, self.map.log_time());
             self.expiry.forget_removal();
         } else if was_leader {
-            // Our entries may still commit under the next leader, so their outcome is unknown.
+            // This node's entries may still commit under the next leader, so their outcome is unknown.
             self.pending.fail_all(&Refusal::Lost, &self.not_leader_refusal(), host);
             self.refuse_transaction_turn_waiters(&self.not_leader_refusal(), host);
             self.transfers.drop_streams();
         }
+
         if state.leader.is_some() {
             self.offer_received_snapshots();
         }
+
         host.publish_soft_state(state);
         host.publish_cluster_view(self.cluster_view());
     }

@@ -1,4 +1,13 @@
-//! Dispatches client requests: each is answered here, or passed to the write or read path.
+//! Routes client requests.
+//!
+//! A request passes three steps:
+//!
+//! 1. [`Replica::handle_client_request`] refuses it if it needs the map while a damaged map awaits repair.
+//! 2. [`Replica::admit_request`] holds a write back while a transaction has a [turn](super::turns), the exclusive use
+//!    of one of its keys.
+//! 3. [`Replica::dispatch_request`] queues a [write](super::writes) for the next replication round, or a
+//!    [read](super::reads) for its confirmation. Requests for backups and digests start a background job. Most others
+//!    are answered at once.
 
 use std::time::Duration;
 
@@ -11,6 +20,7 @@ use crate::raft::{RoleKind, Version};
 use crate::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
 
 impl Replica {
+    /// Handles a request from the connection `client`. `owner` identifies the sessions that the client may use.
     pub(super) fn handle_client_request(
         &mut self,
         now: Duration,
@@ -20,6 +30,7 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         self.counters.count_request(&request.body);
+
         if self.tables.awaits_repair()
             && let Some(refusal) = self.refusal_until_repaired(&request.body)
         {
@@ -28,10 +39,12 @@ impl Replica {
             }
             return;
         }
+
         self.admit_request(now, client, owner, request, host);
     }
 
-    /// The refusal of a request that needs the map, by a node that awaits repair. Clients go to another member.
+    /// Returns the refusal for a request while this node's damaged map awaits repair, or `None` if the request does not
+    /// need the map.
     fn refusal_until_repaired(&self, body: &RequestBody) -> Option<Refusal> {
         match body {
             RequestBody::Open
@@ -60,7 +73,7 @@ impl Replica {
         }
     }
 
-    /// Handles a request that no turn holds back.
+    /// Handles a request that no transaction's turn holds back.
     pub(super) fn dispatch_request(
         &mut self,
         now: Duration,
@@ -74,7 +87,7 @@ impl Replica {
         let read = |query| ReadWaiter { client, id, query, arrived_at: now };
         let is_batched = matches!(request.body, RequestBody::WriteBatch(_));
         let writes = match request.body {
-            // Without a cluster this node would report an empty map, and does not know the cluster's limits.
+            // A node without a cluster would report an empty map, and does not know the cluster's limits.
             RequestBody::Write(_)
             | RequestBody::Transact(_)
             | RequestBody::Stale(_)
@@ -209,6 +222,7 @@ impl Replica {
                 return host.reply(client, Response { id, body });
             }
         };
+
         let origin = WriteOrigin { requester: Requester { client, id }, arrived_at: now, is_batched };
         self.rounds.push(QueuedWriteRequest { origin, writes }, bytes);
         let unanswered = self.pending.write_count() + self.rounds.queued_writes();
@@ -217,8 +231,11 @@ impl Replica {
         }
     }
 
-    /// Whether this leader is alone with tables, and has yet to raise the cluster version, as after a restore of an earlier
-    /// release's backup. Until then a joiner may have no tables, and would load the whole map whatever its memory.
+    /// Returns whether `joiner` must wait until the cluster version allows tables.
+    ///
+    /// That is so if this node leads alone, keeps its map in tables, and has yet to raise the version, as after
+    /// restoring a backup of an earlier release. A joiner could not use tables, and would load the whole map whatever
+    /// its memory.
     fn joiner_lacks_tables(&self, joiner: &JoinRequest) -> bool {
         self.raft
             .soft_state()
@@ -230,6 +247,7 @@ impl Replica {
             && !self.raft.configuration().cluster_version.allows_tables()
     }
 
+    /// Checks an admin request against what only the replica knows, and passes it on to membership.
     fn handle_admin_request(
         &mut self,
         admin_request: &AdminRequest,
@@ -243,6 +261,7 @@ impl Replica {
             );
             return Err(Refusal::AdminRequest(AdminError::Refused(why)));
         }
+
         if let AdminRequest::Lead(Some(to)) = admin_request
             && self.transfers.is_damaged(*to)
         {
@@ -250,20 +269,24 @@ impl Replica {
                 format!("node {to} has a damaged table: wait until it is repaired, or name another node");
             return Err(Refusal::AdminRequest(AdminError::Refused(why)));
         }
+
         if let AdminRequest::Join(joiner) = admin_request
             && self.joiner_lacks_tables(joiner)
         {
-            // Its tables have ended the way back already.
+            // A sole member delays upgrades so that it can return to an older release. Its tables already rule that
+            // out.
             self.raft.skip_upgrade_wait(Version::V4);
             let waits_for = "cluster version 4, which a map that is larger than memory needs";
             return Err(Refusal::AdminRequest(AdminError::UnderWay { waits_for: waits_for.into() }));
         }
+
         if let AdminRequest::Revoke(key) = admin_request
             && self.soft_state.role == RoleKind::Leader
         {
             let refused = |why| Refusal::AdminRequest(AdminError::Refused(why));
             host.check_revocation(*key, self.raft.configuration()).map_err(refused)?;
         }
+
         self.membership
             .handle_admin_request(admin_request, &mut self.raft)
             .map(|()| ResponseBody::Granted)

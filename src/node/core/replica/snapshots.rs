@@ -1,4 +1,17 @@
-//! A replica's own snapshots: when one is taken, and when it may be written.
+//! Decides when this node takes a snapshot of its map, so that its log can be compacted.
+//!
+//! The *log bound* is the size that the log should stay below. A snapshot takes these steps:
+//!
+//! 1. It becomes due, usually because the log has reached three quarters of its bound. A lagging member, a requested
+//!    compaction, or a full memory can also make it due.
+//! 2. [`Replica::take_snapshot`] takes an *image*: a cheap clone of the map at its applied index. A map that is larger
+//!    than memory also *freezes* its *tree* of recent changes, which the snapshot writes as a new table.
+//! 3. The image waits until all of its entries are durable in this node's own log. Then a background job writes it.
+//! 4. [`Replica::on_snapshot_written`] tells the Raft core, which records the snapshot in the log and drops the entries
+//!    before it. A *trailing log* of those entries may be kept for slow followers.
+//!
+//! A failed write is retried after a pause. The submodules compact the log ahead of its bound, install a leader's
+//! snapshot, and send snapshots to other members.
 
 pub(super) mod compaction;
 mod install;
@@ -18,36 +31,39 @@ use crate::node::core::tables::budget::LOG_PEAK_RATIO;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::client::Refusal;
 
+/// This node's latest snapshot, and the progress of the next.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotState {
-    /// The newest snapshot published here, which is sent to lagging members.
+    /// The newest snapshot on this node's disk. Lagging members are sent this snapshot.
     latest: Option<SnapshotId>,
-    /// For a long log: the most bytes that a snapshot would have had since the latest.
+    /// The largest size of the map since the latest snapshot. Tracked only under [`LogGrowthPolicy::Long`].
     largest_map_bytes: u64,
-    /// A snapshot whose file cannot be sent. Members that need it wait for the next one.
+    /// A snapshot whose file is damaged or missing. Members that need it wait for the next snapshot.
     damaged: Option<SnapshotId>,
-    /// The image and its configuration, to be written once all entries in it are durable here.
+    /// The image and its configuration, while they wait for their entries to become durable on this node.
     awaiting_durable_log: Option<(SnapshotImage, Arc<Configuration>)>,
-    /// The image that a tree was frozen for, until its snapshot is written. A failed attempt is repeated with it: each new one
-    /// would leave another table that no merge may take.
+    /// The image for which a tree was frozen, until its snapshot is written. A failed attempt is repeated with the same
+    /// image, because each new image would leave another table that no merge may take.
     frozen_image: Option<(SnapshotImage, Arc<Configuration>)>,
-    /// A snapshot is being written.
+    /// Whether a job is writing a snapshot.
     is_writing_file: bool,
-    /// Ticks to wait before another try, after a snapshot failed.
+    /// The ticks until the next attempt, after a snapshot has failed.
     retry_ticks: u32,
-    /// The last snapshot found no room on the disk, so the log cannot be compacted.
+    /// Whether the last attempt found no free space on the disk, so that the log cannot be compacted.
     no_space: bool,
-    /// Ticks until all that found the disk full have seen the space of the files that the latest snapshot has replaced. They
-    /// stand still while the next one is written.
+    /// The ticks until the space that the latest snapshot has freed is seen by everything that found the disk full. The
+    /// countdown pauses while the next snapshot is written.
     freed_ticks: u32,
 }
 
-/// Bytes of log between two snapshots from which on members stagger them. Less log means small snapshots, which delay nothing.
+/// Members stagger their snapshots only if the log between two snapshots has at least this many bytes. A shorter log
+/// means small snapshots, which delay nothing.
 const SNAPSHOT_STAGGER_LOG_BYTES_MIN: u64 = 1 << 20;
 
-/// Ticks between a failed snapshot and the next try.
+/// The ticks between a failed snapshot and the next attempt.
 const SNAPSHOT_RETRY_TICKS: u32 = 100;
-/// Within this many ticks the replaced files are unlinked, and the log and a snapshot have tried again after a lack of space.
+/// Within this many ticks after a snapshot, the files that it replaces are unlinked, and any write that lacked disk
+/// space has been retried.
 const FREED_TICKS: u32 = 2 * SNAPSHOT_RETRY_TICKS;
 
 impl SnapshotState {
@@ -62,92 +78,104 @@ impl SnapshotState {
         }
     }
 
-    /// Whether a snapshot is about to replace the previous one and its log, or has done so a moment ago.
+    /// Returns whether disk space is about to become free, because a snapshot is replacing its predecessor and the log,
+    /// or has just done so.
     pub(super) fn is_returning_space(&self) -> bool {
         self.is_writing() && !self.no_space || self.freed_ticks > 0
     }
 
-    /// Whether no retry waits for ticks.
+    /// Returns whether the pause after a failed snapshot is over, or there was none.
     pub(super) fn has_no_retry_pending(&self) -> bool {
         self.retry_ticks == 0
     }
 
+    /// Returns whether the last attempt to write a snapshot found the disk full.
     pub(super) fn lacked_space(&self) -> bool {
         self.no_space
     }
 
+    /// Returns whether a snapshot has been taken and is not yet written.
     pub(super) fn is_writing(&self) -> bool {
         self.is_writing_file || self.awaiting_durable_log.is_some()
     }
 
-    /// The frozen tree has its table.
+    /// Releases the pairs that the image holds in memory, once the frozen tree has been written as a table.
     pub(super) fn on_memtable_flushed(&mut self) {
         if let Some((image, _)) = &mut self.frozen_image {
             image.release_pairs();
         }
     }
 
-    /// `merged` has replaced tables of the map. An image that waits for room to be written must not keep those open.
+    /// Replaces the inputs of a merge by `merged` in the waiting images. An image that waits for disk space must not
+    /// keep the old files open.
     pub(super) fn on_tables_merged(&mut self, merged: &Table) {
         for (image, _) in self.frozen_image.iter_mut().chain(&mut self.awaiting_durable_log) {
             image.replace_tables(merged);
         }
     }
 
-    /// The map has given up the files of its tables.
+    /// Closes the tables of the waiting images, after the map has given up its own.
     pub(super) fn on_tables_dropped(&mut self) {
         for (image, _) in self.frozen_image.iter_mut().chain(&mut self.awaiting_durable_log) {
             image.release_table_files();
         }
     }
 
-    /// The length of the latest snapshot.
+    /// Returns the size of the latest snapshot's file, or 0 if there is none.
     pub(super) fn latest_bytes(&self) -> u64 {
         self.latest.map_or(0, |latest| latest.length)
     }
 
-    /// The last index that the latest snapshot covers.
+    /// Returns the last index that the latest snapshot covers, or 0 if there is none.
     pub(super) fn latest_index(&self) -> Index {
         self.latest.map_or(Index(0), |latest| latest.position.index)
     }
 
-    /// Marks the latest snapshot as unsendable. A transfer of an earlier one may fail late, and says nothing about the latest.
+    /// Marks `snapshot` as damaged if it is the latest. A late failure of an earlier snapshot's transfer is ignored.
     pub(super) fn mark_damaged(&mut self, snapshot: SnapshotId) {
         if self.latest == Some(snapshot) {
             self.damaged = self.latest;
         }
     }
 
-    /// The size of the map that the log's bound follows.
+    /// Returns the size of the map from which the log bound is computed.
     fn map_bytes_for_log_bound(&self) -> u64 {
         self.latest_bytes().max(self.largest_map_bytes)
     }
 
+    /// Returns the latest snapshot, unless it is damaged.
     pub(super) fn latest_undamaged(&self) -> Option<SnapshotId> {
         if self.latest != self.damaged { self.latest } else { None }
     }
 
-    /// Whether none is being written, and the last one did not fail a moment ago.
+    /// Returns whether a snapshot may begin: no job is writing one, and the pause after a failure is over.
     fn may_begin_snapshot(&self) -> bool {
         !self.is_writing_file && self.retry_ticks == 0
     }
 }
 
-/// Bytes of log at which a snapshot is due. The threshold is higher while the latest snapshot is being sent: its receiver needs
-/// the log after it, which the next snapshot would compact.
+/// Returns the size of the log at which a snapshot is due: three quarters of `bound`.
+///
+/// While a snapshot is being sent, the threshold is one and a half times `bound`. The receiver will need the log after
+/// that snapshot, which the next snapshot would compact.
 fn snapshot_threshold_bytes(bound: u64, sends_one: bool) -> u64 {
     if sends_one { bound.saturating_add(bound / 2) } else { bound / 4 * 3 }
 }
 
 impl Replica {
-    /// The log's bound, which may have grown with the latest snapshot, and is lower on a small disk. With tables it follows the tree, and there always is one.
+    /// Returns the log bound in bytes, or `None` if the log is unbounded.
+    ///
+    /// A map with tables always has a bound, which follows the size of its tree. For a map in memory, the configured
+    /// bound may grow with the map, and is lowered on a small disk.
     pub(super) fn log_bound(&self) -> Option<u64> {
         if let Some(bound) = self.tables.log_bound(&self.map) {
             return Some(bound);
         }
+
         let snapshot_bytes = self.snapshot.map_bytes_for_log_bound();
         let bound = self.config.log_growth.log_bound(self.config.max_raft_state?, snapshot_bytes);
-        // While no snapshot fits, only the log can take the deletes that make room.
+
+        // While no snapshot fits, ignore the disk's limit: the log must take the deletes that shrink the map.
         let on_disk = if self.snapshot.no_space {
             None
         } else {
@@ -158,23 +186,26 @@ impl Replica {
         Some(on_disk.map_or(bound, |on_disk| on_disk.min(bound)))
     }
 
-    /// Updates the log's bound after the latest snapshot has changed.
+    /// Recomputes the log bound and the trailing log, after the latest snapshot or the sizes behind the bound have
+    /// changed.
     pub(super) fn update_log_bound(&mut self) {
         self.snapshot.largest_map_bytes = 0;
         self.update_trailing_log();
         self.apply_log_bound();
     }
 
-    /// The core takes no entries beyond twice the bound.
+    /// Gives the Raft core its hard limit on the log, which is [`LOG_PEAK_RATIO`] times the log bound.
     pub(super) fn apply_log_bound(&mut self) {
         self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(LOG_PEAK_RATIO)));
     }
 
+    /// Tells the Raft core how much of the compacted log to keep for lagging followers.
     pub(super) fn update_trailing_log(&mut self) {
         self.raft.keep_trailing_log(self.tables.trailing_log(&self.map, self.view()));
     }
 
-    /// Lets a long log grow with the map between two snapshots. A snapshot amid a load would only copy what the log holds.
+    /// Under [`LogGrowthPolicy::Long`], lets the log bound grow with the map between two snapshots. A snapshot in the
+    /// middle of a bulk load would only copy what the log already holds.
     fn grow_log_bound(&mut self) {
         if self.config.log_growth == LogGrowthPolicy::Long
             && self.tables.log_bound(&self.map).is_none()
@@ -185,15 +216,15 @@ impl Replica {
         }
     }
 
-    /// Whether the log may grow beyond its configured bound: the disk has room for the next snapshot. That may be twice as large
-    /// as the latest, or larger by a whole log of new keys.
+    /// Returns whether the log may grow beyond its configured bound, which needs disk space for the next snapshot. That
+    /// snapshot may be twice as large as the latest, or larger by a whole log of new keys.
     fn may_grow_log(&self) -> bool {
         let next = |latest: u64| latest.saturating_add(latest.max(self.log_bound().unwrap_or(0)));
         self.snapshot.map_bytes_for_log_bound() == 0
             || self.disk.free_bytes > next(self.snapshot.map_bytes_for_log_bound())
     }
 
-    /// The log's bound, without its growth if the disk may lack room for that.
+    /// Returns the log bound, without its growth if the disk may be too small for that.
     fn affordable_log_bound(&self) -> Option<u64> {
         match self.may_grow_log() {
             true => self.log_bound(),
@@ -201,21 +232,25 @@ impl Replica {
         }
     }
 
-    /// Takes a snapshot when the log nears its bound, and has it written once all in it is durable here.
+    /// Takes a snapshot if one is due, and starts to write it once all of its entries are durable on this node.
     pub(super) fn maybe_snapshot(&mut self, host: &mut impl ReplicaHost) {
         self.grow_log_bound();
         self.advance_space_reclaiming_compaction(host);
+
+        // A private map that has not been written to in this run does no background work, unless it is stuck without.
         if self.tables.is_deferring_work() {
             if !self.is_blocked_on_snapshot() {
                 return;
             }
             self.tables.allow_work();
         }
+
         if self.snapshot.awaiting_durable_log.is_none()
             && (self.is_snapshot_due() || self.compaction_needs_snapshot())
         {
             self.take_snapshot(host);
         }
+
         let durable = self.raft.durable_index();
         let taken = self.snapshot.awaiting_durable_log.take_if(|(image, _)| {
             let index = image.applied().index;
@@ -227,41 +262,50 @@ impl Replica {
         }
     }
 
-    /// Whether the log, the memory or the disk is full.
+    /// Returns whether the node cannot go on without a snapshot, because its log or its memory is full.
     fn is_blocked_on_snapshot(&self) -> bool {
         !self.raft.has_room_for_entries()
             || self.tables.is_move_due(&self.map, self.view())
             || self.tables.apply_awaits_freeze(&self.map, self.view())
     }
 
+    /// Takes the image for the next snapshot, and freezes the tree if the snapshot writes a table. Takes none while
+    /// that freeze must wait.
     fn take_snapshot(&mut self, host: &mut impl ReplicaHost) {
         let may_freeze =
             !self.backlog.has_running_job() && !self.tables.flush_awaits_merges(&self.map, self.view());
         let must_freeze = self.map.frozen().is_none() && self.tables.is_tree_full(&self.map);
+
+        // Repeat a failed attempt with its image, unless the tree has filled up again and can be frozen.
         if self.snapshot.frozen_image.is_some() && !(may_freeze && must_freeze) {
             return self.snapshot.awaiting_durable_log.clone_from(&self.snapshot.frozen_image);
         }
-        // A snapshot that is only written again keeps its form.
+
+        // Freeze only if the map has changed. A snapshot that merely replaces a damaged file keeps its form.
         if self.tables.snapshot_flushes(&self.map, self.view())
             && self.map.applied_index() > self.snapshot.latest_index()
         {
             if !may_freeze {
                 return self.tables.on_flush_delayed();
             }
+
             self.withdraw_lent_map(host);
             if self.map.tables().is_empty() {
-                // Its first table ends a sole member's way back, so the next ones may as well have the newest format.
+                // A sole member delays upgrades so that it can return to an older release. Its first table rules that
+                // out, so further tables may as well have the newest format.
                 self.raft.skip_upgrade_wait(crate::raft::Version::V5);
             }
             self.tables.freeze(&mut self.map);
         }
+
         self.tables.on_snapshot_taken(&self.map);
         self.snapshot.awaiting_durable_log = Some(self.image_with_configuration());
         self.snapshot.frozen_image =
             self.snapshot.awaiting_durable_log.clone().filter(|(image, _)| image.own_frozen_tree().is_some());
     }
 
-    /// Slows the snapshot that is being written, in favour of writes, while the log is below its bound and no member waits.
+    /// Slows the snapshot that is being written in favour of client writes, as long as the log is below its bound and
+    /// no member waits for the snapshot.
     pub(super) fn throttle_snapshot_writing(&self, host: &mut impl ReplicaHost) {
         let has_time = || {
             let is_awaited = self.transfers.has_waiting() || self.raft.sends_snapshot();
@@ -275,8 +319,10 @@ impl Replica {
         }
     }
 
-    /// All members have the same log, and would write their snapshots at the same moments. So some take their first one earlier,
-    /// and stay ahead from then on.
+    /// Lowers the threshold `due` for this node's first snapshot by none, one or two thirds, depending on its rank.
+    ///
+    /// All members have the same log, and would otherwise write their snapshots at the same moments. Those that take
+    /// their first snapshot earlier stay ahead from then on.
     fn staggered_snapshot_threshold(&self, due: u64) -> u64 {
         if self.snapshot.latest.is_some() || due < SNAPSHOT_STAGGER_LOG_BYTES_MIN {
             return due;
@@ -284,27 +330,33 @@ impl Replica {
         due - due / 3 * (self.raft.rank_by_id() as u64 % 3)
     }
 
-    /// The current map, and the configuration at its applied index: a later configuration may still be truncated.
+    /// Returns an image of the map, and the configuration at its applied index. A later configuration may still be
+    /// truncated.
     pub(super) fn image_with_configuration(&self) -> (SnapshotImage, Arc<Configuration>) {
         (self.map.snapshot_image(), self.configuration_at(self.map.applied().index))
     }
 
-    /// The configuration at an index that this log covers.
+    /// Returns the configuration at `index`, or the newest one if the Raft core knows none for that index.
     pub(super) fn configuration_at(&self, index: Index) -> Arc<Configuration> {
         self.raft.configuration_at(index).unwrap_or_else(|| self.raft.configuration()).clone()
     }
 
+    /// Returns whether another member, the size of the log, or the size of the tree calls for a snapshot now.
     fn is_snapshot_due(&self) -> bool {
+        // A lagging member waits for a snapshot.
         if self.transfers.has_waiting()
             && self.snapshot.may_begin_snapshot()
             && self.snapshot_can_seed(self.map.applied().index)
         {
             return true;
         }
+
+        // The repair of a damaged member needs a snapshot beyond a certain index.
         let is_missing = |beyond| self.snapshot.latest_index() <= beyond && beyond < self.map.applied_index();
         if self.transfers.repair_index().is_some_and(is_missing) {
             return self.snapshot.may_begin_snapshot();
         }
+
         if self.tables.snapshot_flushes(&self.map, self.view()) {
             let near = self.log_bound().is_some_and(|bound| self.is_log_near_bound(bound, bound));
             let outweighs_snapshot = self.raft.raft_state_bytes() > self.snapshot.latest_bytes();
@@ -313,7 +365,9 @@ impl Replica {
                     || self.snapshot.frozen_image.is_some()
                     || self.tables.is_flush_due(&self.map, outweighs_snapshot));
         }
+
         let Some(least) = self.config.max_raft_state else { return false };
+
         // The bound of a long log is known only once the log is replayed.
         if self.config.log_growth == LogGrowthPolicy::Long
             && self.map.applied_index() < self.recovered_last_index
@@ -321,37 +375,43 @@ impl Replica {
         {
             return false;
         }
+
         let bound = self.affordable_log_bound().unwrap_or(least);
         self.is_log_near_bound(bound, least.min(bound)) && self.may_take_snapshot()
     }
 
-    /// Whether the log nears `bound`, which has grown from `least`.
+    /// Returns whether the log is close enough to `bound` for a snapshot. `least` is the bound before it grew with the
+    /// map.
     fn is_log_near_bound(&self, bound: u64, least: u64) -> bool {
         let most =
             self.staggered_snapshot_threshold(snapshot_threshold_bytes(bound, self.raft.sends_snapshot()));
-        // On a full disk a snapshot pays as soon as a segment may go.
+        // On a full disk, a snapshot is worthwhile as soon as it lets a segment file go.
         let most = if self.raft.is_disk_full() { least / 4 } else { most };
+
         let frames = self.config.log_bytes_max.saturating_add((bound - least).saturating_mul(2));
         let near = self.raft.raft_state_bytes() >= most || self.disk.log_bytes >= frames;
-        // After a snapshot that found no room, keep retrying: nothing else shows that there is room again.
+
+        // Keep retrying after a snapshot that found the disk full, because nothing else shows that space is free again.
         near || self.snapshot.no_space
     }
 
+    /// Returns whether a snapshot may begin, and would let the log drop more entries than the latest does.
     fn may_take_snapshot(&self) -> bool {
         let latest = self.snapshot.latest_index();
-        // Until a written snapshot is recorded in the log, its entries are still here: another snapshot would compact no more.
+        // Until the latest snapshot is recorded in the log, the log still looks long. That is no reason for another.
         self.snapshot.may_begin_snapshot()
             && self.map.applied().index > latest
             && self.raft.snapshot_index() >= latest
     }
 
+    /// Returns whether a running compaction waits for a snapshot that can be taken now.
     fn compaction_needs_snapshot(&self) -> bool {
         let is_missing =
             |through| self.snapshot.latest_index() < through && through <= self.map.applied().index;
         !self.snapshot.is_writing_file && self.compaction.awaited_snapshot_index().is_some_and(is_missing)
     }
 
-    /// Compacts a log without a bound, which ignores snapshots otherwise, if the latest one covers `through`.
+    /// Compacts an unbounded log, which otherwise ignores snapshots, if the latest snapshot covers the index `through`.
     pub(super) fn compact_unbounded_log(&mut self, through: Index) {
         let covers =
             |latest: &SnapshotId| (through..=self.raft.durable_index()).contains(&latest.position.index);
@@ -360,14 +420,17 @@ impl Replica {
         }
     }
 
+    /// Handles the result of the job that wrote a snapshot.
     pub(super) fn on_snapshot_written(
         &mut self,
         result: Result<SnapshotId, SnapshotError>,
         host: &mut impl ReplicaHost,
     ) {
         self.snapshot.is_writing_file = false;
+
+        // The node can do without the snapshot of an early compaction, so its failure does not mark the disk as full.
+        // If the log needs a snapshot too, the next attempt does.
         let no_space = matches!(result, Err(SnapshotError::NoSpace { .. }));
-        // The log can do without the snapshot of a compaction. If it needs one, the next attempt reports the disk as full.
         let is_needed = self.snapshot.no_space
             || self.map.frozen().is_some()
             || self.compaction.awaited_snapshot_index().is_none();
@@ -376,10 +439,12 @@ impl Replica {
             self.apply_log_bound();
         }
         self.maybe_drop_trailing_log();
+
         match result {
             Ok(snapshot) => {
                 self.snapshot.frozen_image = None;
-                // If nothing was applied since, the same file was written again.
+
+                // If nothing was applied since the damaged snapshot, the job has written the same file again.
                 if let Some(spoiled) = self.snapshot.damaged.take()
                     && self.snapshot.latest == Some(spoiled)
                     && spoiled.position == snapshot.position
@@ -387,16 +452,19 @@ impl Replica {
                     self.snapshot.latest = Some(snapshot);
                     return;
                 }
-                // A leader's newer snapshot may have come in between.
+
+                // A newer snapshot may have arrived from the leader meanwhile.
                 if snapshot.position.index <= self.snapshot.latest_index() {
                     sometimes!("a snapshot was overtaken by a newer one");
                     return;
                 }
+
                 self.snapshot.latest = Some(snapshot);
                 self.snapshot.freed_ticks = FREED_TICKS;
                 self.tables.on_snapshot_written();
                 self.update_log_bound();
-                // Without a bound the log is never compacted: the snapshot is only for other members to catch up.
+
+                // An unbounded log is not compacted. Its snapshots only let other members catch up.
                 if self.log_bound().is_some() {
                     self.raft.snapshot_published(snapshot);
                 }
@@ -409,28 +477,34 @@ impl Replica {
         }
     }
 
-    /// On a full disk, drops the entries that are kept for followers, which can be sent a snapshot instead.
+    /// On a full disk, drops the trailing log.
     pub(super) fn maybe_drop_trailing_log(&mut self) {
         if self.is_disk_full() {
             self.drop_trailing_log();
         }
     }
 
-    /// Drops the entries that the snapshot covers: followers that need them get the snapshot.
+    /// Drops the entries that the snapshot covers. Followers that need them are sent the snapshot instead.
     pub(super) fn drop_trailing_log(&mut self) {
         self.raft.release_trailing_log();
         self.evicted.drop_segments_through(self.raft.release_unneeded_evicted_entries());
     }
 
-    /// Whether an empty log could start from a snapshot at `index`. Once configurations have disk ids, the snapshot's must have
-    /// them too, or the receiver could mistake an earlier incarnation of its node id for itself.
-    /// And once the cluster version allows tables, the snapshot's must too if a member needs them to load it.
+    /// Returns whether a member with an empty log could start from a snapshot at `index`.
+    ///
+    /// That depends on the cluster version in the snapshot's configuration:
+    ///
+    /// - Once configurations name each member's data directory, the snapshot's must do so too. Otherwise the receiver
+    ///   could mistake an earlier directory with its node id for its own.
+    /// - Once the cluster allows tables, the snapshot's version must do so too, if the map does not fit some member's
+    ///   memory.
     pub(super) fn snapshot_can_seed(&self, index: Index) -> bool {
         let version = self.configuration_at(index).cluster_version;
         let is_too_large = || {
             self.raft.newest_irrevocable_configuration().cluster_version.allows_tables()
                 && !self.transfers.fits_all_memories(self.map.footprint())
         };
+
         (version.has_dynamic_membership()
             || self.raft.configuration().cluster_version.has_static_membership())
             && (version.allows_tables() || !is_too_large())

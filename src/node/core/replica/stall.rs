@@ -1,7 +1,10 @@
-//! Why a member cannot apply entries. It says so in `status`, at `/readyz`, in its log and in a metric.
+//! Explains why a node has *stalled*: entries wait for it, but it applies none.
 //!
-//! A damaged table or a refused snapshot is reported at once. Any other cause may pass in a moment, so it counts only once entries
-//! have waited for [`STALL_TICKS`], and the member has applied none of them.
+//! The explanation names the cause and its remedy. It appears in `status`, at `/readyz`, in the node's diagnostic log,
+//! and as a metric.
+//!
+//! A damaged table, or a snapshot that was refused for lack of disk space, is reported at once. Any other cause may be
+//! temporary, so it is reported only after [`STALL_TICKS`] without an applied entry.
 
 use raftmap_storage::types::Index;
 
@@ -9,10 +12,11 @@ use super::{Replica, ReplicaHost};
 use crate::config::RAFT_TICK;
 use crate::kv::FrozenTree;
 
-/// Five seconds, by when the clients' calls begin to fail. They are counted in ticks, so a process that was paused has not stalled.
+/// The ticks without progress after which a node has stalled. They amount to five seconds, by when the clients' calls
+/// begin to fail. Counting ticks means that a process that was merely paused has not stalled.
 pub(in crate::node) const STALL_TICKS: u32 = 500;
 
-/// What keeps a member from applying entries. Each cause has another remedy.
+/// What keeps a node from applying entries. Each cause has a different remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StallCause {
     /// A table is damaged.
@@ -21,11 +25,11 @@ enum StallCause {
     Space,
     /// The process has no free file descriptor.
     Descriptors,
-    /// The next flush waits for merges.
+    /// The changes in memory cannot be flushed until tables have been merged.
     Merges,
     /// A snapshot or a table is being written, and the memory or the log is full until then.
     Snapshot,
-    /// Another read or write is slow, hangs, or fails again and again.
+    /// Some other read or write of the disk is slow, hangs, or keeps failing.
     Disk,
 }
 
@@ -41,19 +45,19 @@ impl StallCause {
     ];
 }
 
-/// Notices that entries wait.
+/// Tracks how long entries have waited without progress.
 #[derive(Debug, Default)]
 pub(super) struct StallWatch {
     /// The applied index at the latest tick.
     applied: Index,
     /// The ticks for which entries have waited at that index.
     waited_ticks: u32,
-    /// The cause at the latest tick, once they have waited for [`STALL_TICKS`].
+    /// The cause at the latest tick. `None` until entries have waited for [`STALL_TICKS`].
     cause: Option<StallCause>,
 }
 
 impl Replica {
-    /// For each tick.
+    /// Counts a tick without progress, or resets the count. Logs a warning when the node has just stalled.
     pub(super) fn watch_for_stall(&mut self, host: &impl ReplicaHost) {
         let applied = self.map.applied_index();
         if !self.has_waiting_entries(host) || applied != self.stall_watch.applied {
@@ -70,32 +74,33 @@ impl Replica {
         }
     }
 
-    /// Whether entries wait for this node: to be applied, or even to be appended.
+    /// Returns whether entries wait for this node, either to be applied or to be appended.
     fn has_waiting_entries(&self, host: &impl ReplicaHost) -> bool {
         let applied = self.map.applied_index();
         if applied < self.raft.commit_index() {
             return true;
         }
 
-        // A member with a full disk stays ready as long as it lacks no committed entry.
+        // A node with a full disk stalls only once the leader has committed entries that this node lacks.
         if self.is_disk_full() {
             return self.raft.is_outrun();
         }
 
-        // A follower that cannot create its next segment takes no entries.
+        // A follower without a free descriptor cannot create its next segment file, so it accepts no entries.
         if self.raft.is_outrun() && host.lacks_descriptors() {
             return true;
         }
 
-        // A log that only uncommitted entries fill waits for a quorum, and not for this node.
+        // A full log stalls this node only if a snapshot could shorten it. Otherwise the log waits for a quorum.
         !self.raft.has_room_for_entries() && applied > self.raft.snapshot_index()
     }
 
-    /// Whether entries have waited for [`STALL_TICKS`].
+    /// Returns whether entries have waited for [`STALL_TICKS`].
     pub(super) fn is_stalled(&self) -> bool {
         self.stall_watch.cause.is_some()
     }
 
+    /// Returns the most likely reason why entries wait.
     fn cause_of_waiting(&self, host: &impl ReplicaHost) -> StallCause {
         if self.is_disk_full() {
             StallCause::Space
@@ -110,14 +115,16 @@ impl Replica {
         }
     }
 
-    /// What this node waits for, if that is a repair or room on its disk.
+    /// Describes the repair or the disk space that this node's tables wait for. Returns `None` if they wait for
+    /// neither.
     pub(super) fn tables_wait_message(&self) -> Option<String> {
         let damage = if self.tables.awaits_repair() { self.tables.damage_message(self.view()) } else { None };
         let room = self.tables.room_message(&self.map, self.view());
         damage.into_iter().chain(room).reduce(|damage, room| format!("{damage}; {room}"))
     }
 
-    /// Why this node applies no entries, with the figures and the remedy. `None`: it does apply them.
+    /// Describes why this node applies no entries, with the figures and the remedy. Returns `None` if it has not
+    /// stalled.
     pub(super) fn stall_message(&self, host: &impl ReplicaHost) -> Option<String> {
         if let Some(message) = self.tables_wait_message() {
             return Some(message);
@@ -152,6 +159,7 @@ impl Replica {
                 "a read or a write of its disk is slow, hangs or fails; its log names any error; check the disk".into()
             }
         };
+
         let seconds = RAFT_TICK.saturating_mul(self.stall_watch.waited_ticks).as_secs();
         let applied = self.map.applied_index();
         let committed = self.raft.commit_index();
@@ -160,7 +168,7 @@ impl Replica {
         ))
     }
 
-    /// A gauge for each cause, which is 1 for the cause that holds.
+    /// Returns the name and value of each cause's gauge. The value is 1 for the current cause, and 0 for the others.
     pub(super) fn stall_gauges(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let cause = if self.tables.awaits_repair() && self.tables.is_damaged() {
             Some(StallCause::Damage)

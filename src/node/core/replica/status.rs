@@ -1,4 +1,12 @@
-//! This node's status, node info and metrics.
+//! Reports this node's state to operators and monitoring.
+//!
+//! There are three reports, each the response to a client request:
+//!
+//! - [`Replica::status`] gives the Raft state, and the sizes of the log and the map.
+//! - [`Replica::node_info`] says what the node is waiting for, if it is not ready.
+//! - [`Replica::metrics`] lists all counters and gauges by name.
+//!
+//! Nothing in this module affects the replica's decisions.
 
 use super::{ReceivedSnapshot, Replica, ReplicaHost};
 use crate::node::core::tables;
@@ -11,22 +19,26 @@ use crate::wire::quota::QuotaSource;
 use crate::wire::software::peer_protocol_gauge;
 use crate::wire::turn::TransactionTurnRequest;
 
-/// What has happened since the start, for metrics only.
+/// Counts of events since the start, for metrics only.
 #[derive(Debug, Default)]
 pub(super) struct ReplicaCounters {
     pub(super) leader_changes: u64,
     pub(super) snapshots_written: u64,
-    /// Transactions that were applied from spans.
+    /// Transactions that were applied from spans, which are entries with several writes.
     pub(super) span_transactions: u64,
-    /// Transactions that were proposed within their turn.
+    /// Transactions that were proposed within their turn, while they had exclusive use of their keys.
     pub(super) turn_commits: u64,
-    /// Queries that a job has read from tables.
+    /// Queries that a background job has read from tables.
     pub(super) cold_reads: u64,
-    /// Reads that their stamp has confirmed.
+    /// Linearizable reads that a follower's stamp has confirmed, without a round of heartbeats.
     pub(super) stamped_reads: u64,
+    /// Received snapshots that held the whole map.
     whole_maps_received: u64,
+    /// Received snapshots that held only the changes on top of this node's tables.
     changes_received: u64,
     snapshot_bytes_received: u64,
+
+    // Client requests by kind. A batch counts once as a batch, and each of its writes counts too.
     writes: u64,
     write_batches: u64,
     transactions: u64,
@@ -36,6 +48,7 @@ pub(super) struct ReplicaCounters {
 }
 
 impl ReplicaCounters {
+    /// Counts a snapshot that has arrived from a leader.
     pub(super) fn count_received_snapshot(
         &mut self,
         ReceivedSnapshot { snapshot, map, streamed_bytes, .. }: &ReceivedSnapshot,
@@ -45,6 +58,7 @@ impl ReplicaCounters {
         self.snapshot_bytes_received += streamed_bytes.unwrap_or(snapshot.length);
     }
 
+    /// Counts a client request under its kind.
     pub(super) fn count_request(&mut self, request_body: &RequestBody) {
         *match request_body {
             RequestBody::Write(_) => &mut self.writes,
@@ -73,12 +87,13 @@ impl ReplicaCounters {
 }
 
 impl Replica {
-    /// Sets the size of the files that were recovered. From its first sync on, the log writer reports it.
+    /// Sets the size of the files that were recovered at startup. From its first sync on, the log writer reports the
+    /// size.
     pub fn set_recovered_file_bytes(&mut self, bytes: u64) {
         self.disk.disk_bytes = bytes;
     }
 
-    /// This node's status.
+    /// Returns this node's status.
     pub fn status(&self) -> NodeStatus {
         let raft = self.raft.status();
         let (fsync_p50_us, fsync_p99_us) = self.disk.syncs.p50_and_p99_us();
@@ -104,6 +119,7 @@ impl Replica {
         }
     }
 
+    /// Returns the node info that the effects provide, completed with what the replica knows.
     pub(super) fn node_info(&self, host: &impl ReplicaHost) -> NodeInfo {
         let configuration = self.raft.configuration();
         let host_info = host.node_info();
@@ -114,15 +130,17 @@ impl Replica {
             )
         };
 
-        // A node that has a leader, or reaches enough voters to elect one, waits for nothing that a handshake could mend.
+        // Failed handshakes matter only to a node that has no leader, and reaches too few voters to elect one.
         let own_id = self.membership.node_id();
         let reaches_quorum = configuration.voters().next().is_some()
             && configuration
                 .is_quorum(|voter| voter.id == own_id || self.membership.is_connected_peer(voter.id));
         let is_cut_off = self.raft.soft_state().leader.is_none() && !reaches_quorum;
         let failed_handshakes = || host.failed_handshakes().filter(|_| is_cut_off);
+
         NodeInfo {
-            // A joiner that cannot apply is not let in, so the stall is the cause of whatever else it waits for.
+            // A stall comes first. A joining node that cannot apply entries is not let in, so the stall causes its
+            // other waits.
             waits_for: self
                 .stall_message(host)
                 .or_else(|| self.membership.reason_not_in_cluster(&self.raft))
@@ -135,13 +153,14 @@ impl Replica {
         }
     }
 
-    /// This node's metrics. Add a new counter of the replica here; other components have their own lists.
+    /// Returns this node's metrics. A new counter of the replica is added here. Other components have their own lists.
     pub(super) fn metrics(&self, host: &impl ReplicaHost) -> Metrics {
         let quota = self.quota();
         let tables = TableStatus {
             cold_reads: self.counters.cold_reads,
             ..self.tables.status(&self.map, self.view())
         };
+
         let own = [
             ("map_used_bytes_now", quota.used),
             ("raft_cluster_version", self.raft.configuration().cluster_version.0.into()),
@@ -170,6 +189,8 @@ impl Replica {
             ("map_read_snapshot_bytes_now", self.read_snapshots.retained_bytes_bound(&self.map)),
             ("map_history_since", self.watches.history().complete_after()),
         ];
+
+        // Add the gauges that are not always present, and the lists of the replica's parts.
         let own = own
             .into_iter()
             .chain(quota.limit.map(|limit| ("map_quota_bytes_now", limit)))

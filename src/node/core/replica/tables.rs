@@ -1,5 +1,15 @@
-//! Connects [`Tables`](crate::node::core::tables::Tables) to the rest of the replica: gives it its inputs, starts its jobs, and carries
-//! out what damage means for the Raft core and for clients.
+//! Connects the replica to the tables of a map that is larger than memory.
+//!
+//! Such a map keeps its recent changes in a *tree* in memory, and the rest in immutable sorted files, the *tables*.
+//! [`Tables`](crate::node::core::tables::Tables) decides when to flush the tree to a table, when to merge tables, when
+//! to *sweep* (delete replaced tables, and measure the disk), and when to *scrub* (check for damage). This module gives
+//! it a [`ReplicaView`] to decide by, starts the jobs that it returns, and passes their results back.
+//!
+//! It also acts on damage. A member with a damaged table *awaits repair*: it redirects its clients and applies nothing
+//! until a leader has sent it a new map. A node that cannot be repaired stops once it needs the lost bytes.
+//!
+//! The in-process client may hold a clone of the map, the *lent map*. That clone is withdrawn before the map's tables
+//! change.
 
 use std::time::Duration;
 
@@ -18,7 +28,7 @@ use crate::node::core::transfers::Transfers;
 use crate::raft::{Raft, RoleKind};
 use crate::wire::client::Refusal;
 
-/// What a replica knows of the voters besides itself.
+/// What a replica knows of the other voters. It borrows single fields, so that `Tables` can be changed meanwhile.
 struct OtherVoters<'a> {
     raft: &'a Raft,
     membership: &'a Membership,
@@ -26,16 +36,17 @@ struct OtherVoters<'a> {
 }
 
 impl OtherVoters<'_> {
+    /// Returns whether `voter` is connected and has reported no damage.
     fn is_sound(&self, voter: NodeId) -> bool {
         self.membership.is_connected_peer(voter) && !self.transfers.is_damaged(voter)
     }
 
-    /// Whether they could rebuild this member, if it were restarted without its tables.
+    /// Returns whether the other voters could rebuild this member, if it were restarted without its tables.
     fn are_sound_quorum(&self) -> bool {
         self.raft.configuration().is_quorum(|voter| self.is_sound(voter.id))
     }
 
-    /// Whether they can also go on taking writes without it.
+    /// Returns whether the other voters are a sound quorum that also has the disk space to go on taking writes.
     fn are_quorum_with_room(&self) -> bool {
         let has_room = |voter| !self.transfers.report_of(voter).is_low_on_space;
         self.raft.configuration().is_quorum(|voter| self.is_sound(voter.id) && has_room(voter.id))
@@ -43,7 +54,8 @@ impl OtherVoters<'_> {
 }
 
 impl Replica {
-    /// Sets what the start has found: the bytes that the disk has for tables, and whether it has built a table from the snapshot.
+    /// Sets what was found at startup: the bytes of disk that are available for tables, if known, and whether a table
+    /// was built from the snapshot.
     pub fn set_initial_table_state(&mut self, room: Option<u64>, has_built_table: bool) {
         self.tables.on_started(room, self.disk.disk_bytes, has_built_table);
         if self.log_bound() < self.config.max_raft_state {
@@ -51,12 +63,12 @@ impl Replica {
         }
     }
 
-    /// Goes on where the scrub of an earlier run has stopped. `read_mark` is called only if the map has tables.
+    /// Continues the scrub where an earlier run has stopped. `read_mark` is called only if the map has tables.
     pub fn resume_scrub(&mut self, read_mark: impl FnOnce() -> ScrubResumeMark) {
         self.tables.resume_scrub(&self.map, read_mark);
     }
 
-    /// What the rules for tables may know of this replica.
+    /// Returns the facts about this replica that the decisions on tables depend on.
     #[inline]
     pub fn view(&self) -> ReplicaView {
         let configuration = self.raft.configuration();
@@ -80,21 +92,25 @@ impl Replica {
         }
     }
 
+    /// Advances the timers of tables, repairs and transfers by one tick.
     pub(super) fn tick_tables(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         // A leader that awaits repair leads only until another voter has its log.
         if self.tables.awaits_repair() && self.soft_state.role == RoleKind::Leader {
             sometimes!("a damaged leader began a leadership transfer");
             if self.transfers.is_sending() {
-                // The snapshot may need only intact tables, and let its receiver take over. A step-down would waste it.
+                // Do not force a step-down, which would waste the transfer. The snapshot may need only intact tables,
+                // and would let its receiver take over.
                 self.raft.transfer_leadership();
             } else {
                 self.raft.hand_over_for_repair(|peer| self.transfers.is_damaged(peer));
             }
         }
+
         self.serve_repairs(host);
         if let Some(job) = self.tables.tick(now, &self.map, self.view()) {
             host.start_job(BackgroundJob::Tables(job));
         }
+
         self.tick_transfers();
         self.broadcast_table_report(host);
     }
@@ -106,18 +122,24 @@ impl Replica {
             return;
         }
         self.update_repair(host);
+
+        // A table whose snapshot was still unrecorded joins the map now, before a sweep could delete it.
         while let Some(table) = self.tables.take_late_table() {
             self.withdraw_lent_map(host);
             self.tables.adopt(&mut self.map, table);
         }
+
+        // Read snapshots keep replaced tables on the disk. Give up the oldest if they hold too many.
         if self.tables.are_too_many_held(&self.map, self.view()) && self.read_snapshots.release_oldest() {
             sometimes!("a read snapshot held too many tables");
         }
+
         for job in self.tables.due_jobs(&self.map, self.view()) {
             host.start_job(BackgroundJob::Tables(job));
         }
     }
 
+    /// Handles the result of a background job on the tables.
     pub(super) fn on_table_event(&mut self, now: Duration, event: TableEvent, host: &mut impl ReplicaHost) {
         match event {
             TableEvent::Flushed(table) => self.on_flushed(table, host),
@@ -136,6 +158,7 @@ impl Replica {
             }
             TableEvent::Scrubbed(result) => self.on_scrubbed(result, host),
             TableEvent::Damaged(damage, result) => {
+                // A table whose file is missing can still be read through its open descriptor.
                 match damage.is_missing {
                     true => _ = self.record_damage(damage, host),
                     false => self.on_needed_block_damaged(damage, host),
@@ -158,18 +181,23 @@ impl Replica {
         }
     }
 
-    /// The disk had no room for a leader's snapshot.
+    /// Handles a leader's snapshot that was refused for lack of disk space.
+    ///
+    /// As a last resort, the node drops its own tables to make space. It does so only if it is behind or damaged
+    /// anyway, and the other voters can rebuild it.
     pub(super) fn on_snapshot_refused(&mut self, refused: RefusedSnapshot, host: &mut impl ReplicaHost) {
         let is_outrun = self.raft.is_outrun() || refused.index > self.raft.last_index();
         let is_dispensable = (is_outrun || self.tables.awaits_repair())
             && self.tables.can_be_repaired(self.view())
             && self.others().are_sound_quorum();
+
         if self.tables.on_snapshot_refused(&self.map, self.view(), refused) && is_dispensable {
             self.withdraw_lent_map(host);
             self.tables.drop_all(&mut self.map);
             self.snapshot.on_tables_dropped();
             self.update_repair(host);
         }
+
         self.broadcast_table_report(host);
     }
 
@@ -177,15 +205,19 @@ impl Replica {
         OtherVoters { raft: &self.raft, membership: &self.membership, transfers: &self.transfers }
     }
 
+    /// Replaces the frozen tree by the `table` that it was written to, and frees the tree in the background.
     fn on_flushed(&mut self, table: Table, host: &mut impl ReplicaHost) {
-        // Or the end of the loan would free the tree on this thread.
+        // End the loan first. Otherwise the lent clone would be the last owner of the tree, and would free it on this
+        // thread.
         self.withdraw_lent_map(host);
         let Some(frozen) = self.tables.on_flushed(&mut self.map, table) else { return };
+
         self.snapshot.on_memtable_flushed();
         self.read_snapshots.on_frozen_tree_written(&frozen, &self.map, self.tables.sizes().held_tree_bytes);
         host.start_job(BackgroundJob::Tables(TableJob::DropTree(frozen)));
     }
 
+    /// Handles the result of one step of the scrub.
     fn on_scrubbed(&mut self, result: Result<(), TableError>, host: &mut impl ReplicaHost) {
         match self.tables.on_scrubbed(&self.map, result) {
             Some(ScrubFinding::Damage(damage)) => _ = self.record_damage(damage, host),
@@ -195,37 +227,40 @@ impl Replica {
         self.store_scrub_mark(host);
     }
 
+    /// Saves how far the scrub has come, so that the next run can continue from there.
     fn store_scrub_mark(&mut self, host: &mut impl ReplicaHost) {
         if let Some(mark) = self.tables.take_scrub_mark() {
             let _only_repeats_steps_if_lost = host.store_state_file(StateFileWrite::Scrub(mark));
         }
     }
 
-    /// Work that needs the lost bytes has failed.
+    /// Handles damage in a block that some work needed. Stops the node unless a repair can replace the block.
     pub(super) fn on_needed_block_damaged(&mut self, damage: TableDamage, host: &mut impl ReplicaHost) {
         if self.record_damage(damage, host) && !self.tables.awaits_repair() {
             self.fault = self.tables.damage_message(self.view()).map(StopReason::Storage);
         }
     }
 
-    /// Returns whether the map has the damaged table.
+    /// Records damage to a table, and begins a repair if possible. Returns whether the table is still part of the map.
     fn record_damage(&mut self, damage: TableDamage, host: &mut impl ReplicaHost) -> bool {
         self.update_repair(host);
         let is_unreadable = !damage.is_missing;
         let is_live = self.tables.on_damage(&self.map, self.view(), damage);
-        // Only streams and read snapshots go on reading a table that was replaced.
+
+        // Transfers and read snapshots may be reading the table, even if the map has replaced it.
         if is_unreadable {
             self.transfers.drop_streams();
         }
         if is_unreadable && !is_live {
             self.read_snapshots.clear();
         }
+
         self.store_scrub_mark(host);
         self.update_repair(host);
         is_live
     }
 
-    /// Begins or ends the wait for a repair, if the damage, the map or the configuration calls for that.
+    /// Begins or ends the wait for a repair, if the damage, the map or the configuration has changed accordingly.
     pub(super) fn update_repair(&mut self, host: &mut impl ReplicaHost) {
         let view = self.view();
         let others =
@@ -233,6 +268,7 @@ impl Replica {
         if !self.tables.update_repair(&self.map, view, || others.are_quorum_with_room()) {
             return;
         }
+
         self.raft.set_needs_snapshot(self.tables.awaits_repair());
         if self.tables.awaits_repair() {
             self.redirect_all_clients(host);
@@ -240,10 +276,12 @@ impl Replica {
         self.broadcast_table_report(host);
     }
 
+    /// Sends all waiting clients to another member, and ends the loan and the read snapshots of the damaged map.
     fn redirect_all_clients(&mut self, host: &mut impl ReplicaHost) {
         let redirect = self.not_leader_refusal();
         self.withdraw_lent_map(host);
         self.read_snapshots.clear();
+
         self.refuse_transaction_turn_waiters(&redirect, host);
         self.pending.fail_all(&Refusal::Lost, &redirect, host);
         self.watches.refuse_all(self.map.applied().index.0, &redirect, host);

@@ -1,10 +1,17 @@
-//! Turns at the leader: a transaction that has met a conflict gets its keys to itself until it commits.
+//! Keeps contended transactions from starving, by letting them take turns.
 //!
-//! Turns on the same key follow each other in order of arrival. During a turn the leader holds back other writes to its keys, and
-//! proposes them before the next turn begins. So neither transactions nor plain writes starve.
+//! Transactions are optimistic: a client reads some keys, and commits on the condition that they have not changed. On a
+//! busy key it could fail again and again. So after a conflict, the client asks the leader for a *turn*, during which
+//! it has its keys to itself:
 //!
-//! Turns are in this node's memory alone, and only ever delay a request, as a network may. Conditions still decide what commits,
-//! so a turn that is lost, late or ignored costs a retry and nothing else.
+//! 1. The client sends `Take` with its keys. Turns on the same key follow each other in order of arrival.
+//! 2. When the keys are free, the leader locks them, and holds back other writes to them.
+//! 3. Once the writes that were proposed earlier are applied, the leader responds with the keys' values.
+//! 4. The client sends `Commit` or `End`, or the turn times out. The leader proposes the held writes before the next
+//!    turn begins, so plain writes do not starve either.
+//!
+//! Turns exist only in the leader's memory, and only ever delay a request, as a network may. The transaction's
+//! conditions still decide whether it commits. So a turn that is lost, late or ignored costs a retry and nothing else.
 
 mod queue;
 
@@ -24,6 +31,7 @@ use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, Respon
 use crate::wire::turn::{HELD_WRITE_SEQUENCE_LAG_MAX, TransactionTurnId, TransactionTurnRequest};
 
 impl Replica {
+    /// Handles a client's request to take a turn, to commit in it, or to end it.
     pub(super) fn handle_transaction_turn_request(
         &mut self,
         now: Duration,
@@ -42,6 +50,7 @@ impl Replica {
                 let length = Duration::from_millis(length_ms.into());
                 match self.turns.enqueue(now, requester, (owner, turn_id), keys, length) {
                     Ok(replaced) => {
+                        // The client has asked again. Its earlier request is answered, and the new one waits.
                         if let Some(requester) = replaced {
                             requester.reply(Ok(ResponseBody::Queued), host);
                         }
@@ -65,10 +74,11 @@ impl Replica {
                 requester.reply(Ok(ResponseBody::Granted), host);
             }
         }
+
         self.advance_transaction_turns(now, host);
     }
 
-    /// Returns whether the turn had begun.
+    /// Ends a turn, or the wait for it. Returns whether the turn had begun.
     fn end_transaction_turn(
         &mut self,
         owner: SessionOwner,
@@ -82,7 +92,7 @@ impl Replica {
         had_begun
     }
 
-    /// Passes a request on, unless it is a write to a key of a turn.
+    /// Dispatches a request, unless it writes to a key that a turn has locked.
     #[inline]
     pub(super) fn admit_request(
         &mut self,
@@ -98,6 +108,7 @@ impl Replica {
         }
     }
 
+    /// Holds a request back if it writes to a locked key, and dispatches it otherwise.
     #[cold]
     fn admit_during_turns(
         &mut self,
@@ -107,6 +118,8 @@ impl Replica {
         request: Request,
         host: &mut impl ReplicaHost,
     ) {
+        // A held write keeps its session's window of sequence numbers from moving. Refuse the held writes that this
+        // request has left far behind, so that their client retries them with new numbers.
         if let Some(number) = request
             .body
             .first_write_id()
@@ -122,9 +135,10 @@ impl Replica {
                 Requester { client: held.client, id: held.request.id }.reply(Err(Refusal::Busy), host);
             }
         }
+
+        // Split a batch that touches a locked key, so that its other writes need not wait.
         if matches!(request.body, RequestBody::WriteBatch(_)) {
             let singles = request.clone().into_singles();
-            // The batch's other writes do not wait.
             if singles.iter().any(|single| self.turns.locks_any_of(&keys_changed_by(&single.body))) {
                 for single in singles {
                     self.admit_during_turns(now, client, owner, single, host);
@@ -132,28 +146,35 @@ impl Replica {
                 return;
             }
         }
+
         let keys = keys_changed_by(&request.body);
         let id = request.id;
         if !self.turns.locks_any_of(&keys) {
             return self.dispatch_request(now, client, owner, request, host);
         }
+
         sometimes!("a write was held back for a turn");
         if let Err(refusal) = self.turns.hold_write(HeldWrite { client, owner, request, keys }) {
             Requester { client, id }.reply(Err(refusal), host);
         }
     }
 
-    /// Ends the turns that are over, proposes the writes that waited for them, and begins the next ones.
+    /// Ends the turns whose time is over, proposes the writes that waited for them, and begins the next turns.
     pub(super) fn advance_transaction_turns(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         if self.turns.entry_count() == 0 {
             return;
         }
+
         for requester in self.turns.expire(now) {
             requester.reply(Ok(ResponseBody::Queued), host);
         }
+
         for HeldWrite { client, owner, request, .. } in self.turns.release_unblocked_writes() {
             self.dispatch_request(now, client, owner, request, host);
         }
+
+        // A turn must see all earlier writes to its keys. Propose the queued writes now, so that their last index is
+        // known.
         if self.turns.lock_next_keys(now) {
             self.begin_write_round(now, host);
             self.turns.set_drain_index(self.raft.last_index());
@@ -161,7 +182,7 @@ impl Replica {
         self.grant_transaction_turns(now, host);
     }
 
-    /// Begins the turns whose earlier writes are applied.
+    /// Begins the turns whose earlier writes are applied, and sends each client the values of its keys.
     pub(super) fn grant_transaction_turns(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         let index = self.map.applied().index;
         let log_time = self.expiry.latest();
@@ -170,6 +191,7 @@ impl Replica {
             match self.map.select(&select, log_time) {
                 Ok(selected) => requester.reply(Ok(ResponseBody::Selected { index, selected }), host),
                 Err(_) => {
+                    // The values are not in the block cache, so a reader thread responds.
                     let Requester { client, id } = requester;
                     let query = Query::Select(select);
                     self.start_cold_read(ReadWaiter { client, id, query, arrived_at: now }, host);
@@ -179,7 +201,7 @@ impl Replica {
         }
     }
 
-    /// Refuses all that waits: this node no longer leads, or stops.
+    /// Forgets all turns, and refuses the requests that wait for or behind them.
     pub(super) fn refuse_transaction_turn_waiters(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
         for requester in self.turns.clear() {
             requester.reply(Err(refusal.clone()), host);
@@ -187,7 +209,8 @@ impl Replica {
     }
 }
 
-/// The keys whose versions a request may change. A new TTL changes none, so the renewal of a lock is never held back.
+/// Returns the keys whose versions a request may change. A new TTL changes no version, so the renewal of a lock is
+/// never held back.
 fn keys_changed_by(request_body: &RequestBody) -> KeySet {
     let mut changed = KeySet::default();
     match request_body {

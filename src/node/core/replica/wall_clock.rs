@@ -1,27 +1,37 @@
-//! Log time for `OpenOptions::wall_clock_ttls`: it follows true time, although the wall clock may be wrong for a while.
+//! Makes TTLs follow true time, even while the map is closed and although the wall clock may be wrong.
 //!
-//! Within one boot of the machine, log time follows the *uptime*, which counts suspension and cannot be set. That also holds
-//! while the map is closed. The wall clock is needed only for a *gap*: the time between the last moment that the map has recorded
-//! in one boot, and its first open in another.
+//! Keys expire by *log time*, the time that is written into each log entry. This module computes it for a private map
+//! that is opened with `OpenOptions::wall_clock_ttls`.
 //!
-//! To measure a gap, the map remembers the *settings* in which it has seen the wall clock: each is a distance from log time. A
-//! clock that jumps has a new setting, and moves no TTL. After a gap, a reading belongs to the latest setting that it has
-//! reached, and its surplus over that setting is the length of the gap.
+//! Within one boot of the machine, log time follows the *uptime*, which includes suspension and cannot be set. That
+//! also works while the map is closed. The wall clock is needed only for a *gap*: the time between the last moment that
+//! the map has recorded in one boot, and its first open in another.
 //!
-//! | after a gap the clock | the story | the gap |
+//! To measure a gap, the map remembers the *settings* in which it has seen the wall clock. A setting is an offset: the
+//! wall clock minus log time. When the clock jumps, it has a new setting, and no TTL moves. After a gap, a reading
+//! belongs to the latest setting that it has reached, and its surplus over that setting is the length of the gap.
+//!
+//! For example, the map is closed at log time 10 s with the clock at 12:00:00. After a reboot it is opened with the
+//! clock at 12:05:00. The offset has grown by 300 s, so log time continues at 310 s. But if the clock shows 11:00:00,
+//! it must be late. The gap then stays *open*, and is counted once the clock is corrected.
+//!
+//! | after a gap, the clock | conclusion | the gap |
 //! |---|---|---|
 //! | is before 2025 | it was never set | stays open |
-//! | is behind all settings, or nearer to the next one | it is late | stays open, and the reading is a new setting |
+//! | is behind all settings, or nearer to the next | it is late | stays open; the reading is a new setting |
 //! | has reached the latest setting | it is right | counts |
-//! | has reached an earlier one, which has lasted as long as the later ones | those were ahead | counts |
-//! | has reached an earlier one that has not | it may be late | stays open for the later settings |
+//! | has reached an earlier setting that lasted as long as the later ones | those were ahead | counts |
+//! | has reached an earlier setting that lasted less long | it may be late | stays open for the later settings |
 //!
-//! An open gap counts when the clock is corrected, even many boots later. But it is dropped once a TTL has been set after it: all
-//! keys share one log time, so that TTL would end early by the length of the gap.
+//! An open gap can be counted even many boots later. But it is dropped once a TTL has been set after it: all keys share
+//! one log time, so that TTL would end early by the length of the gap.
 //!
-//! Some histories look the same to the map. A clock that is ahead just after a boot looks like a long gap, and so does a late
-//! clock that the map never saw right before that boot: both end TTLs early. A jump ahead within a boot may be the correction of a
-//! clock that was restored at the boot, or the end of a virtual machine's pause: that time is lost, and TTLs end late.
+//! The map cannot tell some cases apart:
+//!
+//! - A clock that is ahead just after a boot looks like a long gap. So does the correction of a late clock, if the map
+//!   never saw the right time before that boot. In both cases TTLs end early.
+//! - A jump ahead within a boot is ignored. But it may be the correction of a clock that was restored at the boot, or
+//!   the end of a virtual machine's pause. That time is lost, and TTLs end late.
 
 use std::time::Duration;
 
@@ -29,36 +39,37 @@ use raftmap_storage::types::{Index, Term};
 
 use crate::kv::LogTime;
 
-/// The most settings of the wall clock that a map remembers. At the limit it forgets the one that has lasted for the shortest time.
+/// The most settings that a map remembers. At the limit, it forgets the setting that has lasted for the shortest time.
 pub(in crate::node) const CLOCK_SETTINGS_MAX: usize = 4;
 
 /// The start of 2025, in milliseconds since 1970. This code is younger, so a clock that shows an earlier time is wrong.
 const PLAUSIBLE_WALL_MS_MIN: u64 = 1_735_689_600_000;
 
-/// How far two clocks may differ before one of them counts as set. They are not read at the same instant.
+/// How far the wall clock may drift from a setting before it counts as having jumped. The two clocks are not read at
+/// the same instant.
 const CLOCK_TOLERANCE_MS: u64 = 1_000;
 
-/// The time after which a setting is believed as much as any other: a day. It bounds how long a clock that was ahead can keep
-/// gaps from being counted.
+/// A setting that has lasted for this long, a day, is believed as much as any other. This bounds how long a clock that
+/// was ahead can keep gaps from being counted.
 const SETTING_BELIEVED_AFTER_MS: u64 = 86_400_000;
 
-/// The shortest time between two checkpoints, which record log time while the wall clock could not restore it.
+/// The shortest time between two *checkpoints*, which store log time while the wall clock could not restore it.
 const CHECKPOINT_INTERVAL_MS_MIN: u64 = 60_000;
 
 /// The longest time between two checkpoints. The interval doubles up to it, so that a power cut loses at most half of a run.
 const CHECKPOINT_INTERVAL_MS_MAX: u64 = 3_600_000;
 
-/// The pause between two tries to store the anchor on a full disk.
+/// The pause between two attempts to store the [`WallClockAnchor`] on a full disk.
 const ANCHOR_STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Names one boot of one machine. Two uptimes can be compared only if they have the same id.
+/// Identifies one boot of one machine. Two uptimes can be compared only if they belong to the same boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BootId(pub [u8; 16]);
 
 /// What the machine's two clocks show at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockReading {
-    /// The wall clock, in milliseconds since 1970; 0 before that.
+    /// The wall clock, in milliseconds since 1970, or 0 if it shows an earlier time.
     pub wall_ms: u64,
     /// The milliseconds since the boot, including suspension.
     pub uptime_ms: u64,
@@ -70,29 +81,30 @@ impl ClockReading {
     }
 }
 
-/// One way in which the wall clock has been set.
+/// One offset from log time at which the wall clock has been seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::node) struct ClockSetting {
     /// The wall clock minus log time. The larger it is, the *later* the setting.
     pub(in crate::node) offset_ms: i64,
     /// The log time that has passed under this setting, up to [`SETTING_BELIEVED_AFTER_MS`].
     pub(in crate::node) lasted_ms: u64,
-    /// The last log index before the first gap since this setting was seen. Log time lacks that gap, so the offset is too small by
-    /// its length. `None`: there was no gap.
+    /// The last log index before the first gap since this setting was seen, or `None` if there was no gap. Log time
+    /// lacks that gap, so the clock will be ahead of `offset_ms` by the gap's length.
     pub(in crate::node) gap_after: Option<Index>,
 }
 
-/// How log time relates to the machine's clocks. The file `CLOCK` carries it from one run to the next.
+/// The *anchor*: how log time relates to the machine's clocks. The file `CLOCK` carries it from one run to the next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WallClockAnchor {
-    /// The latest term whose log time follows this anchor. A log with a later term had a run that did not.
+    /// The latest term whose log time follows this anchor. If the log has a later term, some run did not follow it.
     pub(in crate::node) term: Term,
     /// The log time at `uptime_ms`.
     pub(in crate::node) log_time: LogTime,
-    /// The boot that `uptime_ms` belongs to. `None`: it is unknown, so the next run begins after a gap.
+    /// The boot that `uptime_ms` belongs to. If it is unknown, the next run begins after a gap.
     pub(in crate::node) boot: Option<BootId>,
+    /// The machine's uptime when the anchor was last advanced.
     pub(in crate::node) uptime_ms: u64,
-    /// At most [`CLOCK_SETTINGS_MAX`], in the order in which they were last seen.
+    /// At most [`CLOCK_SETTINGS_MAX`] settings, in the order in which they were last seen. The last is the current one.
     pub(in crate::node) settings: Vec<ClockSetting>,
 }
 
@@ -101,18 +113,20 @@ pub struct WallClockAnchor {
 pub(super) struct LogProgress {
     /// The current term.
     pub(super) term: Term,
-    /// The latest log time that was used. Log time never goes back behind it.
+    /// The latest log time that was used. Log time never falls below it.
     pub(super) latest: LogTime,
+    /// The index of the log's last entry.
     pub(super) last_index: Index,
-    /// `applied <= last_index`.
+    /// The index of the last applied entry, which is at most `last_index`.
     pub(super) applied: Index,
-    /// No applied entry after this one has set a TTL.
+    /// No applied entry after this index has set a TTL.
     pub(super) last_ttl_write: Index,
 }
 
 impl WallClockAnchor {
-    /// The anchor of a release before 0.6.0, which knew one setting and no uptime. `overwritten` is the anchor that this release
-    /// had stored before.
+    /// Converts the anchor of a release before 0.6.0, which stored one setting and no uptime.
+    ///
+    /// `overwritten` is the anchor that a newer release had stored before the old release ran, if any.
     pub(in crate::node) fn from_one_setting(
         term: Term,
         log_time: LogTime,
@@ -121,8 +135,9 @@ impl WallClockAnchor {
     ) -> Self {
         let shown = offset_between(wall_ms, log_time);
 
-        // Those releases replace their setting with any clock that is behind it. Keep the later one, so that the correction of
-        // that clock is no gap. They may have lost time meanwhile, so it counts no gap either.
+        // The old releases replace their setting with any clock that is behind it. Keep the later setting, so that the
+        // correction of that clock is not taken for a gap. They may also have lost time, so that setting must count no
+        // gap: index 0 lets any TTL drop it.
         let later = overwritten.and_then(Self::latest_setting).filter(|later| later.offset_ms > shown);
         let later = later.map(|later| ClockSetting { gap_after: Some(Index(0)), ..later });
 
@@ -132,11 +147,13 @@ impl WallClockAnchor {
         Self { term, log_time, boot: None, uptime_ms: 0, settings }
     }
 
-    /// The wall clock at the anchor's log time in its latest setting, which ends no TTL earlier than any other does.
+    /// Returns what the wall clock showed at the anchor's log time, according to the latest setting. No other setting
+    /// ends TTLs later.
     pub(in crate::node) fn latest_wall_ms(&self) -> Option<u64> {
         self.latest_setting().map(|latest| self.log_time.0.saturating_add_signed(latest.offset_ms))
     }
 
+    /// Returns the setting with the largest offset.
     fn latest_setting(&self) -> Option<ClockSetting> {
         self.settings.iter().copied().max_by_key(|setting| setting.offset_ms)
     }
@@ -145,12 +162,12 @@ impl WallClockAnchor {
         self.settings.iter().filter(move |other| other.offset_ms > setting.offset_ms)
     }
 
-    /// Whether `setting` has lasted as long as each later one, so that those were probably ahead.
+    /// Returns whether `setting` has lasted as long as each later setting, so that the later ones were probably ahead.
     fn believes(&self, setting: ClockSetting) -> bool {
         self.settings_later_than(setting).all(|later| later.lasted_ms <= setting.lasted_ms)
     }
 
-    /// Whether the clock, which shows `wall_ms`, is known to be late. It could then not measure another gap.
+    /// Returns whether the clock, which shows `wall_ms`, is known to be late. It could then not measure another gap.
     fn awaits_correction(&self, wall_ms: u64) -> bool {
         let is_late = |current: &ClockSetting| {
             !self.believes(*current)
@@ -159,7 +176,7 @@ impl WallClockAnchor {
         !is_plausible(wall_ms) || self.settings.last().is_some_and(is_late)
     }
 
-    /// Advances log time, under the setting that was seen last.
+    /// Advances log time, and credits the time to the current setting.
     fn advance_by(&mut self, elapsed_ms: u64) {
         self.log_time = LogTime(self.log_time.0.saturating_add(elapsed_ms));
         if let Some(current) = self.settings.last_mut() {
@@ -180,7 +197,8 @@ impl WallClockAnchor {
         }
     }
 
-    /// Takes a reading of the wall clock, which may close a gap. Returns whether the anchor has changed, and must be stored.
+    /// Takes a reading of the wall clock, which may close a gap. Returns whether the anchor has changed and must be
+    /// stored.
     fn observe_wall_clock(&mut self, wall_ms: u64, log: LogProgress) -> bool {
         if !is_plausible(wall_ms) {
             return false;
@@ -193,8 +211,10 @@ impl WallClockAnchor {
         };
 
         match setting.gap_after {
+            // The clock has kept its current setting.
             None if position + 1 == self.settings.len() => return false,
             None => self.return_to_setting(position),
+            // The gap cannot be counted: the clock may be late, or a TTL was set after the gap.
             Some(gap_after) if !self.believes(setting) || log.last_ttl_write > gap_after => {
                 self.resume_setting(position, shown)
             }
@@ -205,14 +225,16 @@ impl WallClockAnchor {
         true
     }
 
-    /// The setting of a clock whose offset is `shown`, with its position. `None`: the clock has jumped to a new setting.
+    /// Returns the setting of a clock with the offset `shown`, and its position in `settings`. Returns `None` if the
+    /// clock has jumped to a new setting.
     fn find_setting(&self, shown: i64) -> Option<(usize, ClockSetting)> {
         let reached = self.settings.iter().copied().enumerate();
         let reached =
             reached.filter(|(_, it)| it.offset_ms <= shown.saturating_add_unsigned(CLOCK_TOLERANCE_MS));
         let (position, setting) = reached.max_by_key(|(_, it)| it.offset_ms)?;
 
-        // Only a gap explains a surplus. A clock that is a little behind a later setting is more likely late than that far on.
+        // Only a gap explains a surplus. But a clock that is nearer to a later setting is more likely late than that
+        // far ahead of this one.
         let surplus_ms = shown.abs_diff(setting.offset_ms);
         let is_nearest =
             self.settings_later_than(setting).all(|later| surplus_ms < later.offset_ms.abs_diff(shown));
@@ -220,6 +242,7 @@ impl WallClockAnchor {
             .then_some((position, setting))
     }
 
+    /// Makes a new setting the current one, and forgets another if there are too many.
     fn add_setting(&mut self, offset_ms: i64) {
         // The latest setting is never forgotten: it keeps the correction of a late clock from counting as a gap.
         let latest = self.latest_setting();
@@ -232,14 +255,15 @@ impl WallClockAnchor {
         self.settings.push(ClockSetting { offset_ms, lasted_ms: 0, gap_after: None });
     }
 
-    /// The clock has jumped back to a setting of this boot, so those that have lasted for a shorter time were wrong.
+    /// Makes a setting of this boot the current one again. The clock has jumped back to it, so the settings that lasted
+    /// for a shorter time were wrong.
     fn return_to_setting(&mut self, position: usize) {
         let setting = self.settings.remove(position);
         self.settings.retain(|other| other.lasted_ms >= setting.lasted_ms);
         self.settings.push(setting);
     }
 
-    /// Makes a setting from before a gap the current one, with the offset that it has from now on.
+    /// Makes a setting from before a gap the current one, with the new offset `offset_ms`.
     fn resume_setting(&mut self, position: usize, offset_ms: i64) {
         let setting = self.settings.remove(position);
 
@@ -249,7 +273,9 @@ impl WallClockAnchor {
         self.settings.push(ClockSetting { offset_ms, gap_after: None, ..setting });
     }
 
-    /// Adds the gap of a setting to log time. That keeps the offset as it is, so rounding errors do not add up over many boots.
+    /// Adds a gap to log time. Its length is the surplus of `shown` over the setting at `position`.
+    ///
+    /// The setting keeps its offset, so rounding errors do not add up over many boots.
     fn count_gap(&mut self, position: usize, shown: i64) {
         let ClockSetting { offset_ms, lasted_ms, gap_after } = self.settings[position];
         for other in self.settings.iter_mut().filter(|other| other.gap_after == gap_after) {
@@ -265,32 +291,35 @@ impl WallClockAnchor {
     }
 }
 
+/// Returns whether the wall clock shows a time that could be right.
 fn is_plausible(wall_ms: u64) -> bool {
     wall_ms >= PLAUSIBLE_WALL_MS_MIN
 }
 
+/// Returns the wall clock minus log time, in milliseconds.
 fn offset_between(wall_ms: u64, log_time: LogTime) -> i64 {
     0_i64.saturating_add_unsigned(wall_ms).saturating_sub_unsigned(log_time.0)
 }
 
-/// The anchor of a running map, and when it must be stored.
+/// Computes the log time of a running map from its anchor, and decides when the anchor must be stored.
 #[derive(Debug)]
 pub struct WallClockMapping {
     anchor: WallClockAnchor,
-    /// When to store the anchor, by the replica's clock. `None`: the stored one still holds.
+    /// When to store the anchor, by the replica's monotonic clock. `None` while the stored anchor still holds.
     store_at: Option<Duration>,
     /// The uptime at which this run began.
     begun_ms: u64,
-    /// The uptime in the anchor that was stored last: `begun_ms <= stored_ms`.
+    /// The uptime in the anchor that was stored last. It is at least `begun_ms`.
     stored_ms: u64,
-    /// The run began in a new boot, under a clock that had advanced by less than that boot's uptime. Such a clock may show the same
-    /// time at every boot, however long it has been believed.
+    /// Whether the run began in a new boot, with a wall clock that had advanced by less than that boot's uptime. Such a
+    /// clock may show the same time at every boot, however long it has been believed.
     has_begun_late: bool,
 }
 
 impl WallClockMapping {
-    /// Begins the run that will lead in `term`, on a log that ends at `last_index`. Without a `stored` anchor, the time for which
-    /// the map was closed does not count.
+    /// Begins a run of the map, which will lead in `term` on a log that ends at `last_index`.
+    ///
+    /// Without a `stored` anchor, the time for which the map was closed does not count.
     pub(in crate::node) fn begin_run(
         stored: Option<WallClockAnchor>,
         (term, last_index): (Term, Index),
@@ -311,8 +340,8 @@ impl WallClockMapping {
             anchor.open_gap(last_index);
         }
 
-        // The usual gap is counted here already, which saves the run a second sync. If the log then turns out to be further on,
-        // the clock is late after all, and `read_log_time` opens the gap again.
+        // Count the usual gap at once, which saves storing the anchor a second time. If the log then turns out to have
+        // a later time, the clock is late after all, and `read_log_time` opens the gap again.
         let shown = offset_between(wall_ms, anchor.log_time);
         if let [only] = anchor.settings[..]
             && only.gap_after == Some(last_index)
@@ -331,12 +360,12 @@ impl WallClockMapping {
         }
     }
 
-    /// The log time at `reading`, which is never before `log.latest`.
+    /// Returns the log time at `reading`, which is never before `log.latest`.
     pub(super) fn read_log_time(&mut self, reading: ClockReading, log: LogProgress) -> LogTime {
         let anchor = &mut self.anchor;
         anchor.advance_to_uptime(reading.uptime_ms);
 
-        // The log has entries that are younger than the anchor: those of an earlier boot, or of an older release.
+        // The log may have entries that are newer than the anchor, from an earlier boot or an older release.
         let is_behind_log = anchor.log_time.0.saturating_add(CLOCK_TOLERANCE_MS) < log.latest.0;
         if is_behind_log {
             anchor.advance_by(log.latest.0 - anchor.log_time.0);
@@ -352,18 +381,22 @@ impl WallClockMapping {
         anchor.log_time.max(log.latest)
     }
 
-    /// Has the anchor stored now and then while the clock, which shows `wall_ms`, is late. Otherwise a power cut would lose all
-    /// time since the last write, and a device whose clock is never set would never end a TTL.
+    /// Schedules the anchor to be stored regularly while the clock, which shows `wall_ms`, is late.
+    ///
+    /// Otherwise a power cut would lose all time since the last write, and a device whose clock is never set would
+    /// never end a TTL.
     pub(super) fn schedule_checkpoint(&mut self, wall_ms: u64) {
         let run_ms = self.stored_ms.saturating_sub(self.begun_ms);
         let interval_ms = run_ms.clamp(CHECKPOINT_INTERVAL_MS_MIN, CHECKPOINT_INTERVAL_MS_MAX);
         let is_due = self.anchor.uptime_ms.saturating_sub(self.stored_ms) >= interval_ms;
+
         if is_due && (self.has_begun_late || self.anchor.awaits_correction(wall_ms)) {
             self.store_at.get_or_insert(Duration::ZERO);
         }
     }
 
-    /// Calls `store` if the anchor must be stored at `now`. That returns `false` if the disk is full.
+    /// Calls `store` if the anchor must be stored at `now`. `store` returns `false` if the disk is full, and is then
+    /// called again after a pause.
     pub(in crate::node) fn store_if_due<E>(
         &mut self,
         now: Duration,

@@ -1,4 +1,13 @@
-//! A batch of committed entries, applied to a clone of a map with tables. After a failed read of a table, nothing has changed.
+//! Applies a batch of committed entries to a clone of the map.
+//!
+//! A write to a map with tables may have to read the disk, and that read can fail or be slow. So the entries are
+//! applied to a clone, and their results are buffered. If a read fails, the clone is dropped and nothing has changed.
+//! Otherwise the replica adopts the clone as its map.
+//!
+//! The replica first calls [`apply_to_clone`] itself, with only the block cache. After a cache miss, a background job
+//! calls [`ApplyBatch::run`], which may wait for the disk.
+//!
+//! An entry holds either one command, or a *span*: several writes, each with its own log index.
 
 use raftmap_storage::table::TableError;
 use raftmap_storage::types::{Entry, Position};
@@ -9,48 +18,58 @@ use crate::kv::{
 use crate::node::core::stop::StopReason;
 use crate::raft::entry::{self, EntryKind};
 
-/// A batch ends once its changes have this many bytes.
+/// A batch ends once its changed keys and values reach this many bytes. This bounds the buffered results.
 const APPLY_BATCH_CHANGED_BYTES_MAX: usize = 4 << 20;
 
-/// Entries that hold commands, and the map before them.
+/// The input of a job that applies entries.
 #[derive(Debug)]
 pub struct ApplyBatch {
+    /// A clone of the map before the entries, whose reads may wait for the disk.
     pub(in crate::node::core::replica) map: StateMachine,
+    /// Consecutive entries that hold commands or spans.
     pub(in crate::node::core::replica) entries: Vec<Entry>,
-    /// The batch ends early once the tree is this large.
+    /// The batch ends early once the map's changes in memory reach this many bytes.
     pub(super) tree_bytes_max: u64,
-    /// It also ends once it has read ahead for this many keys.
+    /// The batch also ends early once its entries look up this many keys.
     pub(super) keys_max: usize,
 }
 
-/// The first entries of a batch, at least one, applied.
+/// The result of applying the first entries of a batch, of which there is at least one.
 #[derive(Debug)]
 pub struct AppliedEntryBatch {
-    /// The position of the map before them.
+    /// The position that the map had applied before the batch.
     pub(in crate::node::core::replica) base: Position,
+    /// The map after the batch.
     pub(in crate::node::core::replica) map: StateMachine,
+    /// The number of entries that were applied.
     pub(in crate::node::core::replica) entries: usize,
+    /// The outcome of each write, in log order.
     pub(super) outcomes: Vec<(Position, ApplyOutcome)>,
+    /// The keys that the writes have changed, for watches.
     pub(in crate::node::core::replica) changes: ChangeHistory,
+    /// The number of transactions in the batch's spans, for metrics.
     pub(in crate::node::core::replica) span_transactions: usize,
 }
 
 /// Why an entry was not applied.
 #[derive(Debug)]
 pub enum ApplyBatchError {
-    /// A table cannot be read, or not without waiting.
+    /// A table cannot be read, or the read would have to wait for the disk.
     Table(TableError),
     /// The entry cannot be decoded.
     Entry(StopReason),
 }
 
-/// Takes what the writes of an entry do.
+/// Receives the results of writes as they are applied.
 pub(super) trait WriteObserver {
+    /// Reports that the write at `index` has changed `key`.
     fn on_key_changed(&mut self, index: u64, key: &[u8], effect: KeyEffect<'_>);
+
+    /// Reports the outcome of the write at `position`, after all of its changes.
     fn on_outcome(&mut self, position: Position, outcome: ApplyOutcome);
 }
 
-/// Applies an entry that is a command or a span. Returns how many transactions a span has.
+/// Applies an entry that holds a command or a span. Returns the number of transactions in the span, or 0 for a command.
 #[inline]
 pub(super) fn apply_commands(
     map: &mut StateMachine,
@@ -59,6 +78,7 @@ pub(super) fn apply_commands(
 ) -> Result<usize, ApplyBatchError> {
     let position = entry.position;
     if !matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Span)) {
+        // A single command follows the one-byte tag of the entry's kind.
         let body = entry.payload.get(1..).unwrap_or_default();
         match map
             .apply_bytes(position, body, |key, effect| results.on_key_changed(position.index.0, key, effect))
@@ -71,9 +91,11 @@ pub(super) fn apply_commands(
         }
         return Ok(0);
     }
+
     let (count, body) = entry::split_span_payload(&entry.payload);
     let span = MultiWriteSpan::decode(count, body)
         .map_err(|error| ApplyBatchError::Entry(undecodable_entry_error(entry, &error)))?;
+
     for (position_in_batch, position) in entry::spanned_positions(entry).enumerate() {
         let changed =
             |key: &[u8], effect: KeyEffect<'_>| results.on_key_changed(position.index.0, key, effect);
@@ -85,12 +107,16 @@ pub(super) fn apply_commands(
     Ok(span.transaction_count())
 }
 
+/// Returns the reason to stop the node at a committed entry that it cannot decode.
 pub(super) fn undecodable_entry_error(entry: &Entry, what: &dyn std::fmt::Display) -> StopReason {
     StopReason::Entry { index: entry.position.index, term: entry.position.term, what: what.to_string() }
 }
 
 impl ApplyBatch {
-    /// Applies the batch to a map that blocks. `read_ahead` first gets the keys that the entries look up.
+    /// Applies the batch, waiting for the disk where necessary.
+    ///
+    /// `read_ahead` is first called with the keys that the entries will look up, so that it can fetch their blocks
+    /// together.
     ///
     /// # Errors
     /// See [`ApplyBatchError`].
@@ -98,6 +124,7 @@ impl ApplyBatch {
         mut self,
         read_ahead: impl FnOnce(&StateMachine, Vec<bytes::Bytes>),
     ) -> Result<AppliedEntryBatch, ApplyBatchError> {
+        // Collect the keys of as many entries as `keys_max` allows, but of at least one entry.
         let mut keys = ReadAheadKeys::new(&self.map);
         let mut entries = 0;
         while let Some(entry) = self.entries.get(entries)
@@ -114,12 +141,14 @@ impl ApplyBatch {
             entries += 1;
         }
         self.entries.truncate(entries);
+
         read_ahead(&self.map, keys.finish());
         apply_to_clone(self.map, &self.entries, self.tree_bytes_max)
     }
 }
 
-/// Applies `entries` until the tree has `tree_bytes_max`.
+/// Applies `entries` to `map`. Stops after the entry with which the map's changes in memory reach `tree_bytes_max`, or
+/// the buffered changes reach [`APPLY_BATCH_CHANGED_BYTES_MAX`].
 pub(super) fn apply_to_clone<'a>(
     mut map: StateMachine,
     entries: impl IntoIterator<Item = &'a Entry>,
@@ -128,6 +157,7 @@ pub(super) fn apply_to_clone<'a>(
     let mut kept =
         BufferedApplyResults { outcomes: Vec::new(), changes: ChangeHistory::new(usize::MAX), bytes: 0 };
     let base = map.applied();
+
     let mut applied = 0;
     let mut span_transactions = 0;
     for entry in entries {
@@ -137,14 +167,16 @@ pub(super) fn apply_to_clone<'a>(
             break;
         }
     }
+
     let BufferedApplyResults { outcomes, changes, .. } = kept;
     Ok(AppliedEntryBatch { base, map, entries: applied, outcomes, changes, span_transactions })
 }
 
-/// Results that nothing sees before the replica adopts their batch.
+/// The results of a batch. Neither clients nor watches see them until the replica adopts the batch.
 struct BufferedApplyResults {
     outcomes: Vec<(Position, ApplyOutcome)>,
     changes: ChangeHistory,
+    /// The total size of the keys and values in `changes`.
     bytes: usize,
 }
 

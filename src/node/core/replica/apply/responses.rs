@@ -1,10 +1,14 @@
-//! Collects the responses to applied entries. Consecutive writes of a client's batches share one response, if they are of one
-//! kind.
+//! Collects the responses to applied writes, and merges those that can travel together.
+//!
+//! A client may send many writes in one batch, with consecutive request ids. Their results are returned as a list in a
+//! single response, which carries the id of the first. A new response begins when the client changes, an id is skipped,
+//! the list is full, or a plain write follows a transaction or the reverse.
 
 use crate::kv::WRITES_PER_BATCH_MAX;
 use crate::node::core::replica::{ClientId, Requester};
 use crate::wire::client::{Refusal, Response, ResponseBody};
 
+/// The responses to applied writes, in the order in which they are to be sent.
 #[derive(Debug, Default)]
 pub(super) struct ResponseBatcher {
     pub(super) list: Vec<(ClientId, Response)>,
@@ -13,7 +17,8 @@ pub(super) struct ResponseBatcher {
 }
 
 impl ResponseBatcher {
-    /// Adds the response to a request that came in a write batch, or alone.
+    /// Adds the response to one request. If the request came in a batch (`is_batched`), its result may be appended to
+    /// the previous response.
     pub(in crate::node::core::replica) fn push(
         &mut self,
         Requester { client, id }: Requester,
@@ -21,6 +26,8 @@ impl ResponseBatcher {
         is_batched: bool,
     ) {
         self.request_count += 1;
+
+        // Find the previous response to this client, and how far this request's id is beyond its id.
         let last = self.list.last_mut().filter(|(to, _)| *to == client);
         let last = last.and_then(|(_, last)| Some((id.checked_sub(last.id)?, last.body.as_mut().ok()?)));
         let goes_on = |position_in_batch: u64, length: usize| {
@@ -52,7 +59,7 @@ impl ResponseBatcher {
     }
 }
 
-/// A list with room for the results that are likely to follow.
+/// Returns a list that holds `first`, with capacity for the results that are likely to follow.
 fn new_result_list<T>(first: T) -> Vec<T> {
     let mut list = Vec::with_capacity(16);
     list.push(first);

@@ -1,6 +1,17 @@
-//! Reads that need blocks which are not in the cache. A job repeats them on a clone of the map, so neither a replica with
-//! peers nor the other jobs wait for the disk. The short reads of one round share a job. While all jobs are out, further reads wait without a
-//! clone, and then read a later state.
+//! Serves *cold reads*: reads of a map with tables that need a block which is not in the block cache.
+//!
+//! The replica must not wait for the disk, because its heartbeats would wait too. So it hands such a read to a job on a
+//! *reader* thread:
+//!
+//! 1. [`Replica::start_cold_read`] takes a read that has missed the cache. Short reads are *gathered*, so that those of
+//!    one batch share a job.
+//! 2. The job repeats the reads on a clone of the map that may wait for the disk.
+//! 3. [`Replica::on_cold_reads_finished`] sends the responses.
+//!
+//! The number of readers is limited. While all are busy, further reads wait without a clone, and then read a later
+//! state of the map.
+//!
+//! A write near the quota uses a reader too, if measuring how much it would grow the map needs the disk.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,40 +28,47 @@ use crate::node::core::tables::jobs::TableJob;
 use crate::node::core::tables::reads::{ReadBatch, ReadOutcome, may_share_job};
 use crate::wire::client::{Query, Refusal, Response, ResponseBody};
 
+/// The requests that reader threads are working on.
 #[derive(Debug, Default)]
 pub(in crate::node::core::replica) struct ColdReads {
-    /// The requests whose reads are out, by job.
+    /// The requests of each running job, by job id.
     running: BTreeMap<u64, Vec<PendingColdRequest>>,
     last_job_id: u64,
-    /// The short reads for the next job, which has its reader already. Empty between two rounds.
+    /// The short reads for the next job, for which a reader is already reserved. Empty between two batches of reads.
     gathered: Vec<(PendingColdRequest, Query)>,
 }
 
+/// A request that waits for a reader thread's result.
 #[derive(Debug)]
 enum PendingColdRequest {
-    /// A query, and when it arrived.
+    /// An ordinary query, and when it arrived.
     Query(Requester, Duration),
-    /// The response to a mirror, which lacks its page. The changes are as of the clone that the page is read from.
+    /// A watch that is loading a mirror, a client's local copy of some keys. The response is complete except for its
+    /// page of pairs. Its changes end at the index of the clone that the page is read from.
     Mirror(Requester, Box<WatchResponse>),
-    /// A write that waits for its trial against the quota.
+    /// A write whose growth is being measured against the quota.
     Write(WriteOrigin, Box<kv::Request>),
 }
 
 impl ColdReads {
+    /// Returns the number of requests in running jobs.
     pub(in crate::node::core::replica) fn count(&self) -> usize {
         self.running.values().map(Vec::len).sum()
     }
 
+    /// Returns the number of readers that are busy or reserved.
     fn job_count(&self) -> usize {
         self.running.len() + usize::from(!self.gathered.is_empty())
     }
 
+    /// Registers the requests of a new job, and returns the job's id.
     fn add(&mut self, pending: Vec<PendingColdRequest>) -> u64 {
         self.last_job_id += 1;
         self.running.insert(self.last_job_id, pending);
         self.last_job_id
     }
 
+    /// Refuses the requests of all running jobs. The jobs' results are then ignored.
     pub(in crate::node::core::replica) fn refuse_all(
         &mut self,
         refusal: &Refusal,
@@ -72,25 +90,28 @@ impl PendingColdRequest {
 }
 
 impl Replica {
+    /// Returns whether another job may be started.
     pub(in crate::node::core::replica) fn has_idle_disk_reader(&self) -> bool {
         self.cold_reads.job_count() < self.tables.sizes().readers
     }
 
-    /// Whether a read that has waited for a reader may get one now.
+    /// Returns whether `query` can be read now, either by an idle reader or as part of the job that is being gathered.
     pub(in crate::node::core::replica) fn has_reader_for(&self, query: &Query) -> bool {
         self.has_idle_disk_reader() || !self.cold_reads.gathered.is_empty() && may_share_job(query)
     }
 
-    /// A node without peers tries the page cache in place. With peers it must not: on a hung disk that call may block, and the
-    /// heartbeats with it.
+    /// Decides whether the replica itself tries the operating system's page cache before it starts a job.
+    ///
+    /// Only a node without peers does. On a hung disk even that call may block, which would stop the heartbeats.
     pub(in crate::node::core::replica) fn choose_page_cache_reads(&self) {
         if let Some(table) = self.map.tables().first() {
             table.cache().try_page_cache_by_default(self.is_sole_member());
         }
     }
 
-    /// Gives a read that the cache could not serve to a job, or lets it wait for one. End the round with
-    /// [`start_gathered_cold_reads`](Self::start_gathered_cold_reads).
+    /// Gives a read that has missed the cache to a job, or queues it until a reader is idle.
+    ///
+    /// The job may not start until [`start_gathered_cold_reads`](Self::start_gathered_cold_reads) is called.
     pub(in crate::node::core::replica) fn start_cold_read(
         &mut self,
         read: ReadWaiter,
@@ -101,6 +122,8 @@ impl Replica {
             return self.pending.queue_cold_read(read);
         }
         sometimes!("a cold read started on a reader thread");
+
+        // The changes for a watch are in memory. Only its page, if it has one, needs the disk.
         let requester = Requester { client: read.client, id: read.id };
         let (pending, query) = match read.query {
             Query::WatchRequest(watch) => {
@@ -115,26 +138,31 @@ impl Replica {
             }
             query => (PendingColdRequest::Query(requester, read.arrived_at), query),
         };
+
         if !may_share_job(&query) {
             return self.start_read_job(vec![(pending, query)], host);
         }
+
         self.cold_reads.gathered.push((pending, query));
         if self.cold_reads.gathered.len() >= self.tables.sizes().reads_per_job {
             self.start_gathered_cold_reads(host);
         }
     }
 
+    /// Starts the job for the gathered reads, if there are any.
     pub(in crate::node::core::replica) fn start_gathered_cold_reads(&mut self, host: &mut impl ReplicaHost) {
         let reads = std::mem::take(&mut self.cold_reads.gathered);
         self.start_read_job(reads, host);
     }
 
+    /// Starts one job for `reads`, on a clone of the map's current state. Does nothing if `reads` is empty.
     fn start_read_job(&mut self, reads: Vec<(PendingColdRequest, Query)>, host: &mut impl ReplicaHost) {
         let (pending, queries): (Vec<_>, Vec<_>) = reads.into_iter().unzip();
         let Some(first) = queries.first() else { return };
         if queries.len() > 1 {
             sometimes!("cold reads shared a job");
         }
+
         let clock =
             Some(LentClock { log_time: self.log_time_for_ttls(), runs_for: Duration::ZERO, deadline: None });
         let state = LentMap {
@@ -144,11 +172,13 @@ impl Replica {
             clock,
         };
         let state = state.blocking_clone_for(first);
+
         let job_id = self.cold_reads.add(pending);
         let batch = Box::new(ReadBatch { state, queries });
         host.start_job(BackgroundJob::Tables(TableJob::Read { job_id, batch }));
     }
 
+    /// Responds to the requests of a finished job. `outcomes` has one element for each of them, in order.
     pub(in crate::node::core::replica) fn on_cold_reads_finished(
         &mut self,
         now: Duration,
@@ -157,10 +187,12 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         let Some(requests) = self.cold_reads.running.remove(&job_id) else { return };
+
         let mut responses = Vec::with_capacity(outcomes.len());
         for (pending, outcome) in requests.into_iter().zip(outcomes) {
             let Requester { client, id } = pending.requester();
             let body = match (pending, outcome) {
+                // The job did not get to this read, so it waits for another reader.
                 (PendingColdRequest::Query(_, arrived_at), ReadOutcome::Skipped(query)) => {
                     self.pending.queue_cold_read(ReadWaiter { client, id, query, arrived_at });
                     continue;
@@ -180,11 +212,13 @@ impl Replica {
             };
             responses.push((client, Response { id, body }));
         }
+
         self.counters.cold_reads += responses.len() as u64;
         host.reply_all(responses);
     }
 
-    /// Starts a job for the trial of a write near the quota. The write is proposed when that ends.
+    /// Starts a job that measures how much a write near the quota would grow the map. The write is proposed or refused
+    /// when the job ends.
     pub(in crate::node::core::replica) fn start_cold_quota_check(
         &mut self,
         origin: WriteOrigin,
@@ -194,6 +228,7 @@ impl Replica {
         if !self.has_idle_disk_reader() {
             return Err(Refusal::Busy);
         }
+
         sometimes!("a write near the quota waited for a cold read");
         let ticket = self.cold_reads.add(vec![PendingColdRequest::Write(origin, request.clone().into())]);
         let map = self.map.clone_allowing_blocking_reads();
@@ -205,6 +240,7 @@ impl Replica {
         Ok(())
     }
 
+    /// Continues with a write whose growth a job has measured.
     pub(in crate::node::core::replica) fn on_cold_quota_check(
         &mut self,
         now: Duration,
@@ -214,13 +250,15 @@ impl Replica {
     ) {
         let pending = self.cold_reads.running.remove(&ticket).and_then(|mut requests| requests.pop());
         let Some(PendingColdRequest::Write(origin, request)) = pending else { return };
+
         match result {
             Ok(growth) => self.propose_after_quota_check(now, origin, *request, growth, host),
             Err(error) => origin.requester.reply(Err(self.refusal_for_table_error(&error, host)), host),
         }
     }
 
-    /// The client tries again.
+    /// Handles a failed read of a table, and returns the refusal for its client. A damaged table also starts a repair,
+    /// or stops the node.
     fn refusal_for_table_error(&mut self, error: &TableError, host: &mut impl ReplicaHost) -> Refusal {
         if let Some(damage) = TableDamage::from_read_error(error) {
             self.on_needed_block_damaged(damage, host);
@@ -231,6 +269,7 @@ impl Replica {
                 None => Refusal::Busy,
             };
         }
+
         sometimes!("a cold read failed");
         tracing::warn!(error = chain(error), "a table could not be read; the client tries again");
         Refusal::Busy

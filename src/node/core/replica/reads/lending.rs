@@ -1,12 +1,19 @@
-//! When the map is lent to the in-process client, whose reads then run on their callers' threads.
+//! Lends the map to the in-process client, so that reads can run directly on their callers' threads.
 //!
-//! A node lends its map once it would serve a stale read. The loan is *linearizable* while ReadIndex would need no message: this
-//! node leads, is a quorum by itself, and has applied an entry of its term and all that is committed. Without
-//! other members, the entries that wait for the disk do not count: no client has seen them. When the terms of a loan no
-//! longer hold, it is withdrawn before the node sends, writes or acknowledges anything.
+//! The *lent map* is a cheap copy-on-write clone. A node lends it whenever it would serve a stale read. The loan is
+//! also *linearizable* while ReadIndex would need no message, which is when this node:
 //!
-//! The map is also withdrawn while entries are applied: a write to a shared map copies a page and the branches above it, which
-//! halves the write rate. The replica never waits for a reader. One that still holds the map only causes such copies.
+//! - leads, and is a quorum by itself;
+//! - has applied an entry of its own term;
+//! - has applied all committed entries. A sole member is exempt for the entries that wait for its disk, because no
+//!   client has seen them.
+//!
+//! When the conditions of a loan no longer hold, the loan is withdrawn before the node sends, writes or acknowledges
+//! anything.
+//!
+//! The map is also withdrawn while entries are applied. A write to a map that has a clone must copy a page and the
+//! branches above it, which halves the write rate. The replica never waits for a reader: one that still holds the clone
+//! only causes such copies.
 
 use raftmap_storage::table::DiskWaitPolicy;
 use raftmap_storage::types::Index;
@@ -17,23 +24,27 @@ use crate::node::core::replica::expiry::LOG_CLOCK_STEP_MAX;
 use crate::node::core::replica::{Replica, ReplicaHost};
 use crate::raft::RoleKind;
 
-/// What the replica remembers of the current loan.
+/// Describes the current loan. The map is lent anew whenever any of this changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::node::core::replica) struct LentMapState {
     conditions: LentMapConditions,
-    /// The revision of the read snapshots.
+    /// A counter that changes when a read snapshot is opened or released. The snapshots are lent with the map.
     read_snapshots_revision: u64,
+    /// The clock by which readers compute remaining TTLs. `Some` on a leader whose map has keys with a TTL.
     clock: Option<LentClock>,
 }
 
+/// What a loan promises to its readers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct LentMapConditions {
+    /// The applied index of the lent map.
     applied: Index,
+    /// Whether linearizable reads may use the lent map.
     is_linearizable: bool,
 }
 
 impl Replica {
-    /// The terms on which the map could be lent now.
+    /// Returns the conditions on which the map could be lent now, or `None` if it must not be lent.
     fn lent_map_conditions(&self) -> Option<LentMapConditions> {
         let applied = self.map.applied();
         let state = self.raft.soft_state();
@@ -45,6 +56,7 @@ impl Replica {
         {
             return None;
         }
+
         let is_linearizable = state.role == RoleKind::Leader
             && self.raft.configuration().is_quorum(|voter| Some(voter.id) == state.leader)
             && applied.term == state.term
@@ -53,19 +65,22 @@ impl Replica {
         Some(LentMapConditions { applied: applied.index, is_linearizable })
     }
 
-    /// Whether entries wait for the disk that no other node has. A member that was just removed may have shown some.
+    /// Returns whether entries wait for the disk, and no other node can have shown them to a client.
+    ///
+    /// The configuration in which this node is alone must be applied, because a member that was just removed may have
+    /// shown earlier entries.
     fn has_unshared_backlog(&self) -> bool {
         !self.backlog.is_empty()
             && self.is_sole_member()
             && self.raft.configuration_positions()[0].index <= self.map.applied_index()
     }
 
-    /// Whether the applied state is linearizable as it is.
+    /// Returns whether a read of the applied state is linearizable without any confirmation.
     pub(super) fn applied_state_is_linearizable(&self) -> bool {
         self.lent_map_conditions().is_some_and(|terms| terms.is_linearizable)
     }
 
-    /// Lends the map if it may be lent, or brings the loan up to date.
+    /// Brings the loan up to date: lends the current map, or withdraws the loan if the map must not be lent.
     pub(in crate::node::core::replica) fn lend_map(&mut self, host: &mut impl ReplicaHost) {
         let has_clock = self.soft_state.role == RoleKind::Leader && self.map.keys_with_ttl_count() > 0;
         let clock = has_clock.then(|| LentClock {
@@ -74,12 +89,14 @@ impl Replica {
                 + LOG_CLOCK_STEP_MAX,
             deadline: self.loan_deadline(),
         });
+
         let read_snapshots_revision = self.read_snapshots.open_and_release_counter();
         let loan = self.lent_map_conditions().map(|conditions| LentMapState {
             conditions,
             read_snapshots_revision,
             clock,
         });
+
         if std::mem::replace(&mut self.map_loan, loan) != loan {
             host.lend_map(loan.map(|loan| LentMap {
                 map: self.map_for_callers(),
@@ -90,20 +107,22 @@ impl Replica {
         }
     }
 
-    /// No heartbeat waits for a caller's thread, so its reads try the page cache.
+    /// Returns the clone to lend. Its reads may try the operating system's page cache, because blocking a caller's
+    /// thread delays no heartbeat.
     fn map_for_callers(&self) -> StateMachine {
         let mut map = self.map.without_sessions();
         map.set_disk_wait_policy(DiskWaitPolicy::PageCached);
         map
     }
 
+    /// Ends the loan, if there is one.
     pub(in crate::node::core::replica) fn withdraw_lent_map(&mut self, host: &mut impl ReplicaHost) {
         if self.map_loan.take().is_some() {
             host.lend_map(None);
         }
     }
 
-    /// Withdraws a loan whose terms no longer hold.
+    /// Ends the loan if its conditions no longer hold.
     pub(in crate::node::core::replica) fn withdraw_outdated_loan(&mut self, host: &mut impl ReplicaHost) {
         if self.map_loan.is_some_and(|loan| Some(loan.conditions) != self.lent_map_conditions()) {
             self.withdraw_lent_map(host);

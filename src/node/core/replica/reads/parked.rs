@@ -1,52 +1,65 @@
-//! Watch requests that wait for a change of their keys (long polling). Between two requests a mirror costs a member nothing.
+//! Holds the watch requests that wait for a change of their keys (long polling).
 //!
-//! Requests are indexed by key prefix. A write looks up its key's prefixes of the lengths in use: none if no request waits.
+//! A request that has nothing to report is *parked*. It is *woken* when one of its keys changes or its time is up, and
+//! the caller then takes it out and answers it. Between two requests, a watching client costs the node nothing.
+//!
+//! Each write must find the requests that it concerns without scanning them all. So requests are indexed by the common
+//! prefix of the keys that they watch. For example, with requests for `a/` and `jobs/`, a write to `jobs/7` looks up
+//! its first 2 and its first 5 bytes. If no request waits, a write looks up nothing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::kv::WatchRequest;
 use crate::node::core::replica::{ClientId, Requester};
 
-/// Prefixes are truncated to this length, which bounds the lookups per write.
+/// Indexed prefixes are cut to this many bytes, which bounds the number of lookups per write.
 const WATCH_INDEX_PREFIX_BYTES_MAX: usize = 64;
-/// Maximum number of watch requests that one connection may have waiting. Further ones are refused with `Busy`.
+/// The maximum number of watch requests that one connection may have waiting. Further requests get `Busy`.
 const PARKED_WATCHES_PER_CLIENT_MAX: usize = 16_384;
-/// Maximum bytes of all parked requests. Overflow is refused with `Busy`.
+/// The maximum total memory of all waiting requests. Further requests get `Busy`.
 const PARKED_WATCH_BYTES_MAX: usize = 64 << 20;
-/// The memory of a request, besides its keys.
+/// The estimated memory of a waiting request, apart from its keys.
 const PARKED_WATCH_OVERHEAD_BYTES: usize = 512;
 
-/// The tick at which a request times out, and its sequence number.
+/// Identifies a parked request by the tick at which it times out, and a sequence number. Ids sort by timeout.
 type ParkedId = (u64, u64);
 
+/// A watch request that waits.
 #[derive(Debug)]
 pub(super) struct ParkedWatch {
     pub(in crate::node::core::replica) requester: Requester,
     pub(super) watch: Box<WatchRequest>,
-    /// The watched keys have not changed up to this index. The history may have dropped that range meanwhile.
+    /// The watched keys have not changed between the request's index and this index. The response can say so even if
+    /// the history of changes has dropped that range meanwhile.
     pub(super) unchanged_through: u64,
 }
 
+/// All waiting watch requests of a node.
 #[derive(Debug, Default)]
 pub(super) struct ParkedWatches {
+    /// The parked requests, in the order in which they time out.
     parked: BTreeMap<ParkedId, ParkedWatch>,
-    /// By the length of a prefix, and by the prefix.
+    /// The index of `parked`: first by the length of a request's prefix, then by the prefix itself.
     by_prefix: BTreeMap<usize, BTreeMap<Vec<u8>, BTreeSet<ParkedId>>>,
-    /// Watch requests whose wait has ended, and that are still to be answered.
+    /// The requests whose wait has ended, and that are still to be answered.
     woken: VecDeque<ParkedWatch>,
-    /// How many watch requests each connection has waiting, parked or woken. `PARKED_WATCHES_PER_CLIENT_MAX` bounds each count.
+    /// The number of parked or woken requests of each connection.
     count_by_client: BTreeMap<ClientId, usize>,
+    /// The estimated memory of all parked and woken requests.
     bytes: usize,
+    /// The ticks since the start.
     ticks: u64,
+    /// The sequence number in the latest [`ParkedId`].
     last_sequence: u64,
 }
 
 impl ParkedWatches {
+    /// Returns the number of parked and woken requests.
     pub(in crate::node::core::replica) fn len(&self) -> usize {
         self.parked.len() + self.woken.len()
     }
 
-    /// Parks a request for at most `ticks`. `false`: there is no room for it.
+    /// Parks a request for at most `ticks`. Returns `false`, without parking it, if that would exceed a limit.
     pub(super) fn park(&mut self, requester: Requester, watch: Box<WatchRequest>, ticks: u32) -> bool {
         let is_greedy = self
             .count_by_client
@@ -55,8 +68,10 @@ impl ParkedWatches {
         if is_greedy || self.bytes + watch_request_memory_bytes(&watch) > PARKED_WATCH_BYTES_MAX {
             return false;
         }
+
         *self.count_by_client.entry(requester.client).or_default() += 1;
         self.bytes += watch_request_memory_bytes(&watch);
+
         self.last_sequence += 1;
         let ticket = (self.ticks + u64::from(ticks), self.last_sequence);
         let prefix = indexed_prefix(&watch);
@@ -65,11 +80,12 @@ impl ParkedWatches {
         true
     }
 
-    /// The entry at `index` has changed `key`.
+    /// Wakes the requests that watch `key`, which the entry at `index` has changed.
     pub(in crate::node::core::replica) fn on_key_changed(&mut self, index: u64, key: &[u8]) {
         if self.parked.is_empty() {
             return;
         }
+
         let near = self.by_prefix.iter().filter_map(|(length, prefixes)| prefixes.get(key.get(..*length)?));
         let is_news = |parked: &ParkedWatch| parked.watch.after < index && parked.watch.keys.contains(key);
         let concerned = near.flatten().filter(|ticket| self.parked.get(ticket).is_some_and(is_news));
@@ -78,13 +94,13 @@ impl ParkedWatches {
         }
     }
 
-    /// Ticks until the first request times out.
+    /// Returns the ticks until the first request times out, or `None` if no request is parked.
     pub(in crate::node::core::replica) fn ticks_until_timeout(&self) -> Option<u32> {
         let (due, _) = self.parked.keys().next()?;
         Some(u32::try_from(due.saturating_sub(self.ticks)).unwrap_or(u32::MAX))
     }
 
-    /// Wakes the requests that have timed out. The map has applied everything up to `applied`.
+    /// Advances time by one tick, and wakes the requests that have timed out. `applied` is the map's applied index.
     pub(in crate::node::core::replica) fn tick(&mut self, applied: u64) {
         self.ticks += 1;
         while let Some(ticket) = self.parked.keys().next().filter(|(due, _)| *due <= self.ticks) {
@@ -92,15 +108,18 @@ impl ParkedWatches {
         }
     }
 
-    /// Wakes all requests. The map has applied everything up to `applied`, entry by entry.
+    /// Wakes all requests. Every change up to index `applied` must have been reported to [`Self::on_key_changed`].
     pub(super) fn wake_all(&mut self, applied: u64) {
         while let Some(ticket) = self.parked.keys().next() {
             self.wake(*ticket, applied);
         }
     }
 
+    /// Moves a request from `parked` to `woken`. Its keys have not changed up to the given index.
     fn wake(&mut self, ticket: ParkedId, quiet_until: u64) {
         let Some(mut parked) = self.parked.remove(&ticket) else { return };
+
+        // Remove the request from the index, and leave no empty collection behind.
         let prefix = indexed_prefix(&parked.watch);
         if let Some(prefixes) = self.by_prefix.get_mut(&prefix.len()) {
             if prefixes.get_mut(prefix).is_some_and(|tickets| tickets.remove(&ticket) && tickets.is_empty()) {
@@ -110,6 +129,7 @@ impl ParkedWatches {
                 self.by_prefix.remove(&prefix.len());
             }
         }
+
         parked.unchanged_through = parked.unchanged_through.max(quiet_until);
         self.woken.push_back(parked);
     }
@@ -118,8 +138,10 @@ impl ParkedWatches {
         !self.woken.is_empty()
     }
 
+    /// Removes and returns the request that was woken first.
     pub(super) fn next_woken(&mut self) -> Option<ParkedWatch> {
         let parked = self.woken.pop_front()?;
+
         self.bytes -= watch_request_memory_bytes(&parked.watch);
         match self.count_by_client.get_mut(&parked.requester.client) {
             Some(count @ 2..) => *count -= 1,
@@ -129,11 +151,14 @@ impl ParkedWatches {
     }
 }
 
+/// Returns the prefix under which a request is indexed.
 fn indexed_prefix(watch: &WatchRequest) -> &[u8] {
     let shared = watch.keys.common_prefix();
     shared.get(..WATCH_INDEX_PREFIX_BYTES_MAX).unwrap_or(shared)
 }
 
+/// Estimates the memory of a waiting request. It holds up to three keys: the two ends of its range, and how far its
+/// client has loaded that range.
 fn watch_request_memory_bytes(watch: &WatchRequest) -> usize {
     PARKED_WATCH_OVERHEAD_BYTES + 3 * watch.longest_key()
 }

@@ -1,11 +1,19 @@
-//! [Read stamps](crate::raft::ReadStamp): a follower publishes one to its own client, and a leader serves the reads that carry one.
+//! Lets a follower's in-process client read linearizably without a round of heartbeats.
+//!
+//! A [read stamp](crate::raft::ReadStamp) is a follower's statement that it follows the leader of a given term. The
+//! follower publishes its stamp to the client in its own process, which copies it into each read that it sends to the
+//! leader. The stamp says what the follower's response to a heartbeat would say. So if the follower and the leader are
+//! a quorum, the leader can serve that read at once.
+//!
+//! This module holds both sides: publishing the stamp, and serving a read that carries one.
 
 use crate::node::core::replica::pending::ReadWaiter;
 use crate::node::core::replica::{Replica, ReplicaHost};
 use crate::raft::ReadStamp;
 
 impl Replica {
-    /// Brings the published stamp up to date. Call it before anything of a `Ready` is sent.
+    /// Brings the published stamp up to date. Must be called before any message of a `Ready` is sent, so that the stamp
+    /// is gone before this node votes in a later term.
     pub(in crate::node::core::replica) fn update_read_stamp(&mut self, host: &mut impl ReplicaHost) {
         let stamp = if self.hears_leader() { self.raft.read_stamp() } else { None };
         if std::mem::replace(&mut self.read_stamp, stamp) != stamp {
@@ -13,18 +21,20 @@ impl Replica {
         }
     }
 
+    /// Withdraws the published stamp, if there is one.
     pub(in crate::node::core::replica) fn withdraw_read_stamp(&mut self, host: &mut impl ReplicaHost) {
         if self.read_stamp.take().is_some() {
             host.publish_read_stamp(None);
         }
     }
 
-    /// Whether a heartbeat would reach the Raft core.
+    /// Returns whether there is a leader whose heartbeats membership would pass on to the Raft core.
     fn hears_leader(&self) -> bool {
         self.raft.soft_state().leader.is_some_and(|leader| self.membership.accepts_messages_from(leader))
     }
 
-    /// A read whose stamp does not count takes a round, as any other.
+    /// Handles a read that carries a stamp. If the stamp does not confirm the read, it waits for a round of heartbeats
+    /// like any other linearizable read.
     pub(in crate::node::core::replica) fn handle_stamped_read(
         &mut self,
         stamp: ReadStamp,
@@ -34,6 +44,7 @@ impl Replica {
         let is_accepted = self.serves_as_leader()
             && self.membership.accepts_messages_from(stamp.voter.id)
             && !self.pending.is_full_of_reads();
+
         match self.raft.stamped_read_index(stamp) {
             Some(index) if is_accepted => {
                 sometimes!("a stamp confirmed a read");

@@ -1,4 +1,17 @@
-//! Serves watch requests: at once if there are changes to report, otherwise when the next change is applied.
+//! Serves watch requests, with which a client follows the changes to a range of keys.
+//!
+//! A request asks for the changes after a log index. Each member answers from its own bounded *history* of recent
+//! changes:
+//!
+//! - If there are changes to report, the response is sent at once.
+//! - Otherwise the request is *parked* until one of its keys changes or its wait ends (long polling).
+//! - If the history does not reach back to the index, a follower redirects to the leader. The leader reports the gap.
+//!
+//! A client that keeps a *mirror*, a local copy of the range, also gets a page of pairs with each response until its
+//! copy is complete.
+//!
+//! The functions that answer return a *cost*, in units of reading one value, so that the replica can bound its work per
+//! batch.
 
 use super::SCAN_PAGE_READ_COST;
 use super::parked::{ParkedWatch, ParkedWatches};
@@ -10,24 +23,26 @@ use crate::kv::{
 use crate::node::core::replica::{ReplicaHost, Requester};
 use crate::wire::client::{Refusal, Response, ResponseBody};
 
-/// The longest that a request waits for a change.
+/// The longest that a request waits for a change, in milliseconds.
 const WATCH_WAIT_MS_MAX: u32 = 10_000;
-/// The longest that a request waits for this member to catch up: a follower learns of a commit some ticks late.
+/// The longest that a request waits for this member to catch up, in milliseconds. A follower learns of a commit a few
+/// ticks after the leader.
 const WATCH_CATCH_UP_TIMEOUT_MS: u32 = 200;
 /// Scanning this many entries of history costs as much as reading one value.
 const ENTRIES_PER_COST_UNIT: u64 = 128;
 
-/// The latest changes of the map, and the requests that wait for the next ones.
+/// The latest changes of the map, and the requests that wait for further changes.
 #[derive(Debug)]
 pub(in crate::node::core::replica) struct Watches {
     history: ChangeHistory,
-    /// The bound of `history` from the first request on. Before that it has a quarter.
+    /// The size limit of `history` from the first watch request on. Until then the history is kept smaller.
     history_bytes: usize,
+    /// Whether any watch request has arrived.
     was_requested: bool,
     parked: ParkedWatches,
 }
 
-/// What a replica lends to its watches for one call.
+/// The parts of the replica's state that are needed to answer a watch.
 pub(super) struct WatchContext<'a> {
     pub(in crate::node::core::replica) map: &'a StateMachine,
     pub(super) is_leader: bool,
@@ -36,13 +51,15 @@ pub(super) struct WatchContext<'a> {
 }
 
 impl Watches {
+    /// Creates an empty history for a map that has applied the index `applied`.
     pub(in crate::node::core::replica) fn new(history_bytes: usize, applied: u64) -> Self {
         let mut history = ChangeHistory::new(history_bytes / 4);
         history.reset_at(applied);
         Self { history, history_bytes, was_requested: false, parked: ParkedWatches::default() }
     }
 
-    /// Sets the bound of which the history has a quarter before the first request, and its bound from then on.
+    /// Sets the history's size limit: a quarter of `unwatched` until the first watch request, and `watched` from then
+    /// on.
     pub(in crate::node::core::replica) fn set_history_bytes(&mut self, unwatched: usize, watched: usize) {
         self.history_bytes = watched;
         self.history.set_bytes_max(if self.was_requested { watched } else { unwatched / 4 });
@@ -52,12 +69,12 @@ impl Watches {
         &self.history
     }
 
-    /// How many requests wait.
+    /// Returns the number of waiting requests.
     pub(in crate::node::core::replica) fn len(&self) -> usize {
         self.parked.len()
     }
 
-    /// The entry at `index` has changed `key`.
+    /// Records that the entry at `index` has changed `key`, and wakes the requests that watch the key.
     pub(in crate::node::core::replica) fn on_key_changed(
         &mut self,
         index: u64,
@@ -68,27 +85,31 @@ impl Watches {
         self.parked.on_key_changed(index, key);
     }
 
-    /// Ticks until the wait of a request is over, if one waits.
+    /// Returns the ticks until the first request times out, or `None` if no request is parked.
     pub(in crate::node::core::replica) fn ticks_until_timeout(&self) -> Option<u32> {
         self.parked.ticks_until_timeout()
     }
 
+    /// Wakes the requests that have timed out. `applied` is the map's applied index.
     pub(in crate::node::core::replica) fn tick(&mut self, applied: u64) {
         self.parked.tick(applied);
     }
 
-    /// Has all waiting requests answered now, with the news that nothing has changed up to `applied`.
+    /// Wakes all parked requests. Their responses will say that nothing has changed up to `applied`.
     pub(in crate::node::core::replica) fn wake_all(&mut self, applied: u64) {
         self.parked.wake_all(applied);
     }
 
-    /// A snapshot at `index` replaces the map, which had applied the entries up to `applied`.
+    /// Restarts the history, because a snapshot at `index` replaces the map. The old map had applied the index
+    /// `applied`.
     pub(in crate::node::core::replica) fn on_snapshot_installed(&mut self, applied: u64, index: u64) {
         self.parked.wake_all(applied);
         self.history.reset_at(index);
     }
 
-    /// Answers a request, or parks it if there is no change to report. Returns the cost, or the request if its page needs the disk.
+    /// Answers a request, or parks it if there is no change to report. Returns the cost.
+    ///
+    /// If the response has a page that needs the disk, nothing is sent, and the request is returned as the error.
     pub(super) fn answer_or_park(
         &mut self,
         requester: Requester,
@@ -98,11 +119,14 @@ impl Watches {
     ) -> Result<usize, Box<WatchRequest>> {
         self.was_requested = true;
         self.history.set_bytes_max(self.history_bytes);
+
+        // A mirror that has loaded nothing yet needs no history.
         if watch.through != MirrorLoadProgress::Nothing && self.leader_may_remember_more(&source, watch.after)
         {
             send_watch_response(requester, Err(source.redirect), host);
             return Ok(1);
         }
+
         let Ok(response) = source.map.serve_watch(&self.history, &watch) else { return Err(watch) };
         let cost = response_cost(&response);
         match watch.wait_ms > 0 && response == WatchResponse::without_changes(watch.after..response.index) {
@@ -112,12 +136,13 @@ impl Watches {
         Ok(cost)
     }
 
-    /// A follower that has restarted or installed a snapshot reports no gap: its leader may still have the history.
+    /// Returns whether this node is a follower whose history lacks changes after the index `after`, as after a restart.
+    /// The client is then redirected instead of being told of a gap, because the leader may still have the changes.
     fn leader_may_remember_more(&self, source: &WatchContext<'_>, after: u64) -> bool {
         !source.is_leader && after < self.history.complete_after()
     }
 
-    /// Parks the request of a client that has seen a later index than this member has applied.
+    /// Briefly parks the request of a client that has seen a later index than this member has applied.
     pub(super) fn park_until_caught_up(
         &mut self,
         requester: Requester,
@@ -127,6 +152,7 @@ impl Watches {
         self.park(requester, watch, WATCH_CATCH_UP_TIMEOUT_MS, host);
     }
 
+    /// Parks a request for as long as it asks, but at most `wait_ms_max`. Refuses it if too many requests wait.
     fn park(
         &mut self,
         requester: Requester,
@@ -144,23 +170,28 @@ impl Watches {
         self.parked.has_woken()
     }
 
-    /// Answers the next request that was woken, if there is one. Returns the cost.
+    /// Answers the next woken request, and returns the cost. Returns `None` if no request is woken.
     pub(super) fn answer_woken(
         &mut self,
         source: &WatchContext<'_>,
         host: &mut impl ReplicaHost,
     ) -> Option<usize> {
         let ParkedWatch { requester, mut watch, unchanged_through } = self.parked.next_woken()?;
+
+        // Redirect if this member has not caught up with the client, or its history has a gap.
         if source.map.applied().index.0 < watch.after
             || self.leader_may_remember_more(source, unchanged_through)
         {
             send_watch_response(requester, Err(source.redirect.clone()), host);
             return Some(1);
         }
+
+        // Search the history only from where a change is possible. A request that needs a page is never parked.
         let asked_after = std::mem::replace(&mut watch.after, unchanged_through);
-        // A request that gets a page is never parked.
         let (mut response, _) = source.map.plan_watch_response(&self.history, &watch);
         let cost = response_cost(&response);
+
+        // Report the range from the index that the client asked for, or it would see a gap.
         if response.after == unchanged_through {
             response.after = asked_after;
         }
@@ -168,7 +199,7 @@ impl Watches {
         Some(cost)
     }
 
-    /// Refuses all parked requests: this member is partitioned, or stops.
+    /// Refuses all waiting requests, for example because this member is partitioned or stops.
     pub(in crate::node::core::replica) fn refuse_all(
         &mut self,
         applied: u64,
@@ -193,7 +224,7 @@ fn send_watch_response(
     );
 }
 
-/// The cost of a response, where reading one value costs 1.
+/// Returns the cost of building a response, where reading one value costs 1.
 fn response_cost(response: &WatchResponse) -> usize {
     let looked = (response.index - response.after) / ENTRIES_PER_COST_UNIT;
     let bytes: usize =

@@ -1,7 +1,13 @@
-//! Compaction ahead of the log's bound, which gives disk space back: on request, and when the map has shrunk.
+//! Returns disk space by compacting the log before it reaches its size bound.
 //!
-//! The log rotates, a snapshot covers all entries before the new segment, and the older files are deleted. Without a request, that
-//! happens only if it frees more than it writes, so it at most doubles what a node writes.
+//! A compaction runs on request, or when the map has shrunk to less than half. It passes through these stages:
+//!
+//! 1. *Rotating*: the log begins a new segment file, so that all older segments can go.
+//! 2. *Snapshotting*: the replica takes a snapshot that covers the committed entries.
+//! 3. *Merging*: a map with tables may merge them all, which drops overwritten and deleted pairs.
+//! 4. *Purging*: the log deletes the files that it no longer needs. Then the requests are answered.
+//!
+//! Without a request, a compaction runs only if it frees more than it writes. So it at most doubles what a node writes.
 
 use raftmap_storage::types::Index;
 use raftmap_storage::{SpaceReclaimOutcome, SpaceReclaimStep};
@@ -11,21 +17,24 @@ use crate::node::core::replica::{
 };
 use crate::wire::client::{Refusal, Response, ResponseBody};
 
-/// Maximum of requests that wait for the next compaction. Overflow gets [`Refusal::Busy`].
+/// The maximum number of requests that wait for the next compaction. Further requests get [`Refusal::Busy`].
 const QUEUED_COMPACTION_REQUESTS_MAX: usize = 1_024;
-/// A session's share of a snapshot, in bytes.
+/// The estimated size of one client session in a snapshot, in bytes.
 const SNAPSHOT_BYTES_PER_SESSION: u64 = 64;
-/// The bytes of log, or of deleted pairs, that are not worth a compaction: some 25 runs of a program with one write.
+/// This many bytes of log or of deleted pairs are not worth a compaction. They amount to some 25 runs of a program that
+/// writes once.
 const WASTED_BYTES_TO_COMPACT_MIN: u64 = 16 << 10;
-/// A growing log's files have at most this many times its bytes: itself, the rest of the active segment, and a spare.
+/// The files of a growing log normally take at most this many times its bytes: the log itself, the unused rest of the
+/// active segment, and a spare segment.
 const LOG_FILES_RATIO_MAX: u64 = 8;
 
+/// The running compaction, and the requests for the next.
 #[derive(Debug, Default)]
 pub(in crate::node::core::replica) struct CompactionState {
     stage: CompactionStage,
     /// The requests that the running compaction answers.
     current_requesters: Vec<Requester>,
-    /// The requests that came after it began.
+    /// The requests that have arrived since the running compaction began.
     queued_requests: Vec<(Requester, CompactCondition)>,
     /// The map's largest size since the last compaction began.
     peak_map_bytes: u64,
@@ -33,20 +42,24 @@ pub(in crate::node::core::replica) struct CompactionState {
     merges_all_tables: bool,
 }
 
+/// What the running compaction waits for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum CompactionStage {
+    /// No compaction is running.
     #[default]
     Idle,
+    /// The log is beginning a new segment.
     Rotating,
-    /// Until the log has recorded a snapshot that covers this index.
+    /// The log has yet to record a snapshot that covers this index.
     Snapshotting(Index),
-    /// Until the tables are merged, and those that this has replaced are gone.
+    /// The tables are being merged, and the merge's inputs deleted.
     Merging,
+    /// The log is deleting its unused files.
     Purging,
 }
 
 impl CompactionState {
-    /// The index that a snapshot has to cover, if the compaction waits for one.
+    /// Returns the index that a snapshot must cover, if the compaction waits for a snapshot.
     pub(super) fn awaited_snapshot_index(&self) -> Option<Index> {
         match self.stage {
             CompactionStage::Snapshotting(through) => Some(through),
@@ -57,7 +70,7 @@ impl CompactionState {
         }
     }
 
-    /// Ends the running compaction, and responds to its requests.
+    /// Ends the running compaction, and sends `body` to each of its requests.
     pub(in crate::node::core::replica) fn finish(
         &mut self,
         body: &Result<ResponseBody, Refusal>,
@@ -77,6 +90,7 @@ impl CompactionState {
 }
 
 impl Replica {
+    /// Queues a request for the next compaction, or refuses it if too many are queued.
     pub(in crate::node::core::replica) fn queue_compaction_request(
         &mut self,
         requester: Requester,
@@ -89,20 +103,23 @@ impl Replica {
         }
     }
 
+    /// Records the map's current size if it is the largest since the last compaction began.
     pub(in crate::node::core::replica) fn update_peak_map_size(&mut self) {
         self.compaction.peak_map_bytes = self.compaction.peak_map_bytes.max(self.estimated_snapshot_bytes());
     }
 
-    /// Begins a compaction if one is due, or moves it on once its snapshot is recorded.
+    /// Begins a compaction if one is due, or moves the running compaction to its next stage.
     pub(super) fn advance_space_reclaiming_compaction(&mut self, host: &mut impl ReplicaHost) {
         self.update_peak_map_size();
+
         match self.compaction.stage {
             CompactionStage::Idle => self.maybe_begin_compaction(host),
             CompactionStage::Snapshotting(through) if self.raft.snapshot_index() >= through => {
-                // A deleted segment keeps its space for as long as it is mapped.
+                // Start the jobs that unmap old segments. A deleted file keeps its space for as long as it is mapped.
                 for read_job in self.evicted.take_jobs() {
                     host.start_job(BackgroundJob::ReadEvicted(read_job));
                 }
+
                 self.compaction.stage = CompactionStage::Merging;
                 if self.compaction.merges_all_tables {
                     self.tables.request_full_merge(&self.map, through);
@@ -118,12 +135,14 @@ impl Replica {
         }
     }
 
-    /// Whether the compaction has nothing more to wait for from the tables.
+    /// Returns whether the compaction is in its merging stage, and has no merge left to wait for.
     pub(in crate::node::core::replica) fn has_merged_for_compaction(&self) -> bool {
         self.compaction.stage == CompactionStage::Merging
             && (!self.compaction.merges_all_tables || self.tables.is_full_merge_over())
     }
 
+    /// Begins a compaction if a request wants one or the map has shrunk. If the requests find nothing wasted, only
+    /// unused files are deleted.
     fn maybe_begin_compaction(&mut self, host: &mut impl ReplicaHost) {
         let is_wanted = |(_, condition): &(Requester, CompactCondition)| match condition {
             CompactCondition::Always => true,
@@ -140,6 +159,7 @@ impl Replica {
         } else {
             return;
         };
+
         let is_asked = self
             .compaction
             .queued_requests
@@ -149,11 +169,12 @@ impl Replica {
             self.tables.compaction_merges(&self.map, is_asked, self.estimated_snapshot_bytes());
         self.compaction.current_requesters =
             self.compaction.queued_requests.drain(..).map(|(requester, _)| requester).collect();
+
         self.compaction.stage = stage;
         host.reclaim_log_space(step);
     }
 
-    /// The log has ended a step.
+    /// Handles the log's report that it has finished rotating or purging.
     pub(in crate::node::core::replica) fn on_log_space_reclaimed(
         &mut self,
         outcome: SpaceReclaimOutcome,
@@ -162,8 +183,9 @@ impl Replica {
     ) {
         self.record_disk_usage(disk);
         self.raft.set_preallocated_bytes(disk.log_capacity_bytes, disk.expects_spare);
+
         match self.compaction.stage {
-            // A snapshot that cannot fit would fill the disk for others.
+            // Do not begin a snapshot that cannot fit. It would only fill the disk for other programs.
             CompactionStage::Rotating
                 if host.free_bytes().is_some_and(|free| {
                     free < self.map.data_bytes().min(self.map.active_tree_memory_bytes())
@@ -171,7 +193,7 @@ impl Replica {
             {
                 self.compaction.finish(&Err(Refusal::NoSpace), host);
             }
-            // Even without a new segment, a snapshot frees the older ones.
+            // Go on even if the rotation has failed, because a snapshot still frees the older segments.
             CompactionStage::Rotating => {
                 self.compaction.stage = CompactionStage::Snapshotting(self.raft.commit_index())
             }
@@ -190,12 +212,13 @@ impl Replica {
         }
     }
 
-    /// Whether the compaction's snapshot has yet to be handed to the log.
+    /// Returns whether the compaction waits for a snapshot, and the Raft core has work ready that may record it in the
+    /// log.
     pub(in crate::node::core::replica) fn is_compaction_snapshot_unrecorded(&self) -> bool {
         self.compaction.awaited_snapshot_index().is_some() && self.raft.has_ready()
     }
 
-    /// Ends a compaction whose snapshot cannot be written or recorded.
+    /// Ends a compaction that waits for a snapshot, because the snapshot cannot be written or recorded.
     pub(in crate::node::core::replica) fn abort_compaction(
         &mut self,
         refusal: Refusal,
@@ -206,26 +229,28 @@ impl Replica {
         }
     }
 
-    /// Roughly the size of a snapshot of the map.
+    /// Returns the approximate size of a snapshot of the map.
     fn estimated_snapshot_bytes(&self) -> u64 {
         self.map.footprint() + self.map.sessions_len() as u64 * SNAPSHOT_BYTES_PER_SESSION
     }
 
-    /// Whether more than half of the map has gone, and at least [`ReplicaConfig::shrink_threshold_bytes`](crate::node::core::replica::ReplicaConfig).
+    /// Returns whether the map has shrunk enough for a compaction: by more than half, and by more than
+    /// [`ReplicaConfig::shrink_threshold_bytes`](crate::node::core::replica::ReplicaConfig).
     fn has_map_shrunk(&self) -> bool {
         let left = self.estimated_snapshot_bytes();
         self.compaction.peak_map_bytes.saturating_sub(left) > left.max(self.config.shrink_threshold_bytes)
             && self.config.max_raft_state.is_some()
             && self.map.applied().index >= self.recovered_last_index
-            // The receiver of a snapshot needs the log after it.
+            // The receiver of a snapshot needs the log after that snapshot.
             && !self.raft.sends_snapshot()
     }
 
-    /// Whether the deleted pairs, the log or the log's files are out of proportion to the map.
+    /// Returns whether the deleted pairs, the log or the log's files are out of proportion to the map.
     fn is_directory_wasteful(&self) -> bool {
         let fair = 2 * self.estimated_snapshot_bytes() + WASTED_BYTES_TO_COMPACT_MIN;
         let log = self.disk.log_bytes;
         let files = self.disk.disk_bytes.saturating_sub(self.snapshot.latest_bytes());
+
         self.tables.are_bloated(&self.map, self.estimated_snapshot_bytes())
             || self.tables.has_pairs_twice()
             || self.compaction.peak_map_bytes > fair

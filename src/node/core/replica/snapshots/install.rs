@@ -1,4 +1,15 @@
-//! Snapshots that have arrived from a leader: each is offered to the Raft core, and then installed or discarded.
+//! Installs a snapshot that has arrived from a leader.
+//!
+//! By the time the replica hears of a snapshot, a background job has stored its file and loaded it into a new map.
+//! Then:
+//!
+//! 1. [`Replica::on_snapshot_received`] checks the sender, and keeps the new map.
+//! 2. [`Replica::offer_received_snapshots`] tells the Raft core, in the form of an `InstallSnapshot` message.
+//! 3. If the Raft core accepts the snapshot, [`Replica::install_snapshot`] replaces the map. Otherwise the snapshot is
+//!    discarded.
+//!
+//! A snapshot of a map with tables may hold only the *changes* since an index that this node already has. It is then
+//! stacked on top of this node's older tables.
 
 use raftmap_storage::types::{Position, SnapshotId};
 
@@ -8,36 +19,43 @@ use crate::raft::membership::configuration::WILDCARD_DISK_ID;
 use crate::raft::{Incarnation, Message, MessageBody, RoleKind, SoftState};
 
 impl Replica {
+    /// Offers a snapshot that has just arrived to the Raft core, unless its sender or its limits rule it out.
     pub(in crate::node::core::replica) fn on_snapshot_received(
         &mut self,
         arrived: ReceivedSnapshot,
         host: &mut impl ReplicaHost,
     ) {
         self.tables.on_snapshot_received(&arrived.map);
+
+        // Do not follow a sender that is not admitted, or that has yet to confirm that its log matches this node's.
         if !self.membership.accepts_messages_from(arrived.from)
             || self.membership.request_commit_mark_confirmation(arrived.from, host)
         {
             return self.discard_received_snapshot(arrived, host);
         }
-        // An empty log has no limits yet.
+
+        // All members must have the same limits on keys and values. A node with an empty log has none yet.
         if arrived.map.limits() != self.map.limits() && self.map.applied() != Position::ZERO {
             tracing::warn!(from = %arrived.from, "ignored a snapshot whose limits differ from this node's");
             return;
         }
+
         self.counters.count_received_snapshot(&arrived);
         self.received_snapshots.push(arrived);
         self.offer_received_snapshots();
     }
 
-    /// Tells the core which snapshots have arrived. Everything in a snapshot is committed, so a later term's
-    /// leader has it too: an election makes no snapshot wrong.
+    /// Offers each received snapshot to the Raft core.
     pub(in crate::node::core::replica) fn offer_received_snapshots(&mut self) {
         for ReceivedSnapshot { from, term, snapshot, configuration, map, .. } in &self.received_snapshots {
-            // Changes need the tables before them, also if another of these snapshots is installed first.
+            // A snapshot of changes needs the tables beneath it, even if another of these snapshots is installed first.
             let can_follow = |other: &ReceivedSnapshot| map.can_follow(&other.map);
             if !map.can_stack_on_tables_of(&self.map) || !self.received_snapshots.iter().all(can_follow) {
                 continue;
             }
+
+            // The Raft core would ignore a message of an earlier term. But everything in a snapshot is committed, so a
+            // later leader has it too, and the snapshot can be offered in that leader's name.
             let mut from = *from;
             let mut term = *term;
             if let SoftState { term: now, leader: Some(leader), role: RoleKind::Follower } =
@@ -48,31 +66,35 @@ impl Replica {
                 from = leader;
                 term = now;
             }
+
             let body =
                 MessageBody::InstallSnapshot { snapshot: *snapshot, configuration: configuration.clone() };
             self.raft.step(Incarnation { id: from, disk: WILDCARD_DISK_ID }, Message { term, body });
         }
     }
 
-    /// Discards snapshots that came too late to be installed. While there is no leader, the newest one is kept for the next
-    /// leader.
+    /// Discards the snapshots that the Raft core has not accepted. While there is no leader, the newest is kept for the
+    /// next leader.
     pub(in crate::node::core::replica) fn discard_late_received_snapshots(
         &mut self,
         host: &mut impl ReplicaHost,
     ) {
         self.received_snapshots.sort_by_key(|arrived| arrived.snapshot.position.index);
         let kept = if self.raft.soft_state().leader.is_none() { self.received_snapshots.pop() } else { None };
+
         for late in std::mem::take(&mut self.received_snapshots) {
             self.discard_received_snapshot(late, host);
         }
         self.received_snapshots.extend(kept);
     }
 
+    /// Drops a received snapshot's map in the background, because freeing a large map is slow.
     fn discard_received_snapshot(&mut self, arrived: ReceivedSnapshot, host: &mut impl ReplicaHost) {
         self.tables.on_snapshot_discarded(&arrived.map);
         host.start_job(BackgroundJob::DropMap { map: arrived.map });
     }
 
+    /// Replaces the map by the received `snapshot`, which the Raft core has accepted.
     pub(in crate::node::core::replica) fn install_snapshot(
         &mut self,
         snapshot: SnapshotId,
@@ -89,11 +111,15 @@ impl Replica {
                 snapshot.position
             )));
         };
+
+        // Swap the maps. The history of changes and the past states of the old map end here.
         self.watches.on_snapshot_installed(self.map.applied().index.0, snapshot.position.index.0);
         self.read_snapshots.clear();
         arrived.map.stack_on_tables_of(&self.map);
         let old = std::mem::replace(&mut self.map, arrived.map);
         host.start_job(BackgroundJob::DropMap { map: old });
+
+        // The new snapshot supersedes any snapshot of the old map, and covers all entries that were not applied.
         self.snapshot.latest = Some(snapshot);
         self.update_log_bound();
         self.snapshot.awaiting_durable_log = None;
@@ -101,6 +127,7 @@ impl Replica {
         self.backlog.clear();
         self.tables.on_snapshot_installed(&self.map, arrived.streamed_bytes.is_some());
         self.snapshot.no_space = false;
+
         self.membership.adopt_snapshot_cluster_id(arrived.from, &self.map, &mut self.raft, host);
         self.pending.fail_writes_through(snapshot.position.index, host);
         Ok(())

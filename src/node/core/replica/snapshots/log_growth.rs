@@ -1,27 +1,31 @@
-//! How far the log's bound grows with the map. Each snapshot writes the whole map, so a longer log saves disk writes. In return it
-//! takes more disk space, and a restart has more to read.
+//! Decides how far the log bound grows with the map.
+//!
+//! The *log bound* is the size of the log near which a node takes a snapshot. Each snapshot of a map in memory writes
+//! the whole map, so a large map with a short log would spend most of its disk writes on snapshots. A longer log saves
+//! those writes. In return it takes more disk space, and a restart has more to read.
 
-/// The cap on a grown bound: each entry costs some 20 bytes of memory, and each 16 MiB a file.
+/// The most that the bound grows to, in bytes. Each entry costs some 20 bytes of memory, and each 16 MiB costs a file.
 const GROWN_LOG_BOUND_MAX: u64 = 2 << 30;
-/// A long log has at least this bound, unless that is more than [`LONG_LOG_TO_MAP_RATIO_MAX`] times the map.
+/// The least bound of a long log, in bytes, unless that is more than [`LONG_LOG_TO_MAP_RATIO_MAX`] times the map.
 const LONG_LOG_BOUND_MIN: u64 = 256 << 20;
-/// Beyond this many times the map, a longer log saves too little for its space.
+/// A log that is more than this many times the size of the map saves too few writes to be worth its disk space.
 const LONG_LOG_TO_MAP_RATIO_MAX: u64 = 8;
 
-/// A policy for the log's bound. None lowers the configured bound.
+/// How the log bound grows with the map. No policy goes below the configured bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LogGrowthPolicy {
-    /// The configured bound.
+    /// The bound stays as configured.
     Fixed,
-    /// Half of the map, so that the log, which stays below twice its bound, is no larger than the map.
+    /// The bound is half of the map's size. The log stays below twice its bound, so it is no larger than the map.
     WithinMap,
-    /// Four thirds of the map, so that a snapshot is due when the log is as long as the map; more for a small map.
+    /// The bound is four thirds of the map's size, so that a snapshot is due when the log is as large as the map. A
+    /// small map gets a larger bound.
     Long,
 }
 
 impl LogGrowthPolicy {
-    /// The bound beside a snapshot of this size.
+    /// Returns the log bound for a map whose snapshot has `snapshot_bytes`.
     pub(super) fn log_bound(self, configured: u64, snapshot_bytes: u64) -> u64 {
         let grown = match self {
             Self::Fixed => 0,

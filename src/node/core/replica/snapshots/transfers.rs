@@ -1,5 +1,11 @@
-//! Connects [`Transfers`](crate::node::core::transfers::Transfers) to the rest of the replica: exchanges the reports of tables, starts
-//! the jobs that send snapshots, and tells the Raft core of them.
+//! Sends snapshots to the members that need them.
+//!
+//! A member needs a snapshot if the entries that it lacks have been compacted, or if one of its tables is damaged and
+//! it awaits a *repair*. [`Transfers`](crate::node::core::transfers::Transfers) decides what such a member is sent.
+//! This module connects it to the rest of the replica: it starts the jobs that send, and keeps the Raft core informed.
+//!
+//! Members also exchange *table reports*, which say how far their tables reach, whether they are damaged, and how much
+//! disk space they have. With a report, a leader can send only the changes that a member lacks.
 
 use raftmap_storage::types::NodeId;
 
@@ -10,7 +16,7 @@ use crate::wire::handshake::PeerNote;
 use crate::wire::table_report::MemberTableReport;
 
 impl Replica {
-    /// Tells the connected members if this node's report has changed.
+    /// Sends this node's table report to the connected members, if the report has changed.
     pub(in crate::node::core::replica) fn broadcast_table_report(&mut self, host: &mut impl ReplicaHost) {
         let report = self.tables.report(&self.map, self.view());
         if self.transfers.set_own_report(report) {
@@ -20,7 +26,7 @@ impl Replica {
         }
     }
 
-    /// A connection to `peer` has begun or ended.
+    /// Restarts the exchange of table reports with `peer`, whose connection has just begun or ended.
     pub(in crate::node::core::replica) fn reset_table_reports(
         &mut self,
         peer: NodeId,
@@ -29,41 +35,49 @@ impl Replica {
         let is_connected = self.membership.accepts_table_reports(peer);
         self.transfers
             .on_connection_changed(peer, is_connected && self.membership.memory_limit_of(peer).is_some());
+
         let report = self.tables.report(&self.map, self.view());
-        // A member with a memory limit may have reported a disk in an earlier run.
+        // A peer assumes the default report, so that one need not be sent. But a node with a memory limit may have
+        // reported a disk in an earlier run, and must correct that.
         if is_connected
             && (report != MemberTableReport::default() || self.membership.own_memory_limit().is_some())
         {
             host.send_peer_control_message(peer, PeerNote::Tables(report));
         }
+
         self.broadcast_table_report(host);
     }
 
-    /// Sends the latest snapshot, or one that is taken for this member.
+    /// Sends `peer` the latest snapshot. If there is no suitable snapshot, the peer waits for a new one.
     pub(in crate::node::core::replica) fn send_snapshot(
         &mut self,
         peer: Incarnation,
         host: &mut impl ReplicaHost,
     ) {
-        // An empty data directory that replaces a lost one must first be added to the configuration. With a log before that, it
-        // would be mistaken for a former member, and be told that it was removed.
+        // An empty data directory that replaces a lost one must first be added to the configuration. If it got a log
+        // before that, it would be mistaken for a former member, and be told that it was removed.
         if self.raft.is_superseded_incarnation(peer) {
             return self.raft.on_snapshot_transfer_result(peer, Err(()));
         }
-        // The core learns the result of a repair's transfer as if it had asked for it.
+
+        // A repair is already sending a snapshot. The Raft core learns its result as if it had asked for it.
         if self.transfers.is_repairing(peer) {
             return;
         }
+
+        // Continue an interrupted transfer where it stopped.
         let to = Recipient { peer, boot_count: self.membership.boot_count_of(peer.id) };
         if let Some(transfer) = self.transfers.resume(to) {
             return self.start_transfer(peer, transfer, host);
         }
+
         let Some(snapshot) =
             self.snapshot.latest_undamaged().filter(|latest| self.snapshot_can_seed(latest.position.index))
         else {
             sometimes!("a snapshot was taken for a member that waits for one");
             return self.transfers.wait_for_snapshot(peer);
         };
+
         let index = snapshot.position.index;
         let source = self.tables.transfer_source(&self.map, index);
         match self.transfers.begin(to, snapshot, self.configuration_at(index), source) {
@@ -72,17 +86,20 @@ impl Replica {
         }
     }
 
+    /// Starts the job that sends `transfer` to `peer`.
     fn start_transfer(&mut self, peer: Incarnation, transfer: Transfer, host: &mut impl ReplicaHost) {
         let Transfer { snapshot, configuration, tables, stream } = transfer;
         if self.transfers.is_repairing(peer) {
             self.raft.on_unrequested_snapshot_sent(peer.id, snapshot.position.index);
         }
+
         self.update_trailing_log();
         let term = self.soft_state.term;
         host.start_job(BackgroundJob::SendSnapshot { peer, term, snapshot, tables, stream, configuration });
     }
 
-    /// Lets go of what was kept for members that have caught up, and of what the disk cannot spare.
+    /// Releases what was kept for transfers, if their members have caught up or the disk needs the space. Called at
+    /// each tick.
     pub(in crate::node::core::replica) fn tick_transfers(&mut self) {
         self.transfers.tick();
         self.transfers.retain_catching_up(|peer| self.raft.is_behind_snapshot(peer));
@@ -92,7 +109,8 @@ impl Replica {
         self.update_trailing_log();
     }
 
-    /// Sends the snapshot just written to the members that waited for it, or reports their transfers as failed.
+    /// Sends a new snapshot to the members that waited for it. If it was not written, or this node no longer leads,
+    /// reports their transfers as failed.
     pub(in crate::node::core::replica) fn resume_waiting_transfers(
         &mut self,
         is_written: bool,
@@ -106,11 +124,12 @@ impl Replica {
         }
     }
 
-    /// Takes the next step for each member that awaits repair. For each tick.
+    /// Takes the next step for each member that awaits repair. Called at each tick.
     pub(in crate::node::core::replica) fn serve_repairs(&mut self, host: &mut impl ReplicaHost) {
         if self.soft_state.role != RoleKind::Leader || self.tables.awaits_repair() {
             return self.transfers.cancel_repairs();
         }
+
         for step in self.transfers.repair_steps(self.raft.configuration(), self.snapshot.latest_index()) {
             match step {
                 RepairStep::ExtendLog(index) => self.raft.extend_log_beyond(index),

@@ -1,4 +1,16 @@
-//! The order of turns and of the writes that they hold back.
+//! Orders the turns of transactions, and the writes that they hold back.
+//!
+//! A [turn](super) gives one transaction exclusive use of some keys. It passes through three states:
+//!
+//! 1. *Queued*: it waits for the turns and held writes that arrived earlier and touch the same keys.
+//! 2. *Draining*: its keys are locked, and it waits until the writes that were already proposed are applied.
+//! 3. *Active*: its client has been sent the values, and has a limited time to commit.
+//!
+//! A client *polls* for its turn: its request is answered after a while even if the turn has not begun, and it then
+//! asks again. A client that stops asking loses its place.
+//!
+//! This module only keeps the order. It returns the requests to answer and the writes to propose, and the replica acts
+//! on them.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -15,21 +27,22 @@ use crate::wire::turn::{
     TransactionTurnKeys,
 };
 
-/// The most turns, waiting ones included. Each event looks at them all.
+/// The maximum number of turns, including queued turns. It is small because each event scans them all.
 const TURNS_MAX: usize = 1_024;
-/// The most bytes of their keys.
+/// The maximum total size of the keys of all turns, in bytes.
 const TURN_KEY_BYTES_MAX: usize = 1 << 20;
-/// The most ranges of all turns. Each write during a turn is compared with them.
+/// The maximum number of key ranges in all turns. Each write during a turn is compared with these ranges.
 const TURN_RANGES_MAX: usize = 256;
-/// The most writes that are held back.
+/// The maximum number of held writes.
 const HELD_WRITES_MAX: usize = 8_192;
+/// The maximum total size of the held writes, in bytes.
 const HELD_BYTES_MAX: usize = 32 << 20;
-/// How long a client keeps its place without asking again. Meanwhile it is passed over.
+/// How long a client keeps its place after a poll has ended. Until it asks again, later turns may pass it.
 const TRANSACTION_TURN_POLL_GAP_MAX: Duration = Duration::from_secs(1);
-/// How long a turn waits for the writes before it. On a full disk they might never be applied.
+/// How long a turn waits for earlier writes to be applied. On a full disk they might never be.
 const TRANSACTION_TURN_WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Keys and ranges of keys.
+/// A set of single keys and ranges of keys.
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeySet {
     keys: BTreeSet<Bytes>,
@@ -45,9 +58,12 @@ impl KeySet {
         self.ranges.push(range);
     }
 
+    /// Adds the keys and ranges of `other`. Ranges beyond a limit are left out.
     fn add(&mut self, other: &Self) {
         self.keys.extend(other.keys.iter().cloned());
-        // Many writes may push under one prefix. Beyond the limit, only fairness suffers.
+
+        // Skip duplicates, since many writes may push under the same prefix. A range that is left out only lets a turn
+        // begin out of order.
         for range in &other.ranges {
             if self.ranges.len() < 2 * TURN_RANGES_MAX && !self.ranges.contains(range) {
                 self.ranges.push(range.clone());
@@ -55,12 +71,14 @@ impl KeySet {
         }
     }
 
+    /// Returns whether one of the single keys lies in `range`.
     fn has_key_in(&self, range: &Keys) -> bool {
         let mut from_first =
             self.keys.range::<[u8], _>((Bound::Included(range.start_key()), Bound::Unbounded));
         from_first.next().is_some_and(|key| range.contains(key))
     }
 
+    /// Returns whether some key is in both sets.
     fn overlaps(&self, other: &Self) -> bool {
         let overlap = |ours: &Keys, theirs: &Keys| {
             ours.contains(theirs.start_key()) || theirs.contains(ours.start_key())
@@ -80,54 +98,64 @@ pub(super) struct HeldWrite {
     pub(super) client: ClientId,
     pub(super) owner: SessionOwner,
     pub(super) request: Request,
+    /// The keys that the write may change.
     pub(super) keys: KeySet,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TransactionTurnState {
-    /// It waits for earlier turns or writes.
+    /// The turn waits for earlier turns or held writes.
     Queued,
-    /// Its keys are its own, and the writes that were proposed before are not all applied: those up to this index, once it is known.
+    /// The turn's keys are locked. It waits until the log is applied up to `through`, or until the time `until`.
+    /// `through` is `None` until [`TransactionTurnQueue::set_drain_index`] is called.
     Draining { through: Option<Index>, until: Duration },
-    /// Its client has been told.
+    /// The turn has begun, and ends at the time `until` at the latest.
     Active { until: Duration },
 }
 
+/// One turn, in any state.
 #[derive(Debug)]
 struct QueuedTransactionTurn {
+    /// The client, and the id that the client chose for the turn.
     id: (SessionOwner, TransactionTurnId),
-    /// Its place in the order of arrival.
+    /// The turn's place in the order of arrival, which it shares with the held writes.
     arrival: u64,
+    /// The keys that the turn locks.
     keys: KeySet,
-    /// The keys whose values its client gets, in the client's order.
+    /// The keys whose values the client is sent, in the client's order.
     keys_to_read: Vec<SelectedKey>,
+    /// The size of the keys, counted against [`TURN_KEY_BYTES_MAX`].
     bytes: usize,
+    /// How long the turn may stay active.
     duration: Duration,
     state: TransactionTurnState,
-    /// The request that waits for a response.
+    /// The client's unanswered poll, if there is one.
     waiting_request: Option<Requester>,
+    /// When the client's latest poll arrived.
     polled_at: Duration,
 }
 
-/// All turns of a leader.
+/// All turns and held writes of a leader.
 #[derive(Debug, Default)]
 pub(in crate::node::core::replica) struct TransactionTurnQueue {
-    /// In order of arrival.
+    /// The turns, in order of arrival.
     turns: Vec<QueuedTransactionTurn>,
-    /// The same, each with its place.
+    /// The held writes, each with its place in the order of arrival.
     writes: Vec<(u64, HeldWrite)>,
+    /// The total size of `writes`.
     write_bytes: usize,
+    /// The number of turns and held writes that have arrived so far.
     arrivals: u64,
-    /// The keys of the turns that are not queued.
+    /// The keys of the draining and active turns.
     locked_keys: KeySet,
-    /// A turn has ended since the writes were last looked at.
+    /// Whether a turn has ended since the held writes were last checked.
     may_release: bool,
-    /// Something has changed since the queued turns were last looked at.
+    /// Whether anything has changed since the queued turns were last checked.
     may_claim: bool,
 }
 
 impl TransactionTurnQueue {
-    /// The number of turns and of writes that are held back.
+    /// Returns the number of turns plus the number of held writes.
     pub(in crate::node::core::replica) fn entry_count(&self) -> usize {
         self.turns.len() + self.writes.len()
     }
@@ -136,11 +164,14 @@ impl TransactionTurnQueue {
         self.locked_keys.keys.is_empty() && self.locked_keys.ranges.is_empty()
     }
 
+    /// Returns whether a draining or active turn covers any of `keys`.
     pub(super) fn locks_any_of(&self, keys: &KeySet) -> bool {
         self.locked_keys.overlaps(keys)
     }
 
-    /// Queues a turn, or renews the request for one. Returns the request that this one replaces.
+    /// Queues a turn, or renews the poll for a known turn. Returns the earlier poll that the new one replaces, if any.
+    ///
+    /// A new turn is refused with `Busy` if it would exceed a limit.
     pub(super) fn enqueue(
         &mut self,
         now: Duration,
@@ -154,6 +185,7 @@ impl TransactionTurnQueue {
             turn.polled_at = now;
             return Ok(turn.waiting_request.replace(requester));
         }
+
         let bytes = cover.memory_bytes();
         let (all_bytes, ranges) = (self.turns.iter())
             .fold((bytes, cover.ranges.len()), |(bytes, ranges), turn| {
@@ -162,6 +194,7 @@ impl TransactionTurnQueue {
         if self.turns.len() >= TURNS_MAX || all_bytes > TURN_KEY_BYTES_MAX || ranges > TURN_RANGES_MAX {
             return Err(Refusal::Busy);
         }
+
         self.arrivals += 1;
         self.turns.push(QueuedTransactionTurn {
             id,
@@ -177,7 +210,7 @@ impl TransactionTurnQueue {
         Ok(None)
     }
 
-    /// Removes a turn. Returns whether it had begun, and its waiting request.
+    /// Removes a turn. Returns whether it was active, and its unanswered poll.
     pub(super) fn end(&mut self, name: (SessionOwner, TransactionTurnId)) -> (bool, Option<Requester>) {
         let Some(at) = self.turns.iter().position(|turn| turn.id == name) else { return (false, None) };
         let turn = self.turns.remove(at);
@@ -185,6 +218,7 @@ impl TransactionTurnQueue {
         (matches!(turn.state, TransactionTurnState::Active { .. }), turn.waiting_request)
     }
 
+    /// Rebuilds `locked_keys` after a turn was removed, which may unblock held writes and queued turns.
     fn recompute_locked_keys(&mut self) {
         self.locked_keys = KeySet::default();
         self.may_release = true;
@@ -194,18 +228,21 @@ impl TransactionTurnQueue {
         }
     }
 
+    /// Holds a write back until its keys are unlocked. Refuses it with `Busy` if too many writes are held.
     pub(super) fn hold_write(&mut self, write: HeldWrite) -> Result<(), Refusal> {
         let bytes = self.write_bytes + write.request.approximate_len();
         if self.writes.len() >= HELD_WRITES_MAX || bytes > HELD_BYTES_MAX {
             return Err(Refusal::Busy);
         }
+
         self.arrivals += 1;
         self.write_bytes = bytes;
         self.writes.push((self.arrivals, write));
         Ok(())
     }
 
-    /// Removes the turns whose time is over or whose client is gone. Returns the requests that have waited long enough.
+    /// Removes the turns whose time is over or whose client has stopped polling. Returns the polls that must be
+    /// answered now, because their turn was removed or they have waited long enough.
     pub(super) fn expire(&mut self, now: Duration) -> Vec<Requester> {
         let mut waited = Vec::new();
         let before = self.turns.len();
@@ -219,34 +256,38 @@ impl TransactionTurnQueue {
             if is_over && turn.state != TransactionTurnState::Queued {
                 sometimes!("a transaction's turn expired");
             }
+
             if let Some(requester) = turn
                 .waiting_request
                 .take_if(|_| is_over || turn.polled_at + TRANSACTION_TURN_POLL_TIMEOUT <= now)
             {
                 waited.push(requester);
-                // The turns behind it no longer wait for it.
+                // A turn without a poll can be passed by later turns.
                 self.may_claim = true;
             }
             !is_over
         });
+
         if self.turns.len() < before {
             self.recompute_locked_keys();
         }
         waited
     }
 
-    /// Takes the writes that no turn holds back any more.
+    /// Removes and returns the held writes whose keys are no longer locked.
     pub(super) fn release_unblocked_writes(&mut self) -> Vec<HeldWrite> {
         if !std::mem::take(&mut self.may_release) {
             return Vec::new();
         }
+
+        // Move the keys out for a moment, because `take_writes` borrows all of `self`.
         let covered = std::mem::take(&mut self.locked_keys);
         let free = self.take_writes(|write| !covered.overlaps(&write.keys));
         self.locked_keys = covered;
         free
     }
 
-    /// Takes the held writes that are `wanted`.
+    /// Removes and returns the held writes for which `wanted` returns true.
     pub(super) fn take_writes(&mut self, wanted: impl Fn(&HeldWrite) -> bool) -> Vec<HeldWrite> {
         let taken: Vec<HeldWrite> =
             self.writes.extract_if(.., |(_, write)| wanted(write)).map(|(_, write)| write).collect();
@@ -255,11 +296,14 @@ impl TransactionTurnQueue {
         taken
     }
 
-    /// Gives their keys to the turns that wait for nothing earlier. Returns whether there were any: [`Self::set_drain_index`] must follow.
+    /// Locks the keys of each queued turn that has nothing left to wait for. Returns whether there was such a turn, in
+    /// which case [`Self::set_drain_index`] must be called next.
     pub(super) fn lock_next_keys(&mut self, now: Duration) -> bool {
         if !std::mem::take(&mut self.may_claim) {
             return false;
         }
+
+        // Walk through the turns and the held writes in order of arrival, and collect the keys that earlier ones need.
         let mut taken = self.locked_keys.clone();
         let mut writes = self.writes.iter().peekable();
         let mut has_claimed = false;
@@ -271,6 +315,7 @@ impl TransactionTurnQueue {
             while let Some((_, write)) = writes.next_if(|(arrival, _)| *arrival < turn.arrival) {
                 taken.add(&write.keys);
             }
+
             if !taken.overlaps(&turn.keys) {
                 turn.state = TransactionTurnState::Draining {
                     through: None,
@@ -281,10 +326,11 @@ impl TransactionTurnQueue {
             }
             taken.add(&turn.keys);
         }
+
         has_claimed
     }
 
-    /// The writes that were admitted before the latest claim end at this index.
+    /// Makes the turns that have just locked their keys wait until the log is applied up to `last`.
     pub(super) fn set_drain_index(&mut self, last: Index) {
         for turn in &mut self.turns {
             if let TransactionTurnState::Draining { through, .. } = &mut turn.state {
@@ -293,7 +339,8 @@ impl TransactionTurnQueue {
         }
     }
 
-    /// Begins the turns whose earlier writes are applied. Returns the requests to answer, each with the keys that it wants.
+    /// Activates the draining turns whose wait is over. Returns the polls of all active turns, each with the keys whose
+    /// values its client wants.
     pub(super) fn activate_drained_turns(
         &mut self,
         now: Duration,
@@ -305,6 +352,7 @@ impl TransactionTurnQueue {
             {
                 turn.state = TransactionTurnState::Active { until: now + turn.duration };
             }
+
             let poll =
                 turn.waiting_request.take_if(|_| matches!(turn.state, TransactionTurnState::Active { .. }));
             granted.extend(poll.map(|requester| (requester, turn.keys_to_read.clone())));
@@ -312,7 +360,7 @@ impl TransactionTurnQueue {
         granted
     }
 
-    /// Forgets everything, and returns the requests that wait.
+    /// Forgets all turns and held writes, and returns their unanswered requests.
     pub(super) fn clear(&mut self) -> Vec<Requester> {
         let Self { turns, writes, .. } = std::mem::take(self);
         let writes =

@@ -1,7 +1,22 @@
-//! The one check of a write against all bounds on growth: the [quota](super::quota), the memory for TTLs, and the room for a merge.
+//! Refuses the writes that would grow the map beyond what the voters can hold.
 //!
-//! The leader decides before it proposes, so applying an entry works alike in every version. A write that adds nothing on balance
-//! to what a bound measures is never refused by it, and a few others may use its [headroom](super::headroom).
+//! There are three *bounds*:
+//!
+//! - The [quota](super::quota) limits the size of the map.
+//! - The *TTL bound* limits the memory that TTLs take, in a map that is larger than memory.
+//! - The *merge bound* keeps enough of the disk free for a merge of all tables, in such a map.
+//!
+//! Only the leader checks them, before it proposes a write. So applying an entry never fails on a bound, and works
+//! alike in every release. [`Replica::admit`] takes these steps:
+//!
+//! 1. It estimates the most that the write could add, without reading the map. Usually that fits, and the bytes are
+//!    *reserved* until the write is applied.
+//! 2. Otherwise it measures the write against the map. The *gross* growth is what the write adds, and the *net* growth
+//!    subtracts what it frees under other keys. If the gross growth fits, so does the write.
+//! 3. Otherwise the write needs an *exemption*. It gets one if its net growth is zero or fits, so a full map can always
+//!    be shrunk. A few kinds of write, such as locks, may also use a small [headroom](super::headroom) beyond the
+//!    bound.
+//! 4. Any other write is refused: with `Busy` if waiting may help, and with `AtQuota` if not.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -16,10 +31,11 @@ use crate::node::core::tables::sizes::ttl_memory_limit;
 use crate::wire::client::Refusal;
 use crate::wire::quota::QuotaSource;
 
-/// The assumed growth of the map per byte of unapplied log entries.
+/// The assumed growth of the map per byte of log, for an earlier leader's entries that are not applied yet.
 const MAP_GROWTH_PER_LOG_BYTE: u64 = 4;
 
-/// Writes wait this long for a follower that could merge its tables, or catch up. Then the refusal names the one without room.
+/// How long writes get `Busy` while a follower could still free disk space by a merge, or catch up. After that, the
+/// refusal names the follower.
 const FOLLOWER_ROOM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Names one of the three bounds.
@@ -56,80 +72,93 @@ impl<T> PerBound<T> {
     }
 }
 
+/// The current state of one bound.
 #[derive(Clone, Copy, Debug)]
 struct Bound {
+    /// The bytes that the applied map takes.
     used: u64,
+    /// The bytes that the map may take.
     limit: u64,
+    /// Where the limit comes from, for the refusal.
     set_by: QuotaSource,
 }
 
 impl Bound {
-    /// Returns whether a write of `bytes` stays within the limit, after `pending` bytes of earlier writes. A write that adds
-    /// nothing always fits.
+    /// Returns whether a write of `bytes` stays within the limit, after `pending` bytes of earlier writes. A write that
+    /// adds nothing always fits.
     #[inline]
     fn fits(&self, pending: u64, bytes: u64) -> bool {
         bytes == 0 || self.used + pending + bytes <= self.limit
     }
 }
 
-/// What the writes that this leader has proposed, and not applied, take of the bounds.
+/// The leader's account of the bounds, mainly of the writes that are proposed but not yet applied.
 #[derive(Debug, Default)]
 pub(in crate::node::core::replica) struct BoundsState {
-    /// For each of their entries, the most that it adds.
+    /// The most that each unapplied write adds, by log index.
     reservations: VecDeque<(Index, PerBound<u64>)>,
+    /// The sum of `reservations`.
     reserved: PerBound<u64>,
-    /// The entries that fit only by an exemption.
+    /// The exemptions of the unapplied writes, by log index.
     exemptions: VecDeque<(Index, Exemption)>,
-    /// The keys that those free. No key is in two of them.
+    /// The keys that the writes in `exemptions` free. No key is in two exemptions.
     freed_keys: BTreeSet<Vec<u8>>,
     headrooms: PerBound<Headroom>,
-    /// The quota at the latest tick.
+    /// The quota at the latest update, to notice when it is lowered.
     quota: Option<u64>,
+    /// Whether the warning about a nearly reached bound has been logged.
     has_warned: bool,
-    /// Since when writes have waited for a follower to make room.
+    /// Since when writes have waited for a follower to free disk space.
     follower_awaited_since: Option<Duration>,
 }
 
-/// What a write takes until it is applied.
+/// What a write takes of the bounds until it is applied.
 #[derive(Debug)]
 pub(super) enum Reservation {
-    /// Its conditions cannot be met, so it changes nothing.
+    /// The write's conditions cannot be met, so it changes nothing.
     None,
+    /// The write may grow the map.
     Growth {
+        /// The most that the write adds to each bound.
         bytes: PerBound<u64>,
+        /// `Some` if the write's gross growth exceeds a bound.
         exemption: Option<Exemption>,
     },
 }
 
-/// Why a write that may add more than a bound has left is proposed nevertheless.
+/// Lets a write pass although its gross growth exceeds a bound.
 #[derive(Debug, Default)]
 pub(super) struct Exemption {
-    /// It frees these keys. Until it is applied no other write may change them, which would count on the same bytes.
+    /// The keys that the write frees. Until it is applied, no other write near the bound may change them, because both
+    /// writes would count on the same bytes.
     freed_keys: Vec<Vec<u8>>,
+    /// The bytes that the write takes from each bound's headroom.
     headroom_bytes: PerBound<u64>,
 }
 
 impl BoundsState {
-    /// Counts the proposed entry at `index` until [`release_through`](Self::release_through).
+    /// Counts the write that was proposed at `index`, until [`release_through`](Self::release_through) releases it.
     pub(super) fn reserve(&mut self, index: Index, reservation: Reservation) {
         let Reservation::Growth { bytes, exemption } = reservation else { return };
         self.reservations.push_back((index, bytes));
         self.reserved.quota += bytes.quota;
         self.reserved.ttls += bytes.ttls;
         self.reserved.merge += bytes.merge;
+
         if let Some(exemption) = exemption {
             self.freed_keys.extend(exemption.freed_keys.iter().cloned());
             self.exemptions.push_back((index, exemption));
         }
     }
 
-    /// Frees what is reserved for the entries up to `index`, which are applied or never will be.
+    /// Releases the reservations of the writes up to `index`, which are applied or never will be.
     pub(in crate::node::core::replica) fn release_through(&mut self, index: Index) {
         while let Some((_, bytes)) = pop_through(&mut self.reservations, index) {
             self.reserved.quota -= bytes.quota;
             self.reserved.ttls -= bytes.ttls;
             self.reserved.merge -= bytes.merge;
         }
+
         while let Some((_, exemption)) = pop_through(&mut self.exemptions, index) {
             for key in &exemption.freed_keys {
                 self.freed_keys.remove(key);
@@ -137,12 +166,14 @@ impl BoundsState {
         }
     }
 
+    /// Returns the bytes that unapplied writes take from the headroom of one bound.
     fn headroom_taken(&self, kind: BoundKind) -> u64 {
         self.exemptions.iter().map(|(_, exemption)| *exemption.headroom_bytes.get(kind)).sum()
     }
 }
 
 impl Replica {
+    /// Returns the state of each bound, or `None` for a bound that does not apply to this map.
     #[inline]
     fn current_bounds(&self) -> PerBound<Option<Bound>> {
         let quota = self.quota();
@@ -151,17 +182,21 @@ impl Replica {
         if !self.map_outgrows_a_voter() {
             return PerBound { quota, ttls: None, merge: None };
         }
+
         let limit = ttl_memory_limit(&self.map, self.voter_limits.ttl_bytes);
         let ttls = limit.map(|limit| Bound { used: self.map.ttl_bytes(), limit, set_by: QuotaSource::Ttls });
         PerBound { quota, ttls, merge: self.merge_bound() }
     }
 
-    /// The room of this node, or of the follower that it lacks for a quorum. Either is measured by this node's need, which follows
-    /// the writes at once.
+    /// Returns the bound that keeps disk space free for a merge, or `None` if no disk's size is known.
+    ///
+    /// The bound is normally this node's disk. If a quorum needs a follower whose disk is short of space, it is that
+    /// disk instead. Either way the bound is compared with what this node needs, which reflects new writes at once.
     fn merge_bound(&self) -> Option<Bound> {
         let view = self.view();
         let own_id = self.membership.node_id();
         let own = self.tables.budget(&self.map, view);
+
         let is_connected = |id| id == own_id || self.membership.is_connected_peer(id);
         let is_behind = |id| id != own_id && self.raft.is_behind_snapshot(id);
         let follower = self.tables.follower_without_space(
@@ -172,10 +207,12 @@ impl Replica {
             is_connected,
             is_behind,
         );
+
         let (id, budget) = match follower {
             Some(follower) if !own.is_some_and(DiskBudget::is_low) => follower,
             _ => (own_id, own?),
         };
+
         let space = budget.capacity;
         let used = own.unwrap_or(budget).needed();
         let set_by =
@@ -183,7 +220,7 @@ impl Replica {
         Some(Bound { used, limit: if id == own_id { space } else { space.min(used) }, set_by })
     }
 
-    /// Lets the headrooms follow the bounds, and warns once when 80 % of any bound is used.
+    /// Updates the headrooms to the current bounds, and warns once when 80 % of any bound is used.
     pub(super) fn watch_bounds(&mut self) {
         let view = self.view();
         let mut bounds = self.current_bounds();
@@ -192,6 +229,7 @@ impl Replica {
         if bounds.merge.is_none_or(|room| room.used < room.limit) {
             state.follower_awaited_since = None;
         }
+
         let before = std::mem::replace(&mut state.quota, quota.map(|quota| quota.limit));
         if let Some(quota) = quota.filter(|quota| before.is_some_and(|before| quota.limit < before)) {
             state.headrooms.quota.restart_at(quota.used);
@@ -202,10 +240,12 @@ impl Replica {
         if let Some(Bound { used, limit, .. }) = bounds.merge {
             state.headrooms.merge.update(used, used + state.reserved.merge, limit, None);
         }
+
         if let Some(room) = &mut bounds.merge {
-            // Merges keep what is superseded within the room.
+            // Overwritten and deleted pairs do not count for the warning, because merges drop them in time.
             room.used = room.used.saturating_sub(self.tables.reclaimable_file_bytes(&self.map, view));
         }
+
         let all = [bounds.quota, bounds.ttls, bounds.merge];
         let fullest = |tenths: u64| all.iter().flatten().find(|bound| bound.used > bound.limit / 10 * tenths);
         if let Some(Bound { used, limit, set_by }) = fullest(8)
@@ -230,8 +270,12 @@ impl Replica {
         state.has_warned &= fullest(7).is_some();
     }
 
-    /// What a write takes, if this leader may propose it. `None`: it is near a bound, and its trial needs the disk. `tried` is the
-    /// result of that. Log time must have been read for its entry.
+    /// Checks a write against all bounds, and returns what must be reserved for it.
+    ///
+    /// Returns `Ok(None)` if the write is near a bound, and measuring its growth needs the disk. The caller then has a
+    /// job measure it, and calls again with the result as `tried`.
+    ///
+    /// The caller must already have read the log time for the write's entry.
     #[inline]
     pub(super) fn admit(
         &mut self,
@@ -240,6 +284,8 @@ impl Replica {
         tried: Option<FootprintGrowth>,
     ) -> Result<Option<Reservation>, Refusal> {
         let bounds = self.current_bounds();
+
+        // Estimate the most that the write can add to each bound.
         let mut bytes = PerBound { quota: write.operation.footprint_growth_bound(), ttls: 0, merge: 0 };
         if bounds.ttls.is_some() {
             bytes.ttls = self.map.ttl_bytes_growth_bound(write.operation);
@@ -250,12 +296,15 @@ impl Replica {
         {
             bytes.merge = DiskBudget::cost_of_write(bytes.quota);
         }
+
+        // An earlier leader's entries have no reservations. Until they are applied, only their size is known.
         let mut pending = self.bounds.reserved;
-        // Of an earlier leader's entries only the size is known, until they are applied.
         let has_caught_up = self.map.applied().term == self.soft_state.term;
         if !has_caught_up {
             pending.quota += self.raft.raft_state_bytes() * MAP_GROWTH_PER_LOG_BYTE;
         }
+
+        // Keep only the bounds that the estimate exceeds.
         let near = PerBound {
             quota: bounds.quota.filter(|bound| !bound.fits(pending.quota, bytes.quota)),
             ttls: bounds.ttls.filter(|bound| !bound.fits(pending.ttls, bytes.ttls)),
@@ -270,6 +319,8 @@ impl Replica {
         }
     }
 
+    /// Decides on a write whose estimated size, `bytes`, exceeds each bound that is `Some` in `bounds`. The result is
+    /// that of [`Self::admit`].
     #[cold]
     fn admit_near_bounds(
         &mut self,
@@ -280,14 +331,16 @@ impl Replica {
         bytes: PerBound<u64>,
         tried: Option<FootprintGrowth>,
     ) -> Result<Option<Reservation>, Refusal> {
-        // An overwrite takes room too, so no trial could help.
+        // Even an overwrite takes disk space until the next merge, so measuring the write could not help.
         if let Some(room) = bounds.merge
             && stores_values
             && HeadroomShare::of_shape(request).is_none()
         {
             return Err(self.refusal_at(now, room, bytes.merge));
         }
+
         let Ok(growth) = tried.map_or_else(|| self.map.growth_of(request), Ok) else { return Ok(None) };
+
         let is_expiry_due = self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest());
         let cannot_succeed = match growth.conditions {
             WriteConditionState::Met => false,
@@ -297,11 +350,13 @@ impl Replica {
         if cannot_succeed {
             return Ok(Some(Reservation::None));
         }
+
         let share = HeadroomShare::of(request, &growth);
-        // A renewal takes no room, and a key's first TTL does.
+        // A write without values only sets TTLs. A renewal takes no disk space, but a key's first TTL does.
         let on_disk = |growth| if stores_values { bytes.merge } else { DiskBudget::cost_of_write(growth) };
         let gross = PerBound { quota: growth.gross, ttls: bytes.ttls, merge: on_disk(growth.gross) };
         let net = PerBound { quota: growth.net, ttls: growth.ttl_net, merge: on_disk(growth.net) };
+
         let mut exemption: Option<Exemption> = None;
         for kind in [BoundKind::Quota, BoundKind::Ttls, BoundKind::Merge] {
             let Some(bound @ Bound { used, limit, .. }) = *bounds.get(kind) else { continue };
@@ -336,11 +391,14 @@ impl Replica {
         Ok(Some(Reservation::Growth { bytes, exemption }))
     }
 
-    /// The refusal of a write that adds `net` bytes. It is `Busy` while the bound may yet have room for them.
+    /// Returns the refusal for a write whose `net` growth does not fit a bound. The refusal is `Busy` if a retry may
+    /// succeed.
     fn refusal_at(&mut self, now: Duration, Bound { used, limit, set_by }: Bound, net: u64) -> Refusal {
+        // Only the reservations of unapplied writes are in the way, and those may be too high.
         if used + net <= limit {
             return wait_for_earlier_writes();
         }
+
         let own_id = self.membership.node_id().0;
         let is_own = |id: Option<u64>| id.is_none_or(|id| id == own_id);
         let view = self.view();
@@ -359,11 +417,12 @@ impl Replica {
             QuotaSource::Ttls => self.rises_to_version_5(),
             QuotaSource::Setting | QuotaSource::Member { .. } | QuotaSource::Process { .. } => false,
         };
+
         match set_by {
             _ if is_passing => Refusal::Busy,
             QuotaSource::Merge { id, space, needed } => {
                 sometimes!("a write was refused to keep room for a merge");
-                // A follower that has not merged needs at most the room for that.
+                // If the follower's own figure fits, it has yet to merge. Report the most that such a merge needs.
                 let needed = if needed + net > space {
                     needed + net
                 } else {
@@ -383,11 +442,13 @@ impl Replica {
     }
 }
 
+/// Removes and returns the first element of `queue`, if its log index is at most `index`.
 fn pop_through<T>(queue: &mut VecDeque<(Index, T)>, index: Index) -> Option<(Index, T)> {
     queue.front().filter(|(at, _)| *at <= index)?;
     queue.pop_front()
 }
 
+/// Returns the refusal for a write that may fit once the earlier writes are applied.
 fn wait_for_earlier_writes() -> Refusal {
     sometimes!("a write near the quota waited for earlier writes");
     Refusal::Busy

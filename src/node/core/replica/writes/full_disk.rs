@@ -1,4 +1,11 @@
-//! What a leader still does for writes on a full disk: it lets their clients learn the outcome of earlier attempts.
+//! Lets clients learn the outcome of their writes while the leader's disk is full.
+//!
+//! A full disk refuses new writes. But a client may be unsure whether an earlier attempt of its write was applied, and
+//! a plain refusal of the retry would not tell it. So the leader still does two things:
+//!
+//! - It answers a retry from the session's cache of replies, if the write was applied.
+//! - It appends a *cancellation*: a small transaction without effect that takes the write's sequence number. Once the
+//!   cancellation is applied, no earlier attempt can be.
 
 use raftmap_storage::types::Position;
 
@@ -8,17 +15,18 @@ use crate::raft::ProposeError;
 use crate::raft::entry::COMMAND_ENTRY_TAG;
 use crate::wire::client::{Refusal, Response, response_for_outcome};
 
-/// The most cancellations that a leader appends while its disk stays full. Each has less than 400 bytes.
+/// The most cancellations that a leader appends while its disk stays full. Each takes less than 400 bytes.
 const WRITE_CANCELLATIONS_ON_FULL_DISK_MAX: u32 = 4_096;
 
 impl Replica {
-    /// A write waits for the space that a merge or a snapshot has only borrowed.
+    /// Returns the refusal for a write on a full disk. It is `Busy` if a merge or a snapshot is about to free space.
     pub(super) fn full_disk_refusal(&self) -> Refusal {
         let is_passing = self.tables.is_returning_space() || self.snapshot.is_returning_space();
         if is_passing { Refusal::Busy } else { Refusal::NoSpace }
     }
 
-    /// Answers a retry from its session's cached reply, if there is one. Returns whether there was.
+    /// Answers a retry with the reply that its session has cached. Returns `false`, and sends nothing, if there is no
+    /// such reply.
     pub(super) fn reply_from_session_cache(
         &self,
         requester: Requester,
@@ -31,7 +39,7 @@ impl Replica {
         true
     }
 
-    /// Appends a cancellation, if it fits into the files that the log has. It does not advance log time: nothing expires on a full disk.
+    /// Appends a cancellation, even beyond the log's size bound, if it fits into the log's existing files.
     pub(super) fn append_write_cancellation(
         &mut self,
         cancellation: WriteRef<'_>,
@@ -42,6 +50,8 @@ impl Replica {
         {
             return Err(Refusal::NoSpace);
         }
+
+        // Keep the log time as it is, because nothing may expire on a full disk.
         self.propose_open_span(host);
         let payload = cancellation.encode_entry_payload(COMMAND_ENTRY_TAG, self.map.log_time()).into();
         let position = self.raft.propose_ignoring_log_bound(payload).map_err(|error| match error {
@@ -52,6 +62,7 @@ impl Replica {
             | ProposeError::OwnKind
             | ProposeError::Kind(_) => Refusal::NoSpace,
         })?;
+
         sometimes!("a cancellation was appended on a full disk");
         self.cancellations_on_full_disk += 1;
         Ok(position)

@@ -1,82 +1,113 @@
-//! The headroom: a little room beyond a bound for writes without which a full map could not be cleaned up, above all locks.
+//! The *headroom*: a small allowance beyond a bound, such as the quota, for the writes that are needed to clean up a
+//! full map.
 //!
-//! The leader knows such a write only by its shape, which other writes may have too. So the more common a shape is, the smaller its
-//! share of the headroom: a cache or a queue that has filled the map still leaves room for a lock.
+//! A program may have to take a lock before it deletes keys, and taking a lock is a write. If a full map refused that
+//! write, the program could never make space.
+//!
+//! The leader recognizes such a write only by its *shape*, the steps of its transaction, and other writes may have the
+//! same shape. So the more common a shape is, the smaller its *share* of the headroom. A cache or a queue that has
+//! filled the map and its own share still leaves space for a lock:
+//!
+//! ```text
+//! bound                                                 bound + headroom
+//!   |---- claims, new TTLs ----|-- campaigns --|-- locks only --|
+//!   0                         1/2             3/4               1
+//! ```
+//!
+//! A *claim* stores a key with a TTL, on a condition about that key. A *campaign* enters an election, which is a lock
+//! with a value.
 
 use crate::kv::{Condition, FootprintGrowth, Request, TransactionWriteStep, WriteConditionState};
 
-/// The headroom is this fraction of the quota, within [`HEADROOM_BYTES_MIN`] and [`HEADROOM_BYTES_MAX`].
+/// The headroom is the bound divided by this number, but within [`HEADROOM_BYTES_MIN`] and [`HEADROOM_BYTES_MAX`].
 const HEADROOM_DIVISOR: u64 = 16;
-/// Room for some 200 locks.
+/// The smallest usual headroom, which holds some 200 locks.
 const HEADROOM_BYTES_MIN: u64 = 64 << 10;
+/// The largest headroom.
 const HEADROOM_BYTES_MAX: u64 = 16 << 20;
-/// The longest value of a campaign or a claim that may use the headroom.
+/// The longest value, in bytes, of a campaign or a claim that may use the headroom.
 const HEADROOM_LOCK_VALUE_BYTES_MAX: usize = 1_024;
 
-/// The size of the headroom, and the size of the map at which it begins.
+/// The headroom of one bound.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Headroom {
-    /// The quota; or the map's smallest size since it was found beyond the quota and its headroom.
+    /// The size of the map at which the headroom begins. This is normally the bound. If the map was found beyond the
+    /// bound and its headroom, it is the map's smallest size since then.
     start: u64,
+    /// The size of the headroom.
     bytes: u64,
 }
 
 impl Headroom {
-    /// Follows the map, which has `used` bytes, and at most `expected` once the pending writes are applied.
+    /// Recomputes the size and the start of the headroom.
+    ///
+    /// The map has `used` bytes now, and at most `expected` once the pending writes are applied. `quota` is the bound's
+    /// limit. `automatic` is the default quota, which follows from the voters' memory and disks.
     pub(super) fn update(&mut self, used: u64, expected: u64, quota: u64, automatic: Option<u64>) {
         let usual = (quota / HEADROOM_DIVISOR).clamp(HEADROOM_BYTES_MIN, HEADROOM_BYTES_MAX);
-        // Another eighth would double the automatic quota.
+        // Stay within an eighth of the automatic quota. A map that exceeds it by more has its quota doubled.
         self.bytes = automatic.map_or(usual, |automatic| usual.min(automatic.max(quota) / 8));
+
         self.start = self.start.min(expected).max(quota);
-        // No write in the headroom takes the map that far: the quota was lowered, or the map was written without one.
+
+        // Writes in the headroom cannot take the map this far. The quota was lowered, or the map was written without
+        // one, so begin a new headroom at the map's size.
         if used > self.start.saturating_add(self.bytes) {
             self.start = used;
         }
+
+        // A map that is within the automatic quota's headroom must stay there.
         if let Some(fits) = automatic.filter(|fits| quota <= *fits && used <= fits + self.bytes) {
             self.start = self.start.min(fits);
         }
     }
 
-    /// The quota was lowered, perhaps to a little less than the map has: the whole headroom is free again.
+    /// Makes the whole headroom available to a map of `used` bytes. Called when the quota is lowered, perhaps to a
+    /// little less than the map's size.
     pub(super) fn restart_at(&mut self, used: u64) {
         self.start = used;
     }
 
-    /// Whether `bytes` more fit into a write's share, in a map of `used` bytes.
+    /// Returns whether a write with this `share` may add `bytes` to a map of `used` bytes.
     pub(super) fn fits(&self, share: HeadroomShare, used: u64, bytes: u64) -> bool {
         let room = self.bytes / 4 * share as u64;
         bytes <= room && used + bytes <= self.start.saturating_add(room)
     }
 }
 
-/// The quarters of the headroom that a write may fill.
+/// How much of the headroom a write may fill. The discriminant is the number of quarters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeadroomShare {
-    /// A claim, which is also what Redis clients lock with; a TTL for an existing key; a write that will probably not happen.
+    /// For a claim, which is also how Redis clients lock; for a TTL on an existing key; and for a write whose
+    /// conditions will probably fail.
     Half = 2,
-    /// A campaign in an election, or an item with a TTL for a queue.
+    /// For a campaign in an election, and for an item with a TTL that is pushed to a queue.
     ThreeQuarters = 3,
-    /// A lock, or a permit of a semaphore.
+    /// For a lock, and for a permit of a semaphore.
     All = 4,
 }
 
 impl HeadroomShare {
-    /// The share of a write with this growth. `None`: it stops at the bound.
+    /// Returns the share of a write whose `growth` has been measured, or `None` if it may not use the headroom.
     pub(super) fn of(request: &Request, growth: &FootprintGrowth) -> Option<Self> {
         let is_harmless = growth.adds_only_ttls || growth.conditions != WriteConditionState::Met;
         Self::of_shape(request).or(is_harmless.then_some(Self::Half))
     }
 
-    /// The share of a write that looks like one of a lock, an election or a claim.
+    /// Returns the share of a write that has the shape of a lock, a campaign or a claim. Returns `None` for any other
+    /// write.
     pub(super) fn of_shape(request: &Request) -> Option<Self> {
         let Request::Transact { transact, .. } = request else { return None };
         let (conditions, steps) = transact.transaction.parts();
+
         match steps {
+            // A lock or a campaign joins the queue under its name. Only a campaign has a value.
             [TransactionWriteStep::Insert { prefix, value, ttl_ms: Some(_) }]
                 if prefix.ends_with(b"/") && value.len() <= HEADROOM_LOCK_VALUE_BYTES_MAX =>
             {
                 Some(if value.is_empty() { Self::All } else { Self::ThreeQuarters })
             }
+            // A claim has a condition on the key that it stores.
             [TransactionWriteStep::Put { key, value, ttl_ms: Some(_) }]
                 if value.len() <= HEADROOM_LOCK_VALUE_BYTES_MAX =>
             {

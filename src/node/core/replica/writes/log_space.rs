@@ -1,11 +1,15 @@
-//! Disk space for a write that exceeds the files of a growing log. Those files are small, so this is common. The write may wait
-//! for the next file only if the disk has the space for that: otherwise it would wait until space is freed.
+//! Checks the free disk space for an entry that does not fit into the log's existing files.
+//!
+//! The Raft core accepts only as many bytes as the log has preallocated. A *growing* log starts with small segment
+//! files, so a large write often exceeds them. That write may wait for the next file, but only if the disk has space
+//! for the file. Otherwise it would wait until someone frees space, so it is refused.
 
 use crate::node::core::replica::{Replica, ReplicaHost};
 use crate::wire::client::Refusal;
 
 impl Replica {
-    /// Lets the Raft core accept an entry with this payload if the disk has room for it.
+    /// Lets the Raft core accept an entry of `payload_len` bytes if the disk has space for it, and refuses the entry
+    /// otherwise. Does nothing if the log does not grow, or the free space is unknown.
     pub(super) fn reserve_entry_space(
         &mut self,
         payload_len: usize,
@@ -15,13 +19,16 @@ impl Replica {
         if self.raft.has_disk_space_for(payload_len) {
             return Ok(());
         }
+
         let Some(free) = host.free_bytes() else { return Ok(()) };
-        // The other half is for the unused ends of segments, and for other programs.
+
+        // Use only half of the free space. The rest is for the unused ends of segments, and for other programs.
         let capacity_bytes = free.saturating_sub(least) / 2;
         if capacity_bytes < raftmap_storage::types::frame_len(payload_len as u64) {
             sometimes!("a write was refused because no segment would fit");
             return Err(self.full_disk_refusal());
         }
+
         self.raft.set_preallocated_bytes(Some(capacity_bytes), false);
         Ok(())
     }

@@ -1,8 +1,15 @@
-//! The quota, and the other bounds that follow from the voters' memory and disks.
+//! Computes the *quota*, the size beyond which the map may not grow.
 //!
-//! A quota set by an operator is stored in the configuration. Otherwise it is the least that a voter can hold: what fits in its
-//! memory, or, from cluster version 4 on, on its disk if that is more. Each voter reports both, and `PEERS` keeps them across
-//! restarts. A map in memory must also fit this node's disk.
+//! An operator can set a quota, which is stored in the cluster's configuration. Otherwise the *automatic quota*
+//! applies. Every voter holds the whole map, so that quota is the capacity of the weakest voter:
+//!
+//! - A voter can hold what fits in its memory, with a margin (see [`automatic_quota`]).
+//! - From cluster version 4 on, a voter can move its map to tables on disk. It can then hold what fits on its disk, if
+//!   that is more.
+//! - A map that stays in memory is also limited by this node's disk, which must hold its snapshots.
+//!
+//! Each voter reports its memory and its disk to the others, and the file `PEERS` keeps the reports across restarts.
+//! The quota is enforced in [`bounds`](super::bounds).
 
 use raftmap_storage::types::NodeId;
 
@@ -11,29 +18,31 @@ use crate::node::core::tables::budget::DiskBudget;
 use crate::node::core::tables::sizes::TableSizeLimits;
 use crate::wire::quota::{Quota, QuotaSource};
 
-/// Memory reserved for the process itself, its queues and its log: this much, or half of the memory if that is less.
+/// The memory that is reserved for the process itself, its queues and its log. At most half of the memory is reserved.
 const PROCESS_RESERVED_MEMORY_BYTES: u64 = 512 << 20;
-/// Copies of the map that must fit: the map, the image that a snapshot or backup holds while every pair is overwritten, and a
-/// snapshot that is being installed.
+/// The number of copies of the map that must fit in memory: the map itself, the image that a snapshot or a backup holds
+/// while every pair is overwritten, and a snapshot that is being installed.
 const MAP_COPIES_BUDGETED_IN_MEMORY: u64 = 3;
 
-/// The default quota, given the smallest memory of any voter.
+/// Returns the default quota for a map in memory, on a node that may use `memory` bytes.
 pub fn automatic_quota(memory: u64) -> u64 {
     (memory - PROCESS_RESERVED_MEMORY_BYTES.min(memory / 2)) / MAP_COPIES_BUDGETED_IN_MEMORY
 }
 
-/// What the weakest voter can hold.
+/// The limits that follow from the weakest voter's memory and disk.
 #[derive(Debug)]
 pub(in crate::node::core::replica) struct VoterLimits {
-    /// The default quota, and the memory or the disk from which it follows.
+    /// The automatic quota, and the memory or disk that determines it. `None` if no voter's memory is known.
     automatic: Option<(u64, QuotaSource)>,
-    /// The map was found far beyond the automatic quota, after an upgrade or with less memory, so the quota is at least
-    /// twice what fits in memory.
+    /// Whether the map was found far beyond the automatic quota, as after an upgrade or a restart with less memory. The
+    /// quota is then doubled, so that the map can still be written.
     is_quota_doubled: bool,
-    /// The size from which another voter has the map in tables.
+    /// The size of the map from which another voter keeps it in tables. `u64::MAX` if this node has the least memory.
     map_bytes: u64,
-    /// The least of these [`TableSizeLimits`] among this node and the voters.
+    /// The smallest allowance for TTLs in memory among this node and the voters, in bytes.
     pub(super) ttl_bytes: u64,
+    /// The most appends and clears in one entry that every voter allows. These writes may take much more memory than
+    /// their own size.
     pub(super) amplifying_writes: usize,
 }
 
@@ -43,7 +52,8 @@ impl VoterLimits {
         Self { automatic: None, is_quota_doubled: false, map_bytes: u64::MAX, ttl_bytes, amplifying_writes }
     }
 
-    /// `other` is the memory of another voter, if no voter has less.
+    /// Sets the limits to the lower of this node's and another voter's. `other` is the memory of the smallest voter, if
+    /// that is another node.
     fn set_sizes(&mut self, own: TableSizeLimits, other: Option<u64>) {
         let other = other.map(|memory| TableSizeLimits::for_memory(Some(memory)));
         self.map_bytes = other.map_or(u64::MAX, |other| other.map_bytes);
@@ -51,13 +61,14 @@ impl VoterLimits {
         self.amplifying_writes = own.amplifying_writes.min(other.unwrap_or(own).amplifying_writes);
     }
 
+    /// Returns the automatic quota in bytes, if it is known.
     pub(super) fn automatic_quota(&self) -> Option<u64> {
         self.automatic.map(|(quota, _)| quota)
     }
 }
 
 impl Replica {
-    /// The quota and its use, as this node sees them.
+    /// Returns the quota and how much of it is used, as this node sees them.
     #[inline]
     pub fn quota(&self) -> Quota {
         let set = self.raft.configuration().quota;
@@ -66,13 +77,14 @@ impl Replica {
         Quota { used: self.map.footprint(), limit: set.or(automatic), set, automatic, set_by }
     }
 
-    /// Whether this node has tables, or another voter has too little memory for the map.
+    /// Returns whether this node has tables, or another voter has too little memory for the map.
     #[inline]
     pub(super) fn map_outgrows_a_voter(&self) -> bool {
         self.map.has_tables() || self.map.footprint() > self.voter_limits.map_bytes
     }
 
-    /// The quota that a voter's disk allows, if its map may move to tables.
+    /// Returns the quota that a voter's disk allows, and its source. Returns `None` if the voter's map cannot move to
+    /// tables.
     fn voter_disk_quota(&self, voter: NodeId) -> Option<(u64, QuotaSource)> {
         let view = self.view();
         let capacity = match voter == self.membership.node_id() {
@@ -81,7 +93,8 @@ impl Replica {
         }?;
         let source = QuotaSource::Disk { id: (!view.is_sole_member).then_some(voter.0), space: capacity };
 
-        // A sole member is sent no snapshot.
+        // A leader that keeps the map in memory sends a snapshot file, which takes extra space on the receiver's disk.
+        // A sole member is never sent one.
         let memories =
             self.raft.configuration().voters().map(|voter| self.membership.memory_limit_of(voter.id));
         let largest = memories.map(|memory| TableSizeLimits::for_memory(memory).map_bytes).max();
@@ -89,7 +102,8 @@ impl Replica {
         Some((DiskBudget::new(capacity).quota_in_cluster(in_memory_bytes), source))
     }
 
-    /// What the voter with this memory can hold, and why. One that cannot move to tables holds at least `least`.
+    /// Returns how many bytes `voter` can hold, given its `memory`, and what sets that limit. A voter that cannot move
+    /// to tables is assumed to hold at least `least`.
     fn voter_capacity(&self, memory: u64, voter: NodeId, least: u64) -> (u64, QuotaSource) {
         let has_outgrown = self.map.footprint() > TableSizeLimits::for_memory(Some(memory)).map_bytes;
         let in_memory = match self.voter_disk_quota(voter) {
@@ -97,38 +111,42 @@ impl Replica {
             Some(_) => automatic_quota(memory),
             None => automatic_quota(memory).max(least),
         };
+
         match self.private_time {
             Some(_) => (in_memory, QuotaSource::Process { memory }),
             None => (in_memory, QuotaSource::Member { id: voter.0, memory }),
         }
     }
 
-    /// The least that a voter can hold.
+    /// Returns the capacity of the weakest voter. For `least`, see [`Self::voter_capacity`].
     fn smallest_voter_capacity(&self, least: u64) -> Option<(u64, QuotaSource)> {
         let memories = self.membership.voter_memory_limits();
         memories.map(|(memory, id)| self.voter_capacity(memory, id, least)).min_by_key(|(quota, _)| *quota)
     }
 
-    /// `quota`, or less if the snapshots of such a map would fill this node's disk.
+    /// Lowers `quota` if the snapshots of a map of that size would fill this node's disk.
     fn within_own_disk(&self, quota: (u64, QuotaSource)) -> (u64, QuotaSource) {
         let id = (!self.is_sole_member()).then_some(self.membership.node_id().0);
         let Some(space) = self.tables.snapshot_budget(&self.map).and_then(DiskBudget::reported_capacity)
         else {
             return quota;
         };
+
         let on_disk = DiskBudget::new(space).quota();
         if on_disk < quota.0 { (on_disk, QuotaSource::Disk { id, space }) } else { quota }
     }
 
-    /// Updates the limits from the voters' memory and disks.
+    /// Recomputes the automatic quota and the other limits from the voters' memory and disks.
     pub(in crate::node::core::replica) fn update_quota(&mut self) {
         self.tables.set_memory_limit(self.membership.own_memory_limit());
+
         let used = self.map.footprint();
         let smallest = self.membership.smallest_voter_memory();
         let view = self.view();
         let other =
             smallest.filter(|(_, voter)| view.cluster_allows_tables && *voter != self.membership.node_id());
         self.voter_limits.set_sizes(*self.tables.sizes(), other.map(|(memory, _)| memory));
+
         let in_memory = smallest.map(|(memory, _)| automatic_quota(memory));
         let is_set = self.raft.configuration().quota.is_some();
         let capacity = self.smallest_voter_capacity(0).map(|(quota, _)| quota);
@@ -147,6 +165,7 @@ impl Replica {
             }
         }
         self.voter_limits.is_quota_doubled &= in_memory.is_some_and(|quota| used > quota / 5 * 4);
+
         let least = match in_memory {
             Some(quota) if self.voter_limits.is_quota_doubled => quota * 2,
             _ => 0,

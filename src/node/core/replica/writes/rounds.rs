@@ -1,8 +1,15 @@
-//! Batches a leader's writes into replication rounds. A round costs as much as a hundred writes: messages, wake-ups, and a sync on
-//! every member. So under load, writes that arrive during a round wait for its commit, and share the next one.
+//! Batches a leader's writes into replication rounds.
 //!
-//! A write that finds few others pending starts a round at once, and so does a large write batch. Where all rounds are slow, they
-//! overlap instead.
+//! A *round* is a set of writes that the leader proposes together, and it lasts until they are committed. It costs as
+//! much as a hundred writes, in messages, wake-ups, and a sync on every member. So under load, the writes that arrive
+//! during a round wait for its commit, and share the next round.
+//!
+//! Waiting adds latency, so the next round begins at once in these cases:
+//!
+//! - Few writes are pending, so there is no load. The replica checks this itself.
+//! - The queued writes fill a round, or include a client's large batch.
+//! - The current round is taking too long.
+//! - All recent rounds were slow, as with a distant quorum. Rounds then overlap, until one is quick again.
 
 use std::time::Duration;
 
@@ -12,43 +19,49 @@ use crate::kv::{Request, SessionOwner, Write, WriteBatch, WriteOperation, WriteR
 use crate::node::core::replica::Requester;
 use crate::node::core::replica::pending::WriteOrigin;
 
-/// A round that takes longer is slow.
+/// A round that takes longer than this counts as slow.
 const SLOW_WRITE_ROUND_DURATION: Duration = Duration::from_millis(5);
-/// This many slow rounds in a row show a distant quorum or slow disks. Fewer may be due to a snapshot, or to busy processors.
+/// After this many slow rounds in a row, rounds overlap. So many show a distant quorum or slow disks, while fewer may
+/// be due to a snapshot or to busy processors.
 const SLOW_WRITE_ROUNDS_BEFORE_PIPELINING: u8 = 16;
-/// The longest that a round delays the next one.
+/// The longest that a round delays the next round.
 const WRITE_ROUND_DELAY_MAX: Duration = Duration::from_millis(20);
-/// This many writes are worth a round of their own.
+/// This many queued writes are worth a round of their own.
 const FULL_ROUND_WRITES: usize = 1_024;
-/// So are writes of this many bytes.
+/// Queued writes of this many bytes are worth a round of their own.
 const FULL_ROUND_BYTES: usize = 512 << 10;
-/// A batch of this many writes starts a round at once: its client has gathered them already, and would only sit idle meanwhile.
+/// A client's batch of this many writes starts a round at once. The client has already gathered them, and would only
+/// sit idle.
 const EAGER_ROUND_WRITES: usize = 16;
 
-/// A request that is not proposed yet.
+/// A client's request whose writes are not proposed yet.
 #[derive(Debug)]
 pub(in crate::node::core::replica) struct QueuedWriteRequest {
-    /// Of its first write.
+    /// The origin of the first write. The further writes of a batch have consecutive request ids.
     pub(in crate::node::core::replica) origin: WriteOrigin,
     pub(in crate::node::core::replica) writes: QueuedWrites,
 }
 
+/// The content of a queued request.
 #[derive(Debug)]
 pub(in crate::node::core::replica) enum QueuedWrites {
     /// Opens or closes a session.
     Session(Request),
-    /// A batch of one command, whose value need not be copied.
+    /// A single command. It is not turned into a batch, which would copy its value.
     Command(SessionOwner, Write),
+    /// One or more commands and transactions.
     Batch(SessionOwner, WriteBatch),
 }
 
 impl QueuedWriteRequest {
+    /// Returns the number of writes in the request. Opening or closing a session counts as one.
     fn write_count(&self) -> usize {
         if let QueuedWrites::Batch(_, batch) = &self.writes { batch.count() } else { 1 }
     }
 
-    /// Its commands and transactions.
+    /// Returns the request's commands and transactions, each with its own origin. A session request has none.
     pub(in crate::node::core::replica) fn writes(&self) -> impl Iterator<Item = (WriteOrigin, WriteRef<'_>)> {
+        // Both kinds must become one iterator type, so chain an optional command and an optional batch.
         let (owner, command, batch) = match &self.writes {
             QueuedWrites::Session(_) => (SessionOwner::default(), None, None),
             QueuedWrites::Command(owner, write) => {
@@ -56,34 +69,40 @@ impl QueuedWriteRequest {
             }
             QueuedWrites::Batch(owner, batch) => (*owner, None, Some(batch.operations())),
         };
+
         let writes = self.requesters().zip(command.into_iter().chain(batch.into_iter().flatten()));
         writes.map(move |(requester, (id, operation))| {
             (WriteOrigin { requester, ..self.origin }, WriteRef { owner, id, operation })
         })
     }
 
-    /// The destination of each write's response.
+    /// Returns the destination of each write's response.
     pub(in crate::node::core::replica) fn requesters(&self) -> impl Iterator<Item = Requester> + use<> {
         let Requester { client, id } = self.origin.requester;
         (id..=u64::MAX).take(self.write_count()).map(move |id| Requester { client, id })
     }
 }
 
+/// The writes that wait for the next round, and the timing of the current round.
 #[derive(Debug, Default)]
 pub(in crate::node::core::replica) struct Rounds {
-    /// In order of arrival.
+    /// The requests for the next round, in order of arrival.
     queued: Vec<QueuedWriteRequest>,
+    /// The number of writes in `queued`.
     queued_write_count: usize,
+    /// The approximate size of `queued`.
     queued_bytes: usize,
+    /// Whether a request in `queued` has at least [`EAGER_ROUND_WRITES`] writes.
     has_large_batch: bool,
-    /// The start and the last index of the round in progress. Where rounds overlap, only one at a time is timed.
+    /// The start time and the last log index of the round in progress. If rounds overlap, only one at a time is
+    /// tracked.
     current: Option<(Duration, Index)>,
-    /// The number of slow rounds since the last quick one.
+    /// The number of slow rounds since the last quick round.
     slow_rounds: u8,
 }
 
 impl Rounds {
-    /// Adds a request of this size to the next round.
+    /// Queues a request of about `bytes` bytes for the next round.
     pub(in crate::node::core::replica) fn push(&mut self, request: QueuedWriteRequest, bytes: usize) {
         self.queued_write_count += request.write_count();
         self.has_large_batch |= request.write_count() >= EAGER_ROUND_WRITES;
@@ -91,16 +110,18 @@ impl Rounds {
         self.queued.push(request);
     }
 
-    /// Whether the next round is worth beginning at once.
+    /// Returns whether enough is queued for the next round to begin at once.
     pub(in crate::node::core::replica) fn is_full(&self) -> bool {
         self.queued_write_count >= FULL_ROUND_WRITES || self.queued_bytes >= FULL_ROUND_BYTES
     }
 
+    /// Returns the number of writes that wait for the next round.
     pub(in crate::node::core::replica) fn queued_writes(&self) -> usize {
         self.queued_write_count
     }
 
-    /// Whether the next round may begin, given the commit index.
+    /// Returns whether the next round may begin. Ends the current round first, if it is `committed` or has taken too
+    /// long.
     pub(in crate::node::core::replica) fn may_begin_next(&mut self, now: Duration, committed: Index) -> bool {
         let Some((began, last)) = self.current else { return true };
         let took = now.saturating_sub(began);
@@ -108,21 +129,24 @@ impl Rounds {
             (self.current, self.slow_rounds) =
                 (None, if took > SLOW_WRITE_ROUND_DURATION { self.slow_rounds.saturating_add(1) } else { 0 });
         }
+
         self.current.is_none()
             || self.has_large_batch
             || self.slow_rounds >= SLOW_WRITE_ROUNDS_BEFORE_PIPELINING
     }
 
-    /// A round has begun, and ends with the entry at `last`.
+    /// Records that a round has begun, whose last entry is at index `last`.
     pub(super) fn on_round_started(&mut self, now: Duration, last: Index) {
         self.current.get_or_insert((now, last));
     }
 
-    /// Takes the writes of the next round.
+    /// Removes and returns the requests for the next round.
     pub(in crate::node::core::replica) fn take_queued(&mut self) -> Vec<QueuedWriteRequest> {
         self.queued_write_count = 0;
         self.queued_bytes = 0;
         self.has_large_batch = false;
+
+        // The next round will probably be as large as this one.
         let capacity = self.queued.len();
         std::mem::replace(&mut self.queued, Vec::with_capacity(capacity))
     }

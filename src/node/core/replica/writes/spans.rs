@@ -1,7 +1,12 @@
-//! Joins the writes of a round into [spans](entry): entries with an index for each write.
+//! Joins the writes of one replication round into as few log entries as possible.
 //!
-//! A write joins a span only if the Raft core is sure to accept the result, so its position is known at once. Near any limit,
-//! each write is proposed alone, and is accepted or refused alone. So is a transaction below cluster version 4.
+//! A [span](entry) is one log entry that holds several writes, and takes a log index for each. It saves the cost of
+//! handling each write as an entry of its own.
+//!
+//! The leader adds writes to the *open span*, and proposes it when it is full or the round ends. Each write needs its
+//! log position as soon as it is added, before the Raft core has seen it. So a write joins the span only if the core is
+//! sure to accept the result. Near any limit, each write is proposed alone, and is accepted or refused alone. Below
+//! cluster version 4, a transaction is always proposed alone.
 
 use bytes::Bytes;
 use raftmap_storage::types::{Index, Position, SPAN_MAX};
@@ -12,17 +17,19 @@ use crate::node::core::sizes::entry_payload_max;
 use crate::raft::entry::{self, COMMAND_ENTRY_TAG};
 use crate::wire::client::Refusal;
 
-/// The writes that have a position, and are not proposed yet. Empty between rounds.
+/// The writes that have been given a log position, but are not proposed yet. Empty between rounds.
 #[derive(Debug, Default)]
 pub(in crate::node::core::replica) struct OpenSpan {
     writes: SpanBuilder,
-    /// The payload bytes that it may reach.
+    /// The size that the span's payload may reach, in bytes.
     bytes_max: u64,
-    /// How many more appends and clears it may take.
+    /// How many more appends and clears the span may take. Applying those may take much more memory than their own
+    /// size.
     amplifying_writes_left: usize,
 }
 
 impl OpenSpan {
+    /// Returns whether `operation` can be added without exceeding any limit of the span.
     fn has_room(&self, operation: WriteOperation<'_>) -> bool {
         let count = self.writes.count() + 1;
         count as u64 <= SPAN_MAX
@@ -33,7 +40,10 @@ impl OpenSpan {
 }
 
 impl Replica {
-    /// Gives a write that is within the limits the next index. [`Replica::propose_open_span`] must follow before any other entry.
+    /// Gives `write` the next log index and the log time `at`, and returns its position.
+    ///
+    /// The write may only have joined the open span, so [`Replica::propose_open_span`] must be called before any other
+    /// entry is proposed.
     pub(super) fn append_write(
         &mut self,
         at: LogTime,
@@ -45,25 +55,31 @@ impl Replica {
         if !may_join && self.open_span.writes.count() > 0 {
             sometimes!("a transaction ended a span below cluster version 4");
         }
+
+        // Begin a new span if none is open, or the open span is full.
         if self.open_span.writes.count() == 0 || !self.open_span.has_room(write.operation) {
             self.propose_open_span(host);
-            // The Raft core of a node that began with an empty log allows any limits. That of a restarted follower does not.
+            // Keep within the map's limit on entries too. The Raft core of a node that began with an empty log accepts
+            // any size, but that of a restarted follower does not.
             let room = self.raft.span_room().min(entry_payload_max(self.map.limits()) as u64);
             self.open_span.bytes_max = room;
             self.open_span.amplifying_writes_left = self.voter_limits.amplifying_writes;
         }
+
         if !(may_join && self.open_span.has_room(write.operation)) {
             return self.append_entry(write.encode_entry_payload(COMMAND_ENTRY_TAG, at).into(), host);
         }
+
         self.open_span.writes.push(at, write);
         if self.map_outgrows_a_voter() || self.raft.configuration().quota.is_some() {
             self.open_span.amplifying_writes_left -= usize::from(write.operation.may_amplify_writes());
         }
+
         let index = Index(self.raft.last_index().0 + self.open_span.writes.count() as u64);
         Ok(Position { index, term: self.soft_state.term })
     }
 
-    /// Appends an ordinary entry behind the writes that have their positions.
+    /// Appends an ordinary entry, after the writes in the open span.
     pub(super) fn append_entry(
         &mut self,
         payload: Bytes,
@@ -86,6 +102,9 @@ impl Replica {
             Some((at, write)) => write.encode_entry_payload(COMMAND_ENTRY_TAG, at).into(),
         };
         writes.clear();
+
+        // The span was sized so that the Raft core accepts it. If the core refuses it anyway, its writes must not wait
+        // for ever.
         let proposed = self.append_payload(payload);
         debug_assert!(proposed.is_ok(), "the span had room: {proposed:?}");
         if proposed.is_err() {

@@ -1,5 +1,17 @@
-//! The latency of this node's writes by stage, as monotonic sums: two readings give the mean for the interval between them. Only
-//! a leader records any. For metrics only.
+//! Measures where a leader's writes spend their time. This is for metrics only.
+//!
+//! A write passes through five stages:
+//!
+//! | stage | ends when |
+//! |---|---|
+//! | propose | its entry is handed to the log writer |
+//! | sync | the entry is durable on this node, or committed if that is earlier |
+//! | replicate | the entry is committed |
+//! | apply | the entry is applied, and its response is about to be sent |
+//! | reply | the response is sent |
+//!
+//! Each stage has a sum over all writes that only ever grows. Two readings of a sum and of the number of writes give
+//! the mean latency for the interval between them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,16 +20,21 @@ use raftmap_storage::types::Index;
 
 use crate::raft::BatchNumber;
 
-/// Times are those of the host's monotonic clock.
+/// The total time that writes have spent in each stage, and the writes that are still being timed. All points in time
+/// are readings of the monotonic clock.
 #[derive(Debug, Default)]
 pub(in crate::node::core::replica) struct WriteLatencies {
-    /// Writes that are in no batch yet.
+    /// The number of proposed writes that have not been handed to the log writer yet.
     proposed_writes: u32,
-    /// The sum of their arrival times.
+    /// The sum of those writes' arrival times, which gives their total wait without a record for each.
     proposed_arrivals: Duration,
-    /// Batches with entries that are not committed, oldest first. Bounded by what may be uncommitted.
+    /// The batches whose entries are not committed yet, oldest first. The limit on uncommitted bytes bounds their
+    /// number.
     batches: VecDeque<SubmittedLogBatch>,
+    /// The number of writes that have been answered.
     writes: u64,
+
+    // The sum for each stage.
     propose: Duration,
     sync: Duration,
     replicate: Duration,
@@ -25,23 +42,27 @@ pub(in crate::node::core::replica) struct WriteLatencies {
     reply: Duration,
 }
 
+/// A batch of entries that was handed to the log writer.
 #[derive(Debug)]
 struct SubmittedLogBatch {
     number: BatchNumber,
+    /// The index of the batch's last entry.
     through: Index,
+    /// The number of client writes in the batch.
     writes: u32,
     submitted_at: Duration,
+    /// When the batch became durable on this node, if it has.
     durable_at: Option<Duration>,
 }
 
 impl WriteLatencies {
-    /// A write that `arrived` then has become an entry.
+    /// Records that a write which reached the replica at the time `arrived` has been proposed.
     pub(super) fn on_proposed(&mut self, arrived: Duration) {
         self.proposed_writes += 1;
         self.proposed_arrivals += arrived;
     }
 
-    /// Everything proposed is on its way to the disks, in a batch that ends at `through`.
+    /// Records that all proposed writes were handed to the log writer, in a batch that ends at index `through`.
     pub(in crate::node::core::replica) fn on_submitted(
         &mut self,
         number: BatchNumber,
@@ -50,6 +71,7 @@ impl WriteLatencies {
     ) {
         let writes = std::mem::take(&mut self.proposed_writes);
         let arrivals = std::mem::take(&mut self.proposed_arrivals);
+
         if writes > 0 {
             self.propose += (now * writes).saturating_sub(arrivals);
             self.batches.push_back(SubmittedLogBatch {
@@ -62,7 +84,7 @@ impl WriteLatencies {
         }
     }
 
-    /// This node's own disk has everything up to this batch.
+    /// Records that all batches up to `through` are durable on this node.
     pub(in crate::node::core::replica) fn on_durable(&mut self, through: BatchNumber, now: Duration) {
         let here = self.batches.iter_mut().take_while(|sent| sent.number <= through);
         for sent in here {
@@ -70,17 +92,19 @@ impl WriteLatencies {
         }
     }
 
-    /// A quorum has everything up to this entry.
+    /// Records that all entries up to index `through` are committed.
     pub(in crate::node::core::replica) fn on_committed(&mut self, through: Index, now: Duration) {
         let done = self.batches.iter().take_while(|sent| sent.through <= through).count();
         for sent in self.batches.drain(..done) {
+            // A quorum of followers may commit a batch before this node has synced it.
             let durable_at = sent.durable_at.unwrap_or(now);
             self.sync += durable_at.saturating_sub(sent.submitted_at) * sent.writes;
             self.replicate += now.saturating_sub(durable_at) * sent.writes;
         }
     }
 
-    /// A batch of `writes` was applied, and then answered.
+    /// Records that a group of `writes` was applied in the time `apply`, and then answered in the time `reply`. Each
+    /// write has waited for the whole group.
     pub(in crate::node::core::replica) fn on_answered(
         &mut self,
         writes: usize,
@@ -93,14 +117,14 @@ impl WriteLatencies {
         self.reply += reply * writes;
     }
 
-    /// Leadership has changed: stops tracking the writes in flight.
+    /// Stops timing the writes that are not committed, because leadership has changed.
     pub(in crate::node::core::replica) fn forget_in_flight(&mut self) {
         self.proposed_writes = 0;
         self.proposed_arrivals = Duration::ZERO;
         self.batches = VecDeque::new();
     }
 
-    /// The number of writes, and each stage's sum in microseconds, by name.
+    /// Returns the metrics by name: the number of writes, and each stage's sum in microseconds.
     pub(in crate::node::core::replica) fn stage_counters(&self) -> [(&'static str, u64); 6] {
         let micros = |sum: Duration| u64::try_from(sum.as_micros()).unwrap_or(u64::MAX);
         [
