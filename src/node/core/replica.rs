@@ -321,7 +321,28 @@ impl Replica {
 
     /// Returns the reason why this node must stop, if there is one.
     fn check_fault(&self) -> Result<(), StopReason> {
-        self.fault.as_ref().or(self.membership.stop_reason()).map_or(Ok(()), |fault| Err(fault.clone()))
+        match self.fault.as_ref().or(self.membership.stop_reason()) {
+            Some(fault) => Err(fault.clone()),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether this node leads, according to the last `Ready`.
+    #[inline]
+    fn is_leader(&self) -> bool {
+        matches!(self.soft_state.role, RoleKind::Leader)
+    }
+
+    /// Returns whether an entry of the current term is applied. The map then has all writes of earlier leaders.
+    #[inline]
+    fn has_applied_current_term(&self) -> bool {
+        self.soft_state.term == self.map.applied().term
+    }
+
+    /// Returns whether all entries that were recovered at startup are applied.
+    #[inline]
+    fn has_replayed_log(&self) -> bool {
+        self.recovered_last_index <= self.map.applied_index()
     }
 
     /// Returns the refusal that redirects a client to the leader.
@@ -342,10 +363,15 @@ impl Replica {
 
     /// Returns the leader's id and address, if both are known and the leader is another node.
     fn other_leader(&self) -> Option<(NodeId, SocketAddr)> {
-        if self.soft_state.role == RoleKind::Leader {
+        if self.is_leader() {
             return None;
         }
-        self.soft_state.leader.zip(self.leader_address)
+        Some((self.soft_state.leader?, self.leader_address?))
+    }
+
+    /// Looks up the leader's address again, after the leader or the known addresses have changed.
+    fn refresh_leader_address(&mut self) {
+        self.leader_address = self.soft_state.leader.and_then(|id| self.redirect_socket_of(id));
     }
 
     /// Returns whether this node is the only member of its cluster.

@@ -36,7 +36,6 @@ use crate::kv::{ApplyOutcome, KeyEffect};
 use crate::node::core::stop::{StopReason, chain};
 use crate::node::core::tables::damage::TableDamage;
 use crate::node::core::tables::jobs::{TableJob, storage_stop_reason};
-use crate::raft::RoleKind;
 use crate::raft::entry::{self, EntryKind};
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::client::response_for_outcome;
@@ -68,6 +67,11 @@ impl ApplyBacklog {
 
     pub(super) fn has_running_job(&self) -> bool {
         self.has_running_job
+    }
+
+    /// Returns whether entries wait, and neither a job nor the pause after a failed read holds them up.
+    fn can_start_batch(&self) -> bool {
+        !self.has_running_job && self.retry_ticks == 0 && !self.entries.is_empty()
     }
 
     /// Stores the job's result for the next `advance`.
@@ -113,15 +117,16 @@ impl Replica {
         committed: Vec<Entry>,
         host: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
-        let Some(last) = committed.last().map(|entry| entry.position.index) else { return Ok(()) };
-        self.write_latencies.on_committed(last, now);
+        let Some(last) = committed.last() else { return Ok(()) };
+        self.write_latencies.on_committed(last.position.index, now);
 
         if self.backlog.is_empty() && self.tables.may_apply_in_place(&self.map, self.view()) {
             return self.apply_in_place(now, &committed, host);
         }
 
         self.backlog.entries.extend(committed);
-        self.apply_backlog(now, host).map(drop)
+        self.apply_backlog(now, host)?;
+        Ok(())
     }
 
     /// Applies as much of the backlog as is possible without waiting. Returns whether any entry was applied.
@@ -149,10 +154,7 @@ impl Replica {
             return Ok(false);
         }
 
-        while !self.backlog.has_running_job
-            && self.backlog.retry_ticks == 0
-            && !self.backlog.entries.is_empty()
-        {
+        while self.backlog.can_start_batch() {
             // A snapshot cannot freeze the tree while a job runs. Under load, this is the only moment without one.
             self.maybe_snapshot(host);
             if self.tables.apply_awaits_freeze(&self.map, self.view()) {
@@ -171,10 +173,10 @@ impl Replica {
 
     /// Returns whether applying depends on a retry, of either a failed read or a table that could not be written.
     pub(super) fn apply_awaits_retry(&self) -> bool {
-        self.backlog.retry_ticks > 0
-            || self.apply_waits_for_space()
-            || !self.snapshot.has_no_retry_pending()
-                && self.tables.apply_awaits_freeze(&self.map, self.view())
+        if self.backlog.retry_ticks > 0 || self.apply_waits_for_space() {
+            return true;
+        }
+        self.snapshot.has_retry_pending() && self.tables.apply_awaits_freeze(&self.map, self.view())
     }
 
     /// Returns whether committed entries wait because the tree is full and the disk has no space to flush it.
@@ -187,11 +189,9 @@ impl Replica {
     /// Applies the first entries of the backlog, or gives them to a job if they need the disk.
     fn apply_next_batch(&mut self, now: Duration, host: &mut impl ReplicaHost) -> Result<(), StopReason> {
         // A batch holds only client commands. Raft's own entries read no table, and are applied in place.
-        let holds_commands = |entry: &&Entry| {
-            matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Command | EntryKind::Span))
-        };
-        let commands = self.backlog.entries.iter().take_while(holds_commands);
-        if self.tables.may_apply_in_place(&self.map, self.view()) || commands.clone().next().is_none() {
+        let commands = self.backlog.entries.iter().take_while(|entry| holds_commands(entry));
+        let starts_with_raft_entry = commands.clone().next().is_none();
+        if self.tables.may_apply_in_place(&self.map, self.view()) || starts_with_raft_entry {
             let next = self.backlog.entries.pop_front();
             return self.apply_in_place(now, next.as_slice(), host);
         }
@@ -206,9 +206,8 @@ impl Replica {
                 let map = self.map.clone_allowing_blocking_reads();
                 let entries = commands.cloned().collect();
                 let keys_max = self.tables.sizes().batch_keys;
-                host.start_job(BackgroundJob::Tables(TableJob::Apply(
-                    ApplyBatch { map, entries, tree_bytes_max, keys_max }.into(),
-                )));
+                let batch = ApplyBatch { map, entries, tree_bytes_max, keys_max };
+                host.start_job(BackgroundJob::Tables(TableJob::Apply(batch.into())));
                 self.backlog.has_running_job = true;
             }
         }
@@ -226,6 +225,7 @@ impl Replica {
             Ok(applied) if applied.base == self.map.applied() && !self.tables.awaits_repair() => {
                 self.adopt_applied_batch(now, applied, host)
             }
+            // The map was replaced or found damaged while the job ran.
             Ok(late) => {
                 sometimes!("a snapshot overtook a batch of entries");
                 host.start_job(BackgroundJob::DropMap { map: late.map });
@@ -254,13 +254,13 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         let entries: Vec<Entry> = self.backlog.entries.drain(..applied.entries).collect();
-        for entry in entries.iter() {
+        for entry in &entries {
             self.membership.learn_cluster_id(entry, &self.map, &mut self.raft, host);
         }
 
         // Swap the maps, and tell the watches what the batch has changed.
         self.withdraw_lent_map(host);
-        let before = self.map.replace_with_later_clone(applied.map);
+        let old_map = self.map.replace_with_later_clone(applied.map);
         for (index, key, effect) in applied.changes.changes_after(0) {
             self.watches.on_key_changed(index, key, effect);
         }
@@ -269,14 +269,14 @@ impl Replica {
 
         // Respond first and drop the old map afterwards, because freeing its memory takes time.
         let mut unsent = UnsentResponses::new(host);
-        let Self { watches, pending, write_latencies, .. } = self as &mut Self;
-        let mut answering =
+        let Self { watches, pending, write_latencies, .. } = &mut *self;
+        let mut dispatcher =
             WriteResultDispatcher { now, watches, pending, write_latencies, unsent: &mut unsent, host };
         for (position, outcome) in applied.outcomes {
-            answering.on_outcome(position, outcome);
+            dispatcher.on_outcome(position, outcome);
         }
         unsent.send(&mut self.write_latencies, host);
-        drop(before);
+        drop(old_map);
 
         self.after_apply(&entries, host);
     }
@@ -297,7 +297,10 @@ impl Replica {
             self.lend_map(host);
         }
         unsent.send(&mut self.write_latencies, host);
-        applied.map(|()| self.after_apply(entries, host))
+
+        applied?;
+        self.after_apply(entries, host);
+        Ok(())
     }
 
     /// Tells the rest of the replica that `entries` are applied.
@@ -332,7 +335,7 @@ impl Replica {
         match entry::entry_kind(&entry.payload).map_err(|error| undecodable_entry_error(entry, &error))? {
             EntryKind::NoOp => {
                 self.map.skip_entry(position);
-                if self.soft_state.role == RoleKind::Leader && position.term == self.soft_state.term {
+                if self.is_leader() && position.term == self.soft_state.term {
                     // All entries of earlier terms are applied. Log time, the clock for TTLs, continues from the last
                     // of them.
                     self.expiry.restart_at(now, self.map.log_time());
@@ -341,8 +344,8 @@ impl Replica {
             EntryKind::Bootstrap => self.map.skip_entry(position),
             EntryKind::Configuration => {
                 self.map.skip_entry(position);
-                if Configuration::decode(&entry.payload)
-                    .is_ok_and(|it| it.cluster_version.allows_ttls_in_tables())
+                if let Ok(configuration) = Configuration::decode(&entry.payload)
+                    && configuration.cluster_version.allows_ttls_in_tables()
                 {
                     self.map.allow_ttls_in_tables();
                 }
@@ -350,11 +353,9 @@ impl Replica {
             EntryKind::Command | EntryKind::Span => {
                 self.membership.learn_cluster_id(entry, &self.map, &mut self.raft, host);
                 let Self { map, watches, pending, write_latencies, .. } = self;
-                match apply_commands(
-                    map,
-                    entry,
-                    &mut WriteResultDispatcher { now, watches, pending, write_latencies, unsent, host },
-                ) {
+                let mut dispatcher =
+                    WriteResultDispatcher { now, watches, pending, write_latencies, unsent, host };
+                match apply_commands(map, entry, &mut dispatcher) {
                     Ok(transactions) => self.count_span_transactions(transactions),
                     Err(ApplyBatchError::Entry(fault)) => return Err(fault),
                     Err(ApplyBatchError::Table(error)) => return Err(storage_stop_reason(&error)),
@@ -371,6 +372,11 @@ impl Replica {
             self.counters.span_transactions += transactions as u64;
         }
     }
+}
+
+/// Returns whether an entry holds the writes of clients, and is not one of Raft's own.
+fn holds_commands(entry: &Entry) -> bool {
+    matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Command | EntryKind::Span))
 }
 
 impl<H: ReplicaHost> WriteObserver for WriteResultDispatcher<'_, H> {
@@ -400,13 +406,13 @@ impl UnsentResponses {
     }
 
     /// Sends the collected responses, and records how long applying and sending took.
-    fn send(&mut self, stages: &mut WriteLatencies, host: &mut impl ReplicaHost) {
+    fn send(&mut self, latencies: &mut WriteLatencies, host: &mut impl ReplicaHost) {
         let ResponseBatcher { list, request_count } = std::mem::take(&mut self.responses);
 
         let done = host.monotonic_time();
         host.reply_all(list);
         let sent = host.monotonic_time();
-        stages.on_answered(request_count, done.saturating_sub(self.since), sent.saturating_sub(done));
+        latencies.on_answered(request_count, done.saturating_sub(self.since), sent.saturating_sub(done));
 
         self.indexes = 0;
         self.since = sent;

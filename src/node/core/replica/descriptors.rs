@@ -32,11 +32,16 @@ impl Replica {
 
         // Restart the timer whenever an entry is applied or no work waits.
         let watch = &mut self.descriptors;
-        watch.stalled_at.take_if(|(index, _)| *index != applied || !is_waiting);
-        let since = is_waiting.then(|| watch.stalled_at.get_or_insert((applied, now)).1);
-        let has_timed_out =
-            since.is_some_and(|since| now >= since + DESCRIPTOR_TIMEOUT) && host.lacks_descriptors();
+        watch.stalled_at = match watch.stalled_at {
+            _ if !is_waiting => None,
+            Some((index, since)) if index == applied => Some((index, since)),
+            _ => Some((applied, now)),
+        };
 
+        let has_timed_out = match watch.stalled_at {
+            Some((_, since)) => now >= since + DESCRIPTOR_TIMEOUT && host.lacks_descriptors(),
+            None => false,
+        };
         if has_timed_out && !watch.has_timed_out {
             tracing::error!(
                 "this process has no free file descriptor, so writes fail: raise `ulimit -n`, or close files"

@@ -18,11 +18,15 @@
 
 use std::time::Duration;
 
+use raftmap_storage::types::Position;
+
 use super::private_time::PrivateMapClocks;
 use super::wall_clock::WallClockMapping;
 use super::{Replica, ReplicaHost};
-use crate::kv::{Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
-use crate::raft::{RoleKind, Version};
+use crate::kv::{
+    Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
+};
+use crate::raft::Version;
 use crate::wire::client::Refusal;
 
 /// The maximum number of sessions, and also of leased keys, that one round removes.
@@ -33,7 +37,7 @@ const EXPIRY_ENTRIES_PER_ROUND_MAX: usize = 64;
 const STARTUP_CLEANUP_FULL_LOG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of a cleanup that is under way.
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct StartupCleanup {
     /// When the first round began, by the monotonic clock and in log time, the clock by which keys expire. All entries
     /// of the cleanup carry that log time, so that keys which expire meanwhile do not prolong it.
@@ -78,8 +82,10 @@ impl Replica {
     /// Begins to remove the keys that have expired by now, before any further request is served. A cleanup that is
     /// under way starts over with the new log time.
     pub(super) fn begin_cleanup_of_expired_keys(&mut self) {
-        let keeps_clients = self.cleanup.as_ref().is_none_or(StartupCleanup::keeps_clients);
-        let is_mid_run = self.cleanup.as_ref().is_none_or(|cleanup| cleanup.is_mid_run);
+        let (keeps_clients, is_mid_run) = match self.cleanup {
+            Some(running) => (running.keeps_clients, running.is_mid_run),
+            None => (true, true),
+        };
         self.cleanup = Some(StartupCleanup { keeps_clients, is_mid_run, ..StartupCleanup::default() });
     }
 
@@ -104,33 +110,27 @@ impl Replica {
     /// Proposes the next round of the cleanup once the previous round is applied. Returns whether the replica has more
     /// work as a result.
     pub(super) fn advance_startup_cleanup(&mut self, now: Duration, host: &mut impl ReplicaHost) -> bool {
-        let last = self.raft.last_index();
-        if self.cleanup.is_none()
-            || self.soft_state.role != RoleKind::Leader
-            || self.map.applied_index() < last
-            || !self.raft.configuration().cluster_version.has_transactions()
-        {
+        let last_before = self.raft.last_index();
+        let may_begin_round = self.cleanup.is_some()
+            && self.is_leader()
+            && self.map.applied_index() >= last_before
+            && self.raft.configuration().cluster_version.has_transactions();
+        if !may_begin_round {
             return false;
         }
 
         // Updating the time may restart the cleanup, so read its state afterwards.
         self.update_private_time(now, host);
-        let Some(StartupCleanup { started_at, is_stalled: was_stalled, keeps_clients, is_mid_run }) =
-            self.cleanup
-        else {
-            return false;
+        let Some(cleanup) = self.cleanup else { return false };
+        let (began, at) = match cleanup.started_at {
+            Some(started_at) => started_at,
+            None => (now, self.expiry.log_time_at(now)),
         };
-        let (since, at) = started_at.unwrap_or_else(|| (now, self.expiry.log_time_at(now)));
-
-        let renewed = match self.raft.is_disk_full() {
-            true => Ok(()),
-            false => self.renew_private_map_sessions(now),
-        };
-        let proposed = renewed.and_then(|()| self.propose_startup_removals(at, keeps_clients));
-        let has_proposed = self.raft.last_index() > last;
 
         // A round that finds nothing to remove ends the cleanup.
-        if proposed.is_ok() && !has_proposed {
+        let result = self.propose_cleanup_round(now, at, cleanup.keeps_clients);
+        let has_proposed = self.raft.last_index() > last_before;
+        if result.is_ok() && !has_proposed {
             self.cleanup = None;
             return true;
         }
@@ -138,42 +138,68 @@ impl Replica {
         // If the log took no entry, reads stop waiting. Only a full log gets some time, in which a snapshot may shorten
         // it.
         let is_stalled = !has_proposed
-            && (self.raft.has_room_for_entries() || now >= since + STARTUP_CLEANUP_FULL_LOG_TIMEOUT);
-        self.cleanup =
-            Some(StartupCleanup { started_at: Some((since, at)), is_stalled, keeps_clients, is_mid_run });
-        has_proposed || is_stalled && !was_stalled
+            && (self.raft.has_room_for_entries() || now >= began + STARTUP_CLEANUP_FULL_LOG_TIMEOUT);
+        self.cleanup = Some(StartupCleanup { started_at: Some((began, at)), is_stalled, ..cleanup });
+
+        let has_just_stalled = is_stalled && !cleanup.is_stalled;
+        has_proposed || has_just_stalled
     }
 
     /// Proposes the entries of one round, all with the log time `at`. Stops at the first entry that is refused.
-    fn propose_startup_removals(&mut self, at: LogTime, keeps_clients: bool) -> Result<(), Refusal> {
-        let map = self.map.clone();
-        let mut propose = |request| match self.raft.is_disk_full() {
-            true => Err(Refusal::NoSpace),
-            false => self.append_proposal(Proposal { at, request }),
-        };
-
-        let closed_sessions = if keeps_clients { 0 } else { STARTUP_REMOVALS_PER_ROUND_MAX };
-        for (session, owner) in map.session_owners().take(closed_sessions) {
-            propose(Request::Close { owner, session })?;
+    fn propose_cleanup_round(
+        &mut self,
+        now: Duration,
+        at: LogTime,
+        keeps_clients: bool,
+    ) -> Result<(), Refusal> {
+        if !self.raft.is_disk_full() {
+            self.renew_private_map_sessions(now)?;
         }
 
-        // Deletes need a session. Open one only when all old sessions are being closed, so that it fits within the
-        // limit on sessions.
-        if !keeps_clients
-            && map.sessions_len() <= STARTUP_REMOVALS_PER_ROUND_MAX
-            && map.leased_keys().next().is_some()
-        {
-            let owner = SessionOwner::default();
-            let session = SessionId(propose(Request::Open { owner })?.index.0);
-            for (sequence, (key, _)) in (1..).zip(map.leased_keys().take(STARTUP_REMOVALS_PER_ROUND_MAX)) {
-                let id = RequestId { session, sequence, acked_below: sequence };
-                propose(Request::Write { owner, write: Write { id, command: Command::Delete { key } } })?;
+        // Iterate over a clone, because proposing borrows the whole replica.
+        let map = self.map.clone();
+        if !keeps_clients {
+            for (session, owner) in map.session_owners().take(STARTUP_REMOVALS_PER_ROUND_MAX) {
+                self.propose_cleanup_entry(at, Request::Close { owner, session })?;
             }
-            propose(Request::Close { owner, session })?;
+
+            // Deletes need a session. Open one only when all old sessions are being closed, so that it fits within the
+            // limit on sessions.
+            let closes_all_sessions = map.sessions_len() <= STARTUP_REMOVALS_PER_ROUND_MAX;
+            if closes_all_sessions && map.leased_keys().next().is_some() {
+                self.propose_deletes_of_leased_keys(at, &map)?;
+            }
         }
 
         // Each `Tick` entry removes a batch of expired keys.
-        (0..map.expiry_ticks_needed(at, EXPIRY_ENTRIES_PER_ROUND_MAX))
-            .try_for_each(|_| propose(Request::Tick).map(drop))
+        for _ in 0..map.expiry_ticks_needed(at, EXPIRY_ENTRIES_PER_ROUND_MAX) {
+            self.propose_cleanup_entry(at, Request::Tick)?;
+        }
+        Ok(())
+    }
+
+    /// Deletes one round's worth of the leased keys in `map`, in a session that is opened and closed for the purpose.
+    fn propose_deletes_of_leased_keys(&mut self, at: LogTime, map: &StateMachine) -> Result<(), Refusal> {
+        // A session's id is the index of the entry that opens it.
+        let owner = SessionOwner::default();
+        let opened = self.propose_cleanup_entry(at, Request::Open { owner })?;
+        let session = SessionId(opened.index.0);
+
+        for (sequence, (key, _)) in (1..).zip(map.leased_keys().take(STARTUP_REMOVALS_PER_ROUND_MAX)) {
+            let id = RequestId { session, sequence, acked_below: sequence };
+            let write = Write { id, command: Command::Delete { key } };
+            self.propose_cleanup_entry(at, Request::Write { owner, write })?;
+        }
+
+        self.propose_cleanup_entry(at, Request::Close { owner, session })?;
+        Ok(())
+    }
+
+    /// Appends one entry of the cleanup, unless the disk is full.
+    fn propose_cleanup_entry(&mut self, at: LogTime, request: Request) -> Result<Position, Refusal> {
+        if self.raft.is_disk_full() {
+            return Err(Refusal::NoSpace);
+        }
+        self.append_proposal(Proposal { at, request })
     }
 }

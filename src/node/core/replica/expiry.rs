@@ -112,16 +112,16 @@ impl LogClock {
         self.elapsed += now.saturating_sub(self.last_reading).min(LOG_CLOCK_STEP_MAX);
         self.last_reading = self.last_reading.max(now);
 
-        let led = u64::try_from(self.elapsed.as_millis()).unwrap_or(u64::MAX);
-        self.latest = self.latest.max(LogTime(self.base.0.saturating_add(led)));
+        let elapsed_ms = u64::try_from(self.elapsed.as_millis()).unwrap_or(u64::MAX);
+        self.latest = self.latest.max(LogTime(self.base.0.saturating_add(elapsed_ms)));
         self.latest
     }
 
     /// Shortens the wait for the next time entry by the ticks that the driver has slept through.
     pub(super) fn deduct_slept_ticks(&mut self, now: Duration) {
-        self.ticks_until_entry = self
-            .ticks_until_entry
-            .saturating_sub(duration_to_ticks(now.saturating_sub(self.last_reading)).saturating_sub(1));
+        // The current tick is left out, because `tick` counts it.
+        let slept_ticks = duration_to_ticks(now.saturating_sub(self.last_reading)).saturating_sub(1);
+        self.ticks_until_entry = self.ticks_until_entry.saturating_sub(slept_ticks);
     }
 
     /// Advances the clock of a private map, whose driver sleeps while nothing is due.
@@ -148,9 +148,9 @@ impl LogClock {
             return LOG_CLOCK_STEP_MAX;
         }
 
-        let first_lease_end = map.leased_keys().map(|(_, end)| end).min();
-        let half_of_rest = |end: LogTime| Duration::from_millis(end.0.saturating_sub(self.latest.0) / 2);
-        first_lease_end.map_or(Duration::MAX, half_of_rest).max(LOG_CLOCK_STEP_MAX)
+        let Some(first_lease_end) = map.leased_keys().map(|(_, end)| end).min() else { return Duration::MAX };
+        let remaining_ms = first_lease_end.0.saturating_sub(self.latest.0);
+        Duration::from_millis(remaining_ms / 2).max(LOG_CLOCK_STEP_MAX)
     }
 
     /// Returns the log time at which the next time entry is due, or `None` if nothing depends on the time.
@@ -159,11 +159,14 @@ impl LogClock {
 
         // A checkpoint saves the time for the next leader. Its interval is the time logged in this term so far, within
         // limits.
-        let logged = map.log_time().0;
-        let unwritten =
-            logged.saturating_sub(self.base.0).clamp(FIRST_UNLOGGED_TIME_MS, UNLOGGED_TIME_MS_MAX);
-        let needs_checkpoint = key_expiry.is_some() && self.policy.writes_log_time;
-        let checkpoint = needs_checkpoint.then(|| LogTime(logged.saturating_add(unwritten)));
+        let checkpoint = if key_expiry.is_some() && self.policy.writes_log_time {
+            let logged_ms = map.log_time().0;
+            let interval_ms =
+                logged_ms.saturating_sub(self.base.0).clamp(FIRST_UNLOGGED_TIME_MS, UNLOGGED_TIME_MS_MAX);
+            Some(LogTime(logged_ms.saturating_add(interval_ms)))
+        } else {
+            None
+        };
 
         let session_expiry = if self.policy.expires_sessions { map.next_session_expiry() } else { None };
         [key_expiry, checkpoint, session_expiry].into_iter().flatten().min()
@@ -211,15 +214,15 @@ impl LogClock {
     /// Returns whether the leader should propose a time entry now. If so, the wait for the next one begins.
     pub(super) fn poll_time_entry(&mut self, now: Duration, map: &StateMachine) -> bool {
         let is_paced = self.is_removal_paced(now, map.has_expired_keys());
-        let now = self.log_time_at(now);
+        let log_time = self.log_time_at(now);
         let key_expiry = map.next_key_expiry();
-        let due = self.time_entry_due_at(map);
+        let is_due = self.time_entry_due_at(map).is_some_and(|due| due <= log_time);
 
         // A key may have got its TTL during the longer wait for sessions.
         if key_expiry.is_some() {
             self.ticks_until_entry = self.ticks_until_entry.min(TTL_TIME_ENTRY_INTERVAL_TICKS);
         }
-        if is_paced || self.ticks_until_entry > 0 || due.is_none_or(|due| due > now) {
+        if is_paced || self.ticks_until_entry > 0 || !is_due {
             return false;
         }
 

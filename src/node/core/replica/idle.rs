@@ -24,36 +24,54 @@ impl Replica {
     /// Returns the number of ticks until one has an effect, which is at least 1. `u32::MAX` means that no tick has an
     /// effect before the next input.
     pub fn ticks_until_next_action(&self) -> u32 {
-        let is_quiet = self.held_counts().pending_requests == 0
-            && self.turns.entry_count() == 0
-            && self.backlog.is_empty()
-            && self.shutdown.is_none()
-            && !self.tables.is_handing_over()
-            && self.cleanup.is_none()
-            && !self.membership.needs_next_tick()
-            && self.member_requests.is_empty()
-            && self.soft_state.leader.is_some()
-            && !self.map.has_expired_keys()
-            && !self.table_move_needs_entry();
-        if !is_quiet {
+        if self.needs_every_tick() {
             return 1;
         }
-
-        let is_at_rest = self.raft.is_idle_sole_leader()
-            && self.membership.is_quiescent()
-            && self.snapshot.has_no_retry_pending()
-            && !self.tables.has_retry_pending()
-            && !self.descriptors.has_timed_out
-            && !self.is_disk_full();
-        if !is_at_rest {
+        if !self.may_sleep_until_timer() {
             return self.raft.ticks_until_due().min(IDLE_DEFERRED_TICKS_MAX);
         }
 
-        let may_expire = self.config.read_snapshots.lifetime != Duration::MAX;
-        let read_snapshots = (may_expire && self.read_snapshots.count() > 0).then_some(IDLE_SLEEP_TICKS_MAX);
+        match self.ticks_until_first_timer() {
+            Some(ticks) => ticks.max(1),
+            None => u32::MAX,
+        }
+    }
+
+    /// Returns whether a request, an election or some other work is in progress.
+    fn needs_every_tick(&self) -> bool {
+        self.held_counts().pending_requests > 0
+            || self.turns.entry_count() > 0
+            || !self.backlog.is_empty()
+            || self.shutdown.is_some()
+            || self.tables.is_handing_over()
+            || self.cleanup.is_some()
+            || self.membership.needs_next_tick()
+            || !self.member_requests.is_empty()
+            || self.soft_state.leader.is_none()
+            || self.map.has_expired_keys()
+            || self.table_move_needs_entry()
+    }
+
+    /// Returns whether this node has no heartbeats to send or expect, and no failure to retry.
+    fn may_sleep_until_timer(&self) -> bool {
+        self.raft.is_idle_sole_leader()
+            && self.membership.is_quiescent()
+            && !self.snapshot.has_retry_pending()
+            && !self.tables.has_retry_pending()
+            && !self.descriptors.has_timed_out
+            && !self.is_disk_full()
+    }
+
+    /// Returns the ticks until the first timer must be checked, or `None` if no timer runs.
+    fn ticks_until_first_timer(&self) -> Option<u32> {
+        // Read snapshots, the past states that are held for clients, are checked periodically if they can expire.
+        let can_expire =
+            self.config.read_snapshots.lifetime != Duration::MAX && self.read_snapshots.count() > 0;
+        let read_snapshots = if can_expire { Some(IDLE_SLEEP_TICKS_MAX) } else { None };
+
         let watches = self.watches.ticks_until_timeout().map(|ticks| ticks.min(IDLE_SLEEP_TICKS_MAX));
-        let expiry = self.time_until_expiry_check().map(duration_to_ticks);
-        let timers = [watches, read_snapshots, expiry, self.tables.ticks_until_due(&self.map)];
-        timers.into_iter().flatten().min().map_or(u32::MAX, |ticks| ticks.max(1))
+        let ttls_and_sessions = self.time_until_expiry_check().map(duration_to_ticks);
+        let tables = self.tables.ticks_until_due(&self.map);
+        [watches, read_snapshots, ttls_and_sessions, tables].into_iter().flatten().min()
     }
 }

@@ -10,15 +10,12 @@ use raftmap_storage::types::Entry;
 
 use super::Replica;
 use super::leaving::ShutdownTimers;
-use super::writes::rounds::QueuedWriteRequest;
-use crate::node::core::effects::{
-    BackgroundJob, LatencyKind, LogSyncReport, ReplicaHost, ReplicaInput, Requester,
-};
+use crate::node::core::effects::{BackgroundJob, LatencyKind, LogSyncReport, ReplicaHost, ReplicaInput};
 use crate::node::core::log::evicted::UnreadableEntry;
 use crate::node::core::membership::PeerEvent;
 use crate::node::core::stop::{StopReason, chain};
 use crate::raft::EvictedReadError;
-use crate::wire::client::{Refusal, Response};
+use crate::wire::client::Refusal;
 use crate::wire::handshake::PeerNote;
 
 impl Replica {
@@ -26,6 +23,8 @@ impl Replica {
     pub fn step(&mut self, now: Duration, input: ReplicaInput, host: &mut impl ReplicaHost) {
         match input {
             ReplicaInput::Tick => self.tick(now, host),
+
+            // From peers and clients.
             ReplicaInput::Peer { from, message } => {
                 if let Some(message) = self.membership.filter_message(from, message, host) {
                     self.raft.step(from, message);
@@ -37,35 +36,28 @@ impl Replica {
             }
             ReplicaInput::ProbeFinished(address, responder) => {
                 self.membership.on_probe_finished(address, responder, host);
-                self.leader_address = self.soft_state.leader.and_then(|id| self.redirect_socket_of(id));
+                self.refresh_leader_address();
                 host.publish_cluster_view(self.cluster_view());
             }
             ReplicaInput::Client { client, owner, request } => {
                 self.handle_client_request(now, client, owner, request, host)
             }
-            ReplicaInput::Durable(durable) => {
-                host.record_latency(LatencyKind::Sync, durable.sync_duration);
-                if durable.through.is_none() && self.raft.is_disk_full() {
-                    self.abort_compaction(Refusal::NoSpace, host);
-                }
-                let base = self.tables.base();
-                self.on_durable(now, durable);
-                // Report the new tables before a received snapshot is acknowledged, because the leader may send the
-                // next snapshot at once.
-                if base != self.tables.base() {
-                    self.broadcast_table_report(host);
-                }
-            }
             ReplicaInput::Compact { requester, condition } => {
                 self.queue_compaction_request(requester, condition, host)
             }
+
+            // From the log.
+            ReplicaInput::Durable(report) => self.on_log_synced(now, report, host),
             ReplicaInput::Reclaimed { outcome, no_space, disk } => {
                 if no_space != self.raft.is_disk_full() {
-                    self.step(now, ReplicaInput::NoSpace(no_space), host);
+                    self.set_log_disk_full(no_space);
                 }
                 self.on_log_space_reclaimed(outcome, &disk, host);
             }
+            ReplicaInput::NoSpace(no_space) => self.set_log_disk_full(no_space),
             ReplicaInput::EvictedRead(entries) => self.on_evicted_read(entries, host),
+
+            // From background jobs.
             ReplicaInput::SnapshotWritten(result) => {
                 let is_written = result.is_ok();
                 self.counters.snapshots_written += u64::from(is_written);
@@ -73,7 +65,6 @@ impl Replica {
                 self.resume_waiting_transfers(is_written, host);
             }
             ReplicaInput::SnapshotArrived(arrived) => self.on_snapshot_received(*arrived, host),
-            ReplicaInput::ProcessShareChanged => self.process.invalidate(),
             ReplicaInput::SnapshotRefused(refused) => self.on_snapshot_refused(refused, host),
             ReplicaInput::SnapshotSent { peer, result } => {
                 self.transfers.on_sent(peer, result);
@@ -84,30 +75,41 @@ impl Replica {
                 self.transfers.drop_streams_of(snapshot);
             }
             ReplicaInput::Tables(event) => self.on_table_event(now, event, host),
-            ReplicaInput::NoSpace(no_space) => {
-                self.raft.set_disk_full(no_space);
-                self.maybe_drop_trailing_log();
-            }
+
+            // From the node and its process.
+            ReplicaInput::ProcessShareChanged => self.process.invalidate(),
             ReplicaInput::Failed(fault) => self.fault = Some(fault),
             ReplicaInput::BeginShutdown => self.begin_shutdown(now, host),
             ReplicaInput::HandOver => self.tables.begin_hand_over(self.raft.last_index()),
-            ReplicaInput::Stop => {
-                self.withdraw_lent_map(host);
-                self.withdraw_read_stamp(host);
-                self.membership.sync_commit_mark(&self.raft, host);
-                self.compaction.refuse_all(host);
-                for Requester { client, id } in
-                    self.rounds.take_queued().iter().flat_map(QueuedWriteRequest::requesters)
-                {
-                    host.reply(client, Response { id, body: Err(Refusal::Stopping) });
-                }
-                self.refuse_transaction_turn_waiters(&Refusal::Stopping, host);
-                self.cold_reads.refuse_all(&Refusal::Stopping, host);
-                self.pending.fail_all(&Refusal::Lost, &Refusal::Stopping, host);
-                self.watches.refuse_all(self.map.applied().index.0, &Refusal::Stopping, host);
-                self.member_requests.refuse_all(&Refusal::Stopping, host);
+            ReplicaInput::Stop => self.stop(host),
+        }
+    }
+
+    /// Ends in-process reads, and responds to every request that still waits.
+    fn stop(&mut self, host: &mut impl ReplicaHost) {
+        self.withdraw_lent_map(host);
+        self.withdraw_read_stamp(host);
+        self.membership.sync_commit_mark(&self.raft, host);
+
+        self.compaction.refuse_all(host);
+        for queued in self.rounds.take_queued() {
+            for requester in queued.requesters() {
+                requester.reply(Err(Refusal::Stopping), host);
             }
         }
+        self.refuse_transaction_turn_waiters(&Refusal::Stopping, host);
+        self.cold_reads.refuse_all(&Refusal::Stopping, host);
+
+        // A write that is already in the log may still be committed, so its outcome is unknown.
+        self.pending.fail_all(&Refusal::Lost, &Refusal::Stopping, host);
+        self.watches.refuse_all(self.map.applied().index.0, &Refusal::Stopping, host);
+        self.member_requests.refuse_all(&Refusal::Stopping, host);
+    }
+
+    /// Records whether the disk has run out of space for more log.
+    fn set_log_disk_full(&mut self, is_full: bool) {
+        self.raft.set_disk_full(is_full);
+        self.maybe_drop_trailing_log();
     }
 
     /// Handles a new connection to a peer, the end of a connection, or a note from a peer.
@@ -130,13 +132,30 @@ impl Replica {
             self.membership.reprobe_peer(peer, host);
         }
 
-        if let Some(read_job) = self.evicted.take_next_read() {
-            host.start_job(BackgroundJob::ReadEvicted(read_job));
-        }
-        self.leader_address = self.soft_state.leader.and_then(|id| self.redirect_socket_of(id));
+        self.start_next_evicted_read(host);
+        self.refresh_leader_address();
     }
 
     /// Handles the log writer's report that a sync has finished.
+    fn on_log_synced(&mut self, now: Duration, report: LogSyncReport, host: &mut impl ReplicaHost) {
+        host.record_latency(LatencyKind::Sync, report.sync_duration);
+
+        // A full disk keeps the log from recording the snapshot that a compaction waits for.
+        if report.through.is_none() && self.raft.is_disk_full() {
+            self.abort_compaction(Refusal::NoSpace, host);
+        }
+
+        let tables_base = self.tables.base();
+        self.on_durable(now, report);
+
+        // If the tables reach further now, tell the peers before a received snapshot is acknowledged. The leader may
+        // send the next snapshot at once.
+        if tables_base != self.tables.base() {
+            self.broadcast_table_report(host);
+        }
+    }
+
+    /// Passes the progress of a sync on to the metrics, the tables and the Raft core.
     fn on_durable(&mut self, now: Duration, durable: LogSyncReport) {
         self.disk.syncs.record(durable.sync_duration);
         if let Some(through) = durable.through {
@@ -145,11 +164,11 @@ impl Replica {
         self.record_disk_usage(&durable);
 
         // `through` is `None` if the sync completed only a part of a large batch.
-        if let Some(through) = durable.through {
-            self.tables.on_durable(through);
-        }
         match durable.through {
-            Some(through) => self.raft.on_durable(through),
+            Some(through) => {
+                self.tables.on_durable(through);
+                self.raft.on_durable(through);
+            }
             None => self.raft.on_sync_progress(),
         }
         self.raft.set_preallocated_bytes(durable.log_capacity_bytes, durable.expects_spare);
@@ -191,12 +210,18 @@ impl Replica {
                 self.drop_trailing_log();
             }
             Err(UnreadableEntry { error, .. }) => {
-                return self.fault = Some(StopReason::Storage(chain(&error)));
+                self.fault = Some(StopReason::Storage(chain(&error)));
+                return;
             }
         }
 
         self.raft.on_evicted_read();
         self.membership.confirm_commit_marks(&self.raft, &mut self.evicted, host);
+        self.start_next_evicted_read(host);
+    }
+
+    /// Starts the next job that reads entries back from the disk, if one is waiting.
+    fn start_next_evicted_read(&mut self, host: &mut impl ReplicaHost) {
         if let Some(read_job) = self.evicted.take_next_read() {
             host.start_job(BackgroundJob::ReadEvicted(read_job));
         }
@@ -218,11 +243,13 @@ impl Replica {
         self.watches.tick(self.map.applied().index.0);
         self.read_snapshots.release_expired(now);
 
+        // Membership, and what depends on the members.
         self.membership.tick(&mut self.raft, host);
         self.propose_cluster_id();
         self.update_quota();
         self.maybe_decline_leadership(now);
 
+        // The work on the disk.
         self.snapshot.tick();
         self.backlog.tick_read_retry_delay();
         self.tick_tables(now, host);
@@ -233,6 +260,7 @@ impl Replica {
         self.watch_descriptors(now, host);
         self.watch_for_stall(host);
 
+        // Timeouts, and the entries that make keys and sessions expire.
         self.expiry.tick(now, self.map.applied_index());
         self.shutdown = self.shutdown.map(ShutdownTimers::tick);
         self.update_private_time(now, host);

@@ -71,36 +71,42 @@ impl Replica {
 
     /// Begins the leadership transfer of a stopping node, as soon as no membership change is left to finish.
     pub(super) fn transfer_leadership_if_stopping(&mut self, now: Duration) {
-        let Some(leaving @ ShutdownTimers { transfer_ticks: None, .. }) = self.shutdown else { return };
-        if !self.awaits_membership_change(leaving) {
-            self.propose_final_log_time(now);
-            let ticks = if self.raft.transfer_leadership() { SHUTDOWN_LEADER_TRANSFER_TICKS } else { 0 };
-            self.shutdown = Some(ShutdownTimers { transfer_ticks: Some(ticks), ..leaving });
+        let Some(timers) = self.shutdown else { return };
+        let has_begun = timers.transfer_ticks.is_some();
+        if has_begun || self.awaits_membership_change(timers) {
+            return;
         }
+
+        self.propose_final_log_time(now);
+        let is_transferring = self.raft.transfer_leadership();
+        let ticks = if is_transferring { SHUTDOWN_LEADER_TRANSFER_TICKS } else { 0 };
+        self.shutdown = Some(ShutdownTimers { transfer_ticks: Some(ticks), ..timers });
     }
 
     /// Returns whether a membership change is in progress and the time to wait for it has not run out.
-    fn awaits_membership_change(&self, leaving: ShutdownTimers) -> bool {
-        leaving.membership_change_ticks > 0 && self.raft.is_changing_members()
+    fn awaits_membership_change(&self, timers: ShutdownTimers) -> bool {
+        timers.membership_change_ticks > 0 && self.raft.is_changing_members()
     }
 
     /// Returns whether this node was asked to stop and has nothing left to wait for.
     pub fn is_ready_to_stop(&self) -> bool {
-        let Some(leaving @ ShutdownTimers { transfer_ticks: Some(ticks), .. }) = self.shutdown else {
-            return false;
-        };
+        let Some(timers) = self.shutdown else { return false };
+        let Some(ticks_left) = timers.transfer_ticks else { return false };
 
-        let succeeded = match self.soft_state.role {
+        // The transfer is over once it has been given up, or another node leads.
+        let is_transfer_over = match self.soft_state.role {
             RoleKind::Leader => !self.raft.is_transferring_leadership(),
             RoleKind::Follower | RoleKind::PreCandidate | RoleKind::Candidate => {
                 self.soft_state.leader.is_some()
             }
         };
+        if !is_transfer_over && ticks_left > 0 {
+            return false;
+        }
 
-        (ticks == 0 || succeeded)
-            && !self.awaits_membership_change(leaving)
-            && !self.must_finish_writes()
-            && !self.must_finish_work()
+        let must_wait =
+            self.awaits_membership_change(timers) || self.must_finish_writes() || self.must_finish_work();
+        !must_wait
     }
 
     /// Returns whether a private map must first finish [work on its tables](crate::node::core::tables), which its next

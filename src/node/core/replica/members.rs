@@ -16,7 +16,7 @@ use super::{Replica, ReplicaHost, Requester};
 use crate::node::core::cluster_view::ClusterView;
 use crate::raft::membership::configuration::{Configuration, Member, Role, WILDCARD_DISK_ID};
 use crate::raft::{Incarnation, RaftStatus, RoleKind, ToleratedVoterFailures, VoterLivenessCheck};
-use crate::wire::client::{Refusal, Response, ResponseBody};
+use crate::wire::client::{Refusal, ResponseBody};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members};
 
 /// The requests for the member list that wait for a liveness check at a leader.
@@ -41,8 +41,8 @@ impl MemberListRequests {
 
     pub(super) fn refuse_all(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
         let running = self.running.drain(..).flat_map(|(_, requesters)| requesters);
-        for Requester { client, id } in running.chain(self.queued.drain(..)) {
-            host.reply(client, Response { id, body: Err(refusal.clone()) });
+        for requester in running.chain(self.queued.drain(..)) {
+            requester.reply(Err(refusal.clone()), host);
         }
     }
 }
@@ -53,7 +53,7 @@ impl Replica {
         if self.raft.soft_state().role != RoleKind::Leader {
             self.reply_members(&[requester], None, host);
         } else if self.member_requests.len() >= self.config.pending_max {
-            host.reply(requester.client, Response { id: requester.id, body: Err(Refusal::Busy) });
+            requester.reply(Err(Refusal::Busy), host);
         } else {
             self.member_requests.queued.push(requester);
         }
@@ -62,22 +62,16 @@ impl Replica {
     /// Begins a check for the queued requests, and answers the requests whose check has ended. The heartbeats of a new
     /// check are sent with the next `Ready`.
     pub(super) fn answer_members_requests(&mut self, host: &mut impl ReplicaHost) {
-        let requests = &mut self.member_requests;
-        if !requests.queued.is_empty()
-            && !requests.latest_check.is_some_and(|check| self.raft.is_check_from_this_tick(&check))
-        {
-            let requesters = std::mem::take(&mut requests.queued);
-            requests.latest_check = self.raft.start_voter_liveness_check();
-            match requests.latest_check {
-                Some(check) => requests.running.push_back((check, requesters)),
-                None => self.reply_members(&requesters, None, host),
-            }
+        if !self.member_requests.queued.is_empty() {
+            self.begin_liveness_check(host);
         }
 
         // A later check requires at least as much as an earlier one, so the oldest check always ends first.
         while let Some((check, _)) = self.member_requests.running.front() {
             let mut failed = self.damaged_members();
-            failed.extend(self.is_stalled().then(|| self.membership.node_id()));
+            if self.is_stalled() {
+                failed.push(self.membership.node_id());
+            }
             let tolerates = match self.raft.tolerance_without(check, &failed) {
                 ToleratedVoterFailures::Pending => return,
                 ToleratedVoterFailures::Voters(voters) => u32::try_from(voters).ok(),
@@ -89,19 +83,39 @@ impl Replica {
         }
     }
 
+    /// Begins a check for the queued requests, unless one has already begun in this tick.
+    fn begin_liveness_check(&mut self, host: &mut impl ReplicaHost) {
+        let requests = &mut self.member_requests;
+        if let Some(latest) = &requests.latest_check
+            && self.raft.is_check_from_this_tick(latest)
+        {
+            return;
+        }
+
+        let requesters = std::mem::take(&mut requests.queued);
+        requests.latest_check = self.raft.start_voter_liveness_check();
+        match requests.latest_check {
+            Some(check) => requests.running.push_back((check, requesters)),
+            // This node no longer leads.
+            None => self.reply_members(&requesters, None, host),
+        }
+    }
+
     /// Returns the members that await the repair of a damaged table, including this node. They count as failed, because
     /// their logs fill up and their maps are no reliable copy.
     fn damaged_members(&self) -> Vec<NodeId> {
-        let own = self.tables.awaits_repair().then(|| self.membership.node_id());
-        self.transfers.damaged_peers().map(|(id, _)| id).chain(own).collect()
+        let mut damaged: Vec<NodeId> = self.transfers.damaged_peers().map(|(id, _)| id).collect();
+        if self.tables.awaits_repair() {
+            damaged.push(self.membership.node_id());
+        }
+        damaged
     }
 
     /// Sends the member list to `requesters`. `tolerates` is the number of further voter failures that the cluster
     /// survives, if known.
     fn reply_members(&self, requesters: &[Requester], tolerates: Option<u32>, host: &mut impl ReplicaHost) {
         // Until the leader has committed the end of joint consensus, the next leader may still need the old voters.
-        let knows_commit =
-            self.soft_state.role == RoleKind::Leader && self.map.applied().term == self.soft_state.term;
+        let knows_commit = self.is_leader() && self.has_applied_current_term();
         let in_force = if knows_commit {
             self.raft.newest_irrevocable_configuration()
         } else {
@@ -109,8 +123,8 @@ impl Replica {
         };
 
         let members = self.member_list(tolerates, in_force);
-        for &Requester { client, id } in requesters {
-            host.reply(client, Response { id, body: Ok(ResponseBody::Members(Box::new(members.clone()))) });
+        for requester in requesters {
+            requester.reply(Ok(ResponseBody::Members(Box::new(members.clone()))), host);
         }
     }
 
@@ -129,21 +143,20 @@ impl Replica {
         let status = self.raft.status();
         let configuration = self.raft.configuration();
 
-        let listed = configuration.members.iter().map(|(id, member)| {
-            let listed = self.member_status(&status, *id, member);
-            let is_new =
-                |joint: &Configuration| joint.is_joint() && joint.outgoing().all(|old| old.id != *id);
-            match listed.role == MemberRole::Voter && (is_new(configuration) || is_new(in_force)) {
-                true => MemberStatus { role: MemberRole::Joining, ..listed },
-                false => listed,
+        let mut members = Vec::new();
+        for (id, member) in &configuration.members {
+            let mut listed = self.member_status(&status, *id, member);
+            if listed.role == MemberRole::Voter
+                && (is_new_in_joint(configuration, *id) || is_new_in_joint(in_force, *id))
+            {
+                listed.role = MemberRole::Joining;
             }
-        });
-        let leaving = configuration.leaving().map(|(id, member)| MemberStatus {
-            role: MemberRole::Leaving,
-            ..self.member_status(&status, *id, member)
-        });
-
-        let mut members: Vec<MemberStatus> = listed.chain(leaving).collect();
+            members.push(listed);
+        }
+        for (id, member) in configuration.leaving() {
+            let listed = self.member_status(&status, *id, member);
+            members.push(MemberStatus { role: MemberRole::Leaving, ..listed });
+        }
         members.sort_by_key(|member| member.id);
 
         Members {
@@ -184,13 +197,18 @@ impl Replica {
 
         MemberStatus {
             id: id.0,
-            disk: Some(member.disk).filter(|disk| *disk != WILDCARD_DISK_ID),
+            disk: if member.disk == WILDCARD_DISK_ID { None } else { Some(member.disk) },
             role: to_member_role(member.role),
             address: self.client_address_of(id, Some(member)),
             heard_ms,
             matched: matched.0,
         }
     }
+}
+
+/// Returns whether `configuration` is in joint consensus, and node `id` is not among its old voters.
+fn is_new_in_joint(configuration: &Configuration, id: NodeId) -> bool {
+    configuration.is_joint() && configuration.outgoing().all(|old| old.id != id)
 }
 
 fn to_member_role(role: Role) -> MemberRole {

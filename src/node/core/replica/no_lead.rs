@@ -10,7 +10,6 @@ use raftmap_storage::types::NodeId;
 
 use super::Replica;
 use crate::raft::membership::request::AdminRequest;
-use crate::raft::{PeerStatus, RoleKind};
 
 /// A successor must have responded within this many milliseconds. Writes are refused during a transfer, so a transfer
 /// to a silent member would only block them.
@@ -41,14 +40,15 @@ impl LeaderTransferSchedule {
     }
 
     /// Picks the next of the `candidates` in round-robin order, and starts the pause. Returns `None` if there is none.
-    fn choose_successor(&mut self, now: Duration, able: &[NodeId]) -> Option<NodeId> {
-        let to = *able.iter().find(|id| Some(**id) > self.last_target).or(able.first())?;
+    fn choose_successor(&mut self, now: Duration, candidates: &[NodeId]) -> Option<NodeId> {
+        let after_last_target = candidates.iter().find(|id| Some(**id) > self.last_target);
+        let to = *after_last_target.or(candidates.first())?;
 
         // Double the pause if the previous transfer was recent. Either it failed, or its target gave leadership back: a
         // voter of release 0.3.0 does not announce that it declines to lead.
-        let is_again = now < self.last_transfer_at + 2 * self.backoff;
+        let was_recent = now < self.last_transfer_at + 2 * self.backoff;
         self.backoff =
-            if is_again { TRANSFER_BACKOFF_MAX.min(2 * self.backoff) } else { TRANSFER_BACKOFF_MIN };
+            if was_recent { TRANSFER_BACKOFF_MAX.min(2 * self.backoff) } else { TRANSFER_BACKOFF_MIN };
 
         self.last_target = Some(to);
         self.last_transfer_at = now;
@@ -60,46 +60,55 @@ impl Replica {
     /// Returns whether node `to` is known to decline leadership. Each node knows that of itself, and a leader also
     /// knows it of its peers.
     pub(super) fn target_declines_leadership(&self, to: NodeId) -> bool {
-        match to == self.raft.status().id {
-            true => self.config.no_lead,
-            false => self.soft_state.role == RoleKind::Leader && self.raft.declines_leadership(to),
+        if to == self.raft.status().id {
+            return self.config.no_lead;
         }
+        self.is_leader() && self.raft.declines_leadership(to)
     }
 
     /// Begins a leadership transfer if this node leads against its configuration and a successor is available. Called
     /// at each tick.
     pub(super) fn maybe_decline_leadership(&mut self, now: Duration) {
-        if self.soft_state.role != RoleKind::Leader {
+        if !self.is_leader() {
             self.no_lead.followed_at = now;
-        }
-
-        // The commit index is known only once an entry of this term is applied.
-        let leads =
-            self.soft_state.role == RoleKind::Leader && self.map.applied().term == self.soft_state.term;
-        if !self.config.no_lead
-            || !leads
-            || self.raft.is_transferring_leadership()
-            || !self.no_lead.is_transfer_due(now)
-        {
             return;
         }
 
+        // A leader knows the commit index, which a successor must have reached, only once an entry of its term is
+        // applied.
+        let should_transfer = self.config.no_lead
+            && self.has_applied_current_term()
+            && !self.raft.is_transferring_leadership()
+            && self.no_lead.is_transfer_due(now);
+        if !should_transfer {
+            return;
+        }
+
+        let candidates = self.possible_successors();
+        let Some(to) = self.no_lead.choose_successor(now, &candidates) else { return };
+        sometimes!("a no-lead voter began a leadership transfer");
+
+        // Write down the clock for TTLs, so that the successor continues from it.
+        self.propose_final_log_time(now);
+        let _under_way = self.membership.handle_admin_request(&AdminRequest::Lead(Some(to)), &mut self.raft);
+    }
+
+    /// Returns the voters that respond, have all committed entries, and would keep leadership.
+    fn possible_successors(&self) -> Vec<NodeId> {
         let status = self.raft.status();
         let configuration = self.raft.configuration();
-        let is_able = |peer: &&PeerStatus| {
-            let is_voter = configuration.voters().any(|voter| voter.id == peer.id);
-            let is_heard = peer.heard_ms.is_some_and(|ms| ms <= SUCCESSOR_SILENCE_MS_MAX);
-            let would_stay = !self.raft.declines_leadership(peer.id) && !self.transfers.is_damaged(peer.id);
-            is_voter && is_heard && peer.matched >= status.committed && would_stay
-        };
-        let able: Vec<NodeId> = status.peers.iter().filter(is_able).map(|peer| peer.id).collect();
 
-        if let Some(to) = self.no_lead.choose_successor(now, &able) {
-            sometimes!("a no-lead voter began a leadership transfer");
-            self.propose_final_log_time(now);
-            let _under_way =
-                self.membership.handle_admin_request(&AdminRequest::Lead(Some(to)), &mut self.raft);
+        let mut successors = Vec::new();
+        for peer in &status.peers {
+            let is_voter = configuration.voters().any(|voter| voter.id == peer.id);
+            let responds = peer.heard_ms.is_some_and(|ms| ms <= SUCCESSOR_SILENCE_MS_MAX);
+            let has_caught_up = peer.matched >= status.committed;
+            let would_stay = !self.raft.declines_leadership(peer.id) && !self.transfers.is_damaged(peer.id);
+            if is_voter && responds && has_caught_up && would_stay {
+                successors.push(peer.id);
+            }
         }
+        successors
     }
 }
 

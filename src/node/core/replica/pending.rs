@@ -40,6 +40,14 @@ pub struct ReadWaiter {
     pub arrived_at: Duration,
 }
 
+impl ReadWaiter {
+    /// Returns the destination of the read's response.
+    #[inline]
+    pub(super) fn requester(&self) -> Requester {
+        Requester { client: self.client, id: self.id }
+    }
+}
+
 /// Identifies a write by its session, its sequence number, the session's owner, and a fingerprint of its command.
 ///
 /// The first two are not enough: a cloned process, or a session of another log, may use the same numbers for a
@@ -142,7 +150,9 @@ impl PendingRequests {
 
     /// Adds a write that was proposed at `position`. If `write` gives its id, retries can be attached to it.
     pub fn add_write(&mut self, position: Position, write: Option<WriteId>, origin: WriteOrigin) {
-        self.index_by_write_id.extend(write.map(|write| (write, position.index)));
+        if let Some(write) = write {
+            self.index_by_write_id.insert(write, position.index);
+        }
         self.writes.push_back(WriteWaiter { position, write, origin, retries: Vec::new() });
     }
 
@@ -154,8 +164,10 @@ impl PendingRequests {
     /// Attaches a retry to a pending write, so that both get the same response. Returns `false` if the write is not
     /// pending.
     pub fn attach_retry(&mut self, write: &WriteId, requester: Requester) -> bool {
-        let place = self.index_by_write_id.get(write).map(|index| self.write_count_before_index(*index));
-        let Some(waiter) = place.and_then(|place| self.writes.get_mut(place)) else { return false };
+        let Some(&index) = self.index_by_write_id.get(write) else { return false };
+        let place = self.write_count_before_index(index);
+        let Some(waiter) = self.writes.get_mut(place) else { return false };
+
         waiter.retries.push(requester);
         self.retry_count += 1;
         true
@@ -175,20 +187,21 @@ impl PendingRequests {
         position: Position,
         host: &mut H,
     ) -> impl Iterator<Item = Requester> + use<H> {
-        let waits = self.writes.front().is_some_and(|waiter| waiter.position.index == position.index);
-        let waiter = if waits { self.writes.pop_front() } else { None };
-        let (here, lost) = match waiter {
+        let is_awaited = self.writes.front().is_some_and(|waiter| waiter.position.index == position.index);
+        let waiter = if is_awaited { self.writes.pop_front() } else { None };
+        let (applied, lost) = match waiter {
             Some(waiter) if waiter.position == position => (Some(waiter), None),
             other => (None, other),
         };
         self.refuse_writes(lost, &Refusal::Lost, host);
 
-        if let Some(waiter) =
-            here.as_ref().filter(|waiter| waiter.write.is_some() || waiter.origin.is_batched)
+        // Opening or closing a session does not count as a write in the metrics.
+        if let Some(waiter) = &applied
+            && (waiter.write.is_some() || waiter.origin.is_batched)
         {
             host.record_latency(LatencyKind::Write, now.saturating_sub(waiter.origin.arrived_at));
         }
-        here.map(|waiter| self.remove_write(waiter)).into_iter().flatten()
+        applied.map(|waiter| self.remove_write(waiter)).into_iter().flatten()
     }
 
     /// Updates the bookkeeping for a write that was taken out of `writes`, and returns all of its requests.
@@ -238,11 +251,17 @@ impl PendingRequests {
 
     /// Records that a quorum has confirmed the round `id`. Its reads wait until `index` is applied.
     pub fn on_read_index_confirmed(&mut self, id: ReadId, index: Index) {
-        if let Some(at) = self.read_rounds.iter().position(|(round, _)| *round == id)
-            && let Some((_, reads)) = self.read_rounds.remove(at)
-        {
+        if let Some(reads) = self.take_read_round(id) {
             self.confirmed_reads.entry(index).or_default().extend(reads);
         }
+    }
+
+    /// Removes the round `id`, and returns its reads. Returns `None` if they have already been refused.
+    #[inline]
+    fn take_read_round(&mut self, id: ReadId) -> Option<Vec<ReadWaiter>> {
+        let place = self.read_rounds.iter().position(|(round, _)| *round == id)?;
+        let (_, reads) = self.read_rounds.remove(place)?;
+        Some(reads)
     }
 
     /// Queues a read that needs no round, until `index` is applied.
@@ -277,7 +296,9 @@ impl PendingRequests {
 
     /// Makes the confirmed reads ready, given that all entries up to `through` are applied.
     pub fn release_reads_through(&mut self, through: Index) {
-        while let Some(first) = self.confirmed_reads.first_entry().filter(|first| *first.key() <= through) {
+        while let Some(first) = self.confirmed_reads.first_entry()
+            && *first.key() <= through
+        {
             self.ready_reads.extend(first.remove());
         }
     }
@@ -324,9 +345,7 @@ impl PendingRequests {
     /// Refuses the reads of the rounds `ids`, which this node will never confirm.
     pub fn fail_read_rounds(&mut self, ids: &[ReadId], refusal: &Refusal, host: &mut impl ReplicaHost) {
         for id in ids {
-            if let Some(at) = self.read_rounds.iter().position(|(round, _)| round == id)
-                && let Some((_, reads)) = self.read_rounds.remove(at)
-            {
+            if let Some(reads) = self.take_read_round(*id) {
                 self.refuse_reads(reads, refusal, host);
             }
         }

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::earlier_runs::StartupCleanup;
 use super::expiry::{LOG_CLOCK_STEP_MAX, LogClock, TimeEntryPolicy};
 use super::wall_clock::{ClockReading, LogProgress, WallClockMapping};
 use super::{Replica, ReplicaHost};
@@ -80,15 +79,15 @@ impl Replica {
         }
 
         let before = self.expiry.latest();
-        let wall_ms = time.wall_clock.as_ref().and_then(|_| host.wall_clock_ms());
+        let wall_ms = if time.wall_clock.is_some() { host.wall_clock_ms() } else { None };
         time.uptime = host.uptime();
 
         self.expiry.deduct_slept_ticks(now);
-        match wall_ms.zip(time.uptime) {
-            Some((wall_ms, uptime)) => {
+        match (wall_ms, time.uptime) {
+            (Some(wall_ms), Some(uptime)) => {
                 self.follow_machine_clocks(now, ClockReading::new(wall_ms, uptime), host)
             }
-            None => self.expiry.count_idle_sleep(now, &self.map),
+            _ => self.expiry.count_idle_sleep(now, &self.map),
         }
 
         if self.has_missed_expiry_since(before) {
@@ -120,13 +119,19 @@ impl Replica {
     /// Returns whether log time has just jumped from `before` to well after the end of a TTL.
     fn has_missed_expiry_since(&self, before: LogTime) -> bool {
         let time_since = |then: LogTime| Duration::from_millis(self.expiry.latest().0.saturating_sub(then.0));
+        let jump = time_since(before);
+        if jump <= EXPIRY_DELAY_MAX {
+            return false;
+        }
+
+        let Some(first_expiry) = self.map.next_key_expiry() else { return false };
+        if time_since(first_expiry) <= EXPIRY_DELAY_MAX {
+            return false;
+        }
 
         // If a removal is already under way, a short delay does not count. Otherwise requests would have to wait for
         // all of its keys.
-        let leap = time_since(before);
-        leap > EXPIRY_DELAY_MAX
-            && self.map.next_key_expiry().is_some_and(|end| time_since(end) > EXPIRY_DELAY_MAX)
-            && (leap >= LOG_CLOCK_STEP_MAX || !self.map.has_expired_keys())
+        jump >= LOG_CLOCK_STEP_MAX || !self.map.has_expired_keys()
     }
 
     /// Returns the machine's uptime until which a lent map may be read. By then the replica has removed the next key
@@ -147,40 +152,56 @@ impl Replica {
     /// After a long sleep one renewal is not enough, because the renewing entry would itself expire the sessions. So
     /// they are renewed repeatedly, in steps of half their TTL.
     pub(super) fn renew_private_map_sessions(&mut self, now: Duration) -> Result<(), Refusal> {
+        // The sessions of a cluster or a shared map may expire, and a cleanup may be about to close all sessions
+        // anyway.
         if self.expiry.policy.expires_sessions {
             return Ok(());
         }
-
-        let step = self.map.limits().session_ttl_ms.div_ceil(2);
-        while let Some(time) = self.private_time.as_mut()
-            && self.cleanup.as_ref().is_none_or(StartupCleanup::keeps_clients)
+        let Some(clocks) = &self.private_time else { return Ok(()) };
+        if let Some(cleanup) = &self.cleanup
+            && !cleanup.keeps_clients()
         {
-            // Start afresh if there is nothing to renew, or if renewing would take too many entries.
-            let latest = self.expiry.log_time_at(now);
-            let is_near =
-                |renewed: &LogTime| latest.0.saturating_sub(renewed.0) / step.max(1) <= RENEWALS_IN_A_ROW_MAX;
-            let Some(renewed) =
-                time.sessions_renewed_at.filter(|renewed| self.map.sessions_len() > 0 && is_near(renewed))
-            else {
-                time.sessions_renewed_at = Some(latest);
-                break;
-            };
+            return Ok(());
+        }
 
-            let at = LogTime(renewed.0.saturating_add(step));
-            if at > latest || at == renewed {
-                break;
+        // Start afresh if there is nothing to renew, or if renewing would take too many entries.
+        let step_ms = self.map.limits().session_ttl_ms.div_ceil(2);
+        let latest = self.expiry.log_time_at(now);
+        let steps_since = |then: LogTime| latest.0.saturating_sub(then.0) / step_ms.max(1);
+        let mut renewed_at = match clocks.sessions_renewed_at {
+            Some(at) if self.map.sessions_len() > 0 && steps_since(at) <= RENEWALS_IN_A_ROW_MAX => at,
+            _ => {
+                self.set_sessions_renewed_at(latest);
+                return Ok(());
+            }
+        };
+
+        loop {
+            let next = LogTime(renewed_at.0.saturating_add(step_ms));
+            if next > latest || next == renewed_at {
+                return Ok(());
             }
 
-            for (session, owner) in self.map.clone().session_owners() {
-                // Sequence numbers begin at 1, so this write is refused. It still counts as a use of its session.
-                let id = RequestId { session, sequence: 0, acked_below: 0 };
-                let write = Write { id, command: Command::Delete { key: Bytes::new() } };
-                self.append_proposal(Proposal { at, request: Request::Write { owner, write } })?;
-            }
-            if let Some(time) = &mut self.private_time {
-                time.sessions_renewed_at = Some(at);
-            }
+            self.use_all_sessions(next)?;
+            self.set_sessions_renewed_at(next);
+            renewed_at = next;
+        }
+    }
+
+    /// Appends a write without effect for each session, which restarts the session's TTL at the log time `at`.
+    fn use_all_sessions(&mut self, at: LogTime) -> Result<(), Refusal> {
+        for (session, owner) in self.map.clone().session_owners() {
+            // Sequence numbers begin at 1, so this write is refused. It still counts as a use of its session.
+            let id = RequestId { session, sequence: 0, acked_below: 0 };
+            let write = Write { id, command: Command::Delete { key: Bytes::new() } };
+            self.append_proposal(Proposal { at, request: Request::Write { owner, write } })?;
         }
         Ok(())
+    }
+
+    fn set_sessions_renewed_at(&mut self, at: LogTime) {
+        if let Some(clocks) = &mut self.private_time {
+            clocks.sessions_renewed_at = Some(at);
+        }
     }
 }

@@ -11,7 +11,6 @@ use crate::kv::Request;
 use crate::node::core::effects::UsageResponse;
 use crate::node::core::stop::StopReason;
 use crate::node::core::tables::memory::{MapUsage, ProcessShare};
-use crate::raft::RoleKind;
 use crate::wire::client::REQUEST_BYTES_MAX;
 
 /// The usage that this replica has last reported, and the share that it was given.
@@ -57,12 +56,15 @@ impl Replica {
             self.follow_process_share(host.report_usage(usage));
         }
 
-        self.process.is_replaying &= self.map.applied_index() < self.recovered_last_index;
+        if self.has_replayed_log() {
+            self.process.is_replaying = false;
+        }
     }
 
     /// Resizes the caches and queues to a new share. Stops the node if the map that it is recovering does not fit.
     fn follow_process_share(&mut self, UsageResponse { share, others_bytes }: UsageResponse) {
-        if std::mem::replace(&mut self.process.share, share) != share {
+        if share != self.process.share {
+            self.process.share = share;
             self.tables.set_process_share(share);
             self.divide_queues(share.maps as usize);
             self.update_quota();
@@ -94,7 +96,7 @@ impl Replica {
     /// written by a new snapshot, and an idle map would never get the entry for one.
     pub(super) fn table_move_needs_entry(&self) -> bool {
         self.process.is_divided()
-            && self.soft_state.role == RoleKind::Leader
+            && self.is_leader()
             && self.raft.last_index() == self.snapshot.latest_index()
             && self.tables.is_move_due(&self.map, self.view())
             && !self.is_disk_full()

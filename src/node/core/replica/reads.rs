@@ -49,14 +49,14 @@ const COLD_READ_COST: usize = 4;
 impl Replica {
     /// Queues a read for the next round of heartbeats, or refuses it if this node does not lead or is overloaded.
     pub(super) fn queue_linearizable_read(&mut self, read: ReadWaiter, host: &mut impl ReplicaHost) {
-        let refusal = if self.soft_state.role != RoleKind::Leader || !self.is_in_serving_cluster() {
+        let refusal = if !self.is_leader() || !self.is_in_serving_cluster() {
             self.not_leader_refusal()
         } else if self.pending.is_full_of_reads() {
             Refusal::Busy
         } else {
             return self.pending.queue_read(read);
         };
-        host.reply(read.client, Response { id: read.id, body: Err(refusal) });
+        read.requester().reply(Err(refusal), host);
     }
 
     /// Handles a linearizable read.
@@ -64,12 +64,27 @@ impl Replica {
     /// A sole member has acknowledged and shown only what it has applied. So its reads do not wait for committed
     /// entries that are held up by the disk.
     pub(super) fn handle_linearizable_read(&mut self, read: ReadWaiter, host: &mut impl ReplicaHost) {
-        match !self.backlog.is_empty()
+        let may_skip_round = !self.backlog.is_empty()
             && self.applied_state_is_linearizable()
-            && !self.pending.is_full_of_reads()
-        {
-            true => self.pending.queue_ready_read(read),
-            false => self.queue_linearizable_read(read, host),
+            && !self.pending.is_full_of_reads();
+        if may_skip_round {
+            self.pending.queue_ready_read(read);
+        } else {
+            self.queue_linearizable_read(read, host);
+        }
+    }
+
+    /// Handles a read that accepts any state of this node's map, as long as the log recovered at startup is applied.
+    #[inline]
+    pub(super) fn handle_stale_read(&mut self, read: ReadWaiter, host: &mut impl ReplicaHost) {
+        if self.pending.is_full_of_reads() {
+            read.requester().reply(Err(Refusal::Busy), host);
+        } else if self.has_replayed_log() {
+            self.pending.queue_ready_read(read);
+        } else if self.raft.cannot_catch_up() {
+            read.requester().reply(Err(self.not_leader_refusal()), host);
+        } else {
+            self.pending.queue_read_until_replayed(read);
         }
     }
 
@@ -80,14 +95,14 @@ impl Replica {
     /// below `at_least` tells the client that this is a different log.
     pub(super) fn handle_read_at(&mut self, at_least: Index, read: ReadWaiter, host: &mut impl ReplicaHost) {
         let applied = self.map.applied().index;
-        let requester = Requester { client: read.client, id: read.id };
-        let is_led = self.soft_state.leader.is_some() && !self.raft.cannot_catch_up();
+        let requester = read.requester();
+        let has_leader = self.soft_state.leader.is_some() && !self.raft.cannot_catch_up();
         let is_follower = self.soft_state.role == RoleKind::Follower;
 
         match read.query {
             // A member that is partitioned, or accepts no entries, must not hold a watch. Its silence would look like
             // "nothing has changed".
-            Query::WatchRequest(_) if !is_led || is_follower && !self.raft.has_room_for_entries() => {
+            Query::WatchRequest(_) if !has_leader || (is_follower && !self.raft.has_room_for_entries()) => {
                 self.queue_linearizable_read(read, host)
             }
             // A follower learns of commits a little late. A watch that is willing to wait lets it catch up.
@@ -102,9 +117,7 @@ impl Replica {
             _ if applied < at_least.max(self.recovered_last_index) || !self.is_in_serving_cluster() => {
                 self.queue_linearizable_read(read, host)
             }
-            _ if self.pending.is_full_of_reads() => {
-                host.reply(requester.client, Response { id: requester.id, body: Err(Refusal::Busy) })
-            }
+            _ if self.pending.is_full_of_reads() => requester.reply(Err(Refusal::Busy), host),
             _ => self.pending.queue_ready_read(read),
         }
     }
@@ -119,13 +132,12 @@ impl Replica {
         read: ReadWaiter,
         host: &mut impl ReplicaHost,
     ) {
-        let applied = self.map.applied();
-        let is_current = self.soft_state.role == RoleKind::Leader
-            && applied.term == self.soft_state.term
-            && applied.index >= at_least;
-        match is_current && self.serves_as_leader() && !self.pending.is_full_of_reads() {
-            true => self.pending.queue_ready_read(read),
-            false => self.queue_linearizable_read(read, host),
+        let is_current =
+            self.is_leader() && self.has_applied_current_term() && self.map.applied_index() >= at_least;
+        if is_current && self.serves_as_leader() && !self.pending.is_full_of_reads() {
+            self.pending.queue_ready_read(read);
+        } else {
+            self.queue_linearizable_read(read, host);
         }
     }
 
@@ -146,11 +158,13 @@ impl Replica {
 
     /// Begins a round of heartbeats for all reads that have arrived since the last round.
     pub(super) fn start_read_round(&mut self, host: &mut impl ReplicaHost) {
+        if !self.pending.has_queued_reads() {
+            return;
+        }
+
         // A new cluster's reads wait for its id, just as they wait for the term's first entry.
-        let awaits_id = || {
-            self.soft_state.role == RoleKind::Leader && self.membership.why_not_serving(&self.raft).is_some()
-        };
-        if !self.pending.has_queued_reads() || awaits_id() || self.awaits_cleanup() {
+        let awaits_cluster_id = self.is_leader() && self.membership.why_not_serving(&self.raft).is_some();
+        if awaits_cluster_id || self.awaits_cleanup() {
             return;
         }
 
@@ -166,52 +180,69 @@ impl Replica {
 
     /// Answers a batch of the reads that are ready, and of the watches that were woken.
     pub(super) fn answer_reads(&mut self, now: Duration, host: &mut impl ReplicaHost) {
-        let applied = self.map.applied().index;
         self.read_snapshots.enforce_memory_limit(&mut self.map);
-        self.pending.release_reads_through(applied);
-        if applied >= self.recovered_last_index {
+        self.pending.release_reads_through(self.map.applied_index());
+        if self.has_replayed_log() {
             self.pending.on_log_replayed();
         }
 
-        // A read that needs no confirmation is ready at once, but must not see keys that a cleanup is about to remove.
-        let cost_max = if self.awaits_cleanup() { 0 } else { READ_BATCH_COST_MAX };
-        let mut cost = 0;
-        let mut responses = Vec::new();
-        for answered in 0.. {
-            if answered % KEYS_PER_PREFETCH_MAX == 0 && self.pending.ready_read_keys().nth(1).is_some() {
-                self.map.prefetch_keys(self.pending.ready_read_keys());
-            }
-            let has_reader = self.pending.first_cold_query().is_some_and(|query| self.has_reader_for(query));
-            let Some(read) = (cost < cost_max).then(|| self.pending.next_ready_read(has_reader)).flatten()
-            else {
-                break;
-            };
-            cost += self.answer_read(now, read, host, &mut responses);
-        }
-
+        let responses = self.execute_ready_reads(now, host);
         self.start_gathered_cold_reads(host);
 
         // Every `advance` ends here, so this keeps the lent map current. It comes before the responses, so that a new
         // read snapshot is already lent when its client learns of it.
         self.lend_map(host);
         host.reply_all(responses);
-        self.grant_transaction_turns(now, host);
 
-        // Watches have their own budget, so that reads and watches cannot starve each other.
+        self.grant_transaction_turns(now, host);
+        self.answer_woken_watches(host);
+    }
+
+    /// Executes ready reads until the budget of a batch is spent, and returns their responses.
+    #[inline]
+    fn execute_ready_reads(
+        &mut self,
+        now: Duration,
+        host: &mut impl ReplicaHost,
+    ) -> Vec<(ClientId, Response)> {
+        // A read that needs no confirmation is ready at once, but must not see keys that a cleanup is about to remove.
+        let budget = if self.awaits_cleanup() { 0 } else { READ_BATCH_COST_MAX };
+
         let mut cost = 0;
-        let is_leader = self.soft_state.role == RoleKind::Leader;
-        let source = WatchContext { map: &self.map, is_leader, redirect: self.not_leader_refusal() };
-        while cost < READ_BATCH_COST_MAX
-            && let Some(one) = self.watches.answer_woken(&source, host)
-        {
-            cost += one;
+        let mut responses = Vec::new();
+        for executed in 0.. {
+            // If several keys are about to be looked up, fetch their memory together.
+            if executed % KEYS_PER_PREFETCH_MAX == 0 && self.pending.ready_read_keys().nth(1).is_some() {
+                self.map.prefetch_keys(self.pending.ready_read_keys());
+            }
+            if cost >= budget {
+                break;
+            }
+
+            let has_reader = self.pending.first_cold_query().is_some_and(|query| self.has_reader_for(query));
+            let Some(read) = self.pending.next_ready_read(has_reader) else { break };
+            cost += self.answer_read(now, read, host, &mut responses);
+        }
+        responses
+    }
+
+    /// Answers woken watches. They have a budget of their own, so that reads and watches cannot starve each other.
+    #[inline]
+    fn answer_woken_watches(&mut self, host: &mut impl ReplicaHost) {
+        let context =
+            WatchContext { map: &self.map, is_leader: self.is_leader(), redirect: self.not_leader_refusal() };
+
+        let mut cost = 0;
+        while cost < READ_BATCH_COST_MAX {
+            let Some(watch_cost) = self.watches.answer_woken(&context, host) else { break };
+            cost += watch_cost;
         }
     }
 
     /// Returns the log time from which a read measures the remaining TTL of a key. Only a leader's clock runs between
     /// entries.
     pub(super) fn log_time_for_ttls(&self) -> LogTime {
-        if self.soft_state.role == RoleKind::Leader { self.expiry.latest() } else { self.map.log_time() }
+        if self.is_leader() { self.expiry.latest() } else { self.map.log_time() }
     }
 
     /// Answers one read, and returns its cost.
@@ -228,9 +259,12 @@ impl Replica {
         let ReadWaiter { client, id, arrived_at, .. } = read;
         let query = match read.query {
             Query::WatchRequest(watch) => {
-                let is_leader = self.soft_state.role == RoleKind::Leader;
-                let source = WatchContext { map: &self.map, is_leader, redirect: self.not_leader_refusal() };
-                match self.watches.answer_or_park(Requester { client, id }, watch, source, host) {
+                let context = WatchContext {
+                    map: &self.map,
+                    is_leader: self.is_leader(),
+                    redirect: self.not_leader_refusal(),
+                };
+                match self.watches.answer_or_park(Requester { client, id }, watch, context, host) {
                     Ok(cost) => return cost,
                     Err(watch) => Query::WatchRequest(watch),
                 }
@@ -266,22 +300,18 @@ impl Replica {
             Query::Len => (1, ResponseBody::Len { index, pairs: self.map.len() as u64 }),
             Query::Select(select) => {
                 let selected = self.map.select(select, self.log_time_for_ttls())?;
-                let pages =
+                let bytes_cost =
                     selected.approximate_bytes_read() * SCAN_PAGE_READ_COST / SCAN_PAGE_BYTES_MAX as usize;
-                (1 + select.pairs_examined() + pages, ResponseBody::Selected { index, selected })
+                (1 + select.pairs_examined() + bytes_cost, ResponseBody::Selected { index, selected })
             }
-            Query::WatchRequest(watch) => (
-                SCAN_PAGE_READ_COST,
-                ResponseBody::WatchResponse(Box::new(self.map.serve_watch(self.watches.history(), watch)?)),
-            ),
-            Query::Entry { watch, skip } => (
-                2 * SCAN_PAGE_READ_COST,
-                ResponseBody::WatchResponse(Box::new(self.map.partial_entry_response(
-                    self.watches.history(),
-                    watch,
-                    *skip,
-                ))),
-            ),
+            Query::WatchRequest(watch) => {
+                let response = self.map.serve_watch(self.watches.history(), watch)?;
+                (SCAN_PAGE_READ_COST, ResponseBody::WatchResponse(Box::new(response)))
+            }
+            Query::Entry { watch, skip } => {
+                let response = self.map.partial_entry_response(self.watches.history(), watch, *skip);
+                (2 * SCAN_PAGE_READ_COST, ResponseBody::WatchResponse(Box::new(response)))
+            }
             Query::Snapshot(request) => {
                 let cost =
                     if matches!(**request, ReadSnapshotRequest::Read(..)) { SCAN_PAGE_READ_COST } else { 1 };

@@ -17,7 +17,10 @@ use raftmap_storage::types::{Batch, Index};
 use super::Replica;
 use crate::node::core::effects::{BackgroundJob, ReplicaHost};
 use crate::node::core::stop::{StopReason, chain};
-use crate::raft::{LeaderLacksEntries, Ready, RoleKind, SoftState, StaleDirectoryReport, entry};
+use crate::raft::{
+    BatchNumber, FollowerLogRegression, LeaderLacksEntries, Outbound, Ready, RoleKind, SoftState,
+    StaleDirectoryReport, entry,
+};
 use crate::wire::client::Refusal;
 
 /// Whether [`Replica::advance`] has done all the work that was ready.
@@ -58,6 +61,7 @@ impl Replica {
         outcome
     }
 
+    /// Does the work of [`Self::advance`], and returns at the first reason to stop.
     fn process_ready_work(
         &mut self,
         now: Duration,
@@ -70,16 +74,7 @@ impl Replica {
 
         self.advance_hand_over(now, host);
         self.transfer_leadership_if_stopping(now);
-
-        self.answer_members_requests(host);
-        self.start_read_round(host);
-        // Batch writes only under load. A node that does not lead has no pending writes, so it refuses new writes at
-        // once.
-        if self.rounds.may_begin_next(now, self.raft.commit_index())
-            || self.pending.write_count() < self.config.writes_before_batching
-        {
-            self.begin_write_round(now, host);
-        }
+        self.submit_queued_requests(now, host);
 
         while self.raft.has_ready() {
             let ready =
@@ -87,35 +82,59 @@ impl Replica {
             self.handle_ready(now, ready, host)?;
             self.check_fault()?;
 
+            // Under load there may always be more to apply, so snapshots and reads cannot wait until that ends.
             if self.raft.has_entries_to_apply() {
-                // Under load there may always be more to apply, so snapshots and reads cannot wait until that ends.
-                self.maybe_snapshot(host);
-                self.maintain_tables(host);
-                self.answer_reads(now, host);
+                self.start_jobs_and_answer_reads(now, host);
                 return Ok(ReplicaAdvanceOutcome::MoreWork);
             }
         }
 
+        // Continue with the committed entries that had to wait for the disk.
         let has_applied = self.apply_backlog(now, host)?;
         self.report_usage(host);
         self.check_fault()?;
 
         let has_cleaned = self.advance_startup_cleanup(now, host);
         self.discard_late_received_snapshots(host);
+        self.start_jobs_and_answer_reads(now, host);
+
+        let has_more = has_applied || has_cleaned || self.has_work_left();
+        Ok(if has_more { ReplicaAdvanceOutcome::MoreWork } else { ReplicaAdvanceOutcome::Done })
+    }
+
+    /// Gives the queued client requests to the Raft core, so that their messages leave with the next `Ready`.
+    #[inline]
+    fn submit_queued_requests(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+        self.answer_members_requests(host);
+        self.start_read_round(host);
+
+        // Writes wait for the previous round of replication only under load. A node that does not lead has no pending
+        // writes, so it refuses new writes at once.
+        let is_round_due = self.rounds.may_begin_next(now, self.raft.commit_index());
+        if is_round_due || self.pending.write_count() < self.config.writes_before_batching {
+            self.begin_write_round(now, host);
+        }
+    }
+
+    /// Starts the snapshot and the jobs on tables that are due, and answers a batch of reads.
+    #[inline]
+    fn start_jobs_and_answer_reads(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         self.maybe_snapshot(host);
         self.maintain_tables(host);
         self.answer_reads(now, host);
+    }
 
+    /// Returns whether another call of `advance` would make progress without a new input.
+    #[inline]
+    fn has_work_left(&self) -> bool {
         let has_reads = self.pending.has_ready_reads()
-            || self.pending.first_cold_query().is_some() && self.has_idle_disk_reader();
-        let has_more = has_applied
-            || self.raft.has_entries_to_apply()
-            || has_cleaned
+            || (self.pending.first_cold_query().is_some() && self.has_idle_disk_reader());
+
+        self.raft.has_entries_to_apply()
             || self.has_merged_for_compaction()
-            || has_reads && !self.awaits_cleanup()
+            || (has_reads && !self.awaits_cleanup())
             || self.watches.has_woken()
-            || self.is_compaction_snapshot_unrecorded();
-        Ok(if has_more { ReplicaAdvanceOutcome::MoreWork } else { ReplicaAdvanceOutcome::Done })
+            || self.is_compaction_snapshot_unrecorded()
     }
 
     /// Carries out one `Ready`. Raft requires this order: send messages, persist entries, apply entries.
@@ -129,42 +148,23 @@ impl Replica {
         self.withdraw_outdated_loan(host);
         self.update_read_stamp(host);
 
-        if let Some(LeaderLacksEntries { leader, committed, shown }) = ready.contradiction {
-            let why = format!(
-                "this node has entry {committed}, which is committed, and node {leader}, elected by the others, has {shown}: some \
-                 member was started on the wrong data directory; stop all members, give each the directory that it last used, \
-                 and delete nothing"
-            );
-            self.membership.fence(&why, host);
+        // Stop at once if this node's data directory cannot be trusted.
+        if let Some(contradiction) = ready.contradiction {
+            self.membership.fence(&describe_contradiction(contradiction), host);
             return self.check_fault();
         }
-        if let Some(StaleDirectoryReport { by, loss }) = ready.forgot {
-            let why = format!("a stale copy, or has lost synced data: {loss}, as node {by} remembers");
-            host.record_stale_directory(&why);
-            return Err(StopReason::StaleDirectory(format!(
-                "the data directory is {why}; start the node again, and it is rebuilt from the other members"
-            )));
+        if let Some(report) = ready.forgot {
+            return Err(record_stale_directory(report, host));
         }
 
-        let is_withheld = |to| {
-            self.soft_state.role == RoleKind::Leader && self.membership.is_replaced_incarnation_connected(to)
-        };
-        for outbound in ready.messages.into_iter().filter(|outbound| !is_withheld(outbound.to)) {
-            host.send(outbound);
-        }
-
-        let marked = ready.batch.as_ref().and_then(|(number, batch)| Some((*number, batch.snapshot?)));
+        // Send before persisting, so that the followers write in parallel with the leader.
+        self.send_messages(ready.messages, host);
+        let snapshot_mark = ready.batch.as_ref().and_then(|(number, batch)| Some((*number, batch.snapshot?)));
         if let Some((number, batch)) = ready.batch {
-            let last = batch.entries.last().map(|entry| entry.position.index);
-            match self.may_sync_inline(&batch) {
-                true => host.submit_batch_inline(number, batch),
-                false => host.submit_batch(number, batch),
-            }
-            if let Some(last) = last {
-                self.write_latencies.on_submitted(number, last, now);
-            }
+            self.persist_batch(now, number, batch, host);
         }
 
+        // Follow the changes to the role, the log and the snapshot.
         if let Some(state) = ready.status {
             self.on_role_changed(now, state, host);
         }
@@ -181,7 +181,7 @@ impl Replica {
             self.install_snapshot(snapshot, host)?;
             self.update_repair(host);
         }
-        if let Some((number, mark)) = marked {
+        if let Some((number, mark)) = snapshot_mark {
             self.tables.on_snapshot_submitted(number, mark.snapshot.position.index)
         }
 
@@ -192,15 +192,17 @@ impl Replica {
             host.publish_configuration(configuration);
             host.publish_cluster_view(self.cluster_view());
             // The leader's address may have changed since its election.
-            self.leader_address = self.soft_state.leader.and_then(|id| self.redirect_socket_of(id));
+            self.refresh_leader_address();
         }
 
+        // Apply the committed entries, and settle the reads that waited for a quorum.
         self.apply_committed(now, ready.committed, host)?;
         self.pending.fail_read_rounds(&ready.reads_failed, &self.not_leader_refusal(), host);
         for (id, index) in ready.reads {
             self.pending.on_read_index_confirmed(id, index);
         }
 
+        // Fetch what lagging followers need: old entries from the disk, or a snapshot.
         for read_job in self.evicted.take_jobs() {
             host.start_job(BackgroundJob::ReadEvicted(read_job));
         }
@@ -208,13 +210,53 @@ impl Replica {
             self.send_snapshot(peer, host);
         }
         for regression in ready.regressions {
-            self.regressions = (self.regressions.0 + 1, Some(regression));
-            tracing::error!(
-                node = %regression.peer, acknowledged = %regression.acknowledged, shown = %regression.shown,
-                "a member's log is shorter than it acknowledged: it lost data, and does not count for commits until it is rebuilt"
-            );
+            self.record_regression(regression);
         }
         Ok(())
+    }
+
+    /// Sends Raft messages to peers.
+    #[inline]
+    fn send_messages(&self, messages: Vec<Outbound>, host: &mut impl ReplicaHost) {
+        for outbound in messages {
+            // A leader sends nothing to a data directory that has been replaced. That node would otherwise keep
+            // following, and never learn of its replacement.
+            let is_withheld =
+                self.is_leader() && self.membership.is_replaced_incarnation_connected(outbound.to);
+            if !is_withheld {
+                host.send(outbound);
+            }
+        }
+    }
+
+    /// Hands a batch of entries and Raft state to the log writer.
+    #[inline]
+    fn persist_batch(
+        &mut self,
+        now: Duration,
+        number: BatchNumber,
+        batch: Batch,
+        host: &mut impl ReplicaHost,
+    ) {
+        let last = batch.entries.last().map(|entry| entry.position.index);
+        if self.may_sync_inline(&batch) {
+            host.submit_batch_inline(number, batch);
+        } else {
+            host.submit_batch(number, batch);
+        }
+
+        if let Some(last) = last {
+            self.write_latencies.on_submitted(number, last, now);
+        }
+    }
+
+    /// Counts and logs that a follower has lost entries which it had acknowledged.
+    fn record_regression(&mut self, regression: FollowerLogRegression) {
+        self.regressions = (self.regressions.0 + 1, Some(regression));
+        tracing::error!(
+            node = %regression.peer, acknowledged = %regression.acknowledged, shown = %regression.shown,
+            "a member's log is shorter than it acknowledged: it lost data, and does not count for commits until it is rebuilt"
+        );
     }
 
     /// Returns whether the replica may sync `batch` on its own thread, which saves two thread switches but blocks it.
@@ -231,16 +273,18 @@ impl Replica {
 
     /// Handles a change of this node's role, its term, or the known leader.
     fn on_role_changed(&mut self, now: Duration, state: SoftState, host: &mut impl ReplicaHost) {
-        let was_leader = self.soft_state.role == RoleKind::Leader;
+        let was_leader = self.is_leader();
         let is_new = (state.term, state.leader) != (self.soft_state.term, self.soft_state.leader);
-        self.counters.leader_changes += u64::from(is_new && state.leader.is_some());
+        if is_new && state.leader.is_some() {
+            self.counters.leader_changes += 1;
+        }
         self.soft_state = state;
 
         // Drop what was tracked for the writes that this node proposed as a leader.
         self.write_latencies.forget_in_flight();
         self.bounds.release_through(Index(u64::MAX));
 
-        self.leader_address = state.leader.and_then(|id| self.redirect_socket_of(id));
+        self.refresh_leader_address();
         if state.role == RoleKind::Leader {
             self.expiry.restart_at(now, self.map.log_time());
             self.expiry.forget_removal();
@@ -258,4 +302,24 @@ impl Replica {
         host.publish_soft_state(state);
         host.publish_cluster_view(self.cluster_view());
     }
+}
+
+/// Tells the operator that an elected leader lacks an entry which this node knows to be committed, and what to do.
+fn describe_contradiction(LeaderLacksEntries { leader, committed, shown }: LeaderLacksEntries) -> String {
+    format!(
+        "this node has entry {committed}, which is committed, and node {leader}, elected by the others, has {shown}: some \
+         member was started on the wrong data directory; stop all members, give each the directory that it last used, \
+         and delete nothing"
+    )
+}
+
+/// Marks the data directory as stale, so that the next start rebuilds it, and returns the reason to stop.
+fn record_stale_directory(report: StaleDirectoryReport, host: &mut impl ReplicaHost) -> StopReason {
+    let StaleDirectoryReport { by, loss } = report;
+    let why = format!("a stale copy, or has lost synced data: {loss}, as node {by} remembers");
+    host.record_stale_directory(&why);
+
+    StopReason::StaleDirectory(format!(
+        "the data directory is {why}; start the node again, and it is rebuilt from the other members"
+    ))
 }

@@ -3,20 +3,22 @@
 //! A request passes three steps:
 //!
 //! 1. [`Replica::handle_client_request`] refuses it if it needs the map while a damaged map awaits repair.
-//! 2. [`Replica::admit_request`] holds a write back while a transaction has a [turn](super::turns), the exclusive use
-//!    of one of its keys.
+//! 2. [`Replica::dispatch_unless_locked`] holds a write back while a transaction has a [turn](super::turns), the
+//!    exclusive use of one of its keys.
 //! 3. [`Replica::dispatch_request`] queues a [write](super::writes) for the next replication round, or a
 //!    [read](super::reads) for its confirmation. Requests for backups and digests start a background job. Most others
 //!    are answered at once.
 
 use std::time::Duration;
 
+use raftmap_storage::types::Index;
+
 use super::pending::{ReadWaiter, WriteOrigin};
 use super::writes::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::{BackgroundJob, ClientId, CompactCondition, Replica, ReplicaHost, Requester};
-use crate::kv::{self, KEY_BYTES_MAX, SessionOwner, WriteBatch};
+use crate::kv::{self, KEY_BYTES_MAX, SessionOwner, Transact, WriteBatch};
+use crate::raft::Version;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest};
-use crate::raft::{RoleKind, Version};
 use crate::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
 
 impl Replica {
@@ -40,7 +42,7 @@ impl Replica {
             return;
         }
 
-        self.admit_request(now, client, owner, request, host);
+        self.dispatch_unless_locked(now, client, owner, request, host);
     }
 
     /// Returns the refusal for a request while this node's damaged map awaits repair, or `None` if the request does not
@@ -83,10 +85,13 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         let id = request.id;
+        let requester = Requester { client, id };
         let bytes = request.approximate_len();
-        let read = |query| ReadWaiter { client, id, query, arrived_at: now };
         let is_batched = matches!(request.body, RequestBody::WriteBatch(_));
-        let writes = match request.body {
+        let origin = WriteOrigin { requester, arrived_at: now, is_batched };
+        let read = |query| ReadWaiter { client, id, query, arrived_at: now };
+
+        match request.body {
             // A node without a cluster would report an empty map, and does not know the cluster's limits.
             RequestBody::Write(_)
             | RequestBody::Transact(_)
@@ -94,19 +99,29 @@ impl Replica {
             | RequestBody::Image { .. }
                 if !self.is_in_serving_cluster() =>
             {
-                return host.reply(client, Response { id, body: Err(self.not_leader_refusal()) });
+                requester.reply(Err(self.not_leader_refusal()), host);
             }
-            RequestBody::Open => QueuedWrites::Session(kv::Request::Open { owner }),
-            RequestBody::Close { session } => QueuedWrites::Session(kv::Request::Close { owner, session }),
-            RequestBody::WriteBatch(batch) => QueuedWrites::Batch(owner, batch),
-            RequestBody::Write(write) => QueuedWrites::Command(owner, write),
-            RequestBody::Transact(transact) => {
-                if let Err(error) = transact.transaction.check(self.map.limits()) {
-                    let refusal = Refusal::TooLarge { what: error.to_string() };
-                    return host.reply(client, Response { id, body: Err(refusal) });
-                }
-                QueuedWrites::Batch(owner, WriteBatch::from_one_transaction(&transact))
+
+            // Writes.
+            RequestBody::Open => {
+                self.queue_writes(origin, QueuedWrites::Session(kv::Request::Open { owner }), bytes, host);
             }
+            RequestBody::Close { session } => {
+                let close = kv::Request::Close { owner, session };
+                self.queue_writes(origin, QueuedWrites::Session(close), bytes, host);
+            }
+            RequestBody::Write(write) => {
+                self.queue_writes(origin, QueuedWrites::Command(owner, write), bytes, host)
+            }
+            RequestBody::WriteBatch(batch) => {
+                self.queue_writes(origin, QueuedWrites::Batch(owner, batch), bytes, host)
+            }
+            RequestBody::Transact(transact) => self.queue_transaction(origin, owner, &transact, bytes, host),
+            RequestBody::Turn(turn) => {
+                self.handle_transaction_turn_request(now, requester, owner, *turn, host)
+            }
+
+            // Reads.
             RequestBody::Read(query)
             | RequestBody::Stale(query)
             | RequestBody::ReadAt { query, .. }
@@ -114,121 +129,103 @@ impl Replica {
             | RequestBody::StampedRead { query, .. }
                 if query.longest_key_len() > KEY_BYTES_MAX as usize =>
             {
-                let what = format!(
-                    "{} more than {KEY_BYTES_MAX} bytes",
-                    kv::LimitError::KEY_TOO_LONG_MESSAGE_PREFIX
-                );
-                return host.reply(client, Response { id, body: Err(Refusal::TooLarge { what }) });
+                requester.reply(Err(key_too_long_refusal()), host);
             }
-            RequestBody::Read(query) => return self.handle_linearizable_read(read(query), host),
-            RequestBody::StampedRead { stamp, query } => {
-                return self.handle_stamped_read(stamp, read(query), host);
-            }
-            RequestBody::ReadAt { at_least, query } => {
-                return self.handle_read_at(at_least, read(query), host);
-            }
+            RequestBody::Read(query) => self.handle_linearizable_read(read(query), host),
+            RequestBody::StampedRead { stamp, query } => self.handle_stamped_read(stamp, read(query), host),
+            RequestBody::ReadAt { at_least, query } => self.handle_read_at(at_least, read(query), host),
             RequestBody::ReadAtLeader { at_least, query } => {
-                return self.handle_leader_local_read(at_least, read(query), host);
+                self.handle_leader_local_read(at_least, read(query), host)
             }
-            RequestBody::Turn(request) => {
-                return self.handle_transaction_turn_request(
-                    now,
-                    Requester { client, id },
-                    owner,
-                    *request,
-                    host,
-                );
-            }
-            RequestBody::Stale(_) if self.pending.is_full_of_reads() => {
-                return host.reply(client, Response { id, body: Err(Refusal::Busy) });
-            }
-            RequestBody::Stale(_)
-                if self.map.applied().index < self.recovered_last_index && self.raft.cannot_catch_up() =>
-            {
-                return host.reply(client, Response { id, body: Err(self.not_leader_refusal()) });
-            }
-            RequestBody::Stale(query) if self.map.applied().index < self.recovered_last_index => {
-                return self.pending.queue_read_until_replayed(read(query));
-            }
-            RequestBody::Stale(query) => return self.pending.queue_ready_read(read(query)),
-            RequestBody::Status => {
-                let body = Ok(ResponseBody::Status(Box::new(self.status())));
-                return host.reply(client, Response { id, body });
-            }
-            RequestBody::Metrics => {
-                let body = Ok(ResponseBody::Metrics(self.metrics(host)));
-                return host.reply(client, Response { id, body });
-            }
-            RequestBody::Image { at_least } if self.map.applied_index() < at_least => {
-                return host.reply(client, Response { id, body: Err(Refusal::Busy) });
-            }
-            RequestBody::Image { .. } => {
-                let (image, configuration) = self.image_with_configuration();
-                return host.start_job(BackgroundJob::HoldImage {
-                    requester: Requester { client, id },
-                    image,
-                    configuration,
-                });
-            }
+            RequestBody::Stale(query) => self.handle_stale_read(read(query), host),
+
+            // Slow work, which is answered when it is done.
+            RequestBody::Image { at_least } => self.hold_image_for_backup(requester, at_least, host),
             RequestBody::Part { image, offset } => {
-                return host.start_job(BackgroundJob::SendImagePart {
-                    requester: Requester { client, id },
-                    image,
-                    offset,
-                });
+                host.start_job(BackgroundJob::SendImagePart { requester, image, offset })
             }
             RequestBody::Digest => {
-                return host.start_job(BackgroundJob::Digest {
-                    client,
-                    id,
-                    image: self.map.snapshot_image(),
-                });
+                host.start_job(BackgroundJob::Digest { client, id, image: self.map.snapshot_image() })
             }
-            RequestBody::Compact => {
-                return self.queue_compaction_request(
-                    Requester { client, id },
-                    CompactCondition::Always,
-                    host,
-                );
-            }
-            RequestBody::Members => return self.handle_members_request(Requester { client, id }, host),
+            RequestBody::Compact => self.queue_compaction_request(requester, CompactCondition::Always, host),
+
+            // Reports.
+            RequestBody::Members => self.handle_members_request(requester, host),
+            RequestBody::Status => requester.reply(Ok(ResponseBody::Status(Box::new(self.status()))), host),
+            RequestBody::Metrics => requester.reply(Ok(ResponseBody::Metrics(self.metrics(host))), host),
+            RequestBody::Quota => requester.reply(Ok(ResponseBody::Quota(self.quota())), host),
             RequestBody::NodeInfo => {
-                let body = Ok(ResponseBody::NodeInfo(Box::new(self.node_info(host))));
-                return host.reply(client, Response { id, body });
+                requester.reply(Ok(ResponseBody::NodeInfo(Box::new(self.node_info(host)))), host)
             }
             RequestBody::ClusterInfo => {
-                let body = Ok(ResponseBody::ClusterInfo(self.membership.cluster_info(&self.raft)));
-                return host.reply(client, Response { id, body });
-            }
-            RequestBody::Quota => {
-                return host.reply(client, Response { id, body: Ok(ResponseBody::Quota(self.quota())) });
+                let info = self.membership.cluster_info(&self.raft);
+                requester.reply(Ok(ResponseBody::ClusterInfo(info)), host);
             }
             RequestBody::Addresses => {
-                let body = Ok(ResponseBody::Addresses(Box::new(self.membership.address_report())));
-                return host.reply(client, Response { id, body });
+                let report = self.membership.address_report();
+                requester.reply(Ok(ResponseBody::Addresses(Box::new(report))), host);
             }
+
+            // Changes to the cluster.
             RequestBody::Init(init) => {
-                let begun = self.membership.handle_init_request(init, &mut self.raft, host);
-                let body = begun
-                    .map(|()| ResponseBody::Granted)
-                    .map_err(|why| Refusal::AdminRequest(AdminError::Refused(why)));
-                return host.reply(client, Response { id, body });
+                let body = match self.membership.handle_init_request(init, &mut self.raft, host) {
+                    Ok(()) => Ok(ResponseBody::Granted),
+                    Err(why) => Err(admin_refusal(why)),
+                };
+                requester.reply(body, host);
             }
             RequestBody::AdminRequest(admin_request) => {
-                if matches!(admin_request, AdminRequest::Lead(to) if to != self.soft_state.leader) {
-                    self.propose_final_log_time(now);
-                }
-                let body = self.handle_admin_request(&admin_request, host);
-                return host.reply(client, Response { id, body });
+                let body = self.handle_admin_request(now, &admin_request, host);
+                requester.reply(body, host);
             }
-        };
+        }
+    }
 
-        let origin = WriteOrigin { requester: Requester { client, id }, arrived_at: now, is_batched };
+    /// Queues the writes of a request of about `bytes` bytes for the next replication round. Begins that round at once
+    /// if it is full.
+    #[inline]
+    fn queue_writes(
+        &mut self,
+        origin: WriteOrigin,
+        writes: QueuedWrites,
+        bytes: usize,
+        host: &mut impl ReplicaHost,
+    ) {
         self.rounds.push(QueuedWriteRequest { origin, writes }, bytes);
+
+        // Writes beyond the limit are refused when their round begins, so do not let them pile up in the queue.
         let unanswered = self.pending.write_count() + self.rounds.queued_writes();
         if self.rounds.is_full() || unanswered > self.config.pending_max {
-            self.begin_write_round(now, host);
+            self.begin_write_round(origin.arrived_at, host);
         }
+    }
+
+    /// Queues a transaction as a batch of one, or refuses it if it exceeds the map's limits.
+    fn queue_transaction(
+        &mut self,
+        origin: WriteOrigin,
+        owner: SessionOwner,
+        transact: &Transact,
+        bytes: usize,
+        host: &mut impl ReplicaHost,
+    ) {
+        if let Err(error) = transact.transaction.check(self.map.limits()) {
+            return origin.requester.reply(Err(Refusal::TooLarge { what: error.to_string() }), host);
+        }
+
+        let batch = WriteBatch::from_one_transaction(transact);
+        self.queue_writes(origin, QueuedWrites::Batch(owner, batch), bytes, host);
+    }
+
+    /// Has a job hold a point-in-time image of the map, which the client then fetches in parts. Refuses the request
+    /// until the index `at_least` is applied.
+    fn hold_image_for_backup(&self, requester: Requester, at_least: Index, host: &mut impl ReplicaHost) {
+        if self.map.applied_index() < at_least {
+            return requester.reply(Err(Refusal::Busy), host);
+        }
+
+        let (image, configuration) = self.image_with_configuration();
+        host.start_job(BackgroundJob::HoldImage { requester, image, configuration });
     }
 
     /// Returns whether `joiner` must wait until the cluster version allows tables.
@@ -237,29 +234,36 @@ impl Replica {
     /// restoring a backup of an earlier release. A joiner could not use tables, and would load the whole map whatever
     /// its memory.
     fn joiner_lacks_tables(&self, joiner: &JoinRequest) -> bool {
-        self.raft
-            .soft_state()
-            .leader
-            .is_some_and(|leader| leader == self.raft.status().id && leader != joiner.incarnation.id)
-            && self.is_sole_member()
-            && self.tables.snapshot_flushes(&self.map, self.view())
-            && self.raft.max_protocol().min(joiner.max_protocol).allows_tables()
-            && !self.raft.configuration().cluster_version.allows_tables()
+        let Some(leader) = self.raft.soft_state().leader else { return false };
+        let leads_alone =
+            leader == self.raft.status().id && leader != joiner.incarnation.id && self.is_sole_member();
+        if !leads_alone || !self.tables.snapshot_flushes(&self.map, self.view()) {
+            return false;
+        }
+
+        let could_allow_tables = self.raft.max_protocol().min(joiner.max_protocol).allows_tables();
+        could_allow_tables && !self.raft.configuration().cluster_version.allows_tables()
     }
 
     /// Checks an admin request against what only the replica knows, and passes it on to membership.
     fn handle_admin_request(
         &mut self,
+        now: Duration,
         admin_request: &AdminRequest,
         host: &impl ReplicaHost,
     ) -> Result<ResponseBody, Refusal> {
+        // Write down the clock for TTLs before a change of leader, so that the successor continues from it.
+        if matches!(admin_request, AdminRequest::Lead(to) if *to != self.soft_state.leader) {
+            self.propose_final_log_time(now);
+        }
+
         if let AdminRequest::Lead(Some(to)) = admin_request
             && self.target_declines_leadership(*to)
         {
             let why = format!(
                 "node {to} runs with `NodeOptions::no_lead`, and would transfer leadership again: name another node"
             );
-            return Err(Refusal::AdminRequest(AdminError::Refused(why)));
+            return Err(admin_refusal(why));
         }
 
         if let AdminRequest::Lead(Some(to)) = admin_request
@@ -267,7 +271,7 @@ impl Replica {
         {
             let why =
                 format!("node {to} has a damaged table: wait until it is repaired, or name another node");
-            return Err(Refusal::AdminRequest(AdminError::Refused(why)));
+            return Err(admin_refusal(why));
         }
 
         if let AdminRequest::Join(joiner) = admin_request
@@ -281,18 +285,24 @@ impl Replica {
         }
 
         if let AdminRequest::Revoke(key) = admin_request
-            && self.soft_state.role == RoleKind::Leader
+            && self.is_leader()
         {
-            let refused = |why| Refusal::AdminRequest(AdminError::Refused(why));
-            host.check_revocation(*key, self.raft.configuration()).map_err(refused)?;
+            host.check_revocation(*key, self.raft.configuration()).map_err(admin_refusal)?;
         }
 
-        self.membership
-            .handle_admin_request(admin_request, &mut self.raft)
-            .map(|()| ResponseBody::Granted)
-            .map_err(|error| match error {
-                AdminError::NotLeader { .. } => self.not_leader_refusal(),
-                error => Refusal::AdminRequest(error),
-            })
+        match self.membership.handle_admin_request(admin_request, &mut self.raft) {
+            Ok(()) => Ok(ResponseBody::Granted),
+            Err(AdminError::NotLeader { .. }) => Err(self.not_leader_refusal()),
+            Err(error) => Err(Refusal::AdminRequest(error)),
+        }
     }
+}
+
+fn admin_refusal(why: String) -> Refusal {
+    Refusal::AdminRequest(AdminError::Refused(why))
+}
+
+fn key_too_long_refusal() -> Refusal {
+    let what = format!("{} more than {KEY_BYTES_MAX} bytes", kv::LimitError::KEY_TOO_LONG_MESSAGE_PREFIX);
+    Refusal::TooLarge { what }
 }

@@ -59,6 +59,8 @@ pub(super) struct SnapshotState {
 /// Members stagger their snapshots only if the log between two snapshots has at least this many bytes. A shorter log
 /// means small snapshots, which delay nothing.
 const SNAPSHOT_STAGGER_LOG_BYTES_MIN: u64 = 1 << 20;
+/// The number of different moments at which members take their first snapshot.
+const SNAPSHOT_STAGGER_GROUPS: u64 = 3;
 
 /// The ticks between a failed snapshot and the next attempt.
 const SNAPSHOT_RETRY_TICKS: u32 = 100;
@@ -81,12 +83,12 @@ impl SnapshotState {
     /// Returns whether disk space is about to become free, because a snapshot is replacing its predecessor and the log,
     /// or has just done so.
     pub(super) fn is_returning_space(&self) -> bool {
-        self.is_writing() && !self.no_space || self.freed_ticks > 0
+        (self.is_writing() && !self.no_space) || self.freed_ticks > 0
     }
 
-    /// Returns whether the pause after a failed snapshot is over, or there was none.
-    pub(super) fn has_no_retry_pending(&self) -> bool {
-        self.retry_ticks == 0
+    /// Returns whether a snapshot has failed, and the pause before the next attempt is still running.
+    pub(super) fn has_retry_pending(&self) -> bool {
+        self.retry_ticks > 0
     }
 
     /// Returns whether the last attempt to write a snapshot found the disk full.
@@ -158,8 +160,8 @@ impl SnapshotState {
 ///
 /// While a snapshot is being sent, the threshold is one and a half times `bound`. The receiver will need the log after
 /// that snapshot, which the next snapshot would compact.
-fn snapshot_threshold_bytes(bound: u64, sends_one: bool) -> u64 {
-    if sends_one { bound.saturating_add(bound / 2) } else { bound / 4 * 3 }
+fn snapshot_threshold_bytes(bound: u64, is_sending: bool) -> u64 {
+    if is_sending { bound.saturating_add(bound / 2) } else { bound / 4 * 3 }
 }
 
 impl Replica {
@@ -176,14 +178,13 @@ impl Replica {
         let bound = self.config.log_growth.log_bound(self.config.max_raft_state?, snapshot_bytes);
 
         // While no snapshot fits, ignore the disk's limit: the log must take the deletes that shrink the map.
-        let on_disk = if self.snapshot.no_space {
-            None
-        } else {
-            self.tables
-                .snapshot_budget(&self.map)
-                .map(|budget| budget.log_bound_beside_snapshots(snapshot_bytes))
-        };
-        Some(on_disk.map_or(bound, |on_disk| on_disk.min(bound)))
+        if self.snapshot.no_space {
+            return Some(bound);
+        }
+        match self.tables.snapshot_budget(&self.map) {
+            Some(budget) => Some(bound.min(budget.log_bound_beside_snapshots(snapshot_bytes))),
+            None => Some(bound),
+        }
     }
 
     /// Recomputes the log bound and the trailing log, after the latest snapshot or the sizes behind the bound have
@@ -219,17 +220,18 @@ impl Replica {
     /// Returns whether the log may grow beyond its configured bound, which needs disk space for the next snapshot. That
     /// snapshot may be twice as large as the latest, or larger by a whole log of new keys.
     fn may_grow_log(&self) -> bool {
-        let next = |latest: u64| latest.saturating_add(latest.max(self.log_bound().unwrap_or(0)));
-        self.snapshot.map_bytes_for_log_bound() == 0
-            || self.disk.free_bytes > next(self.snapshot.map_bytes_for_log_bound())
+        let latest_bytes = self.snapshot.map_bytes_for_log_bound();
+        if latest_bytes == 0 {
+            return true;
+        }
+
+        let growth = latest_bytes.max(self.log_bound().unwrap_or(0));
+        self.disk.free_bytes > latest_bytes.saturating_add(growth)
     }
 
     /// Returns the log bound, without its growth if the disk may be too small for that.
     fn affordable_log_bound(&self) -> Option<u64> {
-        match self.may_grow_log() {
-            true => self.log_bound(),
-            false => self.log_bound().min(self.config.max_raft_state),
-        }
+        if self.may_grow_log() { self.log_bound() } else { self.log_bound().min(self.config.max_raft_state) }
     }
 
     /// Takes a snapshot if one is due, and starts to write it once all of its entries are durable on this node.
@@ -250,13 +252,25 @@ impl Replica {
         {
             self.take_snapshot(host);
         }
+        self.write_snapshot_if_durable(host);
+    }
 
-        let durable = self.raft.durable_index();
-        let taken = self.snapshot.awaiting_durable_log.take_if(|(image, _)| {
-            let index = image.applied().index;
-            index <= durable && self.membership.prepare_for_snapshot(index, host)
-        });
-        if let Some((image, configuration)) = taken {
+    /// Starts the job that writes the waiting image, once all of its entries are durable on this node.
+    #[inline]
+    fn write_snapshot_if_durable(&mut self, host: &mut impl ReplicaHost) {
+        let Some((image, _)) = &self.snapshot.awaiting_durable_log else { return };
+        let index = image.applied().index;
+        if index > self.raft.durable_index() {
+            return;
+        }
+
+        // Membership may first have to store a fact that only the compacted entries show. That fails on a full disk.
+        let is_prepared = self.membership.prepare_for_snapshot(index, host);
+        if !is_prepared {
+            return;
+        }
+
+        if let Some((image, configuration)) = self.snapshot.awaiting_durable_log.take() {
             self.snapshot.is_writing_file = true;
             host.start_job(BackgroundJob::WriteSnapshot { image, configuration });
         }
@@ -277,8 +291,10 @@ impl Replica {
         let must_freeze = self.map.frozen().is_none() && self.tables.is_tree_full(&self.map);
 
         // Repeat a failed attempt with its image, unless the tree has filled up again and can be frozen.
-        if self.snapshot.frozen_image.is_some() && !(may_freeze && must_freeze) {
-            return self.snapshot.awaiting_durable_log.clone_from(&self.snapshot.frozen_image);
+        let needs_new_image = may_freeze && must_freeze;
+        if self.snapshot.frozen_image.is_some() && !needs_new_image {
+            self.snapshot.awaiting_durable_log.clone_from(&self.snapshot.frozen_image);
+            return;
         }
 
         // Freeze only if the map has changed. A snapshot that merely replaces a damaged file keeps its form.
@@ -299,22 +315,27 @@ impl Replica {
         }
 
         self.tables.on_snapshot_taken(&self.map);
-        self.snapshot.awaiting_durable_log = Some(self.image_with_configuration());
+        let (image, configuration) = self.image_with_configuration();
+        let has_frozen_tree = image.own_frozen_tree().is_some();
+        self.snapshot.awaiting_durable_log = Some((image, configuration));
         self.snapshot.frozen_image =
-            self.snapshot.awaiting_durable_log.clone().filter(|(image, _)| image.own_frozen_tree().is_some());
+            if has_frozen_tree { self.snapshot.awaiting_durable_log.clone() } else { None };
     }
 
     /// Slows the snapshot that is being written in favour of client writes, as long as the log is below its bound and
     /// no member waits for the snapshot.
     pub(super) fn throttle_snapshot_writing(&self, host: &mut impl ReplicaHost) {
-        let has_time = || {
-            let is_awaited = self.transfers.has_waiting() || self.raft.sends_snapshot();
-            let bound = self.affordable_log_bound().or(self.config.max_raft_state);
-            !is_awaited
-                && !self.is_disk_full()
-                && bound.is_some_and(|bound| self.raft.raft_state_bytes() < bound)
-        };
-        if self.snapshot.is_writing_file && self.tables.may_throttle_snapshot(&self.map) && has_time() {
+        if !self.snapshot.is_writing_file || !self.tables.may_throttle_snapshot(&self.map) {
+            return;
+        }
+
+        let is_awaited = self.transfers.has_waiting() || self.raft.sends_snapshot();
+        if is_awaited || self.is_disk_full() {
+            return;
+        }
+
+        let Some(bound) = self.affordable_log_bound().or(self.config.max_raft_state) else { return };
+        if self.raft.raft_state_bytes() < bound {
             host.request_background_pause();
         }
     }
@@ -327,7 +348,9 @@ impl Replica {
         if self.snapshot.latest.is_some() || due < SNAPSHOT_STAGGER_LOG_BYTES_MIN {
             return due;
         }
-        due - due / 3 * (self.raft.rank_by_id() as u64 % 3)
+
+        let group = self.raft.rank_by_id() as u64 % SNAPSHOT_STAGGER_GROUPS;
+        due - due / SNAPSHOT_STAGGER_GROUPS * group
     }
 
     /// Returns an image of the map, and the configuration at its applied index. A later configuration may still be
@@ -352,47 +375,65 @@ impl Replica {
         }
 
         // The repair of a damaged member needs a snapshot beyond a certain index.
-        let is_missing = |beyond| self.snapshot.latest_index() <= beyond && beyond < self.map.applied_index();
-        if self.transfers.repair_index().is_some_and(is_missing) {
+        if let Some(index) = self.transfers.repair_index()
+            && self.snapshot.latest_index() <= index
+            && index < self.map.applied_index()
+        {
             return self.snapshot.may_begin_snapshot();
         }
 
         if self.tables.snapshot_flushes(&self.map, self.view()) {
-            let near = self.log_bound().is_some_and(|bound| self.is_log_near_bound(bound, bound));
-            let outweighs_snapshot = self.raft.raft_state_bytes() > self.snapshot.latest_bytes();
-            return self.may_take_snapshot()
-                && (near
-                    || self.snapshot.frozen_image.is_some()
-                    || self.tables.is_flush_due(&self.map, outweighs_snapshot));
+            self.is_table_snapshot_due()
+        } else {
+            self.is_whole_map_snapshot_due()
+        }
+    }
+
+    /// Returns whether a snapshot is due for a map whose snapshots flush its tree to a table.
+    #[inline]
+    fn is_table_snapshot_due(&self) -> bool {
+        if !self.may_take_snapshot() {
+            return false;
         }
 
-        let Some(least) = self.config.max_raft_state else { return false };
+        let is_log_long = self.log_bound().is_some_and(|bound| self.is_log_near_bound(bound, bound));
+        let has_failed_attempt = self.snapshot.frozen_image.is_some();
+        let log_outweighs_snapshot = self.raft.raft_state_bytes() > self.snapshot.latest_bytes();
+        is_log_long || has_failed_attempt || self.tables.is_flush_due(&self.map, log_outweighs_snapshot)
+    }
+
+    /// Returns whether a snapshot is due for a map in memory, whose snapshots hold all pairs.
+    #[inline]
+    fn is_whole_map_snapshot_due(&self) -> bool {
+        let Some(configured) = self.config.max_raft_state else { return false };
 
         // The bound of a long log is known only once the log is replayed.
-        if self.config.log_growth == LogGrowthPolicy::Long
-            && self.map.applied_index() < self.recovered_last_index
-            && !self.is_disk_full()
+        if self.config.log_growth == LogGrowthPolicy::Long && !self.has_replayed_log() && !self.is_disk_full()
         {
             return false;
         }
 
-        let bound = self.affordable_log_bound().unwrap_or(least);
-        self.is_log_near_bound(bound, least.min(bound)) && self.may_take_snapshot()
+        let bound = self.affordable_log_bound().unwrap_or(configured);
+        self.is_log_near_bound(bound, configured.min(bound)) && self.may_take_snapshot()
     }
 
-    /// Returns whether the log is close enough to `bound` for a snapshot. `least` is the bound before it grew with the
-    /// map.
-    fn is_log_near_bound(&self, bound: u64, least: u64) -> bool {
-        let most =
-            self.staggered_snapshot_threshold(snapshot_threshold_bytes(bound, self.raft.sends_snapshot()));
+    /// Returns whether the log is close enough to `bound` for a snapshot. `base_bound` is the bound before it grew with
+    /// the map.
+    fn is_log_near_bound(&self, bound: u64, base_bound: u64) -> bool {
         // On a full disk, a snapshot is worthwhile as soon as it lets a segment file go.
-        let most = if self.raft.is_disk_full() { least / 4 } else { most };
+        let threshold = if self.raft.is_disk_full() {
+            base_bound / 4
+        } else {
+            self.staggered_snapshot_threshold(snapshot_threshold_bytes(bound, self.raft.sends_snapshot()))
+        };
 
-        let frames = self.config.log_bytes_max.saturating_add((bound - least).saturating_mul(2));
-        let near = self.raft.raft_state_bytes() >= most || self.disk.log_bytes >= frames;
+        // The log on disk also holds records other than entries. Its limit grows with the bound.
+        let growth = bound - base_bound;
+        let threshold_on_disk = self.config.log_bytes_max.saturating_add(growth.saturating_mul(2));
+        let is_near = self.raft.raft_state_bytes() >= threshold || self.disk.log_bytes >= threshold_on_disk;
 
         // Keep retrying after a snapshot that found the disk full, because nothing else shows that space is free again.
-        near || self.snapshot.no_space
+        is_near || self.snapshot.no_space
     }
 
     /// Returns whether a snapshot may begin, and would let the log drop more entries than the latest does.
@@ -406,16 +447,17 @@ impl Replica {
 
     /// Returns whether a running compaction waits for a snapshot that can be taken now.
     fn compaction_needs_snapshot(&self) -> bool {
-        let is_missing =
-            |through| self.snapshot.latest_index() < through && through <= self.map.applied().index;
-        !self.snapshot.is_writing_file && self.compaction.awaited_snapshot_index().is_some_and(is_missing)
+        let Some(through) = self.compaction.awaited_snapshot_index() else { return false };
+        !self.snapshot.is_writing_file
+            && self.snapshot.latest_index() < through
+            && through <= self.map.applied_index()
     }
 
     /// Compacts an unbounded log, which otherwise ignores snapshots, if the latest snapshot covers the index `through`.
     pub(super) fn compact_unbounded_log(&mut self, through: Index) {
-        let covers =
-            |latest: &SnapshotId| (through..=self.raft.durable_index()).contains(&latest.position.index);
-        if let (None, Some(latest)) = (self.log_bound(), self.snapshot.latest.filter(covers)) {
+        let Some(latest) = self.snapshot.latest else { return };
+        let index = latest.position.index;
+        if self.log_bound().is_none() && through <= index && index <= self.raft.durable_index() {
             self.raft.snapshot_published(latest);
         }
     }
@@ -441,39 +483,43 @@ impl Replica {
         self.maybe_drop_trailing_log();
 
         match result {
-            Ok(snapshot) => {
-                self.snapshot.frozen_image = None;
-
-                // If nothing was applied since the damaged snapshot, the job has written the same file again.
-                if let Some(spoiled) = self.snapshot.damaged.take()
-                    && self.snapshot.latest == Some(spoiled)
-                    && spoiled.position == snapshot.position
-                {
-                    self.snapshot.latest = Some(snapshot);
-                    return;
-                }
-
-                // A newer snapshot may have arrived from the leader meanwhile.
-                if snapshot.position.index <= self.snapshot.latest_index() {
-                    sometimes!("a snapshot was overtaken by a newer one");
-                    return;
-                }
-
-                self.snapshot.latest = Some(snapshot);
-                self.snapshot.freed_ticks = FREED_TICKS;
-                self.tables.on_snapshot_written();
-                self.update_log_bound();
-
-                // An unbounded log is not compacted. Its snapshots only let other members catch up.
-                if self.log_bound().is_some() {
-                    self.raft.snapshot_published(snapshot);
-                }
-            }
+            Ok(snapshot) => self.adopt_written_snapshot(snapshot),
             Err(error) => {
                 tracing::warn!(error = chain(&error), "no snapshot could be written; trying again");
                 self.snapshot.retry_ticks = SNAPSHOT_RETRY_TICKS;
                 self.abort_compaction(if no_space { Refusal::NoSpace } else { Refusal::Busy }, host);
             }
+        }
+    }
+
+    /// Makes a snapshot that was just written the latest, and lets the Raft core compact the log.
+    fn adopt_written_snapshot(&mut self, snapshot: SnapshotId) {
+        self.snapshot.frozen_image = None;
+
+        // If nothing was applied since a damaged snapshot, the job has written the same file again.
+        let damaged = self.snapshot.damaged.take();
+        if let Some(damaged) = damaged
+            && self.snapshot.latest == Some(damaged)
+            && damaged.position == snapshot.position
+        {
+            self.snapshot.latest = Some(snapshot);
+            return;
+        }
+
+        // A newer snapshot may have arrived from the leader meanwhile.
+        if snapshot.position.index <= self.snapshot.latest_index() {
+            sometimes!("a snapshot was overtaken by a newer one");
+            return;
+        }
+
+        self.snapshot.latest = Some(snapshot);
+        self.snapshot.freed_ticks = FREED_TICKS;
+        self.tables.on_snapshot_written();
+        self.update_log_bound();
+
+        // An unbounded log is not compacted. Its snapshots only let other members catch up.
+        if self.log_bound().is_some() {
+            self.raft.snapshot_published(snapshot);
         }
     }
 
@@ -500,14 +546,17 @@ impl Replica {
     ///   memory.
     pub(super) fn snapshot_can_seed(&self, index: Index) -> bool {
         let version = self.configuration_at(index).cluster_version;
-        let is_too_large = || {
-            self.raft.newest_irrevocable_configuration().cluster_version.allows_tables()
-                && !self.transfers.fits_all_memories(self.map.footprint())
-        };
+        let names_directories = version.has_dynamic_membership();
+        if !names_directories && !self.raft.configuration().cluster_version.has_static_membership() {
+            return false;
+        }
+        if version.allows_tables() {
+            return true;
+        }
 
-        (version.has_dynamic_membership()
-            || self.raft.configuration().cluster_version.has_static_membership())
-            && (version.allows_tables() || !is_too_large())
+        let needs_tables = self.raft.newest_irrevocable_configuration().cluster_version.allows_tables()
+            && !self.transfers.fits_all_memories(self.map.footprint());
+        !needs_tables
     }
 }
 

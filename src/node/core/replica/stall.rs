@@ -120,7 +120,11 @@ impl Replica {
     pub(super) fn tables_wait_message(&self) -> Option<String> {
         let damage = if self.tables.awaits_repair() { self.tables.damage_message(self.view()) } else { None };
         let room = self.tables.room_message(&self.map, self.view());
-        damage.into_iter().chain(room).reduce(|damage, room| format!("{damage}; {room}"))
+
+        match (damage, room) {
+            (Some(damage), Some(room)) => Some(format!("{damage}; {room}")),
+            (damage, room) => damage.or(room),
+        }
     }
 
     /// Describes why this node applies no entries, with the figures and the remedy. Returns `None` if it has not

@@ -54,35 +54,39 @@ impl ReplicaCounters {
         ReceivedSnapshot { snapshot, map, streamed_bytes, .. }: &ReceivedSnapshot,
     ) {
         let is_whole = map.missing_tables_through_index() == 0;
-        *if is_whole { &mut self.whole_maps_received } else { &mut self.changes_received } += 1;
+        if is_whole {
+            self.whole_maps_received += 1;
+        } else {
+            self.changes_received += 1;
+        }
         self.snapshot_bytes_received += streamed_bytes.unwrap_or(snapshot.length);
     }
 
     /// Counts a client request under its kind.
     pub(super) fn count_request(&mut self, request_body: &RequestBody) {
-        *match request_body {
-            RequestBody::Write(_) => &mut self.writes,
+        match request_body {
+            RequestBody::Write(_) => self.writes += 1,
             RequestBody::WriteBatch(batch) => {
                 self.writes += (batch.count() - batch.transaction_count()) as u64;
                 self.transactions += batch.transaction_count() as u64;
-                &mut self.write_batches
+                self.write_batches += 1;
             }
-            RequestBody::Transact(_) => &mut self.transactions,
+            RequestBody::Transact(_) => self.transactions += 1,
             RequestBody::Turn(request) if matches!(**request, TransactionTurnRequest::Commit { .. }) => {
-                &mut self.transactions
+                self.transactions += 1;
             }
             RequestBody::Read(query)
             | RequestBody::Stale(query)
             | RequestBody::ReadAt { query, .. }
             | RequestBody::ReadAtLeader { query, .. }
             | RequestBody::StampedRead { query, .. } => match query {
-                Query::WatchRequest(_) | Query::Entry { .. } => &mut self.watches,
+                Query::WatchRequest(_) | Query::Entry { .. } => self.watches += 1,
                 Query::Get { .. } | Query::Scan(_) | Query::Len | Query::Select(_) | Query::Snapshot(_) => {
-                    &mut self.reads
+                    self.reads += 1;
                 }
             },
-            _ => &mut self.other_requests,
-        } += 1;
+            _ => self.other_requests += 1,
+        }
     }
 }
 
@@ -122,35 +126,53 @@ impl Replica {
     /// Returns the node info that the effects provide, completed with what the replica knows.
     pub(super) fn node_info(&self, host: &impl ReplicaHost) -> NodeInfo {
         let configuration = self.raft.configuration();
-        let host_info = host.node_info();
-        let startup_wait = || {
-            format!(
-                "node {} is in its startup check until all voters have responded, or `NodeOptions::startup_wait` has elapsed",
-                self.raft.status().id
-            )
-        };
-
-        // Failed handshakes matter only to a node that has no leader, and reaches too few voters to elect one.
-        let own_id = self.membership.node_id();
-        let reaches_quorum = configuration.voters().next().is_some()
-            && configuration
-                .is_quorum(|voter| voter.id == own_id || self.membership.is_connected_peer(voter.id));
-        let is_cut_off = self.raft.soft_state().leader.is_none() && !reaches_quorum;
-        let failed_handshakes = || host.failed_handshakes().filter(|_| is_cut_off);
-
+        let from_effects = host.node_info();
         NodeInfo {
-            // A stall comes first. A joining node that cannot apply entries is not let in, so the stall causes its
-            // other waits.
-            waits_for: self
-                .stall_message(host)
-                .or_else(|| self.membership.reason_not_in_cluster(&self.raft))
-                .or_else(failed_handshakes)
-                .or_else(|| self.raft.is_in_startup_check().then(startup_wait)),
+            waits_for: self.describe_wait(host),
             removed: configuration.closed.iter().map(|id| id.0).collect(),
             revoked: configuration.revoked.iter().copied().collect(),
             limits: self.raft.is_bootstrapped().then(|| *self.map.limits()),
-            ..host_info
+            ..from_effects
         }
+    }
+
+    /// Describes the most important thing that this node waits for, or returns `None` if it is ready.
+    fn describe_wait(&self, host: &impl ReplicaHost) -> Option<String> {
+        // A stall comes first. A joining node that cannot apply entries is not let in, so the stall causes its other
+        // waits.
+        if let Some(stall) = self.stall_message(host) {
+            return Some(stall);
+        }
+        if let Some(reason) = self.membership.reason_not_in_cluster(&self.raft) {
+            return Some(reason);
+        }
+
+        // Failed handshakes matter only to a node that is cut off from its cluster.
+        if let Some(failures) = host.failed_handshakes()
+            && self.is_cut_off()
+        {
+            return Some(failures);
+        }
+
+        if self.raft.is_in_startup_check() {
+            return Some(format!(
+                "node {} is in its startup check until all voters have responded, or `NodeOptions::startup_wait` has elapsed",
+                self.raft.status().id
+            ));
+        }
+        None
+    }
+
+    /// Returns whether this node has no leader, and reaches too few voters to elect one.
+    fn is_cut_off(&self) -> bool {
+        let configuration = self.raft.configuration();
+        let own_id = self.membership.node_id();
+        let has_voters = configuration.voters().next().is_some();
+        let reaches_quorum = has_voters
+            && configuration
+                .is_quorum(|voter| voter.id == own_id || self.membership.is_connected_peer(voter.id));
+
+        self.raft.soft_state().leader.is_none() && !reaches_quorum
     }
 
     /// Returns this node's metrics. A new counter of the replica is added here. Other components have their own lists.
@@ -191,15 +213,12 @@ impl Replica {
         ];
 
         // Add the gauges that are not always present, and the lists of the replica's parts.
+        let blocks_upgrade = self.membership.sole_member_blocking_upgrade(&self.raft);
         let own = own
             .into_iter()
             .chain(quota.limit.map(|limit| ("map_quota_bytes_now", limit)))
             .chain(quota.set_by.into_iter().flat_map(QuotaSource::counters))
-            .chain(
-                self.membership
-                    .sole_member_blocking_upgrade(&self.raft)
-                    .map(|id| ("raft_version_held_by_now", id.0)),
-            )
+            .chain(blocks_upgrade.map(|id| ("raft_version_held_by_now", id.0)))
             .chain(self.membership.own_memory_limit().map(|memory| (MEMORY_LIMIT_GAUGE, memory)))
             .chain(tables.counters())
             .chain(self.stall_gauges())

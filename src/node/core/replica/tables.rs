@@ -25,7 +25,7 @@ use crate::node::core::tables::intake::RefusedSnapshot;
 use crate::node::core::tables::jobs::{TableEvent, TableJob};
 use crate::node::core::tables::{ReplicaView, ScrubFinding};
 use crate::node::core::transfers::Transfers;
-use crate::raft::{Raft, RoleKind};
+use crate::raft::Raft;
 use crate::wire::client::Refusal;
 
 /// What a replica knows of the other voters. It borrows single fields, so that `Tables` can be changed meanwhile.
@@ -47,9 +47,9 @@ impl OtherVoters<'_> {
     }
 
     /// Returns whether the other voters are a sound quorum that also has the disk space to go on taking writes.
-    fn are_quorum_with_room(&self) -> bool {
-        let has_room = |voter| !self.transfers.report_of(voter).is_low_on_space;
-        self.raft.configuration().is_quorum(|voter| self.is_sound(voter.id) && has_room(voter.id))
+    fn are_quorum_with_free_space(&self) -> bool {
+        let has_free_space = |voter| !self.transfers.report_of(voter).is_low_on_space;
+        self.raft.configuration().is_quorum(|voter| self.is_sound(voter.id) && has_free_space(voter.id))
     }
 }
 
@@ -74,7 +74,7 @@ impl Replica {
         let configuration = self.raft.configuration();
         let mut voters = configuration.voters().chain(configuration.outgoing());
         ReplicaView {
-            is_leader: self.soft_state.role == RoleKind::Leader,
+            is_leader: self.is_leader(),
             is_sole_member: self.is_sole_member(),
             has_other_voter: voters.any(|voter| voter.id != self.membership.node_id()),
             protocol_allows_tables: self.raft.max_protocol().allows_tables(),
@@ -95,7 +95,7 @@ impl Replica {
     /// Advances the timers of tables, repairs and transfers by one tick.
     pub(super) fn tick_tables(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         // A leader that awaits repair leads only until another voter has its log.
-        if self.tables.awaits_repair() && self.soft_state.role == RoleKind::Leader {
+        if self.tables.awaits_repair() && self.is_leader() {
             sometimes!("a damaged leader began a leadership transfer");
             if self.transfers.is_sending() {
                 // Do not force a step-down, which would waste the transfer. The snapshot may need only intact tables,
@@ -130,8 +130,11 @@ impl Replica {
         }
 
         // Read snapshots keep replaced tables on the disk. Give up the oldest if they hold too many.
-        if self.tables.are_too_many_held(&self.map, self.view()) && self.read_snapshots.release_oldest() {
-            sometimes!("a read snapshot held too many tables");
+        if self.tables.are_too_many_held(&self.map, self.view()) {
+            let has_released = self.read_snapshots.release_oldest();
+            if has_released {
+                sometimes!("a read snapshot held too many tables");
+            }
         }
 
         for job in self.tables.due_jobs(&self.map, self.view()) {
@@ -145,24 +148,18 @@ impl Replica {
             TableEvent::Flushed(table) => self.on_flushed(table, host),
             TableEvent::Applied(result) => self.backlog.on_job_finished(result),
             TableEvent::Read(job_id, outcomes) => self.on_cold_reads_finished(now, job_id, outcomes, host),
-            TableEvent::GrowthMeasured(ticket, result) => self.on_cold_quota_check(now, ticket, result, host),
-            TableEvent::Merged(inputs, merged) => {
-                if merged.is_some() {
-                    self.withdraw_lent_map(host);
-                }
-                self.tables.on_merged(&mut self.map, inputs, merged.clone());
-                if let Some(merged) = merged.filter(|merged| self.map.tables().iter().any(|it| it.is(merged)))
-                {
-                    self.snapshot.on_tables_merged(&merged);
-                }
-            }
+            TableEvent::GrowthMeasured(job_id, result) => self.on_cold_quota_check(now, job_id, result, host),
+            TableEvent::Merged(inputs, merged) => self.on_merged(inputs, merged, host),
             TableEvent::Scrubbed(result) => self.on_scrubbed(result, host),
             TableEvent::Damaged(damage, result) => {
                 // A table whose file is missing can still be read through its open descriptor.
-                match damage.is_missing {
-                    true => _ = self.record_damage(damage, host),
-                    false => self.on_needed_block_damaged(damage, host),
+                if damage.is_missing {
+                    self.record_damage(damage, host);
+                } else {
+                    self.on_needed_block_damaged(damage, host);
                 }
+
+                // The job that met the damage may have a result as well.
                 if let Some(result) = result {
                     self.on_table_event(now, *result, host);
                 }
@@ -171,14 +168,34 @@ impl Replica {
                 self.tables.on_swept(now, disk_space, is_complete);
                 self.tables.raise_snapshot_capacity(capacity);
                 self.tables.recheck_refused_snapshot(now, &self.map, self.view());
-                self.update_quota();
-                if self.tables.log_bound(&self.map).is_some() {
-                    self.update_log_bound();
-                }
-                self.apply_log_bound();
-                self.broadcast_table_report(host);
+                self.on_disk_measured(host);
             }
         }
+    }
+
+    /// Replaces the `inputs` of a merge by its result, in the map and in the snapshots that wait to be written.
+    /// `merged` is `None` if the merge has produced no table.
+    fn on_merged(&mut self, inputs: Vec<Table>, merged: Option<Table>, host: &mut impl ReplicaHost) {
+        if merged.is_some() {
+            self.withdraw_lent_map(host);
+        }
+        self.tables.on_merged(&mut self.map, inputs, merged.clone());
+
+        // The map does not take the result if its inputs were replaced meanwhile.
+        let Some(merged) = merged else { return };
+        if self.map.tables().iter().any(|table| table.is(&merged)) {
+            self.snapshot.on_tables_merged(&merged);
+        }
+    }
+
+    /// Updates the quota and the limit on the log to a new measurement of the disk, and tells the peers.
+    fn on_disk_measured(&mut self, host: &mut impl ReplicaHost) {
+        self.update_quota();
+        if self.tables.log_bound(&self.map).is_some() {
+            self.update_log_bound();
+        }
+        self.apply_log_bound();
+        self.broadcast_table_report(host);
     }
 
     /// Handles a leader's snapshot that was refused for lack of disk space.
@@ -191,7 +208,8 @@ impl Replica {
             && self.tables.can_be_repaired(self.view())
             && self.others().are_sound_quorum();
 
-        if self.tables.on_snapshot_refused(&self.map, self.view(), refused) && is_dispensable {
+        let only_dropping_helps = self.tables.on_snapshot_refused(&self.map, self.view(), refused);
+        if only_dropping_helps && is_dispensable {
             self.withdraw_lent_map(host);
             self.tables.drop_all(&mut self.map);
             self.snapshot.on_tables_dropped();
@@ -220,7 +238,9 @@ impl Replica {
     /// Handles the result of one step of the scrub.
     fn on_scrubbed(&mut self, result: Result<(), TableError>, host: &mut impl ReplicaHost) {
         match self.tables.on_scrubbed(&self.map, result) {
-            Some(ScrubFinding::Damage(damage)) => _ = self.record_damage(damage, host),
+            Some(ScrubFinding::Damage(damage)) => {
+                self.record_damage(damage, host);
+            }
             Some(ScrubFinding::Healed) => self.update_repair(host),
             None => {}
         }
@@ -236,7 +256,8 @@ impl Replica {
 
     /// Handles damage in a block that some work needed. Stops the node unless a repair can replace the block.
     pub(super) fn on_needed_block_damaged(&mut self, damage: TableDamage, host: &mut impl ReplicaHost) {
-        if self.record_damage(damage, host) && !self.tables.awaits_repair() {
+        let is_live = self.record_damage(damage, host);
+        if is_live && !self.tables.awaits_repair() {
             self.fault = self.tables.damage_message(self.view()).map(StopReason::Storage);
         }
     }
@@ -265,7 +286,8 @@ impl Replica {
         let view = self.view();
         let others =
             OtherVoters { raft: &self.raft, membership: &self.membership, transfers: &self.transfers };
-        if !self.tables.update_repair(&self.map, view, || others.are_quorum_with_room()) {
+        let has_changed = self.tables.update_repair(&self.map, view, || others.are_quorum_with_free_space());
+        if !has_changed {
             return;
         }
 

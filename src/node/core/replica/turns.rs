@@ -26,8 +26,7 @@ use super::{ClientId, Replica, ReplicaHost, Requester};
 use crate::kv::{
     ConditionalSelect, RequestId, SelectTarget, SessionOwner, TransactionWriteStep, pushed_keys_range,
 };
-use crate::raft::RoleKind;
-use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
+use crate::wire::client::{Query, Refusal, Request, RequestBody, ResponseBody};
 use crate::wire::turn::{HELD_WRITE_SEQUENCE_LAG_MAX, TransactionTurnId, TransactionTurnRequest};
 
 impl Replica {
@@ -41,32 +40,28 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         match request {
-            TransactionTurnRequest::Take { .. }
-                if self.soft_state.role != RoleKind::Leader || !self.is_in_serving_cluster() =>
-            {
-                host.reply(client, Response { id, body: Err(self.not_leader_refusal()) });
+            TransactionTurnRequest::Take { .. } if !self.is_leader() || !self.is_in_serving_cluster() => {
+                requester.reply(Err(self.not_leader_refusal()), host);
             }
             TransactionTurnRequest::Take { turn_id, keys, length_ms } => {
                 let length = Duration::from_millis(length_ms.into());
                 match self.turns.enqueue(now, requester, (owner, turn_id), keys, length) {
-                    Ok(replaced) => {
-                        // The client has asked again. Its earlier request is answered, and the new one waits.
-                        if let Some(requester) = replaced {
-                            requester.reply(Ok(ResponseBody::Queued), host);
-                        }
-                    }
+                    Ok(None) => {}
+                    // The client has asked again. Its earlier request is answered, and the new one waits.
+                    Ok(Some(earlier)) => earlier.reply(Ok(ResponseBody::Queued), host),
                     Err(refusal) => requester.reply(Err(refusal), host),
                 }
             }
             TransactionTurnRequest::Commit { turn_id, transact } => {
                 let request = Request { id, body: RequestBody::Transact(transact) };
-                if self.end_transaction_turn(owner, turn_id, host) {
+                let had_begun = self.end_transaction_turn(owner, turn_id, host);
+                if had_begun {
                     sometimes!("a transaction was committed in its turn");
                     self.counters.turn_commits += 1;
                     self.dispatch_request(now, client, owner, request, host);
                 } else {
                     sometimes!("a transaction arrived after its turn had ended");
-                    self.admit_request(now, client, owner, request, host);
+                    self.dispatch_unless_locked(now, client, owner, request, host);
                 }
             }
             TransactionTurnRequest::End(turn_id) => {
@@ -82,10 +77,10 @@ impl Replica {
     fn end_transaction_turn(
         &mut self,
         owner: SessionOwner,
-        ticket: TransactionTurnId,
+        turn_id: TransactionTurnId,
         host: &mut impl ReplicaHost,
     ) -> bool {
-        let (had_begun, poll) = self.turns.end((owner, ticket));
+        let (had_begun, poll) = self.turns.end((owner, turn_id));
         if let Some(requester) = poll {
             requester.reply(Ok(ResponseBody::Queued), host);
         }
@@ -94,7 +89,7 @@ impl Replica {
 
     /// Dispatches a request, unless it writes to a key that a turn has locked.
     #[inline]
-    pub(super) fn admit_request(
+    pub(super) fn dispatch_unless_locked(
         &mut self,
         now: Duration,
         client: ClientId,
@@ -102,15 +97,16 @@ impl Replica {
         request: Request,
         host: &mut impl ReplicaHost,
     ) {
-        match self.turns.has_no_locked_keys() {
-            true => self.dispatch_request(now, client, owner, request, host),
-            false => self.admit_during_turns(now, client, owner, request, host),
+        if self.turns.has_locked_keys() {
+            self.hold_or_dispatch(now, client, owner, request, host);
+        } else {
+            self.dispatch_request(now, client, owner, request, host);
         }
     }
 
     /// Holds a request back if it writes to a locked key, and dispatches it otherwise.
     #[cold]
-    fn admit_during_turns(
+    fn hold_or_dispatch(
         &mut self,
         now: Duration,
         client: ClientId,
@@ -118,22 +114,8 @@ impl Replica {
         request: Request,
         host: &mut impl ReplicaHost,
     ) {
-        // A held write keeps its session's window of sequence numbers from moving. Refuse the held writes that this
-        // request has left far behind, so that their client retries them with new numbers.
-        if let Some(number) = request
-            .body
-            .first_write_id()
-            .filter(|it| it.sequence.saturating_sub(it.acked_below) >= HELD_WRITE_SEQUENCE_LAG_MAX)
-        {
-            let is_outrun = |held: RequestId| {
-                held.session == number.session
-                    && number.sequence.saturating_sub(held.sequence) >= HELD_WRITE_SEQUENCE_LAG_MAX
-            };
-            for held in self.turns.take_writes(|held| {
-                held.owner == owner && held.request.body.first_write_id().is_some_and(is_outrun)
-            }) {
-                Requester { client: held.client, id: held.request.id }.reply(Err(Refusal::Busy), host);
-            }
+        if let Some(newest) = request.body.first_write_id() {
+            self.refuse_lagging_held_writes(owner, newest, host);
         }
 
         // Split a batch that touches a locked key, so that its other writes need not wait.
@@ -141,7 +123,7 @@ impl Replica {
             let singles = request.clone().into_singles();
             if singles.iter().any(|single| self.turns.locks_any_of(&keys_changed_by(&single.body))) {
                 for single in singles {
-                    self.admit_during_turns(now, client, owner, single, host);
+                    self.hold_or_dispatch(now, client, owner, single, host);
                 }
                 return;
             }
@@ -156,6 +138,31 @@ impl Replica {
         sometimes!("a write was held back for a turn");
         if let Err(refusal) = self.turns.hold_write(HeldWrite { client, owner, request, keys }) {
             Requester { client, id }.reply(Err(refusal), host);
+        }
+    }
+
+    /// Refuses the held writes that are far behind `newest`, the latest write of their session.
+    ///
+    /// A held write keeps its session's window of sequence numbers from moving. After the refusal, the client retries
+    /// the write with a new number.
+    fn refuse_lagging_held_writes(
+        &mut self,
+        owner: SessionOwner,
+        newest: RequestId,
+        host: &mut impl ReplicaHost,
+    ) {
+        let is_far_behind =
+            |sequence: u64| newest.sequence.saturating_sub(sequence) >= HELD_WRITE_SEQUENCE_LAG_MAX;
+        if !is_far_behind(newest.acked_below) {
+            return;
+        }
+
+        let lagging = self.turns.take_writes(|held| {
+            let Some(id) = held.request.body.first_write_id() else { return false };
+            held.owner == owner && id.session == newest.session && is_far_behind(id.sequence)
+        });
+        for held in lagging {
+            Requester { client: held.client, id: held.request.id }.reply(Err(Refusal::Busy), host);
         }
     }
 
@@ -175,7 +182,8 @@ impl Replica {
 
         // A turn must see all earlier writes to its keys. Propose the queued writes now, so that their last index is
         // known.
-        if self.turns.lock_next_keys(now) {
+        let has_locked = self.turns.lock_next_keys(now);
+        if has_locked {
             self.begin_write_round(now, host);
             self.turns.set_drain_index(self.raft.last_index());
         }
@@ -216,7 +224,8 @@ fn keys_changed_by(request_body: &RequestBody) -> KeySet {
     match request_body {
         RequestBody::Write(write) => changed.add_key(Bytes::copy_from_slice(write.command.key())),
         RequestBody::Transact(transact) => {
-            for step in transact.transaction.parts().1 {
+            let (_conditions, steps) = transact.transaction.parts();
+            for step in steps {
                 match step {
                     TransactionWriteStep::Put { key, .. }
                     | TransactionWriteStep::Append { key, .. }

@@ -56,7 +56,8 @@ const SETTING_BELIEVED_AFTER_MS: u64 = 86_400_000;
 /// The shortest time between two *checkpoints*, which store log time while the wall clock could not restore it.
 const CHECKPOINT_INTERVAL_MS_MIN: u64 = 60_000;
 
-/// The longest time between two checkpoints. The interval doubles up to it, so that a power cut loses at most half of a run.
+/// The longest time between two checkpoints. The interval doubles up to it, so that a power cut loses at most half of a
+/// run.
 const CHECKPOINT_INTERVAL_MS_MAX: u64 = 3_600_000;
 
 /// The pause between two attempts to store the [`WallClockAnchor`] on a full disk.
@@ -143,7 +144,10 @@ impl WallClockAnchor {
 
         let lasted_ms = if later.is_some() { 0 } else { SETTING_BELIEVED_AFTER_MS };
         let own = ClockSetting { offset_ms: shown, lasted_ms, gap_after: None };
-        let settings = later.into_iter().chain(is_plausible(wall_ms).then_some(own)).collect();
+        let mut settings: Vec<ClockSetting> = later.into_iter().collect();
+        if is_plausible(wall_ms) {
+            settings.push(own);
+        }
         Self { term, log_time, boot: None, uptime_ms: 0, settings }
     }
 
@@ -169,11 +173,13 @@ impl WallClockAnchor {
 
     /// Returns whether the clock, which shows `wall_ms`, is known to be late. It could then not measure another gap.
     fn awaits_correction(&self, wall_ms: u64) -> bool {
-        let is_late = |current: &ClockSetting| {
-            !self.believes(*current)
-                && self.settings_later_than(*current).any(|later| later.gap_after.is_some())
-        };
-        !is_plausible(wall_ms) || self.settings.last().is_some_and(is_late)
+        if !is_plausible(wall_ms) {
+            return true;
+        }
+
+        // The clock is also late if a later setting is more credible, and still has an open gap.
+        let Some(&current) = self.settings.last() else { return false };
+        !self.believes(current) && self.settings_later_than(current).any(|later| later.gap_after.is_some())
     }
 
     /// Advances log time, and credits the time to the current setting.
@@ -228,18 +234,18 @@ impl WallClockAnchor {
     /// Returns the setting of a clock with the offset `shown`, and its position in `settings`. Returns `None` if the
     /// clock has jumped to a new setting.
     fn find_setting(&self, shown: i64) -> Option<(usize, ClockSetting)> {
-        let reached = self.settings.iter().copied().enumerate();
+        let reached_ms = shown.saturating_add_unsigned(CLOCK_TOLERANCE_MS);
         let reached =
-            reached.filter(|(_, it)| it.offset_ms <= shown.saturating_add_unsigned(CLOCK_TOLERANCE_MS));
-        let (position, setting) = reached.max_by_key(|(_, it)| it.offset_ms)?;
+            self.settings.iter().copied().enumerate().filter(|(_, setting)| setting.offset_ms <= reached_ms);
+        let (position, setting) = reached.max_by_key(|(_, setting)| setting.offset_ms)?;
 
         // Only a gap explains a surplus. But a clock that is nearer to a later setting is more likely late than that
         // far ahead of this one.
         let surplus_ms = shown.abs_diff(setting.offset_ms);
         let is_nearest =
             self.settings_later_than(setting).all(|later| surplus_ms < later.offset_ms.abs_diff(shown));
-        (surplus_ms <= CLOCK_TOLERANCE_MS || setting.gap_after.is_some() && is_nearest)
-            .then_some((position, setting))
+        let is_explained = surplus_ms <= CLOCK_TOLERANCE_MS || (setting.gap_after.is_some() && is_nearest);
+        if is_explained { Some((position, setting)) } else { None }
     }
 
     /// Makes a new setting the current one, and forgets another if there are too many.
@@ -375,7 +381,8 @@ impl WallClockMapping {
         let has_new_term = log.term > anchor.term;
         anchor.term = anchor.term.max(log.term);
 
-        if anchor.observe_wall_clock(reading.wall_ms, log) || is_behind_log || has_new_term {
+        let has_changed = anchor.observe_wall_clock(reading.wall_ms, log);
+        if has_changed || is_behind_log || has_new_term {
             self.store_at = Some(Duration::ZERO);
         }
         anchor.log_time.max(log.latest)
@@ -402,12 +409,13 @@ impl WallClockMapping {
         now: Duration,
         store: impl FnOnce(&WallClockAnchor) -> Result<bool, E>,
     ) -> Result<(), E> {
-        if self.store_at.is_none_or(|at| at > now) {
+        let is_due = self.store_at.is_some_and(|at| at <= now);
+        if !is_due {
             return Ok(());
         }
 
         let is_stored = store(&self.anchor)?;
-        self.store_at = (!is_stored).then_some(now + ANCHOR_STORE_RETRY_DELAY);
+        self.store_at = if is_stored { None } else { Some(now + ANCHOR_STORE_RETRY_DELAY) };
         self.stored_ms = self.anchor.uptime_ms;
         Ok(())
     }

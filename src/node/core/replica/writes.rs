@@ -36,7 +36,7 @@ use crate::kv::{self, FootprintGrowth, LogTime, Proposal, WriteBatch, WriteOpera
 use crate::node::core::membership::{NotServing, id_entry};
 use crate::raft::entry::COMMAND_ENTRY_TAG;
 use crate::raft::membership::request::AdminError;
-use crate::raft::{ProposeError, RoleKind, Version};
+use crate::raft::{ProposeError, Version};
 use crate::wire::client::Refusal;
 
 impl Replica {
@@ -49,26 +49,14 @@ impl Replica {
         // All writes of the round get the same log time.
         self.update_private_time(now, host);
         let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
-        let leads = self.check_leadership().map(|()| self.expiry.log_time_at(now));
+        let log_time = self.check_leadership().map(|()| self.expiry.log_time_at(now));
 
         for queued in self.rounds.take_queued() {
-            match (&leads, &queued.writes) {
-                (Err(refusal), _) => {
+            match &log_time {
+                Ok(at) => self.propose_queued_request(now, *at, &queued, host),
+                Err(refusal) => {
                     for requester in queued.requesters() {
                         requester.reply(Err(refusal.clone()), host);
-                    }
-                }
-                (Ok(at), QueuedWrites::Session(request)) => self
-                    .propose_session_change(
-                        Proposal { at: *at, request: request.clone() },
-                        queued.origin,
-                        host,
-                    )
-                    .unwrap_or_else(|refusal| queued.origin.requester.reply(Err(refusal), host)),
-                (Ok(at), QueuedWrites::Command(..) | QueuedWrites::Batch(..)) => {
-                    for (origin, write) in queued.writes() {
-                        self.propose_write((now, *at), write, origin, None, host)
-                            .unwrap_or_else(|refusal| origin.requester.reply(Err(refusal), host))
                     }
                 }
             }
@@ -76,6 +64,30 @@ impl Replica {
 
         self.propose_open_span(host);
         self.rounds.on_round_started(now, self.raft.last_index());
+    }
+
+    /// Proposes the writes of one request with the log time `at`, and responds to each write that is refused.
+    #[inline]
+    fn propose_queued_request(
+        &mut self,
+        now: Duration,
+        at: LogTime,
+        queued: &QueuedWriteRequest,
+        host: &mut impl ReplicaHost,
+    ) {
+        if let QueuedWrites::Session(request) = &queued.writes {
+            let proposal = Proposal { at, request: request.clone() };
+            if let Err(refusal) = self.propose_session_change(proposal, queued.origin, host) {
+                queued.origin.requester.reply(Err(refusal), host);
+            }
+            return;
+        }
+
+        for (origin, write) in queued.writes() {
+            if let Err(refusal) = self.propose_write(now, at, write, origin, None, host) {
+                origin.requester.reply(Err(refusal), host);
+            }
+        }
     }
 
     /// Proposes a write whose `growth` a background job had to measure on the disk. The measurement may be a few
@@ -100,17 +112,20 @@ impl Replica {
         };
         let queued = QueuedWriteRequest { origin, writes };
 
-        let at = self.check_leadership().map(|()| self.expiry.log_time_at(now));
+        let log_time = self.check_leadership().map(|()| self.expiry.log_time_at(now));
         if let Some((origin, write)) = queued.writes().next() {
-            at.and_then(|at| self.propose_write((now, at), write, origin, Some(growth), host))
-                .unwrap_or_else(|refusal| origin.requester.reply(Err(refusal), host));
+            let result =
+                log_time.and_then(|at| self.propose_write(now, at, write, origin, Some(growth), host));
+            if let Err(refusal) = result {
+                origin.requester.reply(Err(refusal), host);
+            }
         }
         self.propose_open_span(host);
     }
 
     /// Checks that this node leads, and is in a state to accept writes.
     fn check_leadership(&self) -> Result<(), Refusal> {
-        if self.soft_state.role != RoleKind::Leader || self.tables.awaits_repair() {
+        if !self.is_leader() || self.tables.awaits_repair() {
             return Err(self.not_leader_refusal());
         }
         if self.is_stopping_alone() {
@@ -140,14 +155,14 @@ impl Replica {
     }
 
     /// Checks that descriptors, disk space and the limit on pending writes allow one more write.
-    fn check_room_for_write(&self) -> Result<(), Refusal> {
+    fn check_resources_for_write(&self) -> Result<(), Refusal> {
         if self.descriptors.has_timed_out {
             return Err(Refusal::NoDescriptors);
         }
 
         // When no table fits, the log may still have space. But once the node has stalled, a write would only wait
         // there until its deadline.
-        if self.raft.is_disk_full() || self.is_stalled() && self.is_disk_full() {
+        if self.raft.is_disk_full() || (self.is_stalled() && self.is_disk_full()) {
             sometimes!("a write was refused for a full disk");
             return Err(self.full_disk_refusal());
         }
@@ -161,49 +176,58 @@ impl Replica {
 
     /// Proposes one command or transaction. Every write of a client passes here, whether it came alone or in a batch.
     ///
-    /// `Ok` means that the write has been or will be answered. `tried` is the write's growth, if a job has measured it.
+    /// `Ok` means that the write has been or will be answered. `measured` is the write's growth, if a job has measured
+    /// it.
     fn propose_write(
         &mut self,
-        (now, at): (Duration, LogTime),
+        now: Duration,
+        at: LogTime,
         write: WriteRef<'_>,
         origin: WriteOrigin,
-        tried: Option<FootprintGrowth>,
+        measured: Option<FootprintGrowth>,
         host: &mut impl ReplicaHost,
     ) -> Result<(), Refusal> {
         let WriteRef { owner, id, operation } = write;
-        operation.check(self.map.limits()).map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
-        if let WriteOperation::Transaction(transaction) = operation {
-            self.check_transactions_supported()?;
-            if transaction.is_wide() {
-                self.check_wide_transactions_supported()?;
-            }
-        }
+        self.check_operation(operation)?;
 
         // Attach a retry to its pending write. Retries are never batched. The first retry of a batched write gets an
         // entry of its own, which the session answers from its cache, and later retries wait for that entry.
-        let retry_id =
-            (!origin.is_batched).then(|| (id.session, id.sequence, owner, operation.fingerprint()));
-        if retry_id.is_some_and(|it| {
-            !self.pending.is_full_of_writes() && self.pending.attach_retry(&it, origin.requester)
-        }) {
+        let retry_id = if origin.is_batched {
+            None
+        } else {
+            Some((id.session, id.sequence, owner, operation.fingerprint()))
+        };
+        let is_attached = match &retry_id {
+            Some(retry_id) if !self.pending.is_full_of_writes() => {
+                self.pending.attach_retry(retry_id, origin.requester)
+            }
+            _ => false,
+        };
+        if is_attached {
             sometimes!("a retry arrived before its write was applied");
             return Ok(());
         }
 
         // On a full disk, clients can still learn the outcome of their earlier attempts.
-        if !self.is_disk_full() {
+        if self.is_disk_full() {
+            let is_answered = self.reply_from_session_cache(origin.requester, &write.into(), host);
+            if is_answered {
+                return Ok(());
+            }
+            if operation.cancels_in_doubt_write() {
+                let position = self.append_write_cancellation(write, host)?;
+                self.pending.add_write(position, retry_id, origin);
+                return Ok(());
+            }
+        } else {
             self.cancellations_on_full_disk = 0;
-        } else if self.reply_from_session_cache(origin.requester, &write.into(), host) {
-            return Ok(());
-        } else if operation.cancels_in_doubt_write() {
-            let position = self.append_write_cancellation(write, host)?;
-            self.pending.add_write(position, retry_id, origin);
-            return Ok(());
         }
 
+        // A map that has put off its background work until its first write may begin that work now.
         self.tables.allow_work();
-        self.check_room_for_write()?;
-        let Some(reservation) = self.admit(now, write, tried)? else {
+
+        self.check_resources_for_write()?;
+        let Some(reservation) = self.admit(now, write, measured)? else {
             return self.start_cold_quota_check(origin, write.into(), host);
         };
 
@@ -214,6 +238,20 @@ impl Replica {
         Ok(())
     }
 
+    /// Checks that a write is within the map's size limits, and that the cluster version supports it.
+    #[inline]
+    fn check_operation(&mut self, operation: WriteOperation<'_>) -> Result<(), Refusal> {
+        operation.check(self.map.limits()).map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
+
+        if let WriteOperation::Transaction(transaction) = operation {
+            self.check_transactions_supported()?;
+            if transaction.is_wide() {
+                self.check_wide_transactions_supported()?;
+            }
+        }
+        Ok(())
+    }
+
     /// Proposes to open or close a session.
     fn propose_session_change(
         &mut self,
@@ -221,7 +259,7 @@ impl Replica {
         origin: WriteOrigin,
         host: &mut impl ReplicaHost,
     ) -> Result<(), Refusal> {
-        self.check_room_for_write()?;
+        self.check_resources_for_write()?;
         let position = self.append_entry(self.encode_proposal(&proposal)?, host)?;
         self.pending.add_write(position, None, origin);
         self.write_latencies.on_proposed(origin.arrived_at);
@@ -251,7 +289,7 @@ impl Replica {
     pub(super) fn rises_to_version_5(&mut self) -> bool {
         self.raft.skip_upgrade_wait(Version::V5);
         self.raft.configuration().cluster_version >= Version::V5
-            || self.is_sole_member() && self.raft.max_protocol() >= Version::V5
+            || (self.is_sole_member() && self.raft.max_protocol() >= Version::V5)
     }
 
     /// Checks that the cluster version allows transactions. A member of release 0.1.0 would stop at an entry that holds
@@ -268,17 +306,18 @@ impl Replica {
         let Some(id) = self.membership.cluster_id_to_propose() else {
             return;
         };
-        if self.soft_state.role != RoleKind::Leader {
+        if !self.is_leader() {
             return;
         }
 
         // Apply the entries of earlier leaders first, because one of them may carry an id. Propose once per term.
-        let is_due = self.map.applied().term == self.soft_state.term
-            && self.cluster_id_proposed_term < self.soft_state.term;
-        if is_due
-            && self.raft.configuration().cluster_version.has_static_membership()
-            && self.append_proposal(id_entry::cluster_id_proposal(id)).is_ok()
-        {
+        let is_due = self.has_applied_current_term() && self.cluster_id_proposed_term < self.soft_state.term;
+        if !is_due || !self.raft.configuration().cluster_version.has_static_membership() {
+            return;
+        }
+
+        let proposed = self.append_proposal(id_entry::cluster_id_proposal(id));
+        if proposed.is_ok() {
             sometimes!("a cluster id was proposed at cluster version 1");
             self.cluster_id_proposed_term = self.soft_state.term;
         }
@@ -303,8 +342,10 @@ impl Replica {
     /// Encodes a proposal as the payload of an entry. Refuses it if it exceeds the map's limits.
     fn encode_proposal(&self, proposal: &Proposal) -> Result<Bytes, Refusal> {
         let mut payload = vec![COMMAND_ENTRY_TAG];
-        let encoded = proposal.encode_into(&mut payload, self.map.limits());
-        encoded.map(|()| payload.into()).map_err(|error| Refusal::TooLarge { what: error.to_string() })
+        match proposal.encode_into(&mut payload, self.map.limits()) {
+            Ok(()) => Ok(payload.into()),
+            Err(error) => Err(Refusal::TooLarge { what: error.to_string() }),
+        }
     }
 
     /// Proposes an encoded entry to the Raft core, and turns a failure into the refusal for a client.
@@ -325,29 +366,33 @@ impl Replica {
     /// Proposes an entry that only advances log time, if one is due.
     pub(super) fn maybe_propose_time_entry(&mut self, now: Duration) {
         // On a full disk no client can use a session or renew a TTL, so nothing may expire.
-        if self.soft_state.role == RoleKind::Leader
-            && !self.is_disk_full()
-            && !self.tables.awaits_repair()
-            && self.expiry.poll_time_entry(now, &self.map)
-        {
-            sometimes!("a leader proposed an entry only to advance log time");
-            let removes_keys = self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest());
-            // If the entry is refused, it is proposed again after the usual pause.
-            if let Ok(position) = self.append_stamped_request(now, kv::Request::Tick)
-                && removes_keys
-            {
-                self.expiry.on_removal_proposed(now, position.index);
-            }
+        if !self.is_leader() || self.is_disk_full() || self.tables.awaits_repair() {
+            return;
         }
+        let is_due = self.expiry.poll_time_entry(now, &self.map);
+        if !is_due {
+            return;
+        }
+
+        sometimes!("a leader proposed an entry only to advance log time");
+        let removes_keys = self.is_key_expiry_due();
+
+        // If the entry is refused, it is proposed again after the usual pause.
+        let Ok(position) = self.append_stamped_request(now, kv::Request::Tick) else { return };
+        if removes_keys {
+            self.expiry.on_removal_proposed(now, position.index);
+        }
+    }
+
+    /// Returns whether an entry with the current log time would make a key expire.
+    fn is_key_expiry_due(&self) -> bool {
+        self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest())
     }
 
     /// Writes the current log time to the log, so that the next leader continues from it. Called before a leader stops
     /// or transfers leadership.
     pub(super) fn propose_final_log_time(&mut self, now: Duration) {
-        if self.soft_state.role == RoleKind::Leader
-            && self.map.next_key_expiry().is_some()
-            && !self.is_disk_full()
-        {
+        if self.is_leader() && self.map.next_key_expiry().is_some() && !self.is_disk_full() {
             let _refused_while_it_hands_over = self.append_stamped_request(now, kv::Request::Tick);
         }
     }

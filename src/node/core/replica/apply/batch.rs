@@ -76,35 +76,53 @@ pub(super) fn apply_commands(
     entry: &Entry,
     results: &mut impl WriteObserver,
 ) -> Result<usize, ApplyBatchError> {
-    let position = entry.position;
-    if !matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Span)) {
-        // A single command follows the one-byte tag of the entry's kind.
-        let body = entry.payload.get(1..).unwrap_or_default();
-        match map
-            .apply_bytes(position, body, |key, effect| results.on_key_changed(position.index.0, key, effect))
-        {
-            Ok(outcome) => results.on_outcome(position, outcome),
-            Err(ApplyError::Malformed(error)) => {
-                return Err(ApplyBatchError::Entry(undecodable_entry_error(entry, &error)));
-            }
-            Err(ApplyError::Table(error)) => return Err(ApplyBatchError::Table(error)),
-        }
-        return Ok(0);
+    if holds_span(entry) {
+        return apply_span(map, entry, results);
     }
 
+    let position = entry.position;
+    let on_change = |key: &[u8], effect: KeyEffect<'_>| results.on_key_changed(position.index.0, key, effect);
+    let outcome = match map.apply_bytes(position, command_body(entry), on_change) {
+        Ok(outcome) => outcome,
+        Err(ApplyError::Malformed(error)) => {
+            return Err(ApplyBatchError::Entry(undecodable_entry_error(entry, &error)));
+        }
+        Err(ApplyError::Table(error)) => return Err(ApplyBatchError::Table(error)),
+    };
+    results.on_outcome(position, outcome);
+    Ok(0)
+}
+
+/// Applies each write of a span at its own log index. Returns how many of the writes are transactions.
+#[inline]
+fn apply_span(
+    map: &mut StateMachine,
+    entry: &Entry,
+    results: &mut impl WriteObserver,
+) -> Result<usize, ApplyBatchError> {
     let (count, body) = entry::split_span_payload(&entry.payload);
     let span = MultiWriteSpan::decode(count, body)
         .map_err(|error| ApplyBatchError::Entry(undecodable_entry_error(entry, &error)))?;
 
-    for (position_in_batch, position) in entry::spanned_positions(entry).enumerate() {
-        let changed =
+    for (place_in_span, position) in entry::spanned_positions(entry).enumerate() {
+        let on_change =
             |key: &[u8], effect: KeyEffect<'_>| results.on_key_changed(position.index.0, key, effect);
-        let outcome = map
-            .apply_from_span(position, &span, position_in_batch, changed)
-            .map_err(ApplyBatchError::Table)?;
+        let outcome =
+            map.apply_from_span(position, &span, place_in_span, on_change).map_err(ApplyBatchError::Table)?;
         results.on_outcome(position, outcome);
     }
     Ok(span.transaction_count())
+}
+
+#[inline]
+fn holds_span(entry: &Entry) -> bool {
+    matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Span))
+}
+
+/// Returns the encoded command of an entry, which follows the one-byte tag of the entry's kind.
+#[inline]
+fn command_body(entry: &Entry) -> &[u8] {
+    entry.payload.get(1..).unwrap_or_default()
 }
 
 /// Returns the reason to stop the node at a committed entry that it cannot decode.
@@ -126,21 +144,24 @@ impl ApplyBatch {
     ) -> Result<AppliedEntryBatch, ApplyBatchError> {
         // Collect the keys of as many entries as `keys_max` allows, but of at least one entry.
         let mut keys = ReadAheadKeys::new(&self.map);
-        let mut entries = 0;
-        while let Some(entry) = self.entries.get(entries)
-            && (entries == 0 || keys.count() < self.keys_max)
-        {
-            if matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Span)) {
+        let mut taken = 0;
+        for entry in &self.entries {
+            if holds_span(entry) {
+                // A span that cannot be decoded is reported when it is applied.
                 let (count, body) = entry::split_span_payload(&entry.payload);
-                for span in MultiWriteSpan::decode(count, body).iter() {
-                    keys.add_span(span);
+                if let Ok(span) = MultiWriteSpan::decode(count, body) {
+                    keys.add_span(&span);
                 }
             } else {
-                keys.add_proposal(entry.payload.get(1..).unwrap_or_default());
+                keys.add_proposal(command_body(entry));
             }
-            entries += 1;
+
+            taken += 1;
+            if keys.count() >= self.keys_max {
+                break;
+            }
         }
-        self.entries.truncate(entries);
+        self.entries.truncate(taken);
 
         read_ahead(&self.map, keys.finish());
         apply_to_clone(self.map, &self.entries, self.tree_bytes_max)
@@ -154,21 +175,22 @@ pub(super) fn apply_to_clone<'a>(
     entries: impl IntoIterator<Item = &'a Entry>,
     tree_bytes_max: u64,
 ) -> Result<AppliedEntryBatch, ApplyBatchError> {
-    let mut kept =
+    let mut results =
         BufferedApplyResults { outcomes: Vec::new(), changes: ChangeHistory::new(usize::MAX), bytes: 0 };
     let base = map.applied();
 
     let mut applied = 0;
     let mut span_transactions = 0;
     for entry in entries {
-        span_transactions += apply_commands(&mut map, entry, &mut kept)?;
+        span_transactions += apply_commands(&mut map, entry, &mut results)?;
         applied += 1;
-        if map.active_tree_memory_bytes() >= tree_bytes_max || kept.bytes >= APPLY_BATCH_CHANGED_BYTES_MAX {
+        if map.active_tree_memory_bytes() >= tree_bytes_max || results.bytes >= APPLY_BATCH_CHANGED_BYTES_MAX
+        {
             break;
         }
     }
 
-    let BufferedApplyResults { outcomes, changes, .. } = kept;
+    let BufferedApplyResults { outcomes, changes, .. } = results;
     Ok(AppliedEntryBatch { base, map, entries: applied, outcomes, changes, span_transactions })
 }
 
@@ -182,7 +204,10 @@ struct BufferedApplyResults {
 
 impl WriteObserver for BufferedApplyResults {
     fn on_key_changed(&mut self, index: u64, key: &[u8], effect: KeyEffect<'_>) {
-        self.bytes += key.len() + if let KeyEffect::Stored(value) = effect { value.len() } else { 0 };
+        self.bytes += key.len();
+        if let KeyEffect::Stored(value) = effect {
+            self.bytes += value.len();
+        }
         self.changes.record_change(index, key, effect);
     }
 

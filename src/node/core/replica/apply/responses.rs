@@ -8,6 +8,9 @@ use crate::kv::WRITES_PER_BATCH_MAX;
 use crate::node::core::replica::{ClientId, Requester};
 use crate::wire::client::{Refusal, Response, ResponseBody};
 
+/// The initial capacity of a list of results.
+const RESULT_LIST_CAPACITY: usize = 16;
+
 /// The responses to applied writes, in the order in which they are to be sent.
 #[derive(Debug, Default)]
 pub(super) struct ResponseBatcher {
@@ -26,42 +29,62 @@ impl ResponseBatcher {
         is_batched: bool,
     ) {
         self.request_count += 1;
+        if !is_batched {
+            self.list.push((client, Response { id, body: body.clone() }));
+            return;
+        }
 
-        // Find the previous response to this client, and how far this request's id is beyond its id.
-        let last = self.list.last_mut().filter(|(to, _)| *to == client);
-        let last = last.and_then(|(_, last)| Some((id.checked_sub(last.id)?, last.body.as_mut().ok()?)));
-        let goes_on = |position_in_batch: u64, length: usize| {
-            position_in_batch == length as u64 && length < WRITES_PER_BATCH_MAX
-        };
-        let body = match (body, last) {
-            _ if !is_batched => body.clone(),
-            (
-                &Ok(ResponseBody::Written { index, reply }),
-                Some((position_in_batch, ResponseBody::WrittenBatch(batch))),
-            ) if goes_on(position_in_batch, batch.len()) => {
-                return batch.push((index, reply));
+        let body = match (body, self.list_to_continue(client, id)) {
+            // Append the result to the previous response, if that lists results of the same kind.
+            (&Ok(ResponseBody::Written { index, reply }), Some(ResponseBody::WrittenBatch(results))) => {
+                return results.push((index, reply));
             }
             (
                 &Ok(ResponseBody::Transacted { index, result }),
-                Some((position_in_batch, ResponseBody::TransactedBatch(batch))),
-            ) if goes_on(position_in_batch, batch.len()) => {
-                return batch.push((index, result));
+                Some(ResponseBody::TransactedBatch(results)),
+            ) => {
+                return results.push((index, result));
             }
+
+            // Otherwise begin a new list.
             (&Ok(ResponseBody::Written { index, reply }), _) => {
                 Ok(ResponseBody::WrittenBatch(new_result_list((index, reply))))
             }
             (&Ok(ResponseBody::Transacted { index, result }), _) => {
                 Ok(ResponseBody::TransactedBatch(new_result_list((index, result))))
             }
+
+            // A refusal is always a response of its own.
             _ => body.clone(),
         };
         self.list.push((client, Response { id, body }));
+    }
+
+    /// Returns the previous response, if it is a list of results for `client` that is not full and ends just before
+    /// request `id`.
+    #[inline]
+    fn list_to_continue(&mut self, client: ClientId, id: u64) -> Option<&mut ResponseBody> {
+        let (previous_client, previous) = self.list.last_mut()?;
+        if *previous_client != client {
+            return None;
+        }
+
+        let place_in_list = id.checked_sub(previous.id)?;
+        let body = previous.body.as_mut().ok()?;
+        let length = match &*body {
+            ResponseBody::WrittenBatch(results) => results.len(),
+            ResponseBody::TransactedBatch(results) => results.len(),
+            _ => return None,
+        };
+
+        let is_next = place_in_list == length as u64 && length < WRITES_PER_BATCH_MAX;
+        if is_next { Some(body) } else { None }
     }
 }
 
 /// Returns a list that holds `first`, with capacity for the results that are likely to follow.
 fn new_result_list<T>(first: T) -> Vec<T> {
-    let mut list = Vec::with_capacity(16);
+    let mut list = Vec::with_capacity(RESULT_LIST_CAPACITY);
     list.push(first);
     list
 }

@@ -97,7 +97,8 @@ impl Replica {
 
     /// Returns whether `query` can be read now, either by an idle reader or as part of the job that is being gathered.
     pub(in crate::node::core::replica) fn has_reader_for(&self, query: &Query) -> bool {
-        self.has_idle_disk_reader() || !self.cold_reads.gathered.is_empty() && may_share_job(query)
+        let is_gathering = !self.cold_reads.gathered.is_empty();
+        self.has_idle_disk_reader() || (is_gathering && may_share_job(query))
     }
 
     /// Decides whether the replica itself tries the operating system's page cache before it starts a job.
@@ -124,7 +125,7 @@ impl Replica {
         sometimes!("a cold read started on a reader thread");
 
         // The changes for a watch are in memory. Only its page, if it has one, needs the disk.
-        let requester = Requester { client: read.client, id: read.id };
+        let requester = read.requester();
         let (pending, query) = match read.query {
             Query::WatchRequest(watch) => {
                 match self.map.plan_watch_response(self.watches.history(), &watch) {
@@ -208,6 +209,7 @@ impl Replica {
                     host.record_latency(LatencyKind::Read, now.saturating_sub(arrived));
                     Ok(response)
                 }
+                // The job has no response for the request, so the client tries again.
                 (_, ReadOutcome::Served(Ok(_)) | ReadOutcome::Skipped(_)) => Err(Refusal::Busy),
             };
             responses.push((client, Response { id, body }));
@@ -230,13 +232,9 @@ impl Replica {
         }
 
         sometimes!("a write near the quota waited for a cold read");
-        let ticket = self.cold_reads.add(vec![PendingColdRequest::Write(origin, request.clone().into())]);
+        let job_id = self.cold_reads.add(vec![PendingColdRequest::Write(origin, request.clone().into())]);
         let map = self.map.clone_allowing_blocking_reads();
-        host.start_job(BackgroundJob::Tables(TableJob::MeasureGrowth {
-            job_id: ticket,
-            map: map.into(),
-            request,
-        }));
+        host.start_job(BackgroundJob::Tables(TableJob::MeasureGrowth { job_id, map: map.into(), request }));
         Ok(())
     }
 
@@ -244,12 +242,12 @@ impl Replica {
     pub(in crate::node::core::replica) fn on_cold_quota_check(
         &mut self,
         now: Duration,
-        ticket: u64,
+        job_id: u64,
         result: ReadResult<FootprintGrowth>,
         host: &mut impl ReplicaHost,
     ) {
-        let pending = self.cold_reads.running.remove(&ticket).and_then(|mut requests| requests.pop());
-        let Some(PendingColdRequest::Write(origin, request)) = pending else { return };
+        let Some(mut requests) = self.cold_reads.running.remove(&job_id) else { return };
+        let Some(PendingColdRequest::Write(origin, request)) = requests.pop() else { return };
 
         match result {
             Ok(growth) => self.propose_after_quota_check(now, origin, *request, growth, host),

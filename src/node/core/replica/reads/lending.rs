@@ -15,6 +15,8 @@
 //! branches above it, which halves the write rate. The replica never waits for a reader: one that still holds the clone
 //! only causes such copies.
 
+use std::time::Duration;
+
 use raftmap_storage::table::DiskWaitPolicy;
 use raftmap_storage::types::Index;
 
@@ -77,34 +79,50 @@ impl Replica {
 
     /// Returns whether a read of the applied state is linearizable without any confirmation.
     pub(super) fn applied_state_is_linearizable(&self) -> bool {
-        self.lent_map_conditions().is_some_and(|terms| terms.is_linearizable)
+        self.lent_map_conditions().is_some_and(|conditions| conditions.is_linearizable)
     }
 
     /// Brings the loan up to date: lends the current map, or withdraws the loan if the map must not be lent.
     pub(in crate::node::core::replica) fn lend_map(&mut self, host: &mut impl ReplicaHost) {
-        let has_clock = self.soft_state.role == RoleKind::Leader && self.map.keys_with_ttl_count() > 0;
-        let clock = has_clock.then(|| LentClock {
-            log_time: self.expiry.latest(),
-            runs_for: self.private_time.as_ref().and(self.time_until_expiry_check()).unwrap_or_default()
-                + LOG_CLOCK_STEP_MAX,
-            deadline: self.loan_deadline(),
-        });
-
+        let clock = self.clock_for_loan();
         let read_snapshots_revision = self.read_snapshots.open_and_release_counter();
         let loan = self.lent_map_conditions().map(|conditions| LentMapState {
             conditions,
             read_snapshots_revision,
             clock,
         });
-
-        if std::mem::replace(&mut self.map_loan, loan) != loan {
-            host.lend_map(loan.map(|loan| LentMap {
-                map: self.map_for_callers(),
-                snapshots: self.read_snapshots.clone_held_states(),
-                is_linearizable: loan.conditions.is_linearizable,
-                clock,
-            }));
+        if loan == self.map_loan {
+            return;
         }
+
+        self.map_loan = loan;
+        host.lend_map(loan.map(|loan| LentMap {
+            map: self.map_for_callers(),
+            snapshots: self.read_snapshots.clone_held_states(),
+            is_linearizable: loan.conditions.is_linearizable,
+            clock,
+        }));
+    }
+
+    /// Returns the clock by which readers compute remaining TTLs, or `None` if they need none or this node does not
+    /// lead.
+    #[inline]
+    fn clock_for_loan(&self) -> Option<LentClock> {
+        if !self.is_leader() || self.map.keys_with_ttl_count() == 0 {
+            return None;
+        }
+
+        // The replica of a private map, which has no network, may sleep until the next key expires before it renews the
+        // loan.
+        let sleep = match self.private_time {
+            Some(_) => self.time_until_expiry_check().unwrap_or_default(),
+            None => Duration::ZERO,
+        };
+        Some(LentClock {
+            log_time: self.expiry.latest(),
+            runs_for: sleep + LOG_CLOCK_STEP_MAX,
+            deadline: self.loan_deadline(),
+        })
     }
 
     /// Returns the clone to lend. Its reads may try the operating system's page cache, because blocking a caller's
@@ -124,7 +142,8 @@ impl Replica {
 
     /// Ends the loan if its conditions no longer hold.
     pub(in crate::node::core::replica) fn withdraw_outdated_loan(&mut self, host: &mut impl ReplicaHost) {
-        if self.map_loan.is_some_and(|loan| Some(loan.conditions) != self.lent_map_conditions()) {
+        let Some(loan) = self.map_loan else { return };
+        if Some(loan.conditions) != self.lent_map_conditions() {
             self.withdraw_lent_map(host);
         }
     }

@@ -61,22 +61,21 @@ impl ParkedWatches {
 
     /// Parks a request for at most `ticks`. Returns `false`, without parking it, if that would exceed a limit.
     pub(super) fn park(&mut self, requester: Requester, watch: Box<WatchRequest>, ticks: u32) -> bool {
-        let is_greedy = self
-            .count_by_client
-            .get(&requester.client)
-            .is_some_and(|count| *count >= PARKED_WATCHES_PER_CLIENT_MAX);
-        if is_greedy || self.bytes + watch_request_memory_bytes(&watch) > PARKED_WATCH_BYTES_MAX {
+        let waiting = self.count_by_client.get(&requester.client).copied().unwrap_or(0);
+        let bytes = watch_request_memory_bytes(&watch);
+        if waiting >= PARKED_WATCHES_PER_CLIENT_MAX || self.bytes + bytes > PARKED_WATCH_BYTES_MAX {
             return false;
         }
 
         *self.count_by_client.entry(requester.client).or_default() += 1;
-        self.bytes += watch_request_memory_bytes(&watch);
+        self.bytes += bytes;
 
         self.last_sequence += 1;
-        let ticket = (self.ticks + u64::from(ticks), self.last_sequence);
+        let id = (self.ticks + u64::from(ticks), self.last_sequence);
         let prefix = indexed_prefix(&watch);
-        self.by_prefix.entry(prefix.len()).or_default().entry(prefix.to_vec()).or_default().insert(ticket);
-        self.parked.insert(ticket, ParkedWatch { requester, unchanged_through: watch.after, watch });
+        let prefixes = self.by_prefix.entry(prefix.len()).or_default();
+        prefixes.entry(prefix.to_vec()).or_default().insert(id);
+        self.parked.insert(id, ParkedWatch { requester, unchanged_through: watch.after, watch });
         true
     }
 
@@ -86,11 +85,24 @@ impl ParkedWatches {
             return;
         }
 
-        let near = self.by_prefix.iter().filter_map(|(length, prefixes)| prefixes.get(key.get(..*length)?));
-        let is_news = |parked: &ParkedWatch| parked.watch.after < index && parked.watch.keys.contains(key);
-        let concerned = near.flatten().filter(|ticket| self.parked.get(ticket).is_some_and(is_news));
-        for ticket in concerned.copied().collect::<Vec<_>>() {
-            self.wake(ticket, index - 1);
+        let mut concerned = Vec::new();
+        for (length, prefixes) in &self.by_prefix {
+            let Some(prefix) = key.get(..*length) else { continue };
+            let Some(ids) = prefixes.get(prefix) else { continue };
+
+            // A matching prefix is not enough: the key must be in the watched range, and the change new to the client.
+            for id in ids {
+                if let Some(parked) = self.parked.get(id)
+                    && parked.watch.after < index
+                    && parked.watch.keys.contains(key)
+                {
+                    concerned.push(*id);
+                }
+            }
+        }
+
+        for id in concerned {
+            self.wake(id, index - 1);
         }
     }
 
@@ -103,34 +115,39 @@ impl ParkedWatches {
     /// Advances time by one tick, and wakes the requests that have timed out. `applied` is the map's applied index.
     pub(in crate::node::core::replica) fn tick(&mut self, applied: u64) {
         self.ticks += 1;
-        while let Some(ticket) = self.parked.keys().next().filter(|(due, _)| *due <= self.ticks) {
-            self.wake(*ticket, applied);
+        while let Some(&(due, sequence)) = self.parked.keys().next()
+            && due <= self.ticks
+        {
+            self.wake((due, sequence), applied);
         }
     }
 
     /// Wakes all requests. Every change up to index `applied` must have been reported to [`Self::on_key_changed`].
     pub(super) fn wake_all(&mut self, applied: u64) {
-        while let Some(ticket) = self.parked.keys().next() {
-            self.wake(*ticket, applied);
+        while let Some(id) = self.parked.keys().next() {
+            self.wake(*id, applied);
         }
     }
 
     /// Moves a request from `parked` to `woken`. Its keys have not changed up to the given index.
-    fn wake(&mut self, ticket: ParkedId, quiet_until: u64) {
-        let Some(mut parked) = self.parked.remove(&ticket) else { return };
+    fn wake(&mut self, id: ParkedId, unchanged_through: u64) {
+        let Some(mut parked) = self.parked.remove(&id) else { return };
 
         // Remove the request from the index, and leave no empty collection behind.
         let prefix = indexed_prefix(&parked.watch);
         if let Some(prefixes) = self.by_prefix.get_mut(&prefix.len()) {
-            if prefixes.get_mut(prefix).is_some_and(|tickets| tickets.remove(&ticket) && tickets.is_empty()) {
-                prefixes.remove(prefix);
+            if let Some(ids) = prefixes.get_mut(prefix) {
+                ids.remove(&id);
+                if ids.is_empty() {
+                    prefixes.remove(prefix);
+                }
             }
             if prefixes.is_empty() {
                 self.by_prefix.remove(&prefix.len());
             }
         }
 
-        parked.unchanged_through = parked.unchanged_through.max(quiet_until);
+        parked.unchanged_through = parked.unchanged_through.max(unchanged_through);
         self.woken.push_back(parked);
     }
 
@@ -143,9 +160,12 @@ impl ParkedWatches {
         let parked = self.woken.pop_front()?;
 
         self.bytes -= watch_request_memory_bytes(&parked.watch);
-        match self.count_by_client.get_mut(&parked.requester.client) {
-            Some(count @ 2..) => *count -= 1,
-            Some(_) | None => _ = self.count_by_client.remove(&parked.requester.client),
+        let client = parked.requester.client;
+        match self.count_by_client.get_mut(&client) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => {
+                self.count_by_client.remove(&client);
+            }
         }
         Some(parked)
     }

@@ -16,7 +16,8 @@ impl Replica {
     /// is gone before this node votes in a later term.
     pub(in crate::node::core::replica) fn update_read_stamp(&mut self, host: &mut impl ReplicaHost) {
         let stamp = if self.hears_leader() { self.raft.read_stamp() } else { None };
-        if std::mem::replace(&mut self.read_stamp, stamp) != stamp {
+        if stamp != self.read_stamp {
+            self.read_stamp = stamp;
             host.publish_read_stamp(stamp);
         }
     }

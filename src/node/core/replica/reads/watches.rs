@@ -21,7 +21,7 @@ use crate::kv::{
     WatchResponse,
 };
 use crate::node::core::replica::{ReplicaHost, Requester};
-use crate::wire::client::{Refusal, Response, ResponseBody};
+use crate::wire::client::{Refusal, ResponseBody};
 
 /// The longest that a request waits for a change, in milliseconds.
 const WATCH_WAIT_MS_MAX: u32 = 10_000;
@@ -30,6 +30,8 @@ const WATCH_WAIT_MS_MAX: u32 = 10_000;
 const WATCH_CATCH_UP_TIMEOUT_MS: u32 = 200;
 /// Scanning this many entries of history costs as much as reading one value.
 const ENTRIES_PER_COST_UNIT: u64 = 128;
+/// Until the first watch request, the history's size limit is divided by this number.
+const UNWATCHED_HISTORY_DIVISOR: usize = 4;
 
 /// The latest changes of the map, and the requests that wait for further changes.
 #[derive(Debug)]
@@ -53,7 +55,7 @@ pub(super) struct WatchContext<'a> {
 impl Watches {
     /// Creates an empty history for a map that has applied the index `applied`.
     pub(in crate::node::core::replica) fn new(history_bytes: usize, applied: u64) -> Self {
-        let mut history = ChangeHistory::new(history_bytes / 4);
+        let mut history = ChangeHistory::new(history_bytes / UNWATCHED_HISTORY_DIVISOR);
         history.reset_at(applied);
         Self { history, history_bytes, was_requested: false, parked: ParkedWatches::default() }
     }
@@ -62,7 +64,8 @@ impl Watches {
     /// on.
     pub(in crate::node::core::replica) fn set_history_bytes(&mut self, unwatched: usize, watched: usize) {
         self.history_bytes = watched;
-        self.history.set_bytes_max(if self.was_requested { watched } else { unwatched / 4 });
+        let bytes_max = if self.was_requested { watched } else { unwatched / UNWATCHED_HISTORY_DIVISOR };
+        self.history.set_bytes_max(bytes_max);
     }
 
     pub(in crate::node::core::replica) fn history(&self) -> &ChangeHistory {
@@ -114,32 +117,36 @@ impl Watches {
         &mut self,
         requester: Requester,
         watch: Box<WatchRequest>,
-        source: WatchContext<'_>,
+        context: WatchContext<'_>,
         host: &mut impl ReplicaHost,
     ) -> Result<usize, Box<WatchRequest>> {
         self.was_requested = true;
         self.history.set_bytes_max(self.history_bytes);
 
         // A mirror that has loaded nothing yet needs no history.
-        if watch.through != MirrorLoadProgress::Nothing && self.leader_may_remember_more(&source, watch.after)
+        if watch.through != MirrorLoadProgress::Nothing
+            && self.leader_may_remember_more(&context, watch.after)
         {
-            send_watch_response(requester, Err(source.redirect), host);
+            send_watch_response(requester, Err(context.redirect), host);
             return Ok(1);
         }
 
-        let Ok(response) = source.map.serve_watch(&self.history, &watch) else { return Err(watch) };
+        let Ok(response) = context.map.serve_watch(&self.history, &watch) else { return Err(watch) };
         let cost = response_cost(&response);
-        match watch.wait_ms > 0 && response == WatchResponse::without_changes(watch.after..response.index) {
-            true => self.park(requester, watch, WATCH_WAIT_MS_MAX, host),
-            false => send_watch_response(requester, Ok(response), host),
+        let should_wait =
+            watch.wait_ms > 0 && response == WatchResponse::without_changes(watch.after..response.index);
+        if should_wait {
+            self.park(requester, watch, WATCH_WAIT_MS_MAX, host);
+        } else {
+            send_watch_response(requester, Ok(response), host);
         }
         Ok(cost)
     }
 
     /// Returns whether this node is a follower whose history lacks changes after the index `after`, as after a restart.
     /// The client is then redirected instead of being told of a gap, because the leader may still have the changes.
-    fn leader_may_remember_more(&self, source: &WatchContext<'_>, after: u64) -> bool {
-        !source.is_leader && after < self.history.complete_after()
+    fn leader_may_remember_more(&self, context: &WatchContext<'_>, after: u64) -> bool {
+        !context.is_leader && after < self.history.complete_after()
     }
 
     /// Briefly parks the request of a client that has seen a later index than this member has applied.
@@ -161,7 +168,8 @@ impl Watches {
         host: &mut impl ReplicaHost,
     ) {
         let ticks = watch.wait_ms.min(wait_ms_max) / RAFT_TICK.as_millis() as u32;
-        if !self.parked.park(requester, watch, ticks) {
+        let is_parked = self.parked.park(requester, watch, ticks);
+        if !is_parked {
             send_watch_response(requester, Err(Refusal::Busy), host);
         }
     }
@@ -173,22 +181,22 @@ impl Watches {
     /// Answers the next woken request, and returns the cost. Returns `None` if no request is woken.
     pub(super) fn answer_woken(
         &mut self,
-        source: &WatchContext<'_>,
+        context: &WatchContext<'_>,
         host: &mut impl ReplicaHost,
     ) -> Option<usize> {
         let ParkedWatch { requester, mut watch, unchanged_through } = self.parked.next_woken()?;
 
         // Redirect if this member has not caught up with the client, or its history has a gap.
-        if source.map.applied().index.0 < watch.after
-            || self.leader_may_remember_more(source, unchanged_through)
+        if context.map.applied().index.0 < watch.after
+            || self.leader_may_remember_more(context, unchanged_through)
         {
-            send_watch_response(requester, Err(source.redirect.clone()), host);
+            send_watch_response(requester, Err(context.redirect.clone()), host);
             return Some(1);
         }
 
         // Search the history only from where a change is possible. A request that needs a page is never parked.
         let asked_after = std::mem::replace(&mut watch.after, unchanged_through);
-        let (mut response, _) = source.map.plan_watch_response(&self.history, &watch);
+        let (mut response, _) = context.map.plan_watch_response(&self.history, &watch);
         let cost = response_cost(&response);
 
         // Report the range from the index that the client asked for, or it would see a gap.
@@ -214,24 +222,21 @@ impl Watches {
 }
 
 fn send_watch_response(
-    Requester { client, id }: Requester,
+    requester: Requester,
     response: Result<WatchResponse, Refusal>,
     host: &mut impl ReplicaHost,
 ) {
-    host.reply(
-        client,
-        Response { id, body: response.map(|response| ResponseBody::WatchResponse(Box::new(response))) },
-    );
+    let body = response.map(|response| ResponseBody::WatchResponse(Box::new(response)));
+    requester.reply(body, host);
 }
 
 /// Returns the cost of building a response, where reading one value costs 1.
 fn response_cost(response: &WatchResponse) -> usize {
-    let looked = (response.index - response.after) / ENTRIES_PER_COST_UNIT;
-    let bytes: usize =
+    let scan_cost = ((response.index - response.after) / ENTRIES_PER_COST_UNIT) as usize;
+    let value_bytes: usize =
         response.changes.iter().flat_map(|change| &change.value).map(|value| value.len()).sum();
-    let page = if response.page.is_some() { SCAN_PAGE_READ_COST } else { 0 };
-    1 + looked as usize
-        + response.changes.len()
-        + bytes * SCAN_PAGE_READ_COST / SCAN_PAGE_BYTES_MAX as usize
-        + page
+    let bytes_cost = value_bytes * SCAN_PAGE_READ_COST / SCAN_PAGE_BYTES_MAX as usize;
+    let page_cost = if response.page.is_some() { SCAN_PAGE_READ_COST } else { 0 };
+
+    1 + scan_cost + response.changes.len() + bytes_cost + page_cost
 }

@@ -15,7 +15,7 @@ use raftmap_storage::{SpaceReclaimOutcome, SpaceReclaimStep};
 use crate::node::core::replica::{
     BackgroundJob, CompactCondition, LogSyncReport, Replica, ReplicaHost, Requester,
 };
-use crate::wire::client::{Refusal, Response, ResponseBody};
+use crate::wire::client::{Refusal, ResponseBody};
 
 /// The maximum number of requests that wait for the next compaction. Further requests get [`Refusal::Busy`].
 const QUEUED_COMPACTION_REQUESTS_MAX: usize = 1_024;
@@ -77,8 +77,8 @@ impl CompactionState {
         host: &mut impl ReplicaHost,
     ) {
         self.stage = CompactionStage::Idle;
-        for Requester { client, id } in self.current_requesters.drain(..) {
-            host.reply(client, Response { id, body: body.clone() });
+        for requester in self.current_requesters.drain(..) {
+            requester.reply(body.clone(), host);
         }
     }
 
@@ -97,10 +97,10 @@ impl Replica {
         condition: CompactCondition,
         host: &mut impl ReplicaHost,
     ) {
-        match self.compaction.queued_requests.len() < QUEUED_COMPACTION_REQUESTS_MAX {
-            true => self.compaction.queued_requests.push((requester, condition)),
-            false => host.reply(requester.client, Response { id: requester.id, body: Err(Refusal::Busy) }),
+        if self.compaction.queued_requests.len() >= QUEUED_COMPACTION_REQUESTS_MAX {
+            return requester.reply(Err(Refusal::Busy), host);
         }
+        self.compaction.queued_requests.push((requester, condition));
     }
 
     /// Records the map's current size if it is the largest since the last compaction began.
@@ -144,12 +144,12 @@ impl Replica {
     /// Begins a compaction if a request wants one or the map has shrunk. If the requests find nothing wasted, only
     /// unused files are deleted.
     fn maybe_begin_compaction(&mut self, host: &mut impl ReplicaHost) {
-        let is_wanted = |(_, condition): &(Requester, CompactCondition)| match condition {
+        let is_wanted = self.compaction.queued_requests.iter().any(|(_, condition)| match condition {
             CompactCondition::Always => true,
             CompactCondition::IfWasteful => self.is_directory_wasteful(),
-        };
-        let (stage, step) = if self.compaction.queued_requests.iter().any(is_wanted) || self.has_map_shrunk()
-        {
+        });
+
+        let (stage, step) = if is_wanted || self.has_map_shrunk() {
             sometimes!("a compaction began before the log reached its bound");
             self.compaction.peak_map_bytes = self.estimated_snapshot_bytes();
             self.tables.allow_work();
@@ -160,13 +160,11 @@ impl Replica {
             return;
         };
 
-        let is_asked = self
-            .compaction
-            .queued_requests
-            .iter()
-            .any(|(_, condition)| *condition == CompactCondition::Always);
+        // An unconditional request also has the tables merged, however little that frees.
+        let requests = &self.compaction.queued_requests;
+        let is_forced = requests.iter().any(|(_, condition)| *condition == CompactCondition::Always);
         self.compaction.merges_all_tables =
-            self.tables.compaction_merges(&self.map, is_asked, self.estimated_snapshot_bytes());
+            self.tables.compaction_merges(&self.map, is_forced, self.estimated_snapshot_bytes());
         self.compaction.current_requesters =
             self.compaction.queued_requests.drain(..).map(|(requester, _)| requester).collect();
 
@@ -186,11 +184,7 @@ impl Replica {
 
         match self.compaction.stage {
             // Do not begin a snapshot that cannot fit. It would only fill the disk for other programs.
-            CompactionStage::Rotating
-                if host.free_bytes().is_some_and(|free| {
-                    free < self.map.data_bytes().min(self.map.active_tree_memory_bytes())
-                }) =>
-            {
+            CompactionStage::Rotating if self.lacks_space_for_snapshot(host) => {
                 self.compaction.finish(&Err(Refusal::NoSpace), host);
             }
             // Go on even if the rotation has failed, because a snapshot still frees the older segments.
@@ -210,6 +204,12 @@ impl Replica {
             }
             CompactionStage::Idle | CompactionStage::Snapshotting(_) | CompactionStage::Merging => {}
         }
+    }
+
+    /// Returns whether the disk is known to have less free space than the next snapshot takes at least.
+    fn lacks_space_for_snapshot(&self, host: &impl ReplicaHost) -> bool {
+        let Some(free) = host.free_bytes() else { return false };
+        free < self.map.data_bytes().min(self.map.active_tree_memory_bytes())
     }
 
     /// Returns whether the compaction waits for a snapshot, and the Raft core has work ready that may record it in the
@@ -237,24 +237,31 @@ impl Replica {
     /// Returns whether the map has shrunk enough for a compaction: by more than half, and by more than
     /// [`ReplicaConfig::shrink_threshold_bytes`](crate::node::core::replica::ReplicaConfig).
     fn has_map_shrunk(&self) -> bool {
-        let left = self.estimated_snapshot_bytes();
-        self.compaction.peak_map_bytes.saturating_sub(left) > left.max(self.config.shrink_threshold_bytes)
-            && self.config.max_raft_state.is_some()
-            && self.map.applied().index >= self.recovered_last_index
-            // The receiver of a snapshot needs the log after that snapshot.
-            && !self.raft.sends_snapshot()
+        let remaining = self.estimated_snapshot_bytes();
+        let removed = self.compaction.peak_map_bytes.saturating_sub(remaining);
+        if removed <= remaining.max(self.config.shrink_threshold_bytes) {
+            return false;
+        }
+
+        // Wait while a snapshot is being sent, because its receiver needs the log after it.
+        self.config.max_raft_state.is_some() && self.has_replayed_log() && !self.raft.sends_snapshot()
     }
 
     /// Returns whether the deleted pairs, the log or the log's files are out of proportion to the map.
     fn is_directory_wasteful(&self) -> bool {
-        let fair = 2 * self.estimated_snapshot_bytes() + WASTED_BYTES_TO_COMPACT_MIN;
-        let log = self.disk.log_bytes;
-        let files = self.disk.disk_bytes.saturating_sub(self.snapshot.latest_bytes());
+        let map_bytes = self.estimated_snapshot_bytes();
+        if self.tables.are_bloated(&self.map, map_bytes) || self.tables.has_pairs_twice() {
+            return true;
+        }
 
-        self.tables.are_bloated(&self.map, self.estimated_snapshot_bytes())
-            || self.tables.has_pairs_twice()
-            || self.compaction.peak_map_bytes > fair
-            || log > fair
-            || files > LOG_FILES_RATIO_MAX * (log + WASTED_BYTES_TO_COMPACT_MIN) + fair
+        // Up to twice the size of the map is tolerated, both for its earlier size and for the log.
+        let tolerated = 2 * map_bytes + WASTED_BYTES_TO_COMPACT_MIN;
+        let log_bytes = self.disk.log_bytes;
+        if self.compaction.peak_map_bytes > tolerated || log_bytes > tolerated {
+            return true;
+        }
+
+        let log_file_bytes = self.disk.disk_bytes.saturating_sub(self.snapshot.latest_bytes());
+        log_file_bytes > LOG_FILES_RATIO_MAX * (log_bytes + WASTED_BYTES_TO_COMPACT_MIN) + tolerated
     }
 }

@@ -28,9 +28,11 @@ impl Replica {
         self.tables.on_snapshot_received(&arrived.map);
 
         // Do not follow a sender that is not admitted, or that has yet to confirm that its log matches this node's.
-        if !self.membership.accepts_messages_from(arrived.from)
-            || self.membership.request_commit_mark_confirmation(arrived.from, host)
-        {
+        if !self.membership.accepts_messages_from(arrived.from) {
+            return self.discard_received_snapshot(arrived, host);
+        }
+        let awaits_confirmation = self.membership.request_commit_mark_confirmation(arrived.from, host);
+        if awaits_confirmation {
             return self.discard_received_snapshot(arrived, host);
         }
 
@@ -49,8 +51,9 @@ impl Replica {
     pub(in crate::node::core::replica) fn offer_received_snapshots(&mut self) {
         for ReceivedSnapshot { from, term, snapshot, configuration, map, .. } in &self.received_snapshots {
             // A snapshot of changes needs the tables beneath it, even if another of these snapshots is installed first.
-            let can_follow = |other: &ReceivedSnapshot| map.can_follow(&other.map);
-            if !map.can_stack_on_tables_of(&self.map) || !self.received_snapshots.iter().all(can_follow) {
+            let can_install = map.can_stack_on_tables_of(&self.map)
+                && self.received_snapshots.iter().all(|other| map.can_follow(&other.map));
+            if !can_install {
                 continue;
             }
 
@@ -58,13 +61,13 @@ impl Replica {
             // later leader has it too, and the snapshot can be offered in that leader's name.
             let mut from = *from;
             let mut term = *term;
-            if let SoftState { term: now, leader: Some(leader), role: RoleKind::Follower } =
+            if let SoftState { term: current_term, leader: Some(leader), role: RoleKind::Follower } =
                 self.raft.soft_state()
-                && now > term
+                && current_term > term
             {
                 sometimes!("a snapshot arrived under a later leader");
                 from = leader;
-                term = now;
+                term = current_term;
             }
 
             let body =
@@ -100,17 +103,16 @@ impl Replica {
         snapshot: SnapshotId,
         host: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
-        let is_it = |arrived: &ReceivedSnapshot| {
+        let found = self.received_snapshots.iter().position(|arrived| {
             arrived.snapshot == snapshot && arrived.map.can_stack_on_tables_of(&self.map)
-        };
-        let found = self.received_snapshots.iter().position(is_it);
-        let found = found.map(|at| self.received_snapshots.swap_remove(at));
-        let Some(mut arrived) = found else {
+        });
+        let Some(place) = found else {
             return Err(StopReason::Storage(format!(
                 "snapshot {} was accepted but never arrived",
                 snapshot.position
             )));
         };
+        let mut arrived = self.received_snapshots.swap_remove(place);
 
         // Swap the maps. The history of changes and the past states of the old map end here.
         self.watches.on_snapshot_installed(self.map.applied().index.0, snapshot.position.index.0);

@@ -11,7 +11,7 @@ use raftmap_storage::types::NodeId;
 
 use crate::node::core::replica::{BackgroundJob, Replica, ReplicaHost};
 use crate::node::core::transfers::{Recipient, RepairStep, Transfer};
-use crate::raft::{Incarnation, RoleKind};
+use crate::raft::Incarnation;
 use crate::wire::handshake::PeerNote;
 use crate::wire::table_report::MemberTableReport;
 
@@ -19,7 +19,8 @@ impl Replica {
     /// Sends this node's table report to the connected members, if the report has changed.
     pub(in crate::node::core::replica) fn broadcast_table_report(&mut self, host: &mut impl ReplicaHost) {
         let report = self.tables.report(&self.map, self.view());
-        if self.transfers.set_own_report(report) {
+        let has_changed = self.transfers.set_own_report(report);
+        if has_changed {
             for peer in self.membership.peers_accepting_table_reports() {
                 host.send_peer_control_message(peer, PeerNote::Tables(report));
             }
@@ -33,8 +34,8 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         let is_connected = self.membership.accepts_table_reports(peer);
-        self.transfers
-            .on_connection_changed(peer, is_connected && self.membership.memory_limit_of(peer).is_some());
+        let expects_report = is_connected && self.membership.memory_limit_of(peer).is_some();
+        self.transfers.on_connection_changed(peer, expects_report);
 
         let report = self.tables.report(&self.map, self.view());
         // A peer assumes the default report, so that one need not be sent. But a node with a memory limit may have
@@ -71,9 +72,9 @@ impl Replica {
             return self.start_transfer(peer, transfer, host);
         }
 
-        let Some(snapshot) =
-            self.snapshot.latest_undamaged().filter(|latest| self.snapshot_can_seed(latest.position.index))
-        else {
+        let suitable =
+            self.snapshot.latest_undamaged().filter(|latest| self.snapshot_can_seed(latest.position.index));
+        let Some(snapshot) = suitable else {
             sometimes!("a snapshot was taken for a member that waits for one");
             return self.transfers.wait_for_snapshot(peer);
         };
@@ -117,16 +118,17 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         for peer in self.transfers.take_waiting() {
-            match is_written && self.soft_state.role == RoleKind::Leader {
-                true => self.send_snapshot(peer, host),
-                false => self.raft.on_snapshot_transfer_result(peer, Err(())),
+            if is_written && self.is_leader() {
+                self.send_snapshot(peer, host);
+            } else {
+                self.raft.on_snapshot_transfer_result(peer, Err(()));
             }
         }
     }
 
     /// Takes the next step for each member that awaits repair. Called at each tick.
     pub(in crate::node::core::replica) fn serve_repairs(&mut self, host: &mut impl ReplicaHost) {
-        if self.soft_state.role != RoleKind::Leader || self.tables.awaits_repair() {
+        if !self.is_leader() || self.tables.awaits_repair() {
             return self.transfers.cancel_repairs();
         }
 

@@ -80,15 +80,18 @@ impl KeySet {
 
     /// Returns whether some key is in both sets.
     fn overlaps(&self, other: &Self) -> bool {
-        let overlap = |ours: &Keys, theirs: &Keys| {
-            ours.contains(theirs.start_key()) || theirs.contains(ours.start_key())
-        };
-        other.keys.iter().any(|key| self.keys.contains(key))
-            || self.ranges.iter().any(|ours| other.has_key_in(ours))
-            || other
-                .ranges
-                .iter()
-                .any(|theirs| self.has_key_in(theirs) || self.ranges.iter().any(|ours| overlap(ours, theirs)))
+        if other.keys.iter().any(|key| self.keys.contains(key)) {
+            return true;
+        }
+        if self.ranges.iter().any(|range| other.has_key_in(range)) {
+            return true;
+        }
+        other.ranges.iter().any(|range| self.has_key_in(range) || self.has_range_overlapping(range))
+    }
+
+    /// Returns whether one of the ranges overlaps `other`. Two ranges overlap if either contains the other's start.
+    fn has_range_overlapping(&self, other: &Keys) -> bool {
+        self.ranges.iter().any(|range| range.contains(other.start_key()) || other.contains(range.start_key()))
     }
 }
 
@@ -151,7 +154,7 @@ pub(in crate::node::core::replica) struct TransactionTurnQueue {
     /// Whether a turn has ended since the held writes were last checked.
     may_release: bool,
     /// Whether anything has changed since the queued turns were last checked.
-    may_claim: bool,
+    may_lock: bool,
 }
 
 impl TransactionTurnQueue {
@@ -160,8 +163,9 @@ impl TransactionTurnQueue {
         self.turns.len() + self.writes.len()
     }
 
-    pub(super) fn has_no_locked_keys(&self) -> bool {
-        self.locked_keys.keys.is_empty() && self.locked_keys.ranges.is_empty()
+    /// Returns whether any key is locked by a draining or active turn.
+    pub(super) fn has_locked_keys(&self) -> bool {
+        !self.locked_keys.keys.is_empty() || !self.locked_keys.ranges.is_empty()
     }
 
     /// Returns whether a draining or active turn covers any of `keys`.
@@ -177,21 +181,24 @@ impl TransactionTurnQueue {
         now: Duration,
         requester: Requester,
         id: (SessionOwner, TransactionTurnId),
-        cover: TransactionTurnKeys,
+        wanted: TransactionTurnKeys,
         length: Duration,
     ) -> Result<Option<Requester>, Refusal> {
-        self.may_claim = true;
+        self.may_lock = true;
         if let Some(turn) = self.turns.iter_mut().find(|turn| turn.id == id) {
             turn.polled_at = now;
             return Ok(turn.waiting_request.replace(requester));
         }
 
-        let bytes = cover.memory_bytes();
-        let (all_bytes, ranges) = (self.turns.iter())
-            .fold((bytes, cover.ranges.len()), |(bytes, ranges), turn| {
-                (bytes + turn.bytes, ranges + turn.keys.ranges.len())
-            });
-        if self.turns.len() >= TURNS_MAX || all_bytes > TURN_KEY_BYTES_MAX || ranges > TURN_RANGES_MAX {
+        let bytes = wanted.memory_bytes();
+        let mut total_bytes = bytes;
+        let mut total_ranges = wanted.ranges.len();
+        for turn in &self.turns {
+            total_bytes += turn.bytes;
+            total_ranges += turn.keys.ranges.len();
+        }
+        if self.turns.len() >= TURNS_MAX || total_bytes > TURN_KEY_BYTES_MAX || total_ranges > TURN_RANGES_MAX
+        {
             return Err(Refusal::Busy);
         }
 
@@ -199,8 +206,11 @@ impl TransactionTurnQueue {
         self.turns.push(QueuedTransactionTurn {
             id,
             arrival: self.arrivals,
-            keys: KeySet { keys: cover.keys.iter().map(|key| key.0.clone()).collect(), ranges: cover.ranges },
-            keys_to_read: cover.keys,
+            keys: KeySet {
+                keys: wanted.keys.iter().map(|key| key.0.clone()).collect(),
+                ranges: wanted.ranges,
+            },
+            keys_to_read: wanted.keys,
             bytes,
             duration: length.clamp(TURN_DURATION_MIN, TURN_DURATION_MAX),
             state: TransactionTurnState::Queued,
@@ -211,8 +221,8 @@ impl TransactionTurnQueue {
     }
 
     /// Removes a turn. Returns whether it was active, and its unanswered poll.
-    pub(super) fn end(&mut self, name: (SessionOwner, TransactionTurnId)) -> (bool, Option<Requester>) {
-        let Some(at) = self.turns.iter().position(|turn| turn.id == name) else { return (false, None) };
+    pub(super) fn end(&mut self, id: (SessionOwner, TransactionTurnId)) -> (bool, Option<Requester>) {
+        let Some(at) = self.turns.iter().position(|turn| turn.id == id) else { return (false, None) };
         let turn = self.turns.remove(at);
         self.recompute_locked_keys();
         (matches!(turn.state, TransactionTurnState::Active { .. }), turn.waiting_request)
@@ -222,7 +232,7 @@ impl TransactionTurnQueue {
     fn recompute_locked_keys(&mut self) {
         self.locked_keys = KeySet::default();
         self.may_release = true;
-        self.may_claim = true;
+        self.may_lock = true;
         for turn in self.turns.iter().filter(|turn| turn.state != TransactionTurnState::Queued) {
             self.locked_keys.add(&turn.keys);
         }
@@ -244,7 +254,7 @@ impl TransactionTurnQueue {
     /// Removes the turns whose time is over or whose client has stopped polling. Returns the polls that must be
     /// answered now, because their turn was removed or they have waited long enough.
     pub(super) fn expire(&mut self, now: Duration) -> Vec<Requester> {
-        let mut waited = Vec::new();
+        let mut to_answer = Vec::new();
         let before = self.turns.len();
         self.turns.retain_mut(|turn| {
             let is_over = match turn.state {
@@ -257,13 +267,13 @@ impl TransactionTurnQueue {
                 sometimes!("a transaction's turn expired");
             }
 
-            if let Some(requester) = turn
-                .waiting_request
-                .take_if(|_| is_over || turn.polled_at + TRANSACTION_TURN_POLL_TIMEOUT <= now)
+            let is_poll_over = turn.polled_at + TRANSACTION_TURN_POLL_TIMEOUT <= now;
+            if (is_over || is_poll_over)
+                && let Some(requester) = turn.waiting_request.take()
             {
-                waited.push(requester);
+                to_answer.push(requester);
                 // A turn without a poll can be passed by later turns.
-                self.may_claim = true;
+                self.may_lock = true;
             }
             !is_over
         });
@@ -271,19 +281,20 @@ impl TransactionTurnQueue {
         if self.turns.len() < before {
             self.recompute_locked_keys();
         }
-        waited
+        to_answer
     }
 
     /// Removes and returns the held writes whose keys are no longer locked.
     pub(super) fn release_unblocked_writes(&mut self) -> Vec<HeldWrite> {
-        if !std::mem::take(&mut self.may_release) {
+        if !self.may_release {
             return Vec::new();
         }
+        self.may_release = false;
 
         // Move the keys out for a moment, because `take_writes` borrows all of `self`.
-        let covered = std::mem::take(&mut self.locked_keys);
-        let free = self.take_writes(|write| !covered.overlaps(&write.keys));
-        self.locked_keys = covered;
+        let locked = std::mem::take(&mut self.locked_keys);
+        let free = self.take_writes(|write| !locked.overlaps(&write.keys));
+        self.locked_keys = locked;
         free
     }
 
@@ -292,42 +303,44 @@ impl TransactionTurnQueue {
         let taken: Vec<HeldWrite> =
             self.writes.extract_if(.., |(_, write)| wanted(write)).map(|(_, write)| write).collect();
         self.write_bytes -= taken.iter().map(|write| write.request.approximate_len()).sum::<usize>();
-        self.may_claim |= !taken.is_empty();
+        self.may_lock |= !taken.is_empty();
         taken
     }
 
     /// Locks the keys of each queued turn that has nothing left to wait for. Returns whether there was such a turn, in
     /// which case [`Self::set_drain_index`] must be called next.
     pub(super) fn lock_next_keys(&mut self, now: Duration) -> bool {
-        if !std::mem::take(&mut self.may_claim) {
+        if !self.may_lock {
             return false;
         }
+        self.may_lock = false;
 
         // Walk through the turns and the held writes in order of arrival, and collect the keys that earlier ones need.
-        let mut taken = self.locked_keys.clone();
+        let mut needed = self.locked_keys.clone();
         let mut writes = self.writes.iter().peekable();
-        let mut has_claimed = false;
-        for turn in self
-            .turns
-            .iter_mut()
-            .filter(|turn| turn.state == TransactionTurnState::Queued && turn.waiting_request.is_some())
-        {
-            while let Some((_, write)) = writes.next_if(|(arrival, _)| *arrival < turn.arrival) {
-                taken.add(&write.keys);
+        let mut has_locked = false;
+        for turn in &mut self.turns {
+            // A turn whose client is not polling is passed over.
+            if turn.state != TransactionTurnState::Queued || turn.waiting_request.is_none() {
+                continue;
             }
 
-            if !taken.overlaps(&turn.keys) {
+            while let Some((_, write)) = writes.next_if(|(arrival, _)| *arrival < turn.arrival) {
+                needed.add(&write.keys);
+            }
+
+            if !needed.overlaps(&turn.keys) {
                 turn.state = TransactionTurnState::Draining {
                     through: None,
                     until: now + TRANSACTION_TURN_WRITE_DRAIN_TIMEOUT,
                 };
-                has_claimed = true;
+                has_locked = true;
                 self.locked_keys.add(&turn.keys);
             }
-            taken.add(&turn.keys);
+            needed.add(&turn.keys);
         }
 
-        has_claimed
+        has_locked
     }
 
     /// Makes the turns that have just locked their keys wait until the log is applied up to `last`.
@@ -348,14 +361,17 @@ impl TransactionTurnQueue {
     ) -> Vec<(Requester, Vec<SelectedKey>)> {
         let mut granted = Vec::new();
         for turn in &mut self.turns {
-            if matches!(turn.state, TransactionTurnState::Draining { through, until } if through <= Some(applied) || until <= now)
+            if let TransactionTurnState::Draining { through, until } = turn.state
+                && (through <= Some(applied) || until <= now)
             {
                 turn.state = TransactionTurnState::Active { until: now + turn.duration };
             }
 
-            let poll =
-                turn.waiting_request.take_if(|_| matches!(turn.state, TransactionTurnState::Active { .. }));
-            granted.extend(poll.map(|requester| (requester, turn.keys_to_read.clone())));
+            if matches!(turn.state, TransactionTurnState::Active { .. })
+                && let Some(requester) = turn.waiting_request.take()
+            {
+                granted.push((requester, turn.keys_to_read.clone()));
+            }
         }
         granted
     }

@@ -36,7 +36,12 @@ const MAP_GROWTH_PER_LOG_BYTE: u64 = 4;
 
 /// How long writes get `Busy` while a follower could still free disk space by a merge, or catch up. After that, the
 /// refusal names the follower.
-const FOLLOWER_ROOM_TIMEOUT: Duration = Duration::from_secs(5);
+const FOLLOWER_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A warning is logged when this many tenths of a bound are used.
+const WARNING_TENTHS: u64 = 8;
+/// The warning can be logged again once no bound has more than this many tenths used.
+const WARNING_RESET_TENTHS: u64 = 7;
 
 /// Names one of the three bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +74,16 @@ impl<T> PerBound<T> {
             BoundKind::Ttls => &mut self.ttls,
             BoundKind::Merge => &mut self.merge,
         }
+    }
+}
+
+impl PerBound<Option<Bound>> {
+    /// Returns the first bound of which more than `tenths` tenths are used.
+    fn first_above(&self, tenths: u64) -> Option<Bound> {
+        [self.quota, self.ttls, self.merge]
+            .into_iter()
+            .flatten()
+            .find(|bound| bound.used > bound.limit / 10 * tenths)
     }
 }
 
@@ -136,6 +151,17 @@ pub(super) struct Exemption {
     headroom_bytes: PerBound<u64>,
 }
 
+/// Whether a write fits into the headroom of a bound.
+#[derive(Clone, Copy, Debug)]
+enum HeadroomFit {
+    /// The write fits, even beside all unapplied writes.
+    Now,
+    /// Only the unapplied writes are in the way, and they may take less than they have reserved.
+    AfterEarlierWrites,
+    /// The write does not fit, or may not use the headroom.
+    Never,
+}
+
 impl BoundsState {
     /// Counts the write that was proposed at `index`, until [`release_through`](Self::release_through) releases it.
     pub(super) fn reserve(&mut self, index: Index, reservation: Reservation) {
@@ -164,6 +190,51 @@ impl BoundsState {
                 self.freed_keys.remove(key);
             }
         }
+    }
+
+    /// Moves the headrooms to the current `bounds`. The quota's headroom is otherwise updated only when a write needs
+    /// it.
+    fn update_headrooms(&mut self, bounds: &PerBound<Option<Bound>>) {
+        if let Some(quota) = bounds.quota
+            && let Some(previous_limit) = self.quota
+            && quota.limit < previous_limit
+        {
+            self.headrooms.quota.restart_at(quota.used);
+        }
+        self.quota = bounds.quota.map(|quota| quota.limit);
+
+        if let Some(Bound { used, limit, .. }) = bounds.ttls {
+            self.headrooms.ttls.update(used, used + self.reserved.ttls, limit, None);
+        }
+        if let Some(Bound { used, limit, .. }) = bounds.merge {
+            self.headrooms.merge.update(used, used + self.reserved.merge, limit, None);
+        }
+    }
+
+    /// Logs a warning when one of `bounds` has just become nearly full.
+    fn warn_if_nearly_full(&mut self, bounds: &PerBound<Option<Bound>>) {
+        if bounds.first_above(WARNING_RESET_TENTHS).is_none() {
+            self.has_warned = false;
+        }
+        if self.has_warned {
+            return;
+        }
+        let Some(Bound { used, limit, set_by }) = bounds.first_above(WARNING_TENTHS) else { return };
+        self.has_warned = true;
+
+        let bound = match set_by {
+            QuotaSource::Merge { .. } => {
+                "the tables and their merge need more than 80 % of the disk, at which writes are refused"
+            }
+            QuotaSource::Ttls => "TTLs take more than 80 % of their memory, at which new ones are refused",
+            QuotaSource::Setting
+            | QuotaSource::Member { .. }
+            | QuotaSource::Process { .. }
+            | QuotaSource::Disk { .. } => {
+                "the map uses more than 80 % of its quota, at which writes that grow it are refused"
+            }
+        };
+        tracing::warn!(used, quota = limit, %set_by, "{bound}: delete keys, add to what sets it, or see `Clerk::set_quota`");
     }
 
     /// Returns the bytes that unapplied writes take from the headroom of one bound.
@@ -224,56 +295,22 @@ impl Replica {
     pub(super) fn watch_bounds(&mut self) {
         let view = self.view();
         let mut bounds = self.current_bounds();
-        let quota = bounds.quota;
-        let state = &mut self.bounds;
-        if bounds.merge.is_none_or(|room| room.used < room.limit) {
-            state.follower_awaited_since = None;
+        if bounds.merge.is_none_or(|merge| merge.used < merge.limit) {
+            self.bounds.follower_awaited_since = None;
         }
+        self.bounds.update_headrooms(&bounds);
 
-        let before = std::mem::replace(&mut state.quota, quota.map(|quota| quota.limit));
-        if let Some(quota) = quota.filter(|quota| before.is_some_and(|before| quota.limit < before)) {
-            state.headrooms.quota.restart_at(quota.used);
+        // Overwritten and deleted pairs do not count for the warning, because merges drop them in time.
+        if let Some(merge) = &mut bounds.merge {
+            merge.used = merge.used.saturating_sub(self.tables.reclaimable_file_bytes(&self.map, view));
         }
-        if let Some(Bound { used, limit, .. }) = bounds.ttls {
-            state.headrooms.ttls.update(used, used + state.reserved.ttls, limit, None);
-        }
-        if let Some(Bound { used, limit, .. }) = bounds.merge {
-            state.headrooms.merge.update(used, used + state.reserved.merge, limit, None);
-        }
-
-        if let Some(room) = &mut bounds.merge {
-            // Overwritten and deleted pairs do not count for the warning, because merges drop them in time.
-            room.used = room.used.saturating_sub(self.tables.reclaimable_file_bytes(&self.map, view));
-        }
-
-        let all = [bounds.quota, bounds.ttls, bounds.merge];
-        let fullest = |tenths: u64| all.iter().flatten().find(|bound| bound.used > bound.limit / 10 * tenths);
-        if let Some(Bound { used, limit, set_by }) = fullest(8)
-            && !std::mem::replace(&mut state.has_warned, true)
-        {
-            let bound = match set_by {
-                QuotaSource::Merge { .. } => {
-                    "the tables and their merge need more than 80 % of the disk, at which writes are refused"
-                }
-                QuotaSource::Ttls => {
-                    "TTLs take more than 80 % of their memory, at which new ones are refused"
-                }
-                QuotaSource::Setting
-                | QuotaSource::Member { .. }
-                | QuotaSource::Process { .. }
-                | QuotaSource::Disk { .. } => {
-                    "the map uses more than 80 % of its quota, at which writes that grow it are refused"
-                }
-            };
-            tracing::warn!(used, quota = limit, %set_by, "{bound}: delete keys, add to what sets it, or see `Clerk::set_quota`");
-        }
-        state.has_warned &= fullest(7).is_some();
+        self.bounds.warn_if_nearly_full(&bounds);
     }
 
     /// Checks a write against all bounds, and returns what must be reserved for it.
     ///
     /// Returns `Ok(None)` if the write is near a bound, and measuring its growth needs the disk. The caller then has a
-    /// job measure it, and calls again with the result as `tried`.
+    /// job measure it, and calls again with the result as `measured`.
     ///
     /// The caller must already have read the log time for the write's entry.
     #[inline]
@@ -281,7 +318,7 @@ impl Replica {
         &mut self,
         now: Duration,
         write: WriteRef<'_>,
-        tried: Option<FootprintGrowth>,
+        measured: Option<FootprintGrowth>,
     ) -> Result<Option<Reservation>, Refusal> {
         let bounds = self.current_bounds();
 
@@ -292,14 +329,14 @@ impl Replica {
         }
         let stores_values = write.operation.stores_values();
         if self.map_outgrows_a_voter()
-            && (stores_values || self.map.allows_ttls_in_tables() && write.operation.has_touch())
+            && (stores_values || (self.map.allows_ttls_in_tables() && write.operation.has_touch()))
         {
             bytes.merge = DiskBudget::cost_of_write(bytes.quota);
         }
 
         // An earlier leader's entries have no reservations. Until they are applied, only their size is known.
         let mut pending = self.bounds.reserved;
-        let has_caught_up = self.map.applied().term == self.soft_state.term;
+        let has_caught_up = self.has_applied_current_term();
         if !has_caught_up {
             pending.quota += self.raft.raft_state_bytes() * MAP_GROWTH_PER_LOG_BYTE;
         }
@@ -315,7 +352,7 @@ impl Replica {
                 Ok(Some(Reservation::Growth { bytes, exemption: None }))
             }
             _ if !has_caught_up => Err(Refusal::Busy),
-            _ => self.admit_near_bounds(now, &write.into(), stores_values, near, bytes, tried),
+            _ => self.admit_near_bounds(now, &write.into(), stores_values, near, bytes, measured),
         }
     }
 
@@ -329,22 +366,29 @@ impl Replica {
         stores_values: bool,
         bounds: PerBound<Option<Bound>>,
         bytes: PerBound<u64>,
-        tried: Option<FootprintGrowth>,
+        measured: Option<FootprintGrowth>,
     ) -> Result<Option<Reservation>, Refusal> {
         // Even an overwrite takes disk space until the next merge, so measuring the write could not help.
-        if let Some(room) = bounds.merge
+        if let Some(merge) = bounds.merge
             && stores_values
             && HeadroomShare::of_shape(request).is_none()
         {
-            return Err(self.refusal_at(now, room, bytes.merge));
+            return Err(self.refusal_at(now, merge, bytes.merge));
         }
 
-        let Ok(growth) = tried.map_or_else(|| self.map.growth_of(request), Ok) else { return Ok(None) };
+        // Measuring fails if it needs a block that is not in the cache.
+        let growth = match measured {
+            Some(growth) => growth,
+            None => match self.map.growth_of(request) {
+                Ok(growth) => growth,
+                Err(_) => return Ok(None),
+            },
+        };
 
-        let is_expiry_due = self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest());
+        // A write whose conditions fail adds nothing, unless an earlier write or an expiry could still make them hold.
         let cannot_succeed = match growth.conditions {
             WriteConditionState::Met => false,
-            WriteConditionState::Unmet => self.bounds.reservations.is_empty() && !is_expiry_due,
+            WriteConditionState::Unmet => self.bounds.reservations.is_empty() && !self.is_key_expiry_due(),
             WriteConditionState::Outdated => true,
         };
         if cannot_succeed {
@@ -352,6 +396,8 @@ impl Replica {
         }
 
         let share = HeadroomShare::of(request, &growth);
+        let has_unmet_conditions = growth.conditions == WriteConditionState::Unmet;
+
         // A write without values only sets TTLs. A renewal takes no disk space, but a key's first TTL does.
         let on_disk = |growth| if stores_values { bytes.merge } else { DiskBudget::cost_of_write(growth) };
         let gross = PerBound { quota: growth.gross, ttls: bytes.ttls, merge: on_disk(growth.gross) };
@@ -359,36 +405,60 @@ impl Replica {
 
         let mut exemption: Option<Exemption> = None;
         for kind in [BoundKind::Quota, BoundKind::Ttls, BoundKind::Merge] {
-            let Some(bound @ Bound { used, limit, .. }) = *bounds.get(kind) else { continue };
+            let Some(bound) = *bounds.get(kind) else { continue };
             let (gross, net) = (*gross.get(kind), *net.get(kind));
-            let expected = used + *self.bounds.reserved.get(kind);
-            if expected + gross <= limit {
+            let expected = bound.used + *self.bounds.reserved.get(kind);
+            if expected + gross <= bound.limit {
                 continue;
             }
+
+            // The measurement is unreliable if an unapplied write frees one of the same keys.
             if growth.changed.iter().any(|key| self.bounds.freed_keys.contains(key)) {
                 return Err(wait_for_earlier_writes());
             }
             if gross == 0 {
                 continue;
             }
+
+            // From here on the write counts on the keys that it frees, and perhaps on the headroom.
             let exemption = exemption
                 .get_or_insert_with(|| Exemption { freed_keys: growth.freed.clone(), ..Default::default() });
-            if net == 0 || expected + net <= limit {
+            if net == 0 || expected + net <= bound.limit {
                 continue;
             }
-            let automatic = if kind == BoundKind::Quota { self.voter_limits.automatic_quota() } else { None };
-            self.bounds.headrooms.get_mut(kind).update(used, expected, limit, automatic);
-            let fits =
-                |bytes| share.is_some_and(|share| self.bounds.headrooms.get(kind).fits(share, used, bytes));
-            if fits(self.bounds.headroom_taken(kind) + net) {
-                *exemption.headroom_bytes.get_mut(kind) = net;
-            } else if fits(net) || growth.conditions == WriteConditionState::Unmet {
-                return Err(wait_for_earlier_writes());
-            } else {
-                return Err(self.refusal_at(now, bound, net));
+            match self.check_headroom(kind, bound, share, net) {
+                HeadroomFit::Now => *exemption.headroom_bytes.get_mut(kind) = net,
+                HeadroomFit::AfterEarlierWrites => return Err(wait_for_earlier_writes()),
+                // Once the earlier writes are applied, a write with unmet conditions may need nothing.
+                HeadroomFit::Never if has_unmet_conditions => return Err(wait_for_earlier_writes()),
+                HeadroomFit::Never => return Err(self.refusal_at(now, bound, net)),
             }
         }
+
         Ok(Some(Reservation::Growth { bytes, exemption }))
+    }
+
+    /// Brings the headroom of one bound up to date, and checks whether `net` bytes fit into a write's `share` of it.
+    fn check_headroom(
+        &mut self,
+        kind: BoundKind,
+        bound: Bound,
+        share: Option<HeadroomShare>,
+        net: u64,
+    ) -> HeadroomFit {
+        let expected = bound.used + *self.bounds.reserved.get(kind);
+        let automatic = if kind == BoundKind::Quota { self.voter_limits.automatic_quota() } else { None };
+        self.bounds.headrooms.get_mut(kind).update(bound.used, expected, bound.limit, automatic);
+
+        let Some(share) = share else { return HeadroomFit::Never };
+        let headroom = self.bounds.headrooms.get(kind);
+        if headroom.fits(share, bound.used, self.bounds.headroom_taken(kind) + net) {
+            HeadroomFit::Now
+        } else if headroom.fits(share, bound.used, net) {
+            HeadroomFit::AfterEarlierWrites
+        } else {
+            HeadroomFit::Never
+        }
     }
 
     /// Returns the refusal for a write whose `net` growth does not fit a bound. The refusal is `Busy` if a retry may
@@ -399,27 +469,12 @@ impl Replica {
             return wait_for_earlier_writes();
         }
 
-        let own_id = self.membership.node_id().0;
-        let is_own = |id: Option<u64>| id.is_none_or(|id| id == own_id);
-        let view = self.view();
-        let is_passing = match set_by {
-            QuotaSource::Disk { id, .. } => {
-                let expects_space = self.tables.has_pairs_twice() && !view.is_disk_full;
-                is_own(id) && (expects_space || !self.tables.confirm_measurement(now))
-            }
-            QuotaSource::Merge { id, .. } if is_own(id) => {
-                self.tables.make_space_for_write(now, &self.map, view)
-            }
-            QuotaSource::Merge { space, needed, .. } => {
-                needed < space
-                    && now < *self.bounds.follower_awaited_since.get_or_insert(now) + FOLLOWER_ROOM_TIMEOUT
-            }
-            QuotaSource::Ttls => self.rises_to_version_5(),
-            QuotaSource::Setting | QuotaSource::Member { .. } | QuotaSource::Process { .. } => false,
-        };
+        let is_temporary = self.try_to_relieve_bound(now, set_by);
+        if is_temporary {
+            return Refusal::Busy;
+        }
 
         match set_by {
-            _ if is_passing => Refusal::Busy,
             QuotaSource::Merge { id, space, needed } => {
                 sometimes!("a write was refused to keep room for a merge");
                 // If the follower's own figure fits, it has yet to merge. Report the most that such a merge needs.
@@ -440,12 +495,45 @@ impl Replica {
             }
         }
     }
+
+    /// Begins whatever may lift the bound that is `set_by`, and returns whether a write should wait for that.
+    fn try_to_relieve_bound(&mut self, now: Duration, set_by: QuotaSource) -> bool {
+        let own_id = self.membership.node_id().0;
+        let is_own = |id: Option<u64>| id.is_none_or(|id| id == own_id);
+        let view = self.view();
+
+        match set_by {
+            // This node's disk may be about to lose a second copy of the pairs, or its measurement may be out of date.
+            QuotaSource::Disk { id, .. } if is_own(id) => {
+                let expects_space = self.tables.has_pairs_twice() && !view.is_disk_full;
+                expects_space || !self.tables.confirm_measurement(now)
+            }
+            QuotaSource::Merge { id, .. } if is_own(id) => {
+                self.tables.make_space_for_write(now, &self.map, view)
+            }
+
+            // A follower that would have enough space after a merge gets some time for it.
+            QuotaSource::Merge { space, needed, .. } if needed < space => {
+                let since = *self.bounds.follower_awaited_since.get_or_insert(now);
+                now < since + FOLLOWER_SPACE_TIMEOUT
+            }
+
+            // From cluster version 5 on, TTLs go into tables too, and this bound ends.
+            QuotaSource::Ttls => self.rises_to_version_5(),
+
+            QuotaSource::Disk { .. }
+            | QuotaSource::Merge { .. }
+            | QuotaSource::Setting
+            | QuotaSource::Member { .. }
+            | QuotaSource::Process { .. } => false,
+        }
+    }
 }
 
 /// Removes and returns the first element of `queue`, if its log index is at most `index`.
 fn pop_through<T>(queue: &mut VecDeque<(Index, T)>, index: Index) -> Option<(Index, T)> {
-    queue.front().filter(|(at, _)| *at <= index)?;
-    queue.pop_front()
+    let (first, _) = queue.front()?;
+    if *first <= index { queue.pop_front() } else { None }
 }
 
 /// Returns the refusal for a write that may fit once the earlier writes are applied.

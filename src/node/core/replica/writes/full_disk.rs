@@ -13,7 +13,7 @@ use crate::kv::{Request, WriteRef};
 use crate::node::core::replica::{Replica, ReplicaHost, Requester};
 use crate::raft::ProposeError;
 use crate::raft::entry::COMMAND_ENTRY_TAG;
-use crate::wire::client::{Refusal, Response, response_for_outcome};
+use crate::wire::client::{Refusal, response_for_outcome};
 
 /// The most cancellations that a leader appends while its disk stays full. Each takes less than 400 bytes.
 const WRITE_CANCELLATIONS_ON_FULL_DISK_MAX: u32 = 4_096;
@@ -21,8 +21,8 @@ const WRITE_CANCELLATIONS_ON_FULL_DISK_MAX: u32 = 4_096;
 impl Replica {
     /// Returns the refusal for a write on a full disk. It is `Busy` if a merge or a snapshot is about to free space.
     pub(super) fn full_disk_refusal(&self) -> Refusal {
-        let is_passing = self.tables.is_returning_space() || self.snapshot.is_returning_space();
-        if is_passing { Refusal::Busy } else { Refusal::NoSpace }
+        let is_temporary = self.tables.is_returning_space() || self.snapshot.is_returning_space();
+        if is_temporary { Refusal::Busy } else { Refusal::NoSpace }
     }
 
     /// Answers a retry with the reply that its session has cached. Returns `false`, and sends nothing, if there is no
@@ -35,7 +35,7 @@ impl Replica {
     ) -> bool {
         let Some(outcome) = self.map.cached_outcome(request) else { return false };
         sometimes!("a retry on a full disk was answered from its session");
-        host.reply(requester.client, Response { id: requester.id, body: response_for_outcome(outcome) });
+        requester.reply(response_for_outcome(outcome), host);
         true
     }
 

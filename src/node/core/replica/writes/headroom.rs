@@ -17,6 +17,7 @@
 //! A *claim* stores a key with a TTL, on a condition about that key. A *campaign* enters an election, which is a lock
 //! with a value.
 
+use super::quota::QUOTA_OVERRUN_DIVISOR;
 use crate::kv::{Condition, FootprintGrowth, Request, TransactionWriteStep, WriteConditionState};
 
 /// The headroom is the bound divided by this number, but within [`HEADROOM_BYTES_MIN`] and [`HEADROOM_BYTES_MAX`].
@@ -46,7 +47,10 @@ impl Headroom {
     pub(super) fn update(&mut self, used: u64, expected: u64, quota: u64, automatic: Option<u64>) {
         let usual = (quota / HEADROOM_DIVISOR).clamp(HEADROOM_BYTES_MIN, HEADROOM_BYTES_MAX);
         // Stay within an eighth of the automatic quota. A map that exceeds it by more has its quota doubled.
-        self.bytes = automatic.map_or(usual, |automatic| usual.min(automatic.max(quota) / 8));
+        self.bytes = match automatic {
+            Some(automatic) => usual.min(automatic.max(quota) / QUOTA_OVERRUN_DIVISOR),
+            None => usual,
+        };
 
         self.start = self.start.min(expected).max(quota);
 
@@ -57,8 +61,11 @@ impl Headroom {
         }
 
         // A map that is within the automatic quota's headroom must stay there.
-        if let Some(fits) = automatic.filter(|fits| quota <= *fits && used <= fits + self.bytes) {
-            self.start = self.start.min(fits);
+        if let Some(automatic) = automatic
+            && quota <= automatic
+            && used <= automatic + self.bytes
+        {
+            self.start = self.start.min(automatic);
         }
     }
 
@@ -70,8 +77,9 @@ impl Headroom {
 
     /// Returns whether a write with this `share` may add `bytes` to a map of `used` bytes.
     pub(super) fn fits(&self, share: HeadroomShare, used: u64, bytes: u64) -> bool {
-        let room = self.bytes / 4 * share as u64;
-        bytes <= room && used + bytes <= self.start.saturating_add(room)
+        let quarters = share as u64;
+        let allowance = self.bytes / 4 * quarters;
+        bytes <= allowance && used + bytes <= self.start.saturating_add(allowance)
     }
 }
 
@@ -90,8 +98,12 @@ pub(super) enum HeadroomShare {
 impl HeadroomShare {
     /// Returns the share of a write whose `growth` has been measured, or `None` if it may not use the headroom.
     pub(super) fn of(request: &Request, growth: &FootprintGrowth) -> Option<Self> {
+        if let Some(share) = Self::of_shape(request) {
+            return Some(share);
+        }
+
         let is_harmless = growth.adds_only_ttls || growth.conditions != WriteConditionState::Met;
-        Self::of_shape(request).or(is_harmless.then_some(Self::Half))
+        if is_harmless { Some(Self::Half) } else { None }
     }
 
     /// Returns the share of a write that has the shape of a lock, a campaign or a claim. Returns `None` for any other
@@ -111,9 +123,10 @@ impl HeadroomShare {
             [TransactionWriteStep::Put { key, value, ttl_ms: Some(_) }]
                 if value.len() <= HEADROOM_LOCK_VALUE_BYTES_MAX =>
             {
-                let guards =
-                    |condition: &Condition| matches!(condition, Condition::At { key: of, .. } if of == key);
-                conditions.iter().any(guards).then_some(Self::Half)
+                let is_guarded = conditions.iter().any(
+                    |condition| matches!(condition, Condition::At { key: guarded, .. } if guarded == key),
+                );
+                if is_guarded { Some(Self::Half) } else { None }
             }
             _ => None,
         }

@@ -15,7 +15,7 @@ impl Replica {
         payload_len: usize,
         host: &impl ReplicaHost,
     ) -> Result<(), Refusal> {
-        let Some(least) = self.config.first_segment_bytes else { return Ok(()) };
+        let Some(first_segment_bytes) = self.config.first_segment_bytes else { return Ok(()) };
         if self.raft.has_disk_space_for(payload_len) {
             return Ok(());
         }
@@ -23,7 +23,7 @@ impl Replica {
         let Some(free) = host.free_bytes() else { return Ok(()) };
 
         // Use only half of the free space. The rest is for the unused ends of segments, and for other programs.
-        let capacity_bytes = free.saturating_sub(least) / 2;
+        let capacity_bytes = free.saturating_sub(first_segment_bytes) / 2;
         if capacity_bytes < raftmap_storage::types::frame_len(payload_len as u64) {
             sometimes!("a write was refused because no segment would fit");
             return Err(self.full_disk_refusal());

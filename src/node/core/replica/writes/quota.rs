@@ -14,6 +14,7 @@
 use raftmap_storage::types::NodeId;
 
 use crate::node::core::replica::Replica;
+use crate::node::core::tables::ReplicaView;
 use crate::node::core::tables::budget::DiskBudget;
 use crate::node::core::tables::sizes::TableSizeLimits;
 use crate::wire::quota::{Quota, QuotaSource};
@@ -23,6 +24,8 @@ const PROCESS_RESERVED_MEMORY_BYTES: u64 = 512 << 20;
 /// The number of copies of the map that must fit in memory: the map itself, the image that a snapshot or a backup holds
 /// while every pair is overwritten, and a snapshot that is being installed.
 const MAP_COPIES_BUDGETED_IN_MEMORY: u64 = 3;
+/// A map that exceeds the automatic quota by more than the quota divided by this number has its quota doubled.
+pub(super) const QUOTA_OVERRUN_DIVISOR: u64 = 8;
 
 /// Returns the default quota for a map in memory, on a node that may use `memory` bytes.
 pub fn automatic_quota(memory: u64) -> u64 {
@@ -87,10 +90,11 @@ impl Replica {
     /// tables.
     fn voter_disk_quota(&self, voter: NodeId) -> Option<(u64, QuotaSource)> {
         let view = self.view();
-        let capacity = match voter == self.membership.node_id() {
-            true => self.tables.capacity_for_quota(&self.map, view),
-            false => self.membership.peer_table_capacity(voter),
-        }?;
+        let capacity = if voter == self.membership.node_id() {
+            self.tables.capacity_for_quota(&self.map, view)?
+        } else {
+            self.membership.peer_table_capacity(voter)?
+        };
         let source = QuotaSource::Disk { id: (!view.is_sole_member).then_some(voter.0), space: capacity };
 
         // A leader that keeps the map in memory sends a snapshot file, which takes extra space on the receiver's disk.
@@ -107,11 +111,14 @@ impl Replica {
     fn voter_capacity(&self, memory: u64, voter: NodeId, least: u64) -> (u64, QuotaSource) {
         let has_outgrown = self.map.footprint() > TableSizeLimits::for_memory(Some(memory)).map_bytes;
         let in_memory = match self.voter_disk_quota(voter) {
-            Some(on_disk) if has_outgrown || on_disk.0 > automatic_quota(memory) => return on_disk,
+            Some((on_disk, source)) if has_outgrown || on_disk > automatic_quota(memory) => {
+                return (on_disk, source);
+            }
             Some(_) => automatic_quota(memory),
             None => automatic_quota(memory).max(least),
         };
 
+        // A private map has no network, so its errors name the process instead of a member.
         match self.private_time {
             Some(_) => (in_memory, QuotaSource::Process { memory }),
             None => (in_memory, QuotaSource::Member { id: voter.0, memory }),
@@ -140,38 +147,57 @@ impl Replica {
     pub(in crate::node::core::replica) fn update_quota(&mut self) {
         self.tables.set_memory_limit(self.membership.own_memory_limit());
 
-        let used = self.map.footprint();
+        // Once the cluster allows tables, the voter with the least memory sets the size limits for all.
         let smallest = self.membership.smallest_voter_memory();
         let view = self.view();
-        let other =
-            smallest.filter(|(_, voter)| view.cluster_allows_tables && *voter != self.membership.node_id());
-        self.voter_limits.set_sizes(*self.tables.sizes(), other.map(|(memory, _)| memory));
-
-        let in_memory = smallest.map(|(memory, _)| automatic_quota(memory));
-        let is_set = self.raft.configuration().quota.is_some();
-        let capacity = self.smallest_voter_capacity(0).map(|(quota, _)| quota);
-        if let Some(quota) = capacity
-            .filter(|quota| !is_set && !self.voter_limits.is_quota_doubled && used > quota + quota / 8)
-        {
-            self.voter_limits.is_quota_doubled = true;
-            let may_move = view.cluster_allows_tables || self.tables.are_allowed(&self.map, view);
-            if !may_move || self.config.max_raft_state.is_none() {
-                tracing::warn!(
-                    used,
-                    quota,
-                    "the map is larger than the memory allows with a margin, so its quota is doubled: memory may run out under load; \
-                 delete keys, or add memory"
-                );
+        let other_memory = match smallest {
+            Some((memory, voter)) if view.cluster_allows_tables && voter != self.membership.node_id() => {
+                Some(memory)
             }
-        }
-        self.voter_limits.is_quota_doubled &= in_memory.is_some_and(|quota| used > quota / 5 * 4);
-
-        let least = match in_memory {
-            Some(quota) if self.voter_limits.is_quota_doubled => quota * 2,
-            _ => 0,
+            _ => None,
         };
+        self.voter_limits.set_sizes(*self.tables.sizes(), other_memory);
+
+        // A doubled quota ends once the map has shrunk to four fifths of what fits in memory.
+        self.double_quota_if_far_exceeded(view);
+        let in_memory = smallest.map(|(memory, _)| automatic_quota(memory));
+        let least = match in_memory {
+            Some(quota) if self.voter_limits.is_quota_doubled && self.map.footprint() > quota / 5 * 4 => {
+                quota * 2
+            }
+            _ => {
+                self.voter_limits.is_quota_doubled = false;
+                0
+            }
+        };
+
         self.voter_limits.automatic =
             self.smallest_voter_capacity(least).map(|quota| self.within_own_disk(quota));
         self.watch_bounds();
+    }
+
+    /// Doubles the automatic quota if the map is far beyond it. Warns of that, unless the map can move to tables.
+    fn double_quota_if_far_exceeded(&mut self, view: ReplicaView) {
+        let is_set_by_operator = self.raft.configuration().quota.is_some();
+        if is_set_by_operator || self.voter_limits.is_quota_doubled {
+            return;
+        }
+
+        let Some((quota, _)) = self.smallest_voter_capacity(0) else { return };
+        let used = self.map.footprint();
+        if used <= quota + quota / QUOTA_OVERRUN_DIVISOR {
+            return;
+        }
+        self.voter_limits.is_quota_doubled = true;
+
+        let may_move = view.cluster_allows_tables || self.tables.are_allowed(&self.map, view);
+        if !may_move || self.config.max_raft_state.is_none() {
+            tracing::warn!(
+                used,
+                quota,
+                "the map is larger than the memory allows with a margin, so its quota is doubled: memory may run out under load; \
+                 delete keys, or add memory"
+            );
+        }
     }
 }

@@ -126,8 +126,9 @@ impl Rounds {
         let Some((began, last)) = self.current else { return true };
         let took = now.saturating_sub(began);
         if committed >= last || took > WRITE_ROUND_DELAY_MAX {
-            (self.current, self.slow_rounds) =
-                (None, if took > SLOW_WRITE_ROUND_DURATION { self.slow_rounds.saturating_add(1) } else { 0 });
+            let was_slow = took > SLOW_WRITE_ROUND_DURATION;
+            self.slow_rounds = if was_slow { self.slow_rounds.saturating_add(1) } else { 0 };
+            self.current = None;
         }
 
         self.current.is_none()

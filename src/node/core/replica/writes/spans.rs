@@ -30,7 +30,7 @@ pub(in crate::node::core::replica) struct OpenSpan {
 
 impl OpenSpan {
     /// Returns whether `operation` can be added without exceeding any limit of the span.
-    fn has_room(&self, operation: WriteOperation<'_>) -> bool {
+    fn fits(&self, operation: WriteOperation<'_>) -> bool {
         let count = self.writes.count() + 1;
         count as u64 <= SPAN_MAX
             && self.amplifying_writes_left > 0
@@ -57,22 +57,24 @@ impl Replica {
         }
 
         // Begin a new span if none is open, or the open span is full.
-        if self.open_span.writes.count() == 0 || !self.open_span.has_room(write.operation) {
+        if self.open_span.writes.count() == 0 || !self.open_span.fits(write.operation) {
             self.propose_open_span(host);
             // Keep within the map's limit on entries too. The Raft core of a node that began with an empty log accepts
             // any size, but that of a restarted follower does not.
-            let room = self.raft.span_room().min(entry_payload_max(self.map.limits()) as u64);
-            self.open_span.bytes_max = room;
+            let bytes_max = self.raft.span_room().min(entry_payload_max(self.map.limits()) as u64);
+            self.open_span.bytes_max = bytes_max;
             self.open_span.amplifying_writes_left = self.voter_limits.amplifying_writes;
         }
 
-        if !(may_join && self.open_span.has_room(write.operation)) {
+        if !may_join || !self.open_span.fits(write.operation) {
             return self.append_entry(write.encode_entry_payload(COMMAND_ENTRY_TAG, at).into(), host);
         }
 
         self.open_span.writes.push(at, write);
-        if self.map_outgrows_a_voter() || self.raft.configuration().quota.is_some() {
-            self.open_span.amplifying_writes_left -= usize::from(write.operation.may_amplify_writes());
+        let limits_amplifying_writes =
+            self.map_outgrows_a_voter() || self.raft.configuration().quota.is_some();
+        if limits_amplifying_writes && write.operation.may_amplify_writes() {
+            self.open_span.amplifying_writes_left -= 1;
         }
 
         let index = Index(self.raft.last_index().0 + self.open_span.writes.count() as u64);

@@ -86,20 +86,19 @@ impl WriteLatencies {
 
     /// Records that all batches up to `through` are durable on this node.
     pub(in crate::node::core::replica) fn on_durable(&mut self, through: BatchNumber, now: Duration) {
-        let here = self.batches.iter_mut().take_while(|sent| sent.number <= through);
-        for sent in here {
-            _ = sent.durable_at.get_or_insert(now);
+        for batch in self.batches.iter_mut().take_while(|batch| batch.number <= through) {
+            batch.durable_at.get_or_insert(now);
         }
     }
 
     /// Records that all entries up to index `through` are committed.
     pub(in crate::node::core::replica) fn on_committed(&mut self, through: Index, now: Duration) {
-        let done = self.batches.iter().take_while(|sent| sent.through <= through).count();
-        for sent in self.batches.drain(..done) {
+        let done = self.batches.iter().take_while(|batch| batch.through <= through).count();
+        for batch in self.batches.drain(..done) {
             // A quorum of followers may commit a batch before this node has synced it.
-            let durable_at = sent.durable_at.unwrap_or(now);
-            self.sync += durable_at.saturating_sub(sent.submitted_at) * sent.writes;
-            self.replicate += now.saturating_sub(durable_at) * sent.writes;
+            let durable_at = batch.durable_at.unwrap_or(now);
+            self.sync += durable_at.saturating_sub(batch.submitted_at) * batch.writes;
+            self.replicate += now.saturating_sub(durable_at) * batch.writes;
         }
     }
 
