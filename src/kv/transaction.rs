@@ -242,8 +242,7 @@ pub struct Aborted {
 }
 
 /// Why a step aborted its transaction.
-#[apply(debug_with_message)]
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AbortReason {
     /// An add step needs a decimal integer in canonical form, as add steps write it.

@@ -80,8 +80,10 @@ pub(crate) fn find_options_without_flag(source: &Source, wording: &Source) -> Ve
     })
 }
 
-/// The errors that are `pub` only within a hidden module, or only for tests.
+/// The errors that no call returns. `AbortReason` is a code within `Aborted`, and released programs print it as a bare name. The
+/// others are `pub` only within a hidden module, or only for tests.
 const INTERNAL_ERRORS: &[&str] = &[
+    "AbortReason",
     "AdminError",
     "ApplyError",
     "BootstrapError",

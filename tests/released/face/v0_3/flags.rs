@@ -70,14 +70,14 @@ fn every_subcommand_and_flag_is_accepted() {
     }
 }
 
-/// The help shows the value of each variable that the command reads.
+/// The help shows `NAME=` for a variable that is unset, and only `NAME` once the command has read a value, which may be a password.
 #[test]
 fn serve_reads_every_released_environment_variable() {
     let variables =
         Vec::from_iter(SERVE_VARIABLES.split(' ').map(|name| (format!("RAFTMAP_{name}"), "mark")));
     let help = raftmap_command(&["serve", "--help"]).envs(variables.clone()).output().unwrap().stdout;
     let help = String::from_utf8(help).unwrap();
-    for (name, value) in variables {
-        assert!(help.contains(&format!("{name}={value}")), "{name}:\n{help}");
+    for (name, _) in variables {
+        assert!(help.contains(&format!("{name}]")), "{name}:\n{help}");
     }
 }
