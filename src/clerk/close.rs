@@ -1,9 +1,14 @@
-//! The end of a client, for all its handles at once.
+//! Closing a client, for all its handles at once, and explaining why a client has stopped.
 //!
-//! | step | afterwards |
-//! |---|---|
-//! | [`Clerk::close_gracefully`] | new calls, reads and unsent writes have failed; sent writes have had time to end; the session is closed |
-//! | [`Clerk::close`] | the remaining writes are unknown; nothing is sent any more, and the connections are dropped |
+//! A close has two steps:
+//!
+//! 1. [`Clerk::close_gracefully`] fails new calls, reads and unsent writes. It gives the writes that were sent time to
+//!    end, and then closes the client's session.
+//! 2. [`Clerk::close`] ends the remaining writes with an unknown outcome, and drops the connections. Nothing is sent
+//!    afterwards.
+//!
+//! In a *shared map*, one process (the *host*) runs the node, and the other processes (*guests*) send it their
+//! requests. A guest waits less long in step 1, because its host may not be responding.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -14,28 +19,33 @@ use tokio::time::Instant;
 use super::Clerk;
 use super::error::{Error, Result, chain};
 
-/// Between two looks at the writes that are still in flight.
+/// The pause between two checks for writes that are still in flight.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// How long a guest of a shared map waits for its writes in flight. Its host may be stopped, or may not have begun its takeover.
+/// How long a guest waits for its writes in flight. The host's process may be stopped, or the next host may not have
+/// taken over yet.
 const GUEST_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a guest waits to hear that its session is closed. The host reads the request even after the guest has left.
+/// How long a guest waits for the confirmation that its session is closed. The wait can be short, because the host
+/// reads the request even after the guest has left.
 const GUEST_SESSION_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Why the in-process node has stopped by itself, once it has. Clones share it.
+/// The reason why the in-process node has stopped by itself. It is empty until the node fails. Clones share the reason,
+/// so the node can set it and its client can read it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeFailure(Arc<OnceLock<Arc<str>>>);
 
 impl NodeFailure {
-    /// The first reason counts.
+    /// Records `reason` with its causes, unless a reason is recorded already.
     pub(crate) fn set(&self, reason: &dyn std::error::Error) {
         self.0.get_or_init(|| chain(reason).into());
     }
 
+    /// Returns the recorded reason, or `None` if the node has not failed.
     pub(super) fn reason(&self) -> Option<Arc<str>> {
         self.0.get().cloned()
     }
 
-    /// Gives [`Error::Stopped`] and [`Error::NotReady`] their cause, if the node has failed.
+    /// Replaces [`Error::Stopped`] and [`Error::NotReady`] by [`Error::NodeFailed`], if the node has failed. Returns
+    /// any other error unchanged.
     pub(crate) fn explain(&self, error: Error) -> Error {
         match (error, self.reason()) {
             (Error::Stopped | Error::NotReady { .. }, Some(why)) => Error::NodeFailed { why },
@@ -45,12 +55,13 @@ impl NodeFailure {
 }
 
 impl Clerk {
-    /// Lets errors say why the in-process node has stopped.
+    /// Gives the client access to the in-process node's `failure`, so that its errors can say why the node has stopped.
     pub(crate) fn set_node_failure(&self, failure: NodeFailure) {
         let _set_once = self.shared.node_failure.set(failure);
     }
 
-    /// As [`NodeFailure::explain`], unless this client is closed, or the error may be about another server.
+    /// Adds the reason of the in-process node's failure to `error`, as [`NodeFailure::explain`] does. Returns `error`
+    /// unchanged if this client is closed, or if the error may concern another server.
     pub(super) fn explain_stop(&self, error: Error) -> Error {
         match self.shared.node_failure.get() {
             Some(failure)
@@ -70,44 +81,50 @@ impl Clerk {
         if self.is_forked() {
             return Err(Error::Forked);
         }
+
         if self.shared.is_closed() { Err(Error::Stopped) } else { Ok(()) }
     }
 
+    /// Returns whether this process is a forked child of the process that created the client.
     #[inline]
     pub(crate) fn is_forked(&self) -> bool {
         self.shared.is_forked()
     }
 
-    /// Whether retrying cannot help. Every retry loop of the client ends at such an error, and returns it.
+    /// Returns whether retrying after `error` cannot help. The retry loops of watches, locks and renewals end at such
+    /// an error.
     pub(super) fn is_permanent_error(&self, error: &Error) -> bool {
-        // A renewal can be repeated safely, so it is also retried when it is in doubt or has met the quota.
+        // These loops make only requests that are safe to repeat. So they also retry a renewal that has an unknown
+        // outcome or has met the quota.
         let may_pass =
             error.is_transient() || error.is_in_doubt() || matches!(error, Error::QuotaExceeded { .. });
         let is_refused = matches!(error, Error::NotConnected { .. }) && self.shared.is_refused_by_all();
         !may_pass || is_refused || self.shared.has_no_server_left()
     }
 
-    /// Why a call or a task of this client has ended without a result.
+    /// Returns the error for a call or a task of this client that has ended without a result. If the client is neither
+    /// closed nor forked, its runtime must have shut down.
     pub(super) fn shutdown_error(&self) -> Error {
         self.check_usable().err().unwrap_or(Error::RuntimeEnded)
     }
 
-    /// Refuses new calls, and ends those that have had no effect. The writes that were sent go on.
+    /// Refuses new calls, and ends the calls that have had no effect. The writes that were sent continue.
     pub(crate) fn refuse_new_calls(&self) {
         self.shared.refuse_new_calls();
     }
 
-    /// Whether a caller waits for a write that may have been executed.
+    /// Returns whether a caller is waiting for a write that may have been executed.
     pub(crate) fn has_writes_in_flight(&self) -> bool {
         self.shared.apply_input(|state, _| state.machine.has_writes_in_flight())
     }
 
-    /// Refuses new calls, lets the writes that were sent end, and closes the session. Gives up after `timeout`, and sooner as the
-    /// guest of a shared map.
+    /// Refuses new calls, waits for the writes that were sent, and closes the session. Gives up after `timeout`, or
+    /// sooner if this client is a guest of a shared map.
     pub(crate) async fn close_gracefully(&self, timeout: Duration) {
         self.shared.refuse_new_calls();
         let began = Instant::now();
-        // A guest may become the host meanwhile.
+        // Returns the rest of `timeout`, limited to `as_guest` for a guest. The role is checked each time, because a
+        // guest may become the host meanwhile.
         let time_left = |as_guest: Duration| {
             let is_guest = self.shared.apply_input(|state, _| state.machine.is_guest());
             let left = timeout.saturating_sub(began.elapsed());
@@ -121,6 +138,7 @@ impl Clerk {
             tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
         }
 
+        // Close the session, unless there is none or no host could receive the request. An unclosed session expires.
         let (sender, closed) = oneshot::channel();
         self.shared.apply_input(|state, now| {
             if state.machine.session().is_some() && !state.machine.awaits_host() {
@@ -131,7 +149,7 @@ impl Clerk {
         let _expires_otherwise = tokio::time::timeout(time_left(GUEST_SESSION_TIMEOUT), closed).await;
     }
 
-    /// Ends every call of every handle at once, and all later ones.
+    /// Ends all calls of all handles at once. Later calls fail too.
     pub(crate) fn close(&self) {
         self.shared.close();
     }

@@ -1,17 +1,25 @@
 //! The cluster id as a caller sees it, and handles whose calls never span a change of cluster.
+//!
+//! Each bootstrap and each restore from a backup creates a cluster with a new random id. A client that outlives its
+//! cluster *changes cluster*: it goes on with the new cluster at the same addresses, where earlier versions and log
+//! indexes mean nothing.
+//!
+//! The client counts these changes, and the count identifies a cluster within the client. A *bound* handle stores the
+//! count, and its calls fail once the client's count differs. Every call that makes several requests can so ensure that
+//! they all reach one cluster.
 
 use super::Clerk;
 use super::error::Error;
 use crate::wire::cluster::ClusterUuid;
 
 impl Clerk {
-    /// The id of this client's current cluster. `None` before the first call, and if the servers have no id or run version 0.2.0
-    /// or earlier.
+    /// Returns the id of this client's current cluster. Returns `None` before the first call, and if the servers have
+    /// no id or run version 0.2.0 or earlier.
     ///
-    /// A client stays with its cluster while any server of that cluster responds, unless it finds a server of a later restore.
-    /// When it changes cluster, calls sent to the old cluster fail, locks are lost, watches get a gap and mirrors reload. New
-    /// calls go to the new cluster: [`connect_pinned`](Self::connect_pinned) and [`with_one_cluster`](Self::with_one_cluster)
-    /// prevent that.
+    /// A client stays with its cluster while any server of that cluster responds, unless it finds a server of a later
+    /// restore. When it changes cluster, calls sent to the old cluster fail, locks are lost, watches get a gap and
+    /// mirrors reload. New calls go to the new cluster, unless [`connect_pinned`](Self::connect_pinned) or
+    /// [`with_one_cluster`](Self::with_one_cluster) prevents that.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -30,9 +38,9 @@ impl Clerk {
         })
     }
 
-    /// A handle to the same client, for work that must not span two clusters. Once the client has changed cluster, every call on
-    /// the handle fails with [`Error::ClusterChanged`], and its watches and mirrors end with that error. If the client has had no
-    /// response yet, the handle belongs to the first cluster that responds.
+    /// Returns a handle to the same client, for work that must not span two clusters. Once the client has changed
+    /// cluster, every call on the handle fails with [`Error::ClusterChanged`], and its watches and mirrors end with
+    /// that error. If the client has had no response yet, the handle belongs to the first cluster that responds.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -48,24 +56,26 @@ impl Clerk {
         self.bound_to_cluster(self.cluster_changes())
     }
 
-    /// Whether every server has refused this client's identity or pinned cluster id, so that no retry helps.
+    /// Returns whether every server has refused this client's identity or pinned cluster id, so that no retry helps.
     #[doc(hidden)]
     pub fn is_refused_by_all(&self) -> bool {
         self.check_usable().is_ok() && self.shared.is_refused_by_all()
     }
 
-    /// The count of cluster changes that this handle's calls belong to.
+    /// Returns the count of cluster changes that identifies this handle's cluster: the stored count if the handle is
+    /// bound, and otherwise the client's current count.
     #[doc(hidden)]
     pub fn cluster_changes(&self) -> u64 {
         self.bound.unwrap_or_else(|| self.shared.cluster_changes())
     }
 
-    /// A handle for the cluster that the client used after `changes` cluster changes.
+    /// Returns a handle that is bound to the cluster that the client used after `changes` cluster changes.
     pub(super) fn bound_to_cluster(&self, changes: u64) -> Self {
         Self { bound: Some(changes), ..self.clone() }
     }
 
-    /// Whether `error` is a cluster change that this handle survives.
+    /// Returns whether `error` reports a cluster change, and this handle can go on in the new cluster because it is not
+    /// bound.
     pub(super) fn survives_cluster_change(&self, error: &Error) -> bool {
         matches!(error, Error::ClusterChanged) && self.bound.is_none()
     }

@@ -1,4 +1,11 @@
 //! The errors of client calls.
+//!
+//! An [`Error`] answers two questions for the caller: whether the call may have had an effect ([`Error::is_in_doubt`]),
+//! and whether the same call may succeed later ([`Error::is_retryable`]). Most errors begin as a server's `Refusal`,
+//! which is converted at the end of this file. The others come from the client's own checks and deadlines.
+//!
+//! Some variants mention a *private map*, which is a single node in the caller's process without a network, or the
+//! *in-process node*, which is the node that the application embeds.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,15 +23,17 @@ use crate::wire::quota::QuotaSource;
 /// The result of a call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a call failed. Each variant needs a different reaction. After any variant except [`Unknown`](Error::Unknown),
-/// [`SessionExpired`](Error::SessionExpired) and [`Unfinished`](Error::Unfinished), the call definitely had no effect. For a call
-/// of many writes, such as [`load`](crate::Clerk::load), that holds for the write that failed.
+/// The reason why a call failed. Each variant needs a different reaction.
+///
+/// After any variant except [`Unknown`](Error::Unknown), [`SessionExpired`](Error::SessionExpired) and
+/// [`Unfinished`](Error::Unfinished), the call definitely had no effect. For a call of many writes, such as
+/// [`load`](crate::Clerk::load), this guarantee covers only the write that failed.
 ///
 /// `?` converts the crate's other errors into this one, so `fn main() -> raftmap::Result<()>` can open, use and close a map.
 ///
-/// An error that wraps a call's error, such as `LoadError`, becomes that error, so an unknown outcome stays one. Others, such as
-/// `StartError`, become `Error::Other`, whose `downcast` returns the original. `Error::limit` identifies the limit that a call
-/// reached, such as a full session table.
+/// An error that wraps a call's error, such as `LoadError`, converts to the wrapped error, so an unknown outcome is
+/// still reported as unknown. Other errors, such as `StartError`, become `Error::Other`, whose `downcast` returns the
+/// original. `Error::limit` identifies the limit that a call reached, such as a full session table.
 #[apply(debug_with_message)]
 #[derive(thiserror::Error)]
 #[non_exhaustive]
@@ -80,9 +89,10 @@ pub enum Error {
     Busy(&'static str),
     /// The leader's disk is full. Free some space; reads and elections continue meanwhile.
     ///
-    /// A write with an unknown outcome can still be resolved. If it was not applied, that takes one entry of less than 400 bytes,
-    /// which must fit into the leader's existing log files and reach a quorum. The outcome stays unknown until there is space if
-    /// so many followers are full that no quorum remains, and after 4,096 such entries.
+    /// A write with an unknown outcome can still be resolved. If the write was not applied, resolving it takes one log
+    /// entry of less than 400 bytes, which must fit into the leader's existing log files and reach a quorum. The
+    /// outcome stays unknown until space is freed in two cases: if so many followers are full that no quorum remains,
+    /// and after 4,096 such entries.
     ///
     /// A private map reserves little space. It refuses a write that exceeds its log files and half of the free space. If another
     /// program takes that space meanwhile, the write waits.
@@ -104,8 +114,9 @@ pub enum Error {
     #[doc(alias("Aborted"))]
     #[error("the transaction was aborted: {0}")]
     Undone(Aborted),
-    /// [`Clerk::transact`](crate::Clerk::transact) had a conflict, and did not commit by its deadline: too many wait for their turn on
-    /// its keys, or its body outlasts a turn. Retry, or read fewer keys.
+    /// [`Clerk::transact`](crate::Clerk::transact) had a conflict, and did not commit by its deadline. After a
+    /// conflict, a transaction waits for a *turn*, in which it has its keys to itself. Either too many transactions
+    /// were waiting for these keys, or the body takes longer than a turn. Retry, or read fewer keys.
     #[error("the transaction conflicted with other writes until its deadline: try again, or read fewer keys")]
     Contended,
     /// The body of [`Clerk::transact`](crate::Clerk::transact) took so long that no time was left for its commit. Give the call a
@@ -139,9 +150,9 @@ pub enum Error {
     /// The call belongs to a cluster that this client has left: the servers were restored or bootstrapped again.
     /// Versions, indexes and fencing tokens from before mean nothing in the new cluster. Read again, then repeat the call.
     ///
-    /// A client switches when all servers that it knows have failed or belong to another cluster, or at once when it meets a
-    /// later restore. It then logs a warning, and refuses clusters from before that restore until it is restarted. An embedded
-    /// node's own client never switches.
+    /// A client switches to another cluster when all servers that it knows have failed or belong to another cluster, or
+    /// at once when it meets a cluster that was restored more recently than its own. It then logs a warning, and
+    /// refuses clusters from before that restore until it is restarted. An embedded node's own client never switches.
     ///
     /// | at a switch | result |
     /// |---|---|
@@ -155,8 +166,11 @@ pub enum Error {
         "the cluster id has changed: the servers were restored or bootstrapped again, and earlier writes may be missing"
     )]
     ClusterChanged,
-    /// The write would grow the map beyond its [quota](crate::Clerk::quota). Reads, locks, and writes that do not grow it still work.
-    /// The source may also name another bound: the memory for TTLs, or the room for a merge, which refuses overwrites too.
+    /// The write would grow the map beyond its [quota](crate::Clerk::quota). Reads, locks, and writes that do not grow
+    /// the map still work.
+    ///
+    /// `set_by` may also name another bound: the memory for TTLs, or the disk space that is reserved for merging
+    /// tables. The latter refuses overwrites too.
     #[error("{}", quota_message(*used, *quota, *set_by))]
     #[non_exhaustive]
     QuotaExceeded {
@@ -164,11 +178,11 @@ pub enum Error {
         used: u64,
         /// Its quota in bytes.
         quota: u64,
-        /// What determines the quota. `None`: the leader is of version 0.3.0, and does not say.
+        /// What determines the quota. `None` if the leader runs version 0.3.0, which does not report it.
         set_by: Option<QuotaSource>,
     },
-    /// Not done, and a retry cannot help: the [rights](crate::net::identity::Rights) in this client's certificate do not cover
-    /// a key of the call.
+    /// The [rights](crate::net::identity::Rights) in this client's certificate do not cover a key of the call. The call
+    /// had no effect, and a retry cannot help.
     #[error(
         "permission denied: this client's certificate does not allow {} {}\"{}\"; `identity::show` lists its prefixes",
         if *is_write { "writing" } else { "reading" },
@@ -207,8 +221,9 @@ pub enum Error {
     /// This handle was made before the process forked, and its threads exist only in the parent. Open or connect after the fork.
     #[error("this map belongs to the parent of this forked process: open or connect it after the fork")]
     Forked,
-    /// The release of a [claim](crate::Lease::claim) has left its key: another write had changed it, which ended the claim.
-    /// Delete the key, or let it expire. [`Lock::set_value`](crate::Lock::set_value) changes a value and keeps the claim.
+    /// Releasing a [claim](crate::Lease::claim) did not remove its key, because another write had changed the key and
+    /// so ended the claim. Delete the key, or let it expire. [`Lock::set_value`](crate::Lock::set_value) changes a
+    /// value and keeps the claim.
     #[error("the claimed key was not removed: another write has changed it; delete it, or let it expire")]
     #[non_exhaustive]
     ClaimLost {
@@ -220,25 +235,29 @@ pub enum Error {
         "the map is read-only: open it without `OpenOptions::read_only` to change it, in a process that may write its files"
     )]
     ReadOnly,
-    /// A pair of [`Clerk::put_many`](crate::Clerk::put_many) waited for another put, which failed.
+    /// A pair of [`Clerk::put_many`](crate::Clerk::put_many) was not sent, because another put failed while the pair
+    /// was waiting.
     #[error("not sent, because another put of the same call failed: put this pair again")]
     NotSent,
-    /// No node served the call, and one has said why: it awaits a repair, or room on its disk. From
-    /// [`Node::wait_ready`](crate::Node::wait_ready) also: it does not take part in a cluster yet. Wait, or do what the message says.
+    /// No node served the call, and one node has reported why: it is waiting for a repair, or for free disk space.
+    /// [`Node::wait_ready`](crate::Node::wait_ready) also returns this error for a node that does not take part in a
+    /// cluster yet. Wait, or do what the message says.
     #[error("{why}")]
     #[non_exhaustive]
     NotReady {
         /// What the node waits for.
         why: String,
     },
-    /// Only from `?`: a membership change or a bootstrap has begun, or may have, and goes on. Repeat the call to keep waiting.
+    /// A membership change or a bootstrap has begun, or may have begun, and continues. Repeat the call to keep waiting.
+    /// This variant arises only when `?` converts another error type.
     #[error(transparent)]
     Unfinished(Box<dyn std::error::Error + Send + Sync>),
-    /// Only from `?`: an error of another type, such as a [`StartError`](crate::errors::StartError). `downcast` returns it.
+    /// An error of another type, such as a [`StartError`](crate::errors::StartError), which `downcast` returns. This
+    /// variant arises only when `?` converts that type.
     #[error(transparent)]
     Other(Box<dyn std::error::Error + Send + Sync>),
-    /// The in-process node has stopped by itself, as after damage or a failed sync. Do what the message says;
-    /// [`Node::stop_reason`](crate::Node::stop_reason) has the same as a value.
+    /// The in-process node has stopped by itself, for example after damage or a failed sync. Do what the message says.
+    /// [`Node::stop_reason`](crate::Node::stop_reason) returns the same reason as a value.
     #[error("the map has stopped: {why}")]
     #[non_exhaustive]
     NodeFailed {
@@ -269,13 +288,14 @@ pub enum Limit {
     KeyLength,
     /// The value, or the result of an append, is too long.
     ValueLength,
-    /// The member holds 4,096 read snapshots. Drop those that are done, or wait until one expires.
+    /// The member holds 4,096 read snapshots. Drop the snapshots that are no longer needed, or wait until one expires.
     Snapshots,
     /// The node's process has had no free file descriptor for ten seconds. Raise its limit, or close files.
     Descriptors,
 }
 
-/// The transient limits, with their messages in [`Error::Busy`].
+/// The limits that apply only temporarily, each with its message in [`Error::Busy`]. That variant holds only the
+/// message, so [`Error::limit`] uses this table to find the limit again.
 const CLIENT_AND_SERVER_BUSY_MESSAGES: [(Limit, &str); 8] = [
     (Limit::Calls, "this client has 65,536 calls in flight: start fewer at once"),
     (Limit::Writes, "this client has 1,024 writes without a response: start fewer at once"),
@@ -294,8 +314,8 @@ const CLIENT_AND_SERVER_BUSY_MESSAGES: [(Limit, &str); 8] = [
 ];
 
 impl Error {
-    /// The limit that caused [`Busy`](Self::Busy) or [`TooLarge`](Self::TooLarge). `None` for every other error, and for an
-    /// unrecognized message from a server of another version.
+    /// Returns the limit that caused [`Busy`](Self::Busy) or [`TooLarge`](Self::TooLarge). Returns `None` for every
+    /// other error, and for an unrecognized message from a server of another version.
     pub fn limit(&self) -> Option<Limit> {
         match self {
             Self::Busy(text) => CLIENT_AND_SERVER_BUSY_MESSAGES
@@ -307,8 +327,10 @@ impl Error {
         }
     }
 
-    /// Whether the call had no effect, and may succeed once the cluster has recovered or is less busy. No retry helps a client
-    /// that every server refuses, although its [`NotConnected`](Self::NotConnected) counts here.
+    /// Returns whether the call had no effect, and may succeed once the cluster has recovered or is less busy.
+    ///
+    /// [`NotConnected`](Self::NotConnected) always counts as transient, although no retry helps a client that every
+    /// server refuses. `Clerk::is_permanent_error` checks for that case.
     pub(crate) fn is_transient(&self) -> bool {
         match self {
             Self::NoAnswer { .. }
@@ -348,8 +370,8 @@ impl Error {
         }
     }
 
-    /// Whether the write that ended with this error may have been applied, or may still be. Calling it again would be a second
-    /// write: [resolve](Pending::resolve) it, or read the data.
+    /// Returns whether the write that ended with this error may have been applied, or may still be applied. Repeating
+    /// the call would be a second write, so [resolve](Pending::resolve) the write or read the data instead.
     pub fn is_in_doubt(&self) -> bool {
         match self.call_error_within() {
             Some(inner) => inner.is_in_doubt(),
@@ -357,9 +379,9 @@ impl Error {
         }
     }
 
-    /// Whether the call had no effect, and the same call on the same handle may succeed after a pause, with nothing changed by
-    /// the program. Bound the retries: a full disk or a wrong address lasts until a person acts. A bulk call
-    /// keeps the rows that it has stored before the error.
+    /// Returns whether the call had no effect, and the same call on the same handle may succeed after a pause, without
+    /// any change by the program. Limit the number of retries: a full disk or a wrong address lasts until a person
+    /// acts. A bulk call keeps the rows that it has stored before the error.
     ///
     /// ```
     /// # fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
@@ -372,20 +394,22 @@ impl Error {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Other(_) => self.call_error_within().is_some_and(Self::is_retryable),
+            // A handle whose map is closed stays closed.
             Self::Stopped => false,
             Self::NotSent => true,
             _ => self.is_transient(),
         }
     }
 
-    /// The error of a call that has caused an [`Other`](Self::Other) error, such as that of a backup.
+    /// Returns the error of the client call that caused an [`Other`](Self::Other) error, such as a failed backup.
+    /// Returns `None` for other variants, and if no call is among the causes.
     fn call_error_within(&self) -> Option<&Self> {
         let Self::Other(other) = self else { return None };
         let first: &(dyn std::error::Error + 'static) = &**other;
         std::iter::successors(Some(first), |error| error.source()).find_map(|error| error.downcast_ref())
     }
 
-    /// The error for a transient limit.
+    /// Returns the [`Busy`](Self::Busy) error for `limit`.
     pub(crate) fn busy(limit: Limit) -> Self {
         let message = CLIENT_AND_SERVER_BUSY_MESSAGES
             .iter()
@@ -395,9 +419,11 @@ impl Error {
     }
 }
 
-/// The message of [`Error::QuotaExceeded`].
+/// Builds the message of [`Error::QuotaExceeded`], with the remedy that suits the source of the quota.
 fn quota_message(used: u64, quota: u64, set_by: Option<QuotaSource>) -> String {
     let usage = format!("the write would grow the map beyond its quota, {used} of {quota} bytes are used");
+
+    // Two bounds are independent of the quota, and have messages of their own. Each other source adds a remedy.
     let memory = match set_by {
         Some(QuotaSource::Ttls) => {
             return format!(
@@ -415,16 +441,19 @@ fn quota_message(used: u64, quota: u64, set_by: Option<QuotaSource>) -> String {
         Some(QuotaSource::Member { .. }) => " give that node more memory, remove it if it is gone for good,",
         Some(QuotaSource::Process { .. }) | None => " add memory,",
     };
+
     let source = set_by.map(|source| format!("; the quota is set by {source}")).unwrap_or_default();
     format!("{usage}{source}: delete keys,{memory} or set a larger quota with `set_quota`")
 }
 
+/// Returns the limit that the message of an [`Error::TooLarge`] describes. A server sends only the text.
 fn limit_from_message(text: &str) -> Option<Limit> {
     let prefixes = [
         (LimitError::KEY_EMPTY_MESSAGE, Limit::KeyEmpty),
         (LimitError::KEY_TOO_LONG_MESSAGE_PREFIX, Limit::KeyLength),
         (LimitError::VALUE_TOO_LONG_MESSAGE_PREFIX, Limit::ValueLength),
     ];
+
     // Servers up to 0.2.0 start the refusal of a read with an article.
     let text = text.strip_prefix("a ").unwrap_or(text);
     prefixes.into_iter().find(|(prefix, _)| text.starts_with(prefix)).map(|(_, limit)| limit)
@@ -474,7 +503,8 @@ pub fn chain(error: &dyn std::error::Error) -> String {
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
-/// Rounds up to a whole millisecond, because a later step of a call gets only the remainder of the deadline.
+/// Rounds a deadline up to a whole millisecond, for display. A later step of a call gets only the remainder of the
+/// deadline, which would otherwise be shown with many digits.
 fn rounded_deadline(time: Duration) -> Duration {
     Duration::from_millis(u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
 }

@@ -1,33 +1,38 @@
-//! What a forked child inherits and must leave alone.
+//! Protects the state that a forked child process inherits and must not touch.
 //!
-//! The child has none of the parent's threads. A mutex that one of them held stays locked for ever, and files, sockets and event
-//! queues are still the parent's. So an inherited handle only returns errors, and its drop frees nothing.
+//! The child has none of the parent's threads. A mutex that one of those threads held stays locked for ever, and files,
+//! sockets and event queues are still in use by the parent. So in the child, an inherited handle only returns errors,
+//! and dropping it frees nothing.
 
 use std::ops::{Deref, DerefMut};
 
 use forkguard::atfork::Guard;
 
-/// The process in which something was made. `None`: the system had no memory to register a fork handler.
+/// Remembers the process in which it was created. The guard is `None` if the system had no memory to register a fork
+/// handler, and no fork is detected then.
 #[derive(Clone, Debug)]
 pub(crate) struct ForkDetector(Option<Guard>);
 
 impl ForkDetector {
+    /// Creates a detector for the current process.
     pub(crate) fn current_process() -> Self {
         Self(Guard::try_new().ok())
     }
 
-    /// Whether this process is a fork of that one. Costs one atomic load.
+    /// Returns whether this process is a forked child of the process that created the detector. Costs one atomic load.
     #[inline]
     pub(crate) fn is_forked(&self) -> bool {
+        // A guard reports each fork only once, so ask a clone.
         self.0.clone().is_some_and(|mut guard| guard.detected_fork())
     }
 }
 
-/// A value that only the process that made it drops. A forked child leaks it.
+/// A value that is dropped only in the process that created it. A forked child leaks the value.
 #[derive(Clone, Debug)]
 pub(crate) struct ForkGuarded<T> {
-    /// `None` only during the drop.
+    /// The value, which is `None` only during the drop.
     value: Option<T>,
+    /// The process that created the value.
     origin: ForkDetector,
 }
 
@@ -36,6 +41,7 @@ impl<T> ForkGuarded<T> {
         Self { value: Some(value), origin: ForkDetector::current_process() }
     }
 
+    /// Returns whether this process is a forked child of the process that created the value.
     #[inline]
     pub(crate) fn is_forked(&self) -> bool {
         self.origin.is_forked()

@@ -1,7 +1,16 @@
 //! Membership calls: listing the members, and changing them.
 //!
-//! Each change is an idempotent admin request that names a desired state. The client repeats it to the current leader until that
-//! state is reached and final.
+//! A change may take several steps on the leader, and the leader may be replaced meanwhile. So each change is an
+//! idempotent *admin request* that names a desired state, such as "node 3 is no member". The client repeats the request
+//! until the state is reached and *final*, which means that no step of the change remains:
+//!
+//! 1. The leader takes the next step, and answers `UnderWay` with a description of what it is waiting for.
+//! 2. The client pauses, and sends the same request again to whichever node is the leader by then.
+//! 3. The leader answers `Granted`, or refuses the request. If the deadline passes first, the caller gets
+//!    [`MemberError::Unfinished`], and the change continues without the client.
+//!
+//! A *voter* is a member that votes. A new member first joins without a vote, and becomes a voter once it has caught
+//! up.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -18,10 +27,11 @@ use crate::wire::client::{Refusal, RequestBody, ResponseBody};
 use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::{Address, AdminError, AdminRequest, MemberRole, MemberStatus, Members};
 
-/// Between two polls for whether a change is final.
+/// The pause between two polls for whether a change is final.
 const MEMBER_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A voter counts as down if the leader has heard another one this many milliseconds more recently.
+/// A voter is passed over for a leadership transfer if the leader has heard from another voter at least this many
+/// milliseconds more recently. The silent voter is probably down.
 const CANDIDATE_EXTRA_SILENCE_MS_MAX: u64 = 1_000;
 
 /// Why a membership change or another admin request failed.
@@ -65,8 +75,8 @@ pub enum MemberError {
         /// The reason for the refusal.
         why: String,
     },
-    /// The request to the cluster failed, and had no effect. [`Error::NotAllowed`]: it needs the identity of a member, or of a client named
-    /// `operator` or `operator-…`.
+    /// The request to the cluster failed, and had no effect. After [`Error::NotAllowed`], use the identity of a member,
+    /// or of a client named `operator` or `operator-…`.
     #[error(transparent)]
     Call(#[from] Error),
 }
@@ -89,6 +99,8 @@ impl From<AdminError> for MemberError {
 }
 
 impl MemberError {
+    /// Converts the leader's `refusal`. `has_begun` says whether an earlier step of the request may have had an effect,
+    /// in which case the error must not claim that nothing was changed.
     fn from_refusal(refusal: AdminError, has_begun: bool) -> Self {
         match refusal {
             AdminError::NoMajority { .. } | AdminError::Refused(_) if has_begun => {
@@ -100,7 +112,7 @@ impl MemberError {
 }
 
 impl Clerk {
-    /// The members of the cluster and their state, as the leader knows them.
+    /// Returns the members of the cluster and their state, as the leader knows them.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -122,6 +134,7 @@ impl Clerk {
             // Only the leader serves a read index, so this directs the next request to the leader.
             let left = self.with_deadline(end.remaining());
             left.read_index().await?;
+
             match left
                 .run_call(|machine, now, deadline| {
                     machine.start_node_call(now, deadline, RequestBody::Members)
@@ -131,6 +144,7 @@ impl Clerk {
                 ResponseBody::Members(members) if members.leader == Some(members.node) => {
                     return Ok(*members);
                 }
+                // The node that answered has lost its leadership since the read.
                 ResponseBody::Members(_) => tokio::time::sleep(MEMBER_CHANGE_POLL_INTERVAL).await,
                 other => return Err(unexpected_response(&other)),
             }
@@ -138,7 +152,8 @@ impl Clerk {
     }
 
     /// Waits until the member `id` is a voter and that change is final, and returns the members. A node that
-    /// [joins](crate::NodeOptions::join) becomes a voter by itself, once it has caught up. `timeout` replaces the deadline.
+    /// [joins](crate::NodeOptions::join) becomes a voter by itself, once it has caught up. The call waits for `timeout`
+    /// instead of the handle's deadline.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
@@ -168,7 +183,10 @@ impl Clerk {
                     });
                 }
             };
-            // Up to version 0.3.0 a leader lists a voter before the change is final. Another joiner is not waited for.
+
+            // Up to version 0.3.0, a leader lists a voter before the change is final, so check that the leader waits
+            // for nothing. If a member is still joining, the leader's wait is for that member, and does not concern
+            // this call.
             let is_joining = |member: &MemberStatus| member.role == MemberRole::Joining;
             let is_final = members.waits_for.is_none() || members.members.iter().any(is_joining);
             let waits_for = match (members.get(id).map(|member| member.role), &members.waits_for) {
@@ -177,6 +195,7 @@ impl Clerk {
                 (Some(_), Some(change)) => change.clone(),
                 (Some(_), None) => format!("node {id} to ask for a vote"),
             };
+
             if end.remaining() <= MEMBER_CHANGE_POLL_INTERVAL {
                 return Err(MemberError::Unfinished { waits_for });
             }
@@ -185,7 +204,7 @@ impl Clerk {
         }
     }
 
-    /// The limits that the cluster was bootstrapped with.
+    /// Returns the limits that the cluster was bootstrapped with.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -201,8 +220,9 @@ impl Clerk {
         let end = DeadlineCountdown::start(self.deadline);
         let left = || self.with_deadline(end.remaining());
         loop {
-            // Directs the client to a member with a log: an empty node does not know the limits.
+            // The read directs the client to a member with a log. An empty node does not know the limits.
             left().read_index().await?;
+
             match left()
                 .run_call(|machine, now, deadline| {
                     machine.start_node_call(now, deadline, RequestBody::NodeInfo)
@@ -253,16 +273,20 @@ impl Clerk {
         self.change_and_list_members(AdminRequest::Allow(NodeId(id))).await
     }
 
+    /// Makes a membership change, and returns the members once the change is final.
     async fn change_and_list_members(&self, admin_request: AdminRequest) -> Result<Members, MemberError> {
         self.admin_request(admin_request).await?;
-        // The change is done, but a plain call error would imply that nothing was.
+
+        // The change is done. If listing the members fails, a plain call error would wrongly say that the call had no
+        // effect.
         let unlisted =
             |error| MemberError::Unfinished { waits_for: format!("the new list of members ({error})") };
         self.members().await.map_err(unlisted)
     }
 
-    /// Transfers leadership to the member `to`, or with `None` to the most up-to-date other voter that
-    /// [keeps it](crate::NodeOptions::no_lead). Returns the new leader's id. Calls wait during the transfer, usually for a few milliseconds.
+    /// Transfers leadership to the member `to`, and returns the new leader's id. With `None`, the target is the most
+    /// up-to-date other voter that [may lead](crate::NodeOptions::no_lead). Calls wait during the transfer, usually for
+    /// a few milliseconds.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -277,11 +301,15 @@ impl Clerk {
     /// See [`MemberError`].
     pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, MemberError> {
         let end = DeadlineCountdown::start(self.deadline);
-        // The client names each target, so that a retry does not make the new leader transfer leadership too.
+
+        // Each request names its target. Otherwise a repeated request would make the new leader transfer leadership
+        // too.
         let candidates = match to {
             Some(to) => vec![to],
             None => leadership_transfer_candidates(&self.members().await?),
         };
+
+        // Try the candidates in order, and report the last refusal if all are refused.
         let mut has_begun = false;
         let mut refusal = AdminError::Refused("no other voter answers".into());
         for to in candidates {
@@ -295,8 +323,8 @@ impl Clerk {
         Err(MemberError::from_refusal(refusal, has_begun))
     }
 
-    /// Revokes a key, and returns once that is final: members refuse new connections with it, and close existing ones. `key` is
-    /// the certificate's fingerprint, as `raftmap cert show` prints it.
+    /// Revokes the key of a certificate, and returns once that is final: members refuse new connections with the key,
+    /// and close existing ones. `key` is the certificate's fingerprint, as `raftmap cert show` prints it.
     ///
     /// ```no_run
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -321,14 +349,23 @@ impl Clerk {
         refusal.map_or(Ok(()), |refusal| Err(MemberError::from_refusal(refusal, has_begun)))
     }
 
-    /// Returns the refusal, if the request ends with one. Sets `has_begun` once the request may have had an effect.
+    /// Repeats `admin_request` until the leader grants or refuses it. Returns the refusal, or `None` if the request was
+    /// granted. Sets `has_begun` once the request may have had an effect.
+    ///
+    /// # Errors
+    /// [`MemberError::Unfinished`] if the change is still under way at the deadline, or [`MemberError::Call`] if the
+    /// first request fails.
     async fn repeat_until_final(
         &self,
         admin_request: AdminRequest,
         has_begun: &mut bool,
     ) -> Result<Option<AdminError>, MemberError> {
         let end = DeadlineCountdown::start(self.deadline);
+
+        // The latest report that the change is under way. Once there is such a report, no error may claim that the call
+        // had no effect.
         let mut unfinished = has_begun.then(|| AdminError::UnderWay { waits_for: "a leader".into() });
+
         loop {
             let left = self.with_deadline(end.remaining());
             match left.admin_request_once(admin_request.clone()).await {
@@ -341,10 +378,12 @@ impl Clerk {
                             _ => error.into(),
                         });
                     }
+
                     unfinished = Some(error);
                     tokio::time::sleep(MEMBER_CHANGE_POLL_INTERVAL).await;
                 }
-                // A member of 0.1.0 cannot even name the leader.
+                // A member of version 0.1.0 cannot decode the request, and so cannot name the leader. Listing the
+                // members directs the client to the leader, or fails if the leader is as old.
                 Ok(Some(AdminError::Older { ids })) if ids.is_empty() => _ = left.members().await?,
                 Ok(refusal) => return Ok(refusal),
                 // An earlier "in progress" response is more informative than the timeout.
@@ -353,7 +392,7 @@ impl Clerk {
         }
     }
 
-    /// The cluster id that the server of the last call reports. Versions up to 0.2.0 report none.
+    /// Returns the cluster id that the client's current server reports. Servers up to version 0.2.0 report none.
     pub(crate) async fn reported_cluster_id(&self) -> Result<Option<ClusterUuid>> {
         match self
             .run_call(|machine, now, deadline| {
@@ -373,14 +412,17 @@ impl Clerk {
         self.shared.apply_input(|state, _| state.machine.add_server(member));
     }
 
-    /// Sends an admin request to the leader once. Returns why it is not fulfilled yet; `None`: it is.
+    /// Sends an admin request to the leader once. Returns the reason why the request is not fulfilled yet, or `None` if
+    /// it is fulfilled.
     pub(crate) async fn admin_request_once(&self, admin_request: AdminRequest) -> Result<Option<AdminError>> {
         let (id, ending) = self.start_call(|machine, now, deadline| {
             machine.start_node_call(now, deadline, RequestBody::AdminRequest(admin_request))
         });
         let _guard = CallGuard { shared: &self.shared, id: Some(id) };
+
         match ending.await.map_err(|_| self.shutdown_error())? {
             CallOutcome::Done(ResponseBody::Granted) => Ok(None),
+            // A private map is a single node, so it can wait only for its disk, not for a quorum.
             CallOutcome::NotDone(Refusal::AdminRequest(AdminError::UnderWay { .. })) if self.is_private() => {
                 Ok(Some(AdminError::UnderWay { waits_for: "the disk".into() }))
             }
@@ -393,13 +435,18 @@ impl Clerk {
     }
 }
 
-/// The candidates for a leadership transfer: the other voters that respond, the most up-to-date first.
+/// Returns the ids of the candidates for a leadership transfer: the voters other than the leader that respond, the most
+/// up-to-date first.
 fn leadership_transfer_candidates(members: &Members) -> Vec<u64> {
     let others = members.members.iter().filter(|member| Some(member.id) != members.leader);
     let voters = others.filter(|member| member.role == MemberRole::Voter);
+
+    // `matched` is the highest log index that a voter is known to hold, and `heard_ms` the time since the leader last
+    // heard from it.
     let mut heard: Vec<_> =
         voters.filter_map(|member| Some((Reverse(member.matched), member.heard_ms?, member.id))).collect();
     let latest = heard.iter().map(|(_, heard_ms, _)| *heard_ms).min().unwrap_or(0);
+
     heard.sort_unstable();
     heard
         .into_iter()

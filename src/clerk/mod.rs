@@ -1,7 +1,24 @@
-//! The client. It offers the same calls to an application that embeds a node and to one that connects from outside.
+//! The client, [`Clerk`]. It offers the same calls to an application that embeds a node and to one that connects over
+//! the network.
 //!
-//! [`Clerk`] is cheap to clone. All clones share one session and one connection to each server, and up to eight clients in a
-//! process share a connection. The logic is in `machine.rs`, the I/O in `connection/driver.rs`, and the public API here.
+//! A *client* has one session and one connection to each server, and up to eight clients in a process share a
+//! connection. A `Clerk` is a *handle* to a client: it is cheap to clone, and has its own settings, such as the
+//! deadline and the key prefix. The *session* is the cluster's record of the client's writes, by which it detects
+//! retries.
+//!
+//! A call takes these steps:
+//!
+//! 1. A public method checks the arguments, and passes the call to `Clerk::start_call`. Most of this module's files add
+//!    such methods to `Clerk`, one topic each.
+//! 2. The state machine in `machine.rs` chooses a server, numbers the writes, and retries. It does no I/O.
+//! 3. The driver in `connection/driver.rs` sends the requests, and feeds the responses and the time to the state
+//!    machine.
+//! 4. The state machine ends the call with a `CallOutcome`, which reaches the caller through a channel and becomes the
+//!    result.
+//!
+//! Besides a cluster, a client can serve a *private map*, which is a single node in this process without a network, or
+//! a *shared map*, which is a private map that several processes open. One of those processes, the *host*, runs the
+//! node.
 
 mod bulk;
 pub(crate) mod clock;
@@ -73,10 +90,12 @@ pub use self::writes::{Compared, Written};
 use crate::kv::{LimitError, Limits, SESSION_WINDOW_MIN};
 use crate::wire::client::{Refusal, ResponseBody, ServerTiming};
 
-/// How long a call may take, unless [`Clerk::with_deadline`] sets another deadline. The calls of a private map have none.
+/// The time that a call may take, unless [`Clerk::with_deadline`] sets another deadline. The calls of a private map
+/// have no deadline.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The most unresolved writes per client; further writes wait. The map's own window is at least as large.
+/// The maximum number of writes per client that have a sequence number and no known outcome. Further writes wait. Every
+/// cluster remembers the results of at least this many writes per session.
 const UNRESOLVED_WRITES_MAX: u64 = SESSION_WINDOW_MIN as u64;
 
 /// The id of a call that was refused before it began. The state machine's ids start at 1.
@@ -120,28 +139,34 @@ const REFUSED_BEFORE_START_CALL_ID: CallId = CallId(0);
 #[doc(alias("Client"))]
 #[derive(Clone)]
 pub struct Clerk {
+    /// The state that all handles of the client share: the state machine, its driver and the connections.
     shared: ForkGuarded<Arc<ClientCore>>,
+    /// The time that each call of this handle may take, or [`NO_DEADLINE`].
     deadline: Duration,
     /// How long after its deadline a write with an unknown outcome is retried.
     resolves_for: Duration,
+    /// The consistency level of this handle's reads.
     reads: Reads,
     /// The prefix of all keys of this handle.
     prefix: Bytes,
-    /// If set, calls fail unless the client's count of cluster changes equals this.
+    /// The cluster to which this handle is bound, identified by the number of times that the client had changed cluster
+    /// before. The handle's calls fail once the client has left that cluster. If `None`, the handle follows the client.
     bound: Option<u64>,
+    /// Whether the client serves a private map. A shared map counts as private.
     is_private: bool,
+    /// Whether the client serves a shared map.
     is_shared: bool,
 }
 
 impl Clerk {
-    /// A client of these servers. The first call connects, with the certificate of `connector`.
+    /// Creates a client of `servers`. The first call connects, with the certificate of `connector`.
     pub(crate) fn new(servers: Vec<ServerAddress>, connector: Connector) -> Self {
         let mut machine = ClientMachine::with_random_sequences(servers, UNRESOLVED_WRITES_MAX, random_u64);
         machine.enable_periodic_member_refresh();
         Self::from_machine(machine, connector)
     }
 
-    /// The client of a private map, whose calls have no deadline unless one is set.
+    /// Creates the client of a private map, whose calls have no deadline unless one is set.
     pub(crate) fn for_private_map(connector: Connector) -> Self {
         let mut machine = ClientMachine::with_random_sequences(
             vec![ServerAddress::Local { alias: None }],
@@ -149,12 +174,15 @@ impl Clerk {
             random_u64,
         );
         machine.make_private();
+
         Self { deadline: NO_DEADLINE, is_private: true, ..Self::from_machine(machine, connector) }
     }
 
+    /// Starts the driver of `machine` on the current tokio runtime, and returns a handle with the default settings.
     fn from_machine(machine: ClientMachine, connector: Connector) -> Self {
         let shared = ClientCore::start(machine, connector);
         flush::start_flush_task(&shared, BatchDestination::Remote, &Handle::current());
+
         Self {
             shared: ForkGuarded::new(shared),
             deadline: DEFAULT_DEADLINE,
@@ -167,12 +195,13 @@ impl Clerk {
         }
     }
 
-    /// Whether this is the client of a private map: its only server is in this process, or in the host of a shared map.
+    /// Returns whether this is the client of a private map, whose only server is in this process or in the host of a
+    /// shared map.
     pub(crate) fn is_private(&self) -> bool {
         self.is_private
     }
 
-    /// Whether the calls of this handle have a deadline.
+    /// Returns whether the calls of this handle have a deadline.
     pub(crate) fn has_deadline(&self) -> bool {
         self.deadline != NO_DEADLINE
     }
@@ -182,27 +211,29 @@ impl Clerk {
         self.shared.apply_input(|state, _| state.machine.refuse_writes());
     }
 
-    /// A handle for the client's own requests, which try another server after `deadline`. A private map has no other.
+    /// Returns a handle for requests that the client makes by itself, such as renewals, and gives up after `deadline`.
+    /// On a private map these requests have no deadline, because there is no other server to try.
     pub(super) fn with_retry_deadline(&self, deadline: Duration) -> Self {
         self.with_deadline(if self.is_private { NO_DEADLINE } else { deadline })
     }
 
-    /// Has the node's own runtime flush the write batches that go to the in-process node.
+    /// Starts a task on the node's own `runtime` that sends the batches of writes for the in-process node.
     pub(crate) fn flush_local_batches_on(&self, runtime: &Handle) {
         flush::start_flush_task(&self.shared, BatchDestination::InProcess, runtime);
     }
 
-    /// Lets blocking callers run this replica on their own threads.
+    /// Lets blocking callers run `replica` on their own threads, which saves a write two thread switches.
     pub(crate) fn set_inline_replica(&self, replica: Weak<dyn CallerThreadReplica>) {
         let _set_once = self.shared.replica.set(replica);
     }
 
-    /// Lets reads use the map that the in-process node lends.
+    /// Lets reads use the *lent map*: a clone of the in-process node's map, which callers read on their own threads.
     pub(crate) fn set_lent_map_cell(&self, shelf: Arc<LentMapCell>) {
         self.shared.borrower.attach(shelf);
     }
 
-    /// Attaches the in-process node as the client's first server.
+    /// Attaches the in-process node as the client's first server. `local` gets the receiver of the node's responses,
+    /// and returns the link to the node.
     pub(crate) fn attach_local_node(
         &self,
         local: impl FnOnce(ConnectionEventForwarder) -> Arc<dyn LocalServer>,
@@ -210,13 +241,14 @@ impl Clerk {
         self.shared.attach_local_node(local);
     }
 
-    /// Tells the client which node the in-process one is, and its timing: that node sends no welcome.
+    /// Tells the client the id and the timing of the in-process node. A remote server reports both when a client
+    /// connects.
     pub(crate) fn set_local_node_timing(&self, node: NodeId, timing: ServerTiming) {
         self.shared.apply_input(|state, _| state.machine.on_welcome(ServerId(0), node, Some(timing)));
     }
 
-    /// A handle to the same client, with another deadline for its calls. With `Duration::MAX` they have none, which is the
-    /// default for a private map.
+    /// Returns a handle to the same client, with another deadline for its calls. With `Duration::MAX` the calls have no
+    /// deadline, which is the default for a private map.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -248,17 +280,26 @@ impl Clerk {
         self.run_call(|machine, now, deadline| machine.close_session(now, deadline)).await.map(drop)
     }
 
+    /// Starts a call with [`start_call`](Self::start_call), and waits for its response. Writes use `finish_write`
+    /// instead, which can also report an unknown outcome.
     async fn run_call(
         &self,
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration) -> CallId,
     ) -> Result<ResponseBody> {
         let (id, ending) = self.start_call(begin);
+
+        // The guard cancels the call if this future is dropped while it waits.
         let guard = CallGuard { shared: &self.shared, id: Some(id) };
         let ending = ending.await.map_err(|_| self.shutdown_error())?;
         guard.disarm();
+
         ending.into_result(self.deadline).map_err(|error| self.explain_stop(error))
     }
 
+    /// Starts a call, and returns its id and the channel on which its outcome arrives.
+    ///
+    /// `begin` enters the call into the state machine, and runs under the client's lock. Its arguments are the current
+    /// time and the time at which the deadline passes.
     fn start_call(
         &self,
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration) -> CallId,
@@ -266,6 +307,7 @@ impl Clerk {
         let (sender, receiver) = oneshot::channel();
         let mut id = REFUSED_BEFORE_START_CALL_ID;
         let input = |state: &mut ClientDriverState, now: Duration| {
+            // In a forked child the sender is dropped, which the caller reports as `Error::Forked`.
             if self.is_forked() {
                 return;
             }
@@ -273,6 +315,8 @@ impl Clerk {
                 let _received_below = sender.send(CallOutcome::NotDone(Refusal::Stopping));
                 return;
             }
+
+            // A bound handle must not reach another cluster. Learn the in-process node's cluster before comparing.
             if !state.machine.has_local_cluster_id() {
                 state.poll_local_cluster_id(now);
             }
@@ -280,12 +324,16 @@ impl Clerk {
                 let _received_below = sender.send(CallOutcome::ClusterChanged);
                 return;
             }
+
             id = begin(&mut state.machine, now, now.saturating_add(self.deadline));
             if self.bound.is_some() {
                 state.machine.bind_to_cluster(id);
             }
             state.callers.insert(id, sender);
         };
+
+        // A blocking caller may run the replica on its own thread. A hung disk would then hold the caller beyond any
+        // deadline, so only a call without a deadline does so.
         match self.has_deadline() || self.is_forked() {
             true => self.shared.apply_input(input),
             false => self.shared.apply_input_inline(input),
@@ -295,7 +343,8 @@ impl Clerk {
 }
 
 impl CallOutcome {
-    /// Converts to the call's result. `deadline` is the call's deadline, for error messages.
+    /// Converts the outcome into the call's result. `deadline` is the time that the call was allowed, for error
+    /// messages.
     fn into_result(self, deadline: Duration) -> Result<ResponseBody> {
         Err(match self {
             Self::Done(answer) => return Ok(answer),
@@ -321,7 +370,10 @@ impl std::fmt::Debug for Clerk {
     }
 }
 
-/// The refusal of what no map takes. This one's limit on keys is not known here, and is usually far lower.
+/// Returns the error for a key or value that is outside a limit.
+///
+/// The client checks keys only against the highest limit that any map can have. This map's limit is not known here and
+/// is usually far lower, so the message for a long key names the default limit instead.
 fn too_large_error(error: &LimitError) -> Error {
     Error::TooLarge(match error {
         LimitError::KeyTooLong { length, .. } => format!(
@@ -333,11 +385,13 @@ fn too_large_error(error: &LimitError) -> Error {
     })
 }
 
+/// Returns the error for a response that does not fit the request.
 fn unexpected_response(response: &impl std::fmt::Debug) -> Error {
     Error::Protocol(format!("unexpected response from the server: {response:?}"))
 }
 
-/// Asks the operating system each time: an in-process generator would repeat its numbers in a clone of the process.
+/// Returns a random number from the operating system. A generator within the process would repeat its numbers in a
+/// clone of the process, such as a restored VM snapshot.
 fn random_u64() -> u64 {
     getrandom::u64().unwrap_or_else(|_| RandomState::new().build_hasher().finish())
 }
@@ -346,13 +400,15 @@ fn copy_to_bytes(bytes: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(bytes.as_ref())
 }
 
-/// Forgets a call whose future is dropped before its end.
+/// Removes a call from the state machine if the caller's future is dropped before the call has ended.
 struct CallGuard<'a> {
     shared: &'a Arc<ClientCore>,
+    /// The call to remove, or `None` once the guard is disarmed.
     id: Option<CallId>,
 }
 
 impl CallGuard<'_> {
+    /// Drops the guard, and leaves the call in the state machine.
     fn disarm(mut self) {
         self.id = None;
     }

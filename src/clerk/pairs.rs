@@ -1,4 +1,10 @@
-//! A stream of pairs that fetches its pages as they are needed.
+//! [`Pairs`], a stream of the key-value pairs in a range, which fetches its pages as they are needed.
+//!
+//! The stream holds one page, and the [`Scan`] that requests the next page. When the page is used up, the stream sends
+//! the scan to its source: either the live map, or a *read snapshot*, which is a past state that a member holds for the
+//! client. The first page is small and later pages grow, so that both a short lookup and a long scan are cheap.
+//!
+//! The `visit` module has a faster way to consume the stream, by a closure.
 
 pub(crate) mod visit;
 
@@ -15,34 +21,42 @@ use crate::kv::{
     SelectResult, SelectTarget,
 };
 
-/// The size of the first page. Each later page may be four times as large, so a reader that stops early has fetched little.
+/// The number of pairs in the first page. Each later page may be four times as large as the one before, so a reader
+/// that stops early has fetched little.
 const FIRST_SCAN_PAGE_PAIRS: u32 = 16;
 
-/// The pairs of a range, from [`Clerk::pairs`] or a [`Snapshot`]. Holds one page at a time, and ends after the first error.
+/// A stream of the pairs in a range, from [`Clerk::pairs`] or a [`Snapshot`]. It holds one page at a time, and ends
+/// after the first error.
 ///
-/// The keys and values share memory with the map, in pages of up to 1 KB, or with the blocks of a table. Copy those that you keep
-/// for long. `visit` shares nothing.
+/// The keys and values share their memory with the map, in pieces of up to 1 KB, or with the blocks of a table file. A
+/// pair keeps that memory alive, so copy the pairs that you keep for long. `visit` shares nothing.
 #[must_use = "nothing is read until the stream is polled"]
 pub struct Pairs {
     source: ScanPageSource,
-    /// The scan of the page that is fetched next. `None`: there is none.
+    /// The scan that fetches the next page, or `None` after the last page or an error.
     scan: Option<Scan>,
+    /// The request for the next page, while it is in flight. Keeping it here makes `next` cancel-safe.
     fetching: Option<Pin<Box<dyn Future<Output = Result<Page>> + Send>>>,
+    /// The pairs of the current page that the caller has not received yet.
     page: std::vec::IntoIter<Pair>,
     /// How many more pairs the caller wants.
     wanted: usize,
+    /// Whether the caller gets empty values.
     omits_values: bool,
 }
 
+/// Where a stream's pages come from, and in which key order.
 #[derive(Clone)]
 pub(super) enum ScanPageSource {
+    /// The live map, whose state may change between two pages.
     Map(Clerk, Direction),
+    /// A read snapshot, whose state is fixed.
     Snapshot(Snapshot, Direction),
 }
 
 impl Clerk {
-    /// The pairs of a range in ascending key order, read page by page. Each page is linearizable by itself, so the stream may
-    /// see writes that happen meanwhile. A [`snapshot`](Self::snapshot) reads all pages from one state.
+    /// Returns the pairs of a range in ascending key order, read page by page. Each page is linearizable by itself, so
+    /// the stream may see writes that happen meanwhile. A [`snapshot`](Self::snapshot) reads all pages from one state.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -81,7 +95,8 @@ impl Clerk {
         Pairs::new(ScanPageSource::Map(self.with_one_cluster(), Direction::Descending), keys)
     }
 
-    /// A page for its keys. A server of version 0.4.0 or earlier also sends their values.
+    /// Reads a page of which only the keys are needed. A server of version 0.4.0 or earlier cannot leave out the
+    /// values, and sends them too.
     pub(in crate::clerk) async fn scan_keys(&self, scan: Scan) -> Result<Page> {
         match self.select_page(SelectTarget::KeyPage(scan.clone())).await {
             Err(Error::Unsupported(_)) => self.scan(scan).await,
@@ -89,7 +104,8 @@ impl Clerk {
         }
     }
 
-    /// A page in descending key order. A server of version 0.4.0 or earlier reads backwards only in a read snapshot.
+    /// Reads a page in descending key order. A server of version 0.4.0 or earlier reads backwards only in a read
+    /// snapshot, so one is opened for the page.
     async fn scan_back(&self, scan: Scan) -> Result<Page> {
         match self.select_page(SelectTarget::PageBack(scan.clone())).await {
             Err(Error::Unsupported(_)) => {
@@ -99,7 +115,8 @@ impl Clerk {
         }
     }
 
-    /// Reads a page in a single request, which leaves nothing on its server and so can be resent to any other.
+    /// Reads a page in a single request. The request leaves no state on its server, and so can be resent to any other
+    /// server.
     async fn select_page(&self, wanted: SelectTarget) -> Result<Page> {
         match self.conditional_read(ConditionalSelect { conditions: Vec::new(), wanted }).await? {
             (_, SelectResult::Page(page)) => Ok(page),
@@ -109,6 +126,7 @@ impl Clerk {
 }
 
 impl Pairs {
+    /// Creates a stream of the range `keys`. Nothing is fetched until the stream is polled.
     pub(super) fn new(source: ScanPageSource, keys: Keys) -> Self {
         let scan = Some(Scan { keys, after: None, limit: FIRST_SCAN_PAGE_PAIRS });
         Self {
@@ -121,7 +139,7 @@ impl Pairs {
         }
     }
 
-    /// Ends the stream after this many more pairs, and fetches no more than those.
+    /// Ends the stream after `pairs` more pairs. The stream fetches no more pairs than that.
     pub fn limit(self, pairs: usize) -> Self {
         Self { wanted: pairs, ..self }
     }
@@ -141,7 +159,7 @@ impl Pairs {
         Self { omits_values: true, ..self }
     }
 
-    /// The next pair, or `None` at the end. Cancel-safe: dropping the future loses nothing.
+    /// Returns the next pair, or `None` at the end. This method is cancel-safe: dropping the future loses nothing.
     ///
     /// # Errors
     /// As [`Clerk::scan`] or [`Snapshot::get`]. The deadline applies to each page.
@@ -163,6 +181,7 @@ impl Pairs {
 }
 
 impl ScanPageSource {
+    /// Returns the handle through which pages are fetched.
     fn clerk(&self) -> &Clerk {
         match self {
             Self::Map(clerk, _) => clerk,
@@ -170,6 +189,8 @@ impl ScanPageSource {
         }
     }
 
+    /// Fetches the page of `scan`. `omits_values` says that the caller does not need the values, but the page may still
+    /// contain them.
     async fn fetch_page(self, scan: Scan, omits_values: bool) -> Result<Page> {
         match self {
             Self::Map(clerk, Direction::Ascending) if omits_values => clerk.scan_keys(scan).await,
@@ -191,6 +212,7 @@ impl Stream for Pairs {
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Self { source, scan, fetching, page, wanted, omits_values } = self.get_mut();
         while *wanted > 0 {
+            // A closed or forked client ends an unfinished stream with an error, even if pairs are buffered.
             if let Err(error) = source.clerk().check_usable()
                 && (page.len() > 0 || scan.is_some())
             {
@@ -198,6 +220,7 @@ impl Stream for Pairs {
                 *page = Vec::new().into_iter();
                 return Poll::Ready(Some(Err(error)));
             }
+
             if let Some(mut pair) = page.next() {
                 if *omits_values {
                     pair.value = bytes::Bytes::new();
@@ -205,12 +228,16 @@ impl Stream for Pairs {
                 *wanted -= 1;
                 return Poll::Ready(Some(Ok(pair)));
             }
+
+            // The page is used up. Fetch the next one, with no more pairs than the caller still wants.
             let Some(next) = scan.as_mut() else { break };
             next.limit = next.limit.min(u32::try_from(*wanted).unwrap_or(u32::MAX));
             let fetch = fetching
                 .get_or_insert_with(|| Box::pin(source.clone().fetch_page(next.clone(), *omits_values)));
             let fetched = ready!(fetch.as_mut().poll(context));
             *fetching = None;
+
+            // Take the scan before checking the result, so that an error ends the stream.
             let asked = scan.take();
             let fetched = fetched?;
             let rest = asked.and_then(|asked| asked.next(&fetched));

@@ -1,4 +1,12 @@
 //! Writes whose outcome is unknown, and their retry with the same sequence number.
+//!
+//! Each write has a sequence number within the client's session, and the cluster executes each number at most once. If
+//! a write was sent and no response came by its deadline, the client cannot tell whether it was applied:
+//!
+//! 1. The client's state machine ends the call as unknown, but keeps it *parked*, with its sequence number.
+//! 2. [`Clerk::finish_write`] returns a [`Pending`], which owns the parked call.
+//! 3. [`Pending::resolve`] sends the write again with the same number. The cluster returns the recorded result, or
+//!    executes the write if no earlier attempt was applied.
 
 use std::time::Duration;
 
@@ -10,31 +18,35 @@ use super::writes::{Written, into_written};
 use super::{CallGuard, Clerk, NodeFailure};
 use crate::wire::client::ResponseBody;
 
-/// A write whose outcome is unknown. It keeps its sequence number, so resolving it can never execute it twice. Dropping it
-/// abandons the number: the write may still be executed later, but at most once.
+/// A write whose outcome is unknown. The write keeps its sequence number, so resolving it can never execute it twice.
+/// Dropping the `Pending` abandons the number: the write may still be executed later, but at most once.
 ///
 /// A session has a window of 1,024 sequence numbers, starting at its lowest unresolved one. If a `Pending` is held while that
 /// many later writes complete, further writes wait for it, and fail with [`Error::Busy`] at their deadline. On a private map
 /// a `Pending` blocks nothing.
 #[derive(Debug)]
 pub struct Pending {
-    /// Boxed, to keep every `Result` small.
+    /// The handle that made the write. It is boxed to keep `Error`, and so every `Result`, small.
     clerk: Box<Clerk>,
+    /// The parked call in the state machine, or `None` once a retry has taken it over.
     id: Option<CallId>,
+    /// Why the outcome is unknown.
     doubt: UnknownOutcomeCause,
 }
 
 /// Why a write's outcome is unknown.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum UnknownOutcomeCause {
+    /// The deadline passed after the write was sent.
     Deadline,
     /// The client is closed; or the in-process node has stopped, and the client knows no other server.
     Stopped,
+    /// The client's tokio runtime has shut down.
     RuntimeEnded,
 }
 
 impl UnknownOutcomeCause {
-    /// Why the outcome is unknown, and what to do.
+    /// Returns a message that says why the outcome is unknown, and what to do.
     pub(super) fn message(self) -> &'static str {
         match self {
             UnknownOutcomeCause::Deadline => {
@@ -51,6 +63,8 @@ impl UnknownOutcomeCause {
 }
 
 impl Pending {
+    /// Returns a message that says why the outcome is unknown. If the in-process node has failed, the message includes
+    /// its reason.
     pub(crate) fn cause_message(&self) -> String {
         match (self.doubt, self.clerk.shared.node_failure.get().and_then(NodeFailure::reason)) {
             (UnknownOutcomeCause::Stopped, Some(why)) => {
@@ -86,11 +100,13 @@ impl Pending {
     /// definite: no attempt of the write was executed, and none will be.
     ///
     /// For a transaction the reply is [`Reply::Put`](crate::Reply::Put) if it was applied, and
-    /// [`Reply::Mismatch`](crate::Reply::Mismatch) if a condition was not met. [`transacted`](Self::transacted) tells more.
+    /// [`Reply::Mismatch`](crate::Reply::Mismatch) if a condition was not met. [`transacted`](Self::transacted) returns
+    /// the full result.
     pub async fn resolve(self, deadline: Duration) -> Result<Written> {
         self.retry(deadline).await.and_then(into_written)
     }
 
+    /// Sends the write again, and waits at most `deadline` for the response.
     pub(super) async fn retry(mut self, deadline: Duration) -> Result<ResponseBody> {
         let Some(id) = self.id.take() else { return Err(Error::Stopped) };
         let clerk = self.clerk.with_deadline(deadline).resolving(Duration::ZERO);
@@ -107,10 +123,12 @@ impl Drop for Pending {
 }
 
 impl Clerk {
-    /// A handle to the same client that resolves unknown outcomes by itself. A write that was sent and has no response at its
-    /// deadline is retried with the same sequence number, for up to `timeout` more. So its call returns the usual result, also
-    /// from [`transact`](Self::transact), and [`Error::Unknown`] only after both times have passed. A call
-    /// that certainly had no effect still fails at its deadline.
+    /// Returns a handle to the same client that resolves unknown outcomes by itself.
+    ///
+    /// A write that was sent and has no response at its deadline is retried with the same sequence number, for up to
+    /// `timeout` more. The call then returns its usual result, also from [`transact`](Self::transact). It returns
+    /// [`Error::Unknown`] only after both the deadline and `timeout` have passed. A call that certainly had no effect
+    /// still fails at its deadline.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -126,31 +144,38 @@ impl Clerk {
         Self { resolves_for: timeout, ..self.clone() }
     }
 
+    /// Resumes the parked call `id` for at most `deadline`, and returns the channel on which its outcome arrives.
     fn resume_call(&self, id: CallId, deadline: Duration) -> oneshot::Receiver<CallOutcome> {
         let (sender, receiver) = oneshot::channel();
         self.shared.apply_input(|state, now| {
-            // Also a closed client, which has no outputs, tells what it knows.
+            // A late response may have settled the call. Send that outcome directly, because the driver of a closed
+            // client delivers nothing.
             if let Some(outcome) = state.machine.take_parked_outcome(id) {
                 let _received_below = sender.send(outcome);
                 return;
             }
+
             state.callers.insert(id, sender);
             state.machine.resume_unknown_call(now, id, now.saturating_add(deadline));
         });
         receiver
     }
 
-    /// Waits for a write's response, and turns an unknown outcome into a `Pending`.
+    /// Waits for the outcome of a write that has been started. An unknown outcome becomes an [`Error::Unknown`], whose
+    /// [`Pending`] takes over the call.
     pub(super) async fn finish_write(
         &self,
         (id, ending): (CallId, oneshot::Receiver<CallOutcome>),
     ) -> Result<ResponseBody> {
+        // The guard abandons the write if this future is dropped while it waits.
         let guard = CallGuard { shared: &self.shared, id: Some(id) };
         let mut ending = ending.await;
         if matches!(ending, Ok(CallOutcome::Unknown)) && !self.resolves_for.is_zero() {
             ending = self.resume_call(id, self.resolves_for).await;
         }
         guard.disarm();
+
+        // An `Err` means that the driver has dropped the sender without an outcome.
         let doubt = match ending {
             Ok(CallOutcome::Unknown) if self.shared.has_no_server_left() => UnknownOutcomeCause::Stopped,
             Ok(CallOutcome::Unknown) => UnknownOutcomeCause::Deadline,

@@ -1,4 +1,7 @@
-//! Namespaces: a client whose keys all lie under a prefix. Servers know nothing of the prefix.
+//! Namespaces: a handle whose keys all lie under a prefix.
+//!
+//! The prefix exists only in the client. The handle prepends it to the keys of each request, and strips it from the
+//! keys of each response, so servers see full keys.
 
 use bytes::{Buf, Bytes};
 
@@ -8,9 +11,11 @@ use crate::kv::{Keys, Page, ReadSnapshotResponse, Scan, SelectResult};
 use crate::wire::client::ResponseBody;
 
 impl Clerk {
-    /// A handle to the same client that prepends `prefix` to all keys, including those of transactions, mirrors and locks. Keys
-    /// are returned without the prefix. Commit [`Lock::held`](crate::Lock::held) under the same prefix as its lease: under any
-    /// other, the condition is not met.
+    /// Returns a handle to the same client that prepends `prefix` to all keys, including the keys of transactions,
+    /// mirrors and locks. Keys are returned without the prefix.
+    ///
+    /// Commit a [`Lock::held`](crate::Lock::held) condition under the same prefix as the lock's lease. Under any other
+    /// prefix, the condition is not met.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -26,12 +31,13 @@ impl Clerk {
         Self { prefix: [&self.prefix[..], prefix.as_ref()].concat().into(), ..self.clone() }
     }
 
-    /// The prefix that this handle prepends to all keys.
+    /// Returns the prefix that this handle prepends to all keys.
     #[cfg(feature = "json")]
     pub(crate) fn key_prefix(&self) -> &[u8] {
         &self.prefix
     }
 
+    /// Removes this handle's prefix from every key in a response.
     pub(super) fn strip_prefix(&self, answer: &mut ResponseBody) {
         let strip = |key: &mut Bytes| key.advance(self.prefix.len().min(key.len()));
         let strip_all = |page: &mut Page| {
@@ -39,6 +45,7 @@ impl Clerk {
                 strip(&mut pair.key);
             }
         };
+
         match answer {
             ResponseBody::Page { page, .. }
             | ResponseBody::Selected { selected: SelectResult::Page(page), .. }
@@ -59,7 +66,10 @@ impl Clerk {
         }
     }
 
-    /// The number of pairs under the prefix. A member counts them if it can hold a read snapshot.
+    /// Returns the number of pairs under the prefix.
+    ///
+    /// A member counts the pairs in a read snapshot. If the member is too old for snapshots, holds too many, or loses
+    /// this one, the client fetches the pairs and counts them itself.
     pub(super) async fn count_within_prefix(&self) -> Result<u64> {
         match self.count(Keys::prefix("")).await {
             Err(Error::Unsupported(_) | Error::SnapshotExpired) => self.count_by_scan().await,
@@ -68,8 +78,11 @@ impl Clerk {
         }
     }
 
+    /// Counts the pairs under the prefix by fetching them page by page.
     async fn count_by_scan(&self) -> Result<u64> {
+        // All pages must come from the same cluster.
         let clerk = self.with_one_cluster();
+
         let mut next = Some(Scan::prefix(""));
         let mut pairs = 0;
         while let Some(scan) = next {

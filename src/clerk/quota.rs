@@ -1,4 +1,6 @@
-//! Calls that show and set the quota of the map.
+//! Calls that show and set the *quota*: the size of the map at which writes that grow it are refused.
+//!
+//! The leader enforces the quota. Unless an operator sets one, the leader derives it from the members' resources.
 
 use super::deadline::DeadlineCountdown;
 use super::error::Result;
@@ -7,19 +9,21 @@ use crate::wire::client::{Metrics, RequestBody, ResponseBody};
 use crate::wire::members::AdminRequest;
 use crate::wire::quota::{Quota, QuotaSource};
 
-/// The smallest quota that has room for a key: one byte, and the overhead of a pair.
+/// The smallest quota that one pair fits into: a key of one byte, and the 64 bytes that the quota charges for each
+/// pair.
 const QUOTA_BYTES_MIN: u64 = 65;
 /// The quota that freezes the map's size.
 const QUOTA_FORBIDDING_GROWTH: u64 = 1;
 
 impl Clerk {
-    /// How large the map is, and the size at which writes that grow it fail with
+    /// Returns the size of the map, and the size at which writes that grow it fail with
     /// [`Error::QuotaExceeded`](crate::Error::QuotaExceeded).
     ///
     /// # Errors
     /// As [`get`](Self::get). A leader of version 0.2.0 or earlier has no quota: [`Error::Unsupported`](crate::Error::Unsupported).
     pub async fn quota(&self) -> Result<Quota> {
         let end = DeadlineCountdown::start(self.deadline);
+
         // Only the leader serves a read index, so this directs the next request to the leader.
         self.read_index().await?;
         let left = self.with_deadline(end.remaining());
@@ -30,6 +34,8 @@ impl Clerk {
             ResponseBody::Quota(quota) => quota,
             other => return Err(unexpected_response(&other)),
         };
+
+        // The response does not say what determines an automatic quota. The leader's counters do.
         quota.set_by = match quota.set {
             Some(_) => Some(QuotaSource::Setting),
             None => QuotaSource::from_counters(
@@ -39,7 +45,8 @@ impl Clerk {
         Ok(quota)
     }
 
-    /// The counters of the server that this client is directed to: after a linearizable read, the leader.
+    /// Returns the counters of the server that this client currently uses. After a linearizable read, that server is
+    /// the leader.
     #[doc(hidden)]
     pub async fn server_metrics(&self) -> Result<Metrics> {
         match self
@@ -51,9 +58,11 @@ impl Clerk {
         }
     }
 
-    /// Sets the quota in bytes, and returns once that is committed. `None` restores the default, which follows the smallest
-    /// voter's disk.
-    /// A quota of 1 freezes the map's size; any other must have room for a key, which takes 65 bytes.
+    /// Sets the quota in bytes, and returns once the setting is committed. `None` restores the default, which follows
+    /// the smallest voter's disk.
+    ///
+    /// A quota of 1 freezes the map's size. Any other quota must be at least 65 bytes, which is what the smallest pair
+    /// takes.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -67,8 +76,9 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// See [`MemberError`]. Needs a member's or an operator's identity, and no member may run version 0.2.0 or earlier, nor
-    /// keep the way back to it open with [`NodeOptions::max_protocol`](crate::NodeOptions::max_protocol).
+    /// See [`MemberError`]. The call needs a member's or an operator's identity. It fails if a member runs version
+    /// 0.2.0 or earlier, or keeps a downgrade to that version possible with
+    /// [`NodeOptions::max_protocol`](crate::NodeOptions::max_protocol).
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<(), MemberError> {
         if let Some(bytes) =
             bytes.filter(|bytes| *bytes < QUOTA_BYTES_MIN && *bytes != QUOTA_FORBIDDING_GROWTH)
@@ -77,8 +87,10 @@ impl Clerk {
                 "a quota of {bytes} bytes has no room for a single key: give a size of at least {QUOTA_BYTES_MIN} bytes"
             )));
         }
+
+        // Read the quota first, which fails if the leader is too old to have one. Such a leader would not understand
+        // the admin request, and would not report that.
         let end = DeadlineCountdown::start(self.deadline);
-        // Checks the leader's version first: an old leader would not understand the admin request, and would not report that.
         self.quota().await?;
         self.with_deadline(end.remaining()).admin_request(AdminRequest::Quota(bytes)).await
     }

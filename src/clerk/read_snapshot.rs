@@ -1,4 +1,15 @@
-//! Read snapshots: any number of reads from one state of the map, which a member holds.
+//! Read snapshots: any number of reads from one state of the map, which a member holds for the client.
+//!
+//! Unlike a Raft snapshot, a read snapshot is not a file. It goes through these steps:
+//!
+//! 1. [`Clerk::snapshot`] sends a random *token* to a member, which keeps its current state. The token and the log
+//!    index of that state are the snapshot's id.
+//! 2. Each read names the id, and the client's state machine routes it to that member.
+//! 3. Dropping the last clone of the [`Snapshot`] sends a request to close it. If that request is lost, the snapshot
+//!    expires.
+//!
+//! [`Clerk::count`] is here too, because a count takes several requests that must all see one state. It needs no
+//! snapshot if it can use the *lent map*, a clone of the map that a node in this process publishes for its own client.
 
 use std::sync::Arc;
 
@@ -15,18 +26,24 @@ use crate::kv::{
 };
 use crate::wire::client::{Query, ResponseBody};
 
-/// The map at one point in time: see [`Clerk::snapshot`]. Cheap to clone. Dropping the last clone releases the state.
+/// The map at one point in time: see [`Clerk::snapshot`]. A snapshot is cheap to clone, and dropping the last clone
+/// releases the state.
 ///
-/// Its calls need no quorum. They fail with [`Error::SnapshotExpired`] after five minutes, once later writes have replaced too
-/// much of its data, or if the member that holds it has stopped or is disconnected. Those of a
-/// [private map](crate::Node::open) do not expire: each keeps the data that later writes replace in memory until it is dropped.
-/// Those of a [shared](crate::OpenOptions::shared) map expire as a member's do, and with their host. A stream of its pairs then
-/// ends with that error, and never goes on in another state.
+/// Reads from a snapshot need no quorum. They fail with [`Error::SnapshotExpired`] after five minutes, once later
+/// writes have replaced too much of the snapshot's data, or if the member that holds the snapshot has stopped or is
+/// disconnected. A stream of the snapshot's pairs then ends with that error, and never continues in another state.
 ///
-/// A snapshot keeps alive about 1 KiB for each key that later writes change, or the whole pair if that is larger. The quota does
-/// not count that memory, which is up to one copy of the map for each. With tables, each keeps the changes that were in memory
-/// when it was opened, and the disk space of the tables of that moment. Dropping the future that opens a snapshot releases it
-/// too. That of a dead client stays until it expires.
+/// The snapshots of a [private map](crate::Node::open) do not expire: each keeps the data that later writes replace in
+/// memory until it is dropped. The snapshots of a [shared](crate::OpenOptions::shared) map expire as a member's do, and
+/// also when the process that hosts the map changes.
+///
+/// A snapshot keeps alive about 1 KiB for each key that later writes change, or the whole pair if that is larger. The
+/// quota does not count this memory, which is up to one copy of the map per snapshot. If the map is larger than memory,
+/// a snapshot keeps the changes that were in memory when it was opened, and the disk space of the table files of that
+/// moment.
+///
+/// Dropping the future that opens a snapshot also releases the snapshot. The snapshot of a client that has died stays
+/// until it expires.
 #[doc(alias("ReadTransaction", "revision"))]
 #[derive(Clone, Debug)]
 pub struct Snapshot {
@@ -35,9 +52,11 @@ pub struct Snapshot {
     prefix: Bytes,
 }
 
+/// A snapshot that is open on a member. All clones of a [`Snapshot`] share it, and dropping it closes the snapshot.
 #[derive(Debug)]
 struct OpenReadSnapshot {
-    /// Bound to the cluster whose log the index belongs to.
+    /// A handle that is bound to the snapshot's cluster, because the log index in `id` means nothing in another
+    /// cluster.
     clerk: Clerk,
     id: ReadSnapshotId,
 }
@@ -61,11 +80,13 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`get`](Self::get). [`Error::Busy`]: the member holds 4,096 snapshots. [`Error::Unsupported`]: it is too old.
+    /// As [`get`](Self::get). [`Error::Busy`]: the member holds 4,096 snapshots. [`Error::Unsupported`]: the member is
+    /// too old.
     pub async fn snapshot(&self) -> Result<Snapshot> {
         let clerk = self.with_one_cluster();
         let token = random_u64();
         let mut opening = OpeningGuard { clerk: self, token, taken: None };
+
         match clerk.run_query(Query::Snapshot(ReadSnapshotRequest::Open { token }.into()), self.reads).await?
         {
             ResponseBody::Snapshot { index, response: ReadSnapshotResponse::Opened } => {
@@ -79,8 +100,8 @@ impl Clerk {
         }
     }
 
-    /// The number of pairs in a range, at one point in time. The member counts them, and sends none. If the host of a
-    /// [shared](crate::OpenOptions::shared) map changes meanwhile, the count begins again.
+    /// Returns the number of pairs in a range, at one point in time. The member counts the pairs, and sends none of
+    /// them. If the host of a [shared](crate::OpenOptions::shared) map changes meanwhile, the count begins again.
     ///
     /// # Errors
     /// As [`snapshot`](Self::snapshot) and [`Snapshot::count`].
@@ -91,6 +112,8 @@ impl Clerk {
                 return Ok(count);
             }
 
+            // `Restarts` decides whether to count again after the snapshot is lost. The fast path above does not need
+            // it.
             let restarts = restarts.get_or_insert_with(|| Restarts::new(self));
             match self.snapshot().await?.count(keys.clone()).await {
                 Err(expired @ Error::SnapshotExpired) => restarts.after_failure(expired).await?,
@@ -99,7 +122,8 @@ impl Clerk {
         }
     }
 
-    /// Counts on the caller's thread. `None`: no map is lent, or a part needs the disk, so the node must count the whole range.
+    /// Counts the pairs in the lent map, on the caller's thread. Returns `None` if no map is lent or if a part of the
+    /// range needs the disk. The node must then count the whole range.
     async fn count_in_lent_map(&self, keys: &Keys) -> Result<Option<u64>> {
         let range = Scan { keys: keys.clone(), after: None, limit: 1 };
         let Some(loan) = self.lent_map_for_scan(&range).await? else { return Ok(None) };
@@ -107,6 +131,8 @@ impl Clerk {
         let part = |scan| async {
             // The parts of a large range let the thread's other tasks run between them.
             tokio::task::coop::consume_budget().await;
+
+            // The error only ends the count, and becomes `None` below.
             self.count_part_in_loan(&loan, scan).ok_or(Error::SnapshotExpired)
         };
         Ok(count_keys_in_parts(range.keys, part).await.ok())
@@ -114,13 +140,13 @@ impl Clerk {
 }
 
 impl Snapshot {
-    /// The snapshot reflects the log up to this index, and nothing later. A [watch](Clerk::watch) after this index continues
-    /// from the snapshot without a gap.
+    /// Returns the log index of the snapshot, which reflects the log up to this index and nothing later. A
+    /// [watch](Clerk::watch) after this index continues from the snapshot without a gap.
     pub fn index(&self) -> u64 {
         self.open.id.index.0
     }
 
-    /// The value of `key` and its version, or `None` if it is absent.
+    /// Returns the value of `key` and its version, or `None` if the key is absent.
     ///
     /// # Errors
     /// [`Error::SnapshotExpired`], or the member did not respond before the client's deadline.
@@ -150,18 +176,18 @@ impl Snapshot {
         }
     }
 
-    /// The pairs of a range in ascending key order, read page by page.
+    /// Returns the pairs of a range in ascending key order, read page by page.
     pub fn range(&self, keys: Keys) -> Pairs {
         Pairs::new(ScanPageSource::Snapshot(self.clone(), Direction::Ascending), keys)
     }
 
-    /// The pairs of a range in descending key order, read page by page.
+    /// Returns the pairs of a range in descending key order, read page by page.
     #[doc(alias("rev", "reverse", "last"))]
     pub fn range_back(&self, keys: Keys) -> Pairs {
         Pairs::new(ScanPageSource::Snapshot(self.clone(), Direction::Descending), keys)
     }
 
-    /// The number of pairs in a range. The member counts them, 50,000 per request, and sends none.
+    /// Returns the number of pairs in a range. The member counts the pairs, 50,000 per request, and sends none of them.
     ///
     /// # Errors
     /// As [`get`](Self::get).
@@ -169,12 +195,13 @@ impl Snapshot {
         count_keys_in_parts(keys, |scan| self.read(ReadSnapshotSelection::Count(scan))).await
     }
 
-    /// A handle to this snapshot whose keys are under the prefix of `clerk`.
+    /// Returns a handle to this snapshot whose keys are under the prefix of `clerk`.
     #[cfg(feature = "json")]
     pub(crate) fn within_prefix_of(&self, clerk: &Clerk) -> Self {
         Self { prefix: clerk.prefix.clone(), ..self.clone() }
     }
 
+    /// Returns the handle that opened the snapshot. Its prefix may differ from the snapshot's [`prefix`](Self::prefix).
     pub(super) fn clerk(&self) -> &Clerk {
         &self.open.clerk
     }
@@ -183,10 +210,12 @@ impl Snapshot {
         self.open.id
     }
 
+    /// Returns the prefix of this handle's keys.
     pub(super) fn prefix(&self) -> &[u8] {
         &self.prefix
     }
 
+    /// Reads one page of pairs, in the direction that `read` selects.
     pub(super) async fn read_page(&self, read: ReadSnapshotSelection) -> Result<Page> {
         match self.read(read).await? {
             ResponseBody::Snapshot { response: ReadSnapshotResponse::Page(page), .. } => Ok(page),
@@ -194,13 +223,16 @@ impl Snapshot {
         }
     }
 
+    /// Sends one read to the member that holds the snapshot, under this handle's prefix.
     async fn read(&self, read: ReadSnapshotSelection) -> Result<ResponseBody> {
         let clerk = Clerk { prefix: self.prefix.clone(), ..self.open.clerk.clone() };
         let request = ReadSnapshotRequest::Read(self.open.id, read);
         let keys = request.keys_and_scan().0.len();
         check_read_size(keys, request.memory_bytes() + keys * clerk.prefix.len())?;
+
         match clerk.run_query(Query::Snapshot(request.into()), clerk.reads).await {
-            // A member that is too old for read snapshots is asked only once the holder is disconnected.
+            // If the holder is disconnected, the read goes to another member. That member reports the snapshot as gone,
+            // or is too old to know read snapshots at all.
             Ok(ResponseBody::Snapshot { response: ReadSnapshotResponse::Gone, .. })
             | Err(Error::Unsupported(_)) => Err(Error::SnapshotExpired),
             result => result,
@@ -208,13 +240,15 @@ impl Snapshot {
     }
 }
 
-/// Adds up the parts of a count, which must all come from one state.
+/// Counts the pairs of `keys` in several requests, and returns the sum. `part` counts from the start of a scan up to
+/// the member's limit per request. All parts must come from one state of the map.
 async fn count_keys_in_parts<F: Future<Output = Result<ResponseBody>>>(
     keys: Keys,
     part: impl Fn(Scan) -> F,
 ) -> Result<u64> {
     let mut scan = Scan { keys, after: None, limit: u32::MAX };
     let mut count = 0_u64;
+
     loop {
         match part(scan.clone()).await? {
             ResponseBody::Snapshot { response: ReadSnapshotResponse::Counted { pairs, last }, .. } => {
@@ -223,17 +257,21 @@ async fn count_keys_in_parts<F: Future<Output = Result<ResponseBody>>>(
             }
             other => return Err(unexpected_response(&other)),
         }
+
+        // The final part names no key to continue after.
         if scan.after.is_none() {
             return Ok(count);
         }
     }
 }
 
-/// Closes what an open has left on a member if its future is dropped between the response and the next poll.
+/// Closes the snapshots that [`Clerk::snapshot`] has opened and does not return. For example, the caller may drop its
+/// future between the member's response and the next poll.
 struct OpeningGuard<'a> {
     clerk: &'a Clerk,
+    /// The token with which the snapshot is opened.
     token: u64,
-    /// The snapshot that the caller gets.
+    /// The snapshot that the caller gets, which must stay open.
     taken: Option<ReadSnapshotId>,
 }
 
@@ -249,10 +287,11 @@ impl Drop for OpeningGuard<'_> {
 }
 
 impl Drop for OpenReadSnapshot {
-    /// Sends the request without waiting. If it is lost, the snapshot expires.
+    /// Sends the request to close the snapshot, without waiting. If the request is lost, the snapshot expires.
     fn drop(&mut self) {
         let close = Query::Snapshot(ReadSnapshotRequest::Close(self.id).into());
         let reads = self.clerk.reads;
+
         let clerk = self.clerk.with_retry_deadline(READ_SNAPSHOT_CLOSE_TIMEOUT);
         let _unawaited =
             clerk.start_call(|machine, now, deadline| machine.start_read(now, deadline, close, reads));

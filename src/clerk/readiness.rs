@@ -1,4 +1,10 @@
-//! The readiness check, the same for the node in this process and for a remote one.
+//! The readiness check, for the node in this process and for a remote node alike.
+//!
+//! A node is *ready* if it is a member and has applied every write that was acknowledged before the check. The check
+//! asks the leader for its commit index, and then polls the node's status report until the node has applied that index.
+//!
+//! In a *shared map*, the node runs in one of several processes, the *host*. Another process may take over during the
+//! check.
 
 use std::time::Duration;
 
@@ -8,13 +14,15 @@ use super::Clerk;
 use super::error::{Error, Result};
 use crate::wire::report::{NodeReport, Readiness};
 
-/// Between two looks at a node that is catching up. A follower learns of a commit a tick or two after the leader.
+/// The pause between two reports of a node that is catching up. A follower learns of a commit a tick or two after the
+/// leader.
 const NODE_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(30);
-/// The most hosts of a shared map that one check asks, if each is replaced before it is found ready.
+/// The maximum number of hosts of a shared map that one check asks, if each is replaced before it is found ready.
 const HOSTS_CHECKED_MAX: u32 = 16;
 
 impl Clerk {
-    /// Has a quorum confirm the commit index, then gives the node that `report` asks the rest of `timeout` to apply it.
+    /// Checks whether a node is ready. `report` fetches the node's status. `timeout` covers both reading the commit
+    /// index and the node's catching up.
     pub(crate) async fn check_readiness<F>(
         &self,
         report: impl Fn() -> F,
@@ -23,7 +31,8 @@ impl Clerk {
     where
         F: Future<Output = Result<NodeReport>>,
     {
-        // The report of a shared map waits through a takeover, which may outlast the read. The new host deserves a read of its own.
+        // The report of a shared map waits until a new host has taken over, and the read of the commit index may have
+        // failed meanwhile. So repeat the check if the host has changed.
         for _ in 1..HOSTS_CHECKED_MAX {
             let host_count = self.host_count();
             let verdict = self.check_readiness_once(&report, timeout).await?;
@@ -31,24 +40,29 @@ impl Clerk {
                 return Ok(verdict);
             }
         }
+
         self.check_readiness_once(&report, timeout).await
     }
 
+    /// Has a quorum confirm the commit index, and then gives the node the rest of `timeout` to apply it.
     async fn check_readiness_once<F>(&self, report: &impl Fn() -> F, timeout: Duration) -> Result<Readiness>
     where
         F: Future<Output = Result<NodeReport>>,
     {
         let begun = Instant::now();
+
         let committed = match self.with_deadline(timeout).read_index().await {
-            // The queue of a node that cannot apply fills up, and only its report has the cause.
+            // The queue of a node that cannot apply entries fills up. Only the node's report has the cause.
             Err(busy @ Error::Busy(_)) => {
                 return match report().await?.readiness(None) {
                     verdict @ Readiness::NotAMember { .. } => Ok(verdict),
                     Readiness::Ready | Readiness::NoLeader | Readiness::CatchingUp { .. } => Err(busy),
                 };
             }
+            // Without a commit index, the verdict is at best `NoLeader`.
             committed => committed.ok(),
         };
+
         loop {
             match report().await?.readiness(committed) {
                 Readiness::CatchingUp { .. } if begun.elapsed() < timeout => {

@@ -1,4 +1,14 @@
 //! Read calls and their consistency levels.
+//!
+//! A read is served in one of two ways:
+//!
+//! 1. From the *lent map*, a clone of the map that a node in this process publishes for its own client. The read runs
+//!    on the caller's thread and takes no lock. A `Loan` is one such clone, which never changes.
+//! 2. By a server, through the client's state machine. A read falls back to a server if there is no lent map, if the
+//!    lent map may be older than the read's consistency level ([`Reads`]) allows, or if reading it fails.
+//!
+//! A map that is larger than memory keeps most pairs in *tables*, which are files on disk. A read of the lent map fails
+//! if it needs a block that is not cached, unless the caller's thread may wait for the disk.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,14 +24,14 @@ use crate::kv::{KEY_BYTES_MAX, LimitError, Page, PrefixableKeys, ReadSnapshotSel
 use crate::wire::client::{Query, ResponseBody};
 
 impl Clerk {
-    /// A handle to the same client whose reads, snapshots, watches and mirrors use the consistency level
+    /// Returns a handle to the same client whose reads, snapshots, watches and mirrors use the consistency level
     /// `reads`, so that any member may serve them. [`transact`](Self::transact) and locks always read the newest state.
     ///
-    /// A seen index beyond the end of the log, such as one from another cluster, counts as the newest state, and the first read
-    /// corrects it.
+    /// If the client has [`seen`](Self::seen) an index beyond the end of the log, such as an index from another
+    /// cluster, the next read returns the newest state and corrects that index.
     ///
-    /// A node lends its map to its own client. A read then runs on the thread that calls it, without a lock, and is as consistent
-    /// as if it had gone to a server.
+    /// An embedded node lends a clone of its map to its own client. A read then runs on the thread that calls it,
+    /// without a lock, and is as consistent as if it had gone to a server.
     ///
     /// | node | reads on the caller's thread |
     /// |---|---|
@@ -32,9 +42,9 @@ impl Clerk {
     /// `read_index`, and opening or closing a read snapshot always go to the replica. The node's metrics count a read of the lent
     /// map with a latency of zero.
     ///
-    /// With tables, only a blocking call without a deadline waits for the disk on its own thread. Any other call tries the block
-    /// cache, and then goes to the node. On Linux, an async call without a deadline also tries the page cache, which may block
-    /// its thread while the disk hangs.
+    /// If the map is larger than memory, only a blocking call without a deadline waits for the disk on its own thread.
+    /// Any other call tries the block cache, and then goes to the node. On Linux, an async call without a deadline also
+    /// tries the page cache, which may block its thread while the disk hangs.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -50,8 +60,8 @@ impl Clerk {
         Self { reads, ..self.clone() }
     }
 
-    /// The highest log index in any response to this client and its clones. Pass it to another client's [`saw`](Self::saw), in a
-    /// cookie for example, and that client reads nothing older.
+    /// Returns the highest log index in any response to this client and its clones. Pass the index to another client's
+    /// [`saw`](Self::saw), in a cookie for example, and that client reads nothing older.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -66,13 +76,16 @@ impl Clerk {
         self.shared.apply_input(|state, _| state.machine.highest_seen_index().0)
     }
 
-    /// From now on [`Reads::Own`] reads no state older than `index`, which another client has [`seen`](Self::seen).
+    /// Ensures that later reads with [`Reads::Own`] return no state older than `index`, which another client has
+    /// [`seen`](Self::seen).
     pub fn saw(&self, index: u64) {
         self.shared.apply_input(|state, _| state.machine.raise_seen_index(Index(index)));
     }
 
-    /// The value of `key` and its version, or `None` if it is absent. Linearizable: a quorum confirms the leader after this call
-    /// began. [`with_reads`](Self::with_reads) selects a weaker consistency level.
+    /// Returns the value of `key` and its version, or `None` if the key is absent.
+    ///
+    /// The read is linearizable: a quorum confirms the leader after this call began. [`with_reads`](Self::with_reads)
+    /// selects a weaker consistency level.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -135,8 +148,10 @@ impl Clerk {
         Ok(self.get_with_consistency(key.as_ref(), Reads::Any).await?.1)
     }
 
-    /// A page of pairs in key order. Each page is linearizable by itself. [`Scan::next`] returns the scan for the next page.
-    /// [`pairs`](Self::pairs) does the paging, and a [`snapshot`](Self::snapshot) reads all pages from one state.
+    /// Returns a page of pairs in key order. Each page is linearizable by itself.
+    ///
+    /// [`Scan::next`] returns the scan for the next page. [`pairs`](Self::pairs) does the paging, and a
+    /// [`snapshot`](Self::snapshot) reads all pages from one state.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -163,7 +178,8 @@ impl Clerk {
         }
     }
 
-    /// The number of pairs. For a handle from [`within`](Self::within), its pairs are read and counted page by page.
+    /// Returns the number of pairs. A handle from [`within`](Self::within) counts the pairs under its prefix, which
+    /// takes time in proportion to their number.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -180,14 +196,15 @@ impl Clerk {
         if !self.prefix.is_empty() {
             return self.count_within_prefix().await;
         }
+
         match self.run_query(Query::Len, self.reads).await? {
             ResponseBody::Len { pairs, .. } => Ok(pairs),
             other => Err(unexpected_response(&other)),
         }
     }
 
-    /// A log index that covers every write acknowledged before this call, as a quorum confirms. Reads no key, but
-    /// always asks the leader, and so also shows that the leader responds.
+    /// Returns a log index that covers every write acknowledged before this call, as a quorum confirms. The call reads
+    /// no key. It always asks the leader, and so also shows that the leader responds.
     ///
     /// # Errors
     /// As [`get`](Self::get).
@@ -198,7 +215,7 @@ impl Clerk {
         }
     }
 
-    /// The index of a state that is as fresh as `reads` requires.
+    /// Returns the log index of a state that is as fresh as `reads` requires.
     pub(super) async fn applied_index_for_consistency(&self, reads: Reads) -> Result<u64> {
         match self.run_query(Query::Len, reads).await? {
             ResponseBody::Len { index, .. } => Ok(index.0),
@@ -206,23 +223,30 @@ impl Clerk {
         }
     }
 
-    /// A get from a lent map builds no query, and so does not copy its key.
+    /// Reads `key` at the consistency level `reads`. Returns the log index of the state that was read, and the value.
     async fn get_with_consistency(&self, key: &[u8], reads: Reads) -> Result<(u64, Option<Versioned>)> {
+        // A task that only reads the lent map would otherwise never yield to the other tasks of its thread.
         consume_budget().await;
+
         match self.get_from_lent_map(key, reads) {
             Some(got) => Ok(got),
             None => self.get_by_query(key, reads).await,
         }
     }
 
+    /// Reads `key` from the lent map, and returns the map's log index and the value. This fast path builds no query,
+    /// and so does not copy the key. Returns `None` if the read must take the general path.
     fn get_from_lent_map(&self, key: &[u8], reads: Reads) -> Option<(u64, Option<Versioned>)> {
+        // The general path prepends the prefix, and refuses a key that is too long.
         if !self.prefix.is_empty() || key.len() > KEY_BYTES_MAX as usize {
             return None;
         }
+
         self.read_from_lent_map(reads, |loan| {
             let map = &loan.lent.map;
             let found = match map.get(key) {
                 Ok(found) => found,
+                // The block may be missing from the cache. Read again, and wait for the disk.
                 Err(_) if self.may_block_on_tables() => map.clone_allowing_blocking_reads().get(key).ok()?,
                 Err(_) => return None,
             };
@@ -230,7 +254,7 @@ impl Clerk {
         })
     }
 
-    /// Boxed, so that the future of a get stays small.
+    /// Reads `key` on the general path. The future is boxed, so that the future of every `get` stays small.
     fn get_by_query<'a>(&'a self, key: &[u8], reads: Reads) -> ReadFuture<'a, (u64, Option<Versioned>)> {
         let query = Query::Get { key: copy_to_bytes(key) };
         Box::pin(async move {
@@ -241,17 +265,21 @@ impl Clerk {
         })
     }
 
-    /// Reads on this thread if the in-process node has lent its map, and otherwise asks a server.
+    /// Serves `query` from the lent map if possible, and otherwise asks a server. The keys in `query` and in the
+    /// response are relative to this handle's prefix.
     pub(super) async fn run_query(&self, mut query: Query, reads: Reads) -> Result<ResponseBody> {
         query.prepend_prefix(&self.prefix);
         check_key_length(query.longest_key_len())?;
+
         // A task that only reads a lent map would otherwise never yield to the other tasks of its thread.
         consume_budget().await;
+
         // The state of a read snapshot is fixed, so it needs no quorum.
         let is_fixed = matches!(&query, Query::Snapshot(request) if request.id().is_some());
         let lent = self.read_from_lent_map(if is_fixed { Reads::Any } else { reads }, |loan| {
             self.query_lent_map(loan, &query)
         });
+
         let mut answer = match lent {
             Some(answer) => answer,
             None => self.ask_server(query, reads).await?,
@@ -260,24 +288,30 @@ impl Clerk {
         Ok(answer)
     }
 
+    /// Sends `query`, whose keys already include the prefix, to a server.
     async fn ask_server(&self, query: Query, reads: Reads) -> Result<ResponseBody> {
+        // If the in-process node is a follower, its *stamp* (its term and disk id) vouches for the leader. The leader
+        // then needs no round of heartbeats to confirm the read.
         let stamp = self.shared.borrower.read_stamp();
         self.run_call(|machine, now, deadline| machine.start_stamped_read(now, deadline, query, reads, stamp))
             .await
     }
 
-    /// The lent map, to be read in place of a read snapshot within the range of `scan`.
+    /// Returns the lent map, if it is as fresh as this handle's reads require. The loan never changes, so a caller can
+    /// read the range of `scan` from it in several parts, without opening a read snapshot.
     pub(super) async fn lent_map_for_scan(&self, scan: &Scan) -> Result<Option<Arc<Loan>>> {
         check_key_length(self.prefix.len() + scan.longest_key())?;
         consume_budget().await;
         Ok(self.read_from_lent_map(self.reads, |loan| Some(loan.clone())))
     }
 
-    /// Counts a part of a range in a [`lent_map_for_scan`](Self::lent_map_for_scan), as a server would in a read snapshot.
-    /// `None`: the node must.
+    /// Counts the next part of the range of `scan` in a loan from [`lent_map_for_scan`](Self::lent_map_for_scan).
+    /// Returns the response that a server would give for a read snapshot, or `None` if a table cannot be read on this
+    /// thread.
     pub(super) fn count_part_in_loan(&self, loan: &Loan, mut scan: Scan) -> Option<ResponseBody> {
         scan.prepend_prefix(&self.prefix);
         let _ban = self.page_cache_ban();
+
         let map = &loan.lent.map;
         let read = ReadSnapshotSelection::Count(scan);
         let response = match map.serve_read_snapshot_query(&read) {
@@ -287,15 +321,18 @@ impl Clerk {
             }
             Err(_) => return None,
         };
+
         let mut answer = ResponseBody::Snapshot { index: map.applied_index(), response };
         self.strip_prefix(&mut answer);
         Some(answer)
     }
 
-    /// The answer of a lent map. `None`: the node must give it, which also deals with any error of a table.
+    /// Serves `query` from `loan`. Returns `None` if the node must serve the query. The node also handles any error of
+    /// a table.
     pub(super) fn query_lent_map(&self, loan: &Loan, query: &Query) -> Option<ResponseBody> {
         let age = || loan.age();
         match loan.lent.serve_query(query, age) {
+            // A block may be missing from the cache. Read again, and wait for the disk.
             Err(_) if self.may_block_on_tables() => {
                 loan.lent.blocking_clone_for(query).serve_query(query, age).ok()?
             }
@@ -303,12 +340,13 @@ impl Clerk {
         }
     }
 
-    /// Whether this thread may wait for the disk: in a blocking call without a deadline. Any other call uses the cache alone.
+    /// Returns whether this thread may wait for the disk, which is so only in a blocking call without a deadline.
     fn may_block_on_tables(&self) -> bool {
         !self.has_deadline() && super::connection::inline::may_block()
     }
 
-    /// Applies `read` to the map that the in-process node has lent. `None`: there is none that is as fresh as `reads` requires.
+    /// Applies `read` to the lent map. Returns `None` if `read` does, if no lent map is as fresh as `reads` requires,
+    /// or if the client is closed.
     pub(super) fn read_from_lent_map<T>(
         &self,
         reads: Reads,
@@ -319,14 +357,17 @@ impl Clerk {
         self.shared.read_from_lent_map(reads, self.bound, read)
     }
 
-    /// A hung disk must not hold a call beyond its deadline.
+    /// Returns a guard that keeps this thread from reading tables through the page cache, if this handle has a
+    /// deadline. Such a read may block while the disk hangs, and would hold the call beyond its deadline.
     pub(super) fn page_cache_ban(&self) -> Option<PageCacheBan> {
         self.has_deadline().then(PageCacheBan::begin)
     }
 }
 
+/// The boxed future of a read.
 type ReadFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + Sync + 'a>>;
 
+/// Fails if a key of `longest` bytes is too long for any map.
 pub(super) fn check_key_length(longest: usize) -> Result<()> {
     match longest > KEY_BYTES_MAX as usize {
         true => {

@@ -1,5 +1,8 @@
 //! Calls of a shared map that begin again when its host changes.
 //!
+//! A *shared map* is opened by several processes. One of them, the *host*, runs the node, and another takes over when
+//! it exits.
+//!
 //! The client resends each single request to the next host. That is not enough for a call whose requests build on each other
 //! through something that only the old host had: the read snapshot of a count, the image of a backup, or the history of changes
 //! while a mirror loads. Such a call runs in a loop, and asks [`Restarts`] after each failed attempt whether to begin again.
@@ -12,17 +15,18 @@ use super::deadline::DeadlineCountdown;
 use super::error::{Error, Result};
 use crate::wire::client::RequestBody;
 
-/// The number of attempts that a call makes even if they outlast its deadline. That deadline is meant for each of its requests,
-/// so a single attempt may take far longer.
+/// The number of attempts that a call makes even if they outlast its deadline. The deadline applies to each of the
+/// call's requests, so a single attempt may take far longer.
 const ATTEMPTS_MIN: u32 = 16;
 
-/// Decides whether a call begins again. The call of a map that is not shared never does.
+/// Decides whether a call of several requests begins again after a failure. Only the call of a shared map ever does.
 pub(crate) struct Restarts<'a> {
     clerk: &'a Clerk,
     /// The [`Clerk::host_count`] at the start of the current attempt.
     host_count: u64,
     /// The number of attempts that a change of host has ended.
     lost_attempts: u32,
+    /// The handle's deadline, counted from the start of the first attempt.
     deadline: DeadlineCountdown,
 }
 

@@ -1,4 +1,8 @@
-//! The client of a shared map: how `node/sharing` gives it one host after the other.
+//! The client of a shared map, and the calls by which `node/sharing` connects it to one host after another.
+//!
+//! A *shared map* is a map without a network that several processes open. One process, the *host*, runs the node. Each
+//! other process is a *guest*, and sends its requests to the host over a local socket. When the host exits, a guest
+//! takes over. Each process keeps the same client throughout, so its calls wait for the next host instead of failing.
 
 use std::sync::Arc;
 
@@ -10,7 +14,7 @@ use super::{Clerk, ConnectionEventForwarder};
 use crate::wire::client::{RequestBody, ResponseBody};
 
 impl Clerk {
-    /// A client whose calls wait until it has a host.
+    /// Creates the client of a shared map. Its calls wait until it has a host.
     pub(crate) fn for_shared_map() -> Self {
         let clerk = Self::for_private_map(Connector::offline());
         clerk.shared.apply_input(|state, _| state.machine.make_guest());
@@ -18,12 +22,14 @@ impl Clerk {
         Self { is_shared: true, ..clerk }
     }
 
-    /// Sends to another process from now on. The result takes that connection's responses, and its end.
+    /// Sends all further requests over `link`, to a host in another process. The caller must pass that connection's
+    /// responses, and its end, to the returned forwarder.
     pub(crate) fn attach_host(&self, link: Arc<dyn LocalServer>) -> ConnectionEventForwarder {
         self.shared.attach_local_node(|_| link)
     }
 
-    /// Sends to the node of `own_client` from now on, as a private map's client does. That node runs on `runtime`.
+    /// Sends all further requests to the node that this process has started as the new host. `own_client` is that
+    /// node's own client, `runtime` is the node's runtime, and `connect` creates the link to the node.
     pub(crate) fn become_host(
         &self,
         own_client: &Self,
@@ -36,7 +42,7 @@ impl Clerk {
         self.shared.apply_input(|state, now| state.machine.make_host(now));
     }
 
-    /// Fails all calls with [`Error::NotReady`](crate::Error::NotReady), until a host is attached.
+    /// Fails all calls with [`Error::NotReady`](crate::Error::NotReady) and the reason `why`, until a host is attached.
     pub(crate) fn fail_calls_without_host(&self, why: String) {
         self.shared.apply_input(|state, now| state.machine.on_host_overdue(now, why));
     }
@@ -46,13 +52,15 @@ impl Clerk {
         self.run_call(|machine, now, deadline| machine.start_node_call(now, deadline, body)).await
     }
 
-    /// The number of hosts that this client has had so far, including the current one. Always 0 if the map is not shared.
+    /// Returns the number of hosts that this client has had so far, including the current one. Returns 0 if the map is
+    /// not shared.
     pub(super) fn host_count(&self) -> u64 {
-        // Such a client connects once to each host, and to nothing else.
+        // `next_generation` counts the client's connections. This client connects once to each host, and to nothing
+        // else.
         if self.is_shared { self.shared.apply_input(|state, _| state.next_generation) } else { 0 }
     }
 
-    /// Whether this is the client of a shared map.
+    /// Returns whether this is the client of a shared map.
     pub(crate) fn is_shared(&self) -> bool {
         self.is_shared
     }

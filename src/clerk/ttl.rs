@@ -1,4 +1,7 @@
-//! Keys with a TTL, for caches, sessions and rate limits.
+//! Keys with a time to live (TTL), for caches, sessions and rate limits.
+//!
+//! The writes in this file are shorthands for a transaction of one step. The cluster removes an expired key through its
+//! log, so the client keeps no clock for it.
 
 use std::time::Duration;
 
@@ -10,11 +13,13 @@ use crate::kv::{
 };
 
 impl Clerk {
-    /// As [`get_with_ttl`](Self::get_with_ttl) for the keys of a whole page, in as many reads as that takes.
+    /// As [`get_with_ttl`](Self::get_with_ttl) for the keys of a whole page, which may take several reads. The results
+    /// are in the order of `pairs`.
     #[doc(hidden)]
     pub async fn ttls_of(&self, pairs: &[Pair]) -> Result<Vec<Option<WithTtl>>> {
         let mut found = Vec::with_capacity(pairs.len());
         let mut at_once = KEYS_PER_READ_MAX;
+
         while let Some(part) = pairs.get(found.len()..).and_then(|left| left.chunks(at_once).next()) {
             match self.get_with_ttl(part.iter().map(|pair| pair.key.clone()).collect::<Vec<_>>()).await {
                 Ok(ttls) if ttls.len() == part.len() => found.extend(ttls),
@@ -23,16 +28,17 @@ impl Clerk {
                         "the server answered for other keys than were asked for".into(),
                     ));
                 }
-                // Values have grown since the page was read.
+                // The values have grown since the page was read, and no longer fit into one response.
                 Err(Error::TooLarge(_)) if at_once > 1 => at_once /= 2,
                 Err(error) => return Err(error),
             }
         }
+
         Ok(found)
     }
 
-    /// As [`put`](Self::put), and the key expires after `ttl`: never earlier, and about 0.2 s later while the cluster has a
-    /// leader. Time without a leader does not count toward the TTL.
+    /// As [`put`](Self::put), but the key expires after `ttl`: never earlier, and about 0.2 s later while the cluster
+    /// has a leader. Time without a leader does not count toward the TTL.
     ///
     /// A log entry removes the key, so all members agree and reads need no clock. A leader change can add up to 5 s. Many keys
     /// that expire together are removed in batches, which leave half of the time to other writes.
@@ -83,8 +89,8 @@ impl Clerk {
         Ok(self.commit_unconditional(Transaction::new().touch(key, ttl)).await?.1 == 1)
     }
 
-    /// As [`add`](Self::add). If this creates the key, it expires after `ttl`, and later additions do not extend that. So the sum
-    /// counts events in a fixed time window, as a rate limit needs.
+    /// As [`add`](Self::add), but a key that this call creates expires after `ttl`. Later additions do not extend that
+    /// time, so the sum counts events in a fixed time window, as a rate limit needs.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -127,7 +133,9 @@ impl Clerk {
         }
     }
 
-    /// Commits a transaction without conditions, and returns the `version` and `number` of its result.
+    /// Commits a transaction without conditions, and returns the `version` and the `number` of its
+    /// [`Transacted::Done`]. The number is the result of the last step that has one: the sum of an add, the number of
+    /// pairs that a clear removed, or 1 if a touched key existed.
     pub(super) async fn commit_unconditional(&self, transaction: Transaction) -> Result<(u64, i64)> {
         match self.commit(transaction).await? {
             Transacted::Done { version, number } => Ok((version, number)),

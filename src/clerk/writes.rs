@@ -1,4 +1,10 @@
 //! Single-key writes and their results.
+//!
+//! A write has two halves. `begin_write` checks the command and hands it to the client's state machine, which gives it
+//! a sequence number so that retries are applied once. `finish_write`, in `pending.rs`, waits for the outcome. Bulk
+//! calls use the halves separately, to keep many writes in flight.
+//!
+//! The *version* of a key is the log index of its last change.
 
 use tokio::sync::oneshot;
 
@@ -68,9 +74,11 @@ impl Clerk {
         self.write(Command::Delete { key: copy_to_bytes(key) }).await?.delete()
     }
 
-    /// Compare-and-swap: stores `value` if `key` is at `version`, where 0 means absent. Versions are log indexes, so they
-    /// increase with gaps and are valid in one log only. After a cluster is bootstrapped again or restored from a copy, a version
-    /// that was read before may belong to another value: restart every process that holds versions.
+    /// Stores `value` if `key` is at `version`, where 0 means absent. This is a compare-and-swap.
+    ///
+    /// Versions are log indexes, so they increase with gaps and are valid in one log only. After a cluster is
+    /// bootstrapped again or restored from a copy, a version that was read before may belong to another value: restart
+    /// every process that holds versions.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -117,7 +125,10 @@ impl Clerk {
         self.finish_write(self.begin_write(command)?).await.and_then(into_written)
     }
 
-    /// Starts a put. A short one that joins a batch is copied there, and needs no memory of its own.
+    /// Starts a put, and returns the call for `finish_write`.
+    ///
+    /// Concurrent short writes are sent together, as a *batch*. A put that joins a batch is copied straight into it,
+    /// and needs no allocation of its own.
     pub(super) fn begin_put(
         &self,
         key: &[u8],
@@ -127,6 +138,7 @@ impl Clerk {
         if !self.prefix.is_empty() || key.len() + value.len() > BATCHABLE_WRITE_BYTES_MAX {
             return self.begin_write(put.into());
         }
+
         put.check(&Limits::WIDEST).map_err(|error| too_large_error(&error))?;
         Ok(self.start_call(|machine, now, deadline| {
             machine
@@ -135,15 +147,18 @@ impl Clerk {
         }))
     }
 
+    /// Checks `command` and starts it, under this handle's prefix. Returns the call for `finish_write`.
     pub(super) fn begin_write(
         &self,
         mut command: Command,
     ) -> Result<(CallId, oneshot::Receiver<CallOutcome>)> {
-        // An empty key is refused also where the prefix would hide that.
+        // An empty key stays empty, so that the check below refuses it.
         if !command.key().is_empty() {
             command.prepend_prefix(&self.prefix);
         }
-        // Checked here, because a request that fits into no frame would be retried until the deadline.
+
+        // Check against the highest limits of any map. A request that fits into no frame would otherwise be retried
+        // until the deadline.
         command.check(&Limits::WIDEST).map_err(|error| too_large_error(&error))?;
         Ok(self.start_call(|machine, now, deadline| machine.start_write(now, deadline, command)))
     }
@@ -174,7 +189,8 @@ pub struct Written {
 }
 
 impl Written {
-    /// The key's new version after a put, an append, or a compare-and-put that matched. `None` after a mismatch or a delete.
+    /// Returns the key's new version after a put, an append, or a compare-and-put that matched. Returns `None` after a
+    /// mismatch or a delete.
     pub fn version(&self) -> Option<u64> {
         match self.reply {
             Reply::Put { version } | Reply::Append { version, .. } | Reply::Swapped { version } => {
@@ -184,7 +200,7 @@ impl Written {
         }
     }
 
-    /// The new version after a put.
+    /// Returns the key's new version after a put.
     ///
     /// # Errors
     /// [`Error::Protocol`]: the write was of another kind.
@@ -195,7 +211,7 @@ impl Written {
         }
     }
 
-    /// The new version after an append.
+    /// Returns the key's new version after an append.
     ///
     /// # Errors
     /// As [`put`](Self::put).
@@ -206,7 +222,7 @@ impl Written {
         }
     }
 
-    /// Whether the key existed before a delete.
+    /// Returns whether the key existed before a delete.
     ///
     /// # Errors
     /// As [`put`](Self::put).
@@ -217,7 +233,7 @@ impl Written {
         }
     }
 
-    /// Whether the version of a compare-and-put matched.
+    /// Returns whether the version of a compare-and-put matched.
     ///
     /// # Errors
     /// As [`put`](Self::put).
@@ -230,17 +246,20 @@ impl Written {
     }
 }
 
+/// Converts a server's response to a write into its result.
 pub(super) fn into_written(answer: ResponseBody) -> Result<Written> {
     let (index, reply) = match answer {
         ResponseBody::Written { reply: Reply::OutsideLimits(limit), .. } => {
             return Err(too_large_error(&limit));
         }
         ResponseBody::Written { index, reply } => (index, reply),
+        // `Pending::resolve` also resolves transactions, and reports them as a put or a mismatch.
         ResponseBody::Transacted { index, result } => match result.map_err(Error::Undone)? {
             Transacted::Done { version, .. } => (index, Reply::Put { version }),
             Transacted::Unmet { current, .. } => (index, Reply::Mismatch { current }),
         },
         other => return Err(unexpected_response(&other)),
     };
+
     Ok(Written { index: index.0, reply })
 }

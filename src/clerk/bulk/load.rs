@@ -1,5 +1,16 @@
-//! Bulk loads: rows go into the map in transactions of up to 1,024 puts. One transaction is in flight at a time, so the rows that
-//! are stored are always the first ones.
+//! Bulk loads: rows go into the map in transactions of up to 1,024 puts.
+//!
+//! A load repeats two steps:
+//!
+//! 1. It copies rows from the caller's iterator into a queue, until the queue holds a whole transaction.
+//! 2. It commits the front of the queue. If the map refuses the transaction, the load retries with half as many bytes.
+//!    It so stores every row before the one that the map does not take.
+//!
+//! Only one transaction is in flight at a time, so the stored rows are always the first ones, and a failed load can be
+//! resumed.
+//!
+//! A cluster at *cluster version 1*, the feature set of release 0.1.0, has no transactions. There the load uses
+//! independent puts.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -15,11 +26,11 @@ use crate::kv::{
     NARROW_TRANSACTION_PARTS_MAX, Transaction, TransactionWriteStep, VALUE_BYTES_MAX, ttl_as_millis,
 };
 
-/// The most bytes in one transaction, unless it has only one pair. This much is within the default limits.
+/// The maximum number of bytes in one transaction, unless it has only one pair. This size is within the default limits.
 const BULK_LOAD_TRANSACTION_BYTES_MAX: usize = VALUE_BYTES_MAX as usize;
-/// Bytes that a put takes in a transaction beyond its key and its value, at most.
+/// The maximum number of bytes that a put takes in a transaction beyond its key and its value.
 const PUT_OVERHEAD_BYTES: usize = 21;
-/// Short pairs are copied into blocks of this size.
+/// The size of the blocks into which pairs are copied, so that short pairs share an allocation.
 const BULK_LOAD_COPY_BUFFER_BYTES: usize = 64 << 10;
 
 /// An item of a [bulk load](Clerk::load): a pair `(key, value)`, or a `Result` of one.
@@ -31,7 +42,7 @@ pub trait Row {
     /// Why a row could not be produced.
     type Error;
 
-    /// The row's key and value.
+    /// Returns the row's key and value.
     ///
     /// # Errors
     /// The row could not be produced, which ends the load.
@@ -62,16 +73,17 @@ impl<K, V, E> Row for Result<(K, V), E> {
 /// iterator again, and skip `stored` rows.
 #[non_exhaustive]
 pub struct LoadError<E = Infallible, P = (Bytes, Bytes)> {
-    /// So many rows, from the first on, are stored. No other is, except those `in_doubt`.
+    /// The number of rows that are stored, counted from the first row. No later row is stored, except perhaps those
+    /// `in_doubt`.
     pub stored: u64,
-    /// The pairs that were taken from the iterator after those, in order: at most 1,024.
+    /// The pairs that were taken from the iterator after the stored rows, in order. There are at most 1,024.
     pub unstored: Vec<P>,
-    /// So many of `unstored`, from the first on, may be stored after all, as after [`Error::Unknown`]. Resolve or drop its
-    /// [`Pending`](crate::clerk::Pending) before loading them again.
+    /// The number of pairs at the start of `unstored` that may be stored after all, as after [`Error::Unknown`].
+    /// Resolve or drop that error's [`Pending`](crate::clerk::Pending) before loading these pairs again.
     pub in_doubt: usize,
     /// Why the load ended.
     pub cause: BulkLoadStopCause<E>,
-    /// The error of a row that was taken before the map failed. It comes after `unstored`.
+    /// An error that the iterator had already returned when the map failed. Its row comes after `unstored`.
     pub later: Option<E>,
 }
 
@@ -85,7 +97,8 @@ pub enum BulkLoadStopCause<E> {
     Map(Error),
 }
 
-/// Counts the pairs, which may be a mebibyte. Like the other errors, it ends with its message.
+/// Shows only the number of unstored pairs, which may take a mebibyte. As for the crate's other errors, the output ends
+/// with the message.
 impl<E: fmt::Debug, P> fmt::Debug for LoadError<E, P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A row's error need not implement `Display`, so it appears only among the fields.
@@ -93,6 +106,7 @@ impl<E: fmt::Debug, P> fmt::Debug for LoadError<E, P> {
             BulkLoadStopCause::Row(_) => None,
             BulkLoadStopCause::Map(error) => Some(error),
         };
+
         let write_fields = |f: &mut fmt::Formatter<'_>| {
             f.debug_struct("LoadError")
                 .field("stored", &self.stored)
@@ -107,7 +121,7 @@ impl<E: fmt::Debug, P> fmt::Debug for LoadError<E, P> {
 }
 
 impl<E, P> LoadError<E, P> {
-    /// The message, without the cause.
+    /// Returns the error's message, without its cause.
     fn summary(&self) -> String {
         format!("the load ended after {} rows were stored", self.stored)
     }
@@ -141,8 +155,9 @@ impl Clerk {
     /// The load is not atomic. It commits transactions of up to 1,024 rows, each within the client's deadline, and readers and
     /// watches see each of them as one change. Dropping the future leaves the first rows stored, and does not tell how many.
     ///
-    /// At cluster version 1 the load falls back to independent puts, so a failure may leave rows in doubt. `put_many` is slower
-    /// than a load, and returns a version for each pair; a repeated key waits there for its earlier put.
+    /// At cluster version 1, which has no transactions, the load falls back to independent puts, so a failure may leave
+    /// rows in doubt. `put_many` is slower than a load, and returns a version for each pair. There, a repeated key
+    /// waits for its earlier put.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -167,7 +182,7 @@ impl Clerk {
         self.load_with_ttl(rows, None).await
     }
 
-    /// As [`load`](Self::load), and each key expires `ttl` after it is stored.
+    /// As [`load`](Self::load), but each key expires `ttl` after it is stored.
     ///
     /// # Errors
     /// As [`load`](Self::load) and [`put_for`](Self::put_for).
@@ -182,6 +197,7 @@ impl Clerk {
         self.load_with_ttl(rows, Some(ttl)).await
     }
 
+    /// Runs a load whose keys expire after `ttl`, or never if that is `None`.
     pub(crate) async fn load_with_ttl<R>(
         &self,
         rows: impl IntoIterator<Item = R>,
@@ -192,9 +208,12 @@ impl Clerk {
     {
         let mut rows = rows.into_iter();
         let mut load = BulkLoad::new(self, ttl);
+
         loop {
+            // Even if the iterator fails, the rows before its error are stored first.
             let filled = load.fill_queue(&mut rows);
             let stored = load.store_queue(matches!(filled, Ok(FillOutcome::Full))).await;
+
             match (stored, filled) {
                 (Err(error), filled) => {
                     return Err(load.into_error(BulkLoadStopCause::Map(error), filled.err()));
@@ -207,34 +226,39 @@ impl Clerk {
     }
 }
 
+/// Why [`BulkLoad::fill_queue`] has stopped taking rows.
 enum FillOutcome {
     /// The queue holds a whole transaction.
     Full,
+    /// The iterator has no more rows.
     Ended,
 }
 
 /// A load in progress.
 struct BulkLoad {
     clerk: Clerk,
-    /// The pairs that were taken and are not stored yet.
+    /// The pairs that were taken from the iterator and are not stored yet.
     queue: VecDeque<(Bytes, Bytes)>,
-    /// Their bytes, as [`encoded_put_bytes`] counts them.
+    /// The total size of the pairs in `queue`, as [`encoded_put_bytes`] counts it.
     queued_bytes: usize,
-    /// What is left of the current block.
+    /// The unused rest of the block into which pairs are copied.
     block: BytesMut,
-    /// The bytes of the next transaction, at most. A refusal lowers it, and each commit raises it again.
+    /// The maximum size of the next transaction in bytes. A refusal lowers the budget, and each commit raises it again.
     budget: usize,
-    /// `false` once a cluster has turned out to be at cluster version 1.
+    /// Whether the cluster supports transactions. This is assumed until the cluster refuses one as unsupported.
     has_transactions: bool,
+    /// The TTL of every key in milliseconds, or `None` if the keys do not expire.
     ttl_ms: Option<u64>,
+    /// The number of rows stored so far.
     stored: u64,
+    /// The number of pairs at the front of `queue` that a failed request may have stored.
     in_doubt: usize,
 }
 
 impl BulkLoad {
     fn new(clerk: &Clerk, ttl: Option<Duration>) -> Self {
         Self {
-            // The rows that are stored would be missing from another cluster.
+            // Stay with one cluster. After a restore or a new bootstrap, the rows stored so far would be missing.
             clerk: clerk.with_one_cluster(),
             queue: VecDeque::new(),
             queued_bytes: 0,
@@ -247,10 +271,12 @@ impl BulkLoad {
         }
     }
 
+    /// Returns whether the queue holds enough pairs for a whole transaction.
     fn is_full(&self) -> bool {
         self.queue.len() >= NARROW_TRANSACTION_PARTS_MAX || self.queued_bytes >= self.budget
     }
 
+    /// Moves rows into the queue until it is full, or until `rows` ends or returns an error.
     fn fill_queue<R>(&mut self, rows: &mut impl Iterator<Item = R>) -> Result<FillOutcome, R::Error>
     where
         R: Row<Key: AsRef<[u8]>, Value: AsRef<[u8]>>,
@@ -263,20 +289,24 @@ impl BulkLoad {
         Ok(FillOutcome::Full)
     }
 
+    /// Copies a pair into the current block, and adds it to the queue.
     fn queue_pair(&mut self, key: &[u8], value: &[u8]) {
         if self.block.capacity() < key.len() + value.len() {
             self.block = BytesMut::with_capacity(BULK_LOAD_COPY_BUFFER_BYTES.max(key.len() + value.len()));
         }
+
         let pair = [key, value].map(|bytes| {
             self.block.extend_from_slice(bytes);
             self.block.split().freeze()
         });
         let pair = pair.into();
+
         self.queued_bytes += encoded_put_bytes(&pair);
         self.queue.push_back(pair);
     }
 
-    /// Stores all pairs of the queue. If more follow, those that do not fill a transaction wait for them.
+    /// Stores the pairs of the queue. If `more_follow`, a rest that does not fill a transaction stays in the queue for
+    /// the next rows.
     async fn store_queue(&mut self, more_follow: bool) -> Result<()> {
         while if more_follow { self.is_full() } else { !self.queue.is_empty() } {
             if self.has_transactions { self.commit_next().await? } else { self.store_by_puts().await? }
@@ -284,8 +314,10 @@ impl BulkLoad {
         Ok(())
     }
 
-    /// Commits the next transaction. After a refusal that may be due to its size or to a later pair, the next one is half as long.
+    /// Tries to commit the front of the queue as one transaction. `Ok` means that the load can go on: either the pairs
+    /// are stored, or the next attempt will be made differently.
     async fn commit_next(&mut self) -> Result<()> {
+        // Take as many pairs as fit the budget, and at least one.
         let mut count = 0;
         let mut bytes = 0;
         for pair in &self.queue {
@@ -295,6 +327,7 @@ impl BulkLoad {
             count += 1;
             bytes += encoded_put_bytes(pair);
         }
+
         let puts = self.queue.iter().take(count).cloned();
         let puts = puts.map(|(key, value)| TransactionWriteStep::Put { key, value, ttl_ms: self.ttl_ms });
         match self.clerk.apply(Transaction::from_steps(puts.collect())).await {
@@ -303,6 +336,7 @@ impl BulkLoad {
                 self.budget = BULK_LOAD_TRANSACTION_BYTES_MAX.min(self.budget + self.budget.div_ceil(8));
             }
             Err(Error::Unsupported(_)) if self.ttl_ms.is_none() => self.has_transactions = false,
+            // The refusal may be due to the transaction's size or to one of its later pairs. Try half as many bytes.
             Err(
                 Error::TooLarge(_)
                 | Error::Undone(_)
@@ -317,12 +351,16 @@ impl BulkLoad {
         Ok(())
     }
 
-    /// Stores the queue by independent puts, of which later ones may succeed after one has failed.
+    /// Stores the queue by independent puts, for a cluster without transactions. Later puts may succeed after one has
+    /// failed.
     async fn store_by_puts(&mut self) -> Result<()> {
         let Err(failure) = self.clerk.put_many(self.queue.clone()).await else {
             self.mark_stored(self.queue.len());
             return Ok(());
         };
+
+        // Only the pairs before the first failure count as stored. The others are in doubt, up to the last that may be
+        // stored.
         self.mark_stored(failure.failed);
         let rest = failure.results.get(failure.failed..).unwrap_or_default();
         let may_be_stored = |result: &Result<u64>| result.as_ref().err().is_none_or(Error::is_in_doubt);
@@ -330,17 +368,19 @@ impl BulkLoad {
         Err(failure.into())
     }
 
-    /// The first `count` pairs of the queue are stored.
+    /// Records that the first `count` pairs of the queue are stored, and removes them from the queue.
     fn mark_stored(&mut self, count: usize) {
         self.queued_bytes -= self.queue.drain(..count).map(|pair| encoded_put_bytes(&pair)).sum::<usize>();
         self.stored += count as u64;
     }
 
+    /// Ends the load with an error. `later` is an error of the iterator that comes after the queued pairs.
     fn into_error<E>(self, cause: BulkLoadStopCause<E>, later: Option<E>) -> LoadError<E> {
         LoadError { stored: self.stored, unstored: self.queue.into(), in_doubt: self.in_doubt, cause, later }
     }
 }
 
+/// Returns the maximum number of bytes that the put of a pair takes in a transaction.
 fn encoded_put_bytes((key, value): &(Bytes, Bytes)) -> usize {
     key.len() + value.len() + PUT_OVERHEAD_BYTES
 }

@@ -1,4 +1,8 @@
 //! Many independent puts from one caller.
+//!
+//! [`Clerk::put_many`] keeps a window of puts in flight. It starts puts while the window has capacity, and otherwise
+//! waits for the oldest put, so the results are in the order of the pairs. Concurrent puts may be applied in any order.
+//! A pair whose key is already in flight therefore waits for the earlier put.
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt;
@@ -13,11 +17,13 @@ use crate::clerk::machine::{CallId, CallOutcome};
 use crate::clerk::writes::into_written;
 use crate::clerk::{CallGuard, Clerk, copy_to_bytes};
 
-/// The most puts of one call that are in flight. Half of the window is left to other callers.
+/// The maximum number of puts that one call has in flight. This leaves half of the client's limit on writes to other
+/// callers.
 const IN_FLIGHT_PUTS_MAX: usize = crate::clerk::UNRESOLVED_WRITES_MAX as usize / 2;
+/// No further put is started while the keys and values in flight have this many bytes.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 
-/// A [`Clerk::put_many`] in which a put failed.
+/// The error of a [`Clerk::put_many`] in which a put failed.
 #[apply(debug_with_message)]
 #[non_exhaustive]
 pub struct PutManyError {
@@ -45,10 +51,12 @@ impl std::error::Error for PutManyError {
     }
 }
 
-/// The first error that leaves an outcome unknown, or else the first cause. As after a loop of puts, other pairs may be stored.
+/// Converts to the first error that leaves an outcome unknown, or else to the first error other than `NotSent`. As
+/// after a loop of puts, other pairs may be stored.
 impl From<PutManyError> for Error {
     fn from(failure: PutManyError) -> Self {
         let errors = failure.results.into_iter().filter_map(Result::err);
+        // `false` sorts first, and the first of several equal errors wins.
         errors
             .min_by_key(|error| (!error.is_in_doubt(), matches!(error, Self::NotSent)))
             .unwrap_or(Self::NotSent)
@@ -58,15 +66,19 @@ impl From<PutManyError> for Error {
 /// A put that has no result yet.
 struct PutInFlight<'a> {
     key: Bytes,
+    /// The length of the key and the value together.
     bytes: usize,
+    /// The started call with the guard that abandons it, or the error with which the put was refused at once.
     call: Result<(CallGuard<'a>, (CallId, oneshot::Receiver<CallOutcome>))>,
 }
 
 impl Clerk {
-    /// Stores many pairs, hundreds at a time, and returns their versions. The puts are independent, not atomic together: each
-    /// has its own version and deadline. Puts of the same key take effect in order, those of different keys in any order.
+    /// Stores many pairs, hundreds at a time, and returns their versions. The puts are independent, not atomic
+    /// together: each has its own version and deadline. Puts of the same key take effect in order, and puts of
+    /// different keys in any order.
     ///
-    /// A repeated key waits for its earlier put. [`load`](Self::load) does not, is faster, and keeps no result for each pair.
+    /// A repeated key waits for its earlier put. [`load`](Self::load) has no such wait, is faster, and keeps no result
+    /// for each pair.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -91,7 +103,9 @@ impl Clerk {
         let mut keys = HashSet::new();
         let mut bytes = 0;
         let without_retry = self.resolving(Duration::ZERO);
+
         loop {
+            // Start the next put, if the window has capacity and its key is not in flight.
             let has_room =
                 failed.is_none() && in_flight.len() < IN_FLIGHT_PUTS_MAX && bytes < IN_FLIGHT_BYTES_MAX;
             if let Some((key, value)) = next.take_if(|(key, _)| has_room && keys.insert(key.clone())) {
@@ -104,22 +118,27 @@ impl Clerk {
                 in_flight.push_back(PutInFlight { key, bytes: length, call });
                 continue;
             }
+
+            // Otherwise wait for the oldest put.
             let Some(oldest) = in_flight.pop_front() else { break };
             let result = match oldest.call {
                 Ok((guard, call)) => {
                     guard.disarm();
-                    // After one timeout, each further put would wait out its own.
+                    // After a failure, do not resolve unknown outcomes, or each further put would wait out its own
+                    // timeout.
                     let clerk = if failed.is_some() { &without_retry } else { self };
                     clerk.finish_write(call).await.and_then(into_written).and_then(|written| written.put())
                 }
                 Err(error) => Err(error),
             };
+
             keys.remove(&oldest.key);
             bytes -= oldest.bytes;
             failed = failed.or(result.is_err().then_some(results.len()));
             results.push(result);
         }
-        // The pair that was taken last, and waited for room or for its key.
+
+        // After a failure, one pair may be left that was taken from the iterator and never started.
         results.extend(next.map(|_| Err(Error::NotSent)));
         match failed {
             Some(failed) => Err(PutManyError { results, failed }),

@@ -1,4 +1,9 @@
 //! Observes who holds a lock, or leads an election, without taking part.
+//!
+//! An election is a lock whose holder publishes a value, such as its address. The contenders have one key each in the
+//! lock's wait queue, and the first key is the holder's. An [`Election`] remembers the holder that it last reported. To
+//! wait for a change, it reads the holder, watches the queue's keys if the holder is still the same, and reads again
+//! after each change.
 
 use std::time::Duration;
 
@@ -15,8 +20,11 @@ use crate::kv::Versioned;
 /// An observer of an election or a lock: see [`Clerk::observe`].
 #[derive(Debug)]
 pub struct Election {
+    /// A handle whose reads are linearizable.
     clerk: Clerk,
+    /// The name of the lock.
     name: Bytes,
+    /// The holder that was last reported: its published value, with its fencing token as the version.
     holder: Option<Versioned>,
 }
 
@@ -44,13 +52,15 @@ impl Clerk {
 }
 
 impl Election {
-    /// The holder's value and fencing token, as of [`Clerk::observe`] or the latest [`changed`](Self::changed). Sends no request.
+    /// Returns the holder's value and fencing token, as of [`Clerk::observe`] or the latest [`changed`](Self::changed).
+    /// Sends no request.
     pub fn holder(&self) -> Option<&Versioned> {
         self.holder.as_ref()
     }
 
-    /// Waits until the holder differs from [`holder`](Self::holder), without a time limit, and returns the new one. `None`: there
-    /// is no holder now. A holder that came and went in between may be skipped. Cancel-safe.
+    /// Waits until the holder differs from [`holder`](Self::holder), without a time limit. Returns the new holder, or
+    /// `None` if there is no holder now. A holder that came and went in between may be skipped. This method is
+    /// cancel-safe.
     ///
     /// # Errors
     /// As [`Watch::next`](crate::Watch::next). An outage is not an error.
@@ -58,7 +68,8 @@ impl Election {
         self.wait_for_change(&Notify::new()).await
     }
 
-    /// As [`changed`](Self::changed), but waits at most `timeout` after a first look. Returns whether the holder has changed.
+    /// As [`changed`](Self::changed), but gives up after `timeout`. The holder is checked once however short the
+    /// timeout is. Returns whether the holder has changed.
     pub(crate) async fn changed_timeout(&mut self, timeout: Duration) -> Result<bool> {
         let clerk = self.clerk.clone();
         let must_wait = Notify::new();
@@ -68,7 +79,8 @@ impl Election {
             .is_some())
     }
 
-    /// Notifies `must_wait` when the holder turns out to be the same.
+    /// Waits for another holder, through outages and cluster changes, and records that holder. Notifies `must_wait`
+    /// when a check finds the holder unchanged.
     async fn wait_for_change(&mut self, must_wait: &Notify) -> Result<Option<Versioned>> {
         loop {
             match self.wait_for_other_holder(must_wait).await {
@@ -90,15 +102,18 @@ impl Election {
         }
     }
 
+    /// Waits until the holder differs from `self.holder`, and returns the new holder. Fails at the first failed read,
+    /// and if the client changes cluster. Notifies `must_wait` before each wait.
     async fn wait_for_other_holder(&self, must_wait: &Notify) -> Result<Option<Versioned>> {
         let clerk = self.clerk.with_one_cluster();
         loop {
-            // The index comes first, so that no change falls between the read and the watch.
+            // Read the log index before the holder, so that the watch misses no change that follows the read.
             let after = clerk.read_index().await?;
             let holder = clerk.holder(&self.name).await?;
             if holder != self.holder {
                 return Ok(holder);
             }
+
             must_wait.notify_one();
             clerk
                 .wait_for_key_change(WatchCursor { keys: LockWaitQueue::for_lock(&self.name).keys(), after })

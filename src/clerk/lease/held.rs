@@ -1,4 +1,14 @@
-//! One key that a lease renews: how long it is sure to exist, when it is lost, and its removal.
+//! One key that a lease renews: how long the key is sure to exist, when it is lost, and its removal.
+//!
+//! A *lease* keeps renewing the TTLs of its keys, such as the key that holds a lock. The client cannot see a key
+//! expire, so it keeps a lower bound on the expiry time, the key's *validity*. A key goes through these steps:
+//!
+//! 1. The lease's [`LeaseKeeper`] stores the key, and returns a [`LeasedKeyGuard`] to the key's owner. The keeper and
+//!    the guard share a [`SharedLeaseValidity`].
+//! 2. Each successful renewal extends the validity. During an outage the validity runs out, and the owner must stop
+//!    relying on the key.
+//! 3. The key is marked as *lost* if a renewal or a watch finds that another client has removed or changed it.
+//! 4. Releasing or dropping the guard stops the renewals, and removes the key.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -18,41 +28,46 @@ use crate::clerk::watch::feed::AbortOnDrop;
 use crate::clerk::watch::poll::WATCH_RETRY_PAUSE;
 use crate::kv::Transacted;
 
-/// The longest interval between checks of the clock, which may have jumped during a system suspend.
+/// The longest interval between two checks of the clock, which may have jumped during a system suspend.
 const LEASE_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is known about a key, for all who wait for its end.
+/// The validity of one key, in a channel that wakes the tasks that wait for the key's loss.
 #[derive(Debug)]
 pub(super) struct SharedLeaseValidity(ForkGuarded<watch::Sender<LeaseValidity>>);
 
+/// What the client knows about the lifetime of one key.
 #[derive(Clone, Copy, Debug)]
 struct LeaseValidity {
-    /// The key does not expire before this time, by [`clock::time_since_boot`]. Zero once this lease has removed it.
+    /// The key does not expire before this time, as measured by [`clock::time_since_boot`]. Zero once this lease has
+    /// removed the key.
     until: Duration,
-    /// The key is gone, changed or released, which is final.
+    /// Whether the key is gone, changed or released. Unlike a validity that has run out, this is final.
     has_ended: bool,
 }
 
-/// A key that the lease renews. Dropping this removes the key.
+/// The owner's handle to a key that a lease renews. Dropping the guard removes the key.
 #[derive(Debug)]
 pub(in crate::clerk) struct LeasedKeyGuard {
+    /// The lease that renews the key. The guard keeps the lease alive.
     pub(super) keeper: Arc<LeaseKeeper>,
-    /// Bound to the cluster that has the key.
+    /// A handle that is bound to the cluster that has the key, so that no request reaches a restored or new cluster.
     pub(in crate::clerk) clerk: Clerk,
+    /// The key, and the version with which it was stored.
     pub(in crate::clerk) entry: LeasedKey,
     shared_validity: Arc<SharedLeaseValidity>,
-    /// Watches the key, from the first call of [`LeasedKeyGuard::wait_until_lost`] on.
+    /// The task that watches for the key's removal. The first call of [`LeasedKeyGuard::wait_until_lost`] starts it.
     watch: ForkGuarded<OnceLock<AbortOnDrop>>,
 }
 
 impl SharedLeaseValidity {
-    /// For a key whose insert was first sent at `sent`.
+    /// Creates the validity of a key with `ttl`, whose insert was first sent at the time `sent`.
     pub(super) fn new(sent: Duration, ttl: Duration) -> Self {
         let validity = LeaseValidity { until: lease_valid_until(sent, ttl), has_ended: false };
         Self(ForkGuarded::new(watch::Sender::new(validity)))
     }
 
-    /// Extends the validity of a key that is not gone. A late response never shortens it.
+    /// Extends the validity after a successful renewal that was sent at the time `sent`, unless the key is lost. A late
+    /// response never shortens the validity.
     pub(super) fn extend_after_renewal(&self, sent: Duration, ttl: Duration) {
         // No wake-up is needed: waiters check again when the previous validity ends.
         self.0.send_if_modified(|validity| {
@@ -63,26 +78,31 @@ impl SharedLeaseValidity {
         });
     }
 
+    /// Records that the key can no longer be relied on, and wakes the waiting tasks.
     pub(super) fn mark_lost(&self) {
         self.0.send_modify(|validity| validity.has_ended = true);
     }
 
+    /// Records that this lease has finished removing the key.
     fn mark_removed(&self) {
         self.0.send_replace(LeaseValidity { until: Duration::ZERO, has_ended: true });
     }
 
+    /// Returns how much longer the key is sure to exist. Returns zero if the key is lost.
     fn remaining(&self) -> Duration {
         let LeaseValidity { until, has_ended } = *self.0.borrow();
         if has_ended { Duration::ZERO } else { until.saturating_sub(clock::time_since_boot()) }
     }
 
-    /// Whether the key may have expired or was removed, so that a later holder may have stored it again.
+    /// Returns whether the key may have expired or was removed, so that a later holder may have stored it again.
     fn may_have_expired(&self) -> bool {
         self.0.borrow().until <= clock::time_since_boot()
     }
 
-    /// Marks the key as lost as soon as another client removes or replaces it.
+    /// Watches the key, and marks it as lost as soon as another client removes or replaces it. Ends without marking the
+    /// key at a permanent error.
     async fn watch_for_removal(self: Arc<Self>, clerk: Clerk, entry: LeasedKey) {
+        // Returns true if the key is gone. Otherwise waits for a change of the key, and returns false.
         let is_gone = async || {
             let (after, found) = clerk.get_with_index(&entry.key).await?;
             if found.is_none_or(|found| found.version != entry.version) {
@@ -93,6 +113,7 @@ impl SharedLeaseValidity {
                 .await
                 .map(|()| false)
         };
+
         loop {
             match is_gone().await {
                 Ok(true) => return self.mark_lost(),
@@ -105,6 +126,7 @@ impl SharedLeaseValidity {
 }
 
 impl LeasedKeyGuard {
+    /// Creates the guard of a key that `keeper` already renews.
     pub(super) fn new(
         keeper: Arc<LeaseKeeper>,
         clerk: Clerk,
@@ -114,16 +136,18 @@ impl LeasedKeyGuard {
         Self { keeper, clerk, entry, shared_validity, watch: ForkGuarded::new(OnceLock::new()) }
     }
 
+    /// Returns whether the key is still guaranteed to exist.
     pub(in crate::clerk) fn is_valid(&self) -> bool {
         !self.valid_for().is_zero()
     }
 
-    /// Whether the client has left the cluster that has the key.
+    /// Returns whether the client has left the cluster that has the key.
     pub(in crate::clerk) fn is_in_old_cluster(&self) -> bool {
+        // The bound handle keeps its count of cluster changes, while the client's count moves on.
         self.clerk.cluster_changes() != self.clerk.shared.cluster_changes()
     }
 
-    /// How much longer the key is guaranteed to exist.
+    /// Returns how much longer the key is guaranteed to exist, unless another client removes it.
     pub(in crate::clerk) fn valid_for(&self) -> Duration {
         if self.clerk.check_usable().is_err() || self.is_in_old_cluster() {
             Duration::ZERO
@@ -132,26 +156,30 @@ impl LeasedKeyGuard {
         }
     }
 
-    /// Stops renewing the key. Returns false if that had stopped already, as it has for all keys of a closed client.
+    /// Stops renewing the key. Returns false if the renewals had stopped already, as they have for all keys of a closed
+    /// client.
     pub(super) fn stop_renewing(&self) -> bool {
         if self.clerk.check_usable().is_err() {
             return false;
         }
+
         let kept = (self.clerk.cluster_changes(), self.entry.clone());
         self.keeper.lock_renewed_keys().remove(&kept).is_some()
     }
 
-    /// Returns when the key may be gone.
+    /// Waits until the key may be gone, because its validity has run out or another client has removed it.
     pub(in crate::clerk) async fn wait_until_lost(&self) {
         if !self.is_valid() {
             return;
         }
+
         let watch = || self.shared_validity.clone().watch_for_removal(self.clerk.clone(), self.entry.clone());
         self.watch.get_or_init(|| AbortOnDrop(self.keeper.runtime.spawn(watch())));
         self.wait_until_expired().await;
     }
 
-    /// As `wait_until_lost`, without starting a watch. Polls often, because timers do not advance during system suspend.
+    /// Waits until the key's validity has run out or the key is marked as lost. Unlike `wait_until_lost`, this starts
+    /// no watch.
     pub(in crate::clerk) async fn wait_until_expired(&self) {
         let mut shared_validity = self.shared_validity.0.subscribe();
         loop {
@@ -159,6 +187,8 @@ impl LeasedKeyGuard {
             if left.is_zero() {
                 return;
             }
+
+            // Timers do not advance during a system suspend, so sleep only briefly before reading the clock again.
             tokio::select! {
                 _ended = shared_validity.changed() => {}
                 () = self.clerk.shared.wait_until_closing() => {}
@@ -167,13 +197,16 @@ impl LeasedKeyGuard {
         }
     }
 
-    /// Removes the key, and returns once it is gone. The removal goes on if this future is dropped.
+    /// Removes the key, and returns once it is gone. The removal continues if this future is dropped.
     pub(in crate::clerk) async fn release(&self) -> Result<()> {
         self.clerk.check_usable()?;
+
         let runtime = Handle::try_current().unwrap_or_else(|_| self.keeper.runtime.clone());
         self.spawn_removal(&runtime).await.unwrap_or_else(|_| Err(self.clerk.shutdown_error()))
     }
 
+    /// Starts the removal of the key as a task on `runtime`. The task holds the keeper's `in_flight` lock for reading,
+    /// so that the lease can wait for it. If the lease is waiting already, the task runs without the lock.
     fn spawn_removal(&self, runtime: &Handle) -> JoinHandle<Result<()>> {
         let removal = self.remove();
         let in_flight = self.keeper.in_flight.clone().try_read_owned();
@@ -184,26 +217,34 @@ impl LeasedKeyGuard {
         })
     }
 
-    /// Stops renewing the key at once. The future removes it.
+    /// Stops renewing the key and marks it as lost, at once. The returned future removes the key from the map.
+    ///
+    /// The future fails with [`Error::ClaimLost`] if another write has changed the key and left it with a TTL.
     pub(super) fn remove(&self) -> impl Future<Output = Result<()>> + use<> {
         self.stop_renewing();
         self.shared_validity.mark_lost();
+
         let clerk = self.clerk.clone();
         let entry = self.entry.clone();
         let shared_validity = self.shared_validity.clone();
         let ttl = self.keeper.ttl;
         async move {
+            // The removal applies only if the key still has this guard's version.
             let transacted = match clerk.commit(entry.removal_transaction()).await {
                 Err(Error::Unknown(pending)) => pending.transacted(ttl).await?,
                 transacted => transacted?,
             };
-            // A put takes a key over, and clears its TTL. Any other write leaves behind a key without a holder.
+
+            // The key exists with another version. That is fine if the key may have expired and belongs to a later
+            // holder, or if a put has taken it over, which clears the TTL. Any other write leaves behind a key with a
+            // TTL and without a holder.
             if let Transacted::Unmet { current: current @ 1.., .. } = transacted
                 && !shared_validity.may_have_expired()
                 && clerk.get_with_ttl([&entry.key]).await?.iter().flatten().any(|found| found.left.is_some())
             {
                 return Err(Error::ClaimLost { current });
             }
+
             shared_validity.mark_removed();
             Ok(())
         }
@@ -211,10 +252,10 @@ impl LeasedKeyGuard {
 }
 
 impl Drop for LeasedKeyGuard {
-    /// Removes the key in the background. If that request is lost, the key expires.
+    /// Removes the key in the background. If the request is lost, the key expires.
     fn drop(&mut self) {
         if self.stop_renewing() {
-            // No caller waits, so the removal may take as long as it is of any use.
+            // No caller waits, so the removal may take up to one TTL. After that the key has expired anyway.
             self.clerk = self.clerk.with_retry_deadline(self.keeper.ttl);
             drop(self.spawn_removal(&self.keeper.runtime));
         }

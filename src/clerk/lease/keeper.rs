@@ -1,5 +1,17 @@
-//! Leases: keys that exist as long as this process does. One task renews the TTLs of all of a lease's keys in one transaction,
-//! and the keys expire when the renewals stop.
+//! Leases: keys that exist for as long as this process runs.
+//!
+//! Each key of a lease has a time to live (TTL). One task renews the TTLs of all the keys, and the keys expire when the
+//! renewals stop. Locks are built from such keys. With a TTL of 60 s, for example:
+//!
+//! 1. [`LeaseKeeper::store_and_renew`] stores a key, records it, and returns a [`LeasedKeyGuard`] to its owner.
+//! 2. Every 15 s, [`renew_periodically`] commits a transaction that resets the TTLs, on the condition that each key
+//!    still has its version. After a failed attempt it tries again in 3 s.
+//! 3. A success extends each key's *validity*: the time up to which the owner may rely on the key. A key whose
+//!    condition fails is marked as lost, and is no longer renewed.
+//! 4. The owner drops the guard, which removes the key.
+//!
+//! A client *changes cluster* if its servers are restored or bootstrapped again, and its count of these changes
+//! identifies the cluster. The keys of an earlier cluster are lost, but the lease stays usable.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,14 +30,17 @@ use crate::clerk::watch::feed::AbortOnDrop;
 use crate::clerk::{Clerk, Reads};
 use crate::kv::{Condition, Limits, PrefixableKeys, Transacted, Transaction, TransactionLimitError};
 
+/// The shortest TTL that a lease or a registration may have.
 const LEASE_TTL_MIN: Duration = Duration::from_secs(1);
+/// The longest TTL that a lease or a registration may have: one day.
 const LEASE_TTL_MAX: Duration = Duration::from_secs(86_400);
-/// The most keys per lease.
+/// The maximum number of keys per lease.
 const KEYS_PER_LEASE_MAX: usize = 10_000;
-/// The most keys that one transaction renews: each needs a condition and a step.
+/// The maximum number of keys that one transaction renews. Each key needs a condition and a step.
 const KEYS_PER_RENEWAL_MAX: usize = 128;
-/// Holds locks and [keys](Self::claim), and renews them until the lease and the locks are dropped. One lease per process is
-/// enough.
+
+/// Holds locks and [claimed keys](Self::claim), and renews them until the lease and the locks are dropped. One lease
+/// per process is enough.
 ///
 /// A lease renews its locks in batches every quarter of the TTL, ahead of its client's other writes.
 ///
@@ -44,22 +59,31 @@ pub struct Lease {
     pub(in crate::clerk) keeper: Arc<LeaseKeeper>,
 }
 
-/// Tracks and renews the keys of one lease.
+/// Tracks and renews the keys of one lease. The clones of the [`Lease`] and the guards of its keys share the keeper.
 #[derive(Debug)]
 pub(in crate::clerk) struct LeaseKeeper {
+    /// A handle whose reads are linearizable.
     pub(in crate::clerk) clerk: Clerk,
+    /// The TTL of every key of the lease.
     pub(in crate::clerk) ttl: Duration,
+    /// The map's limits, which each key's renewal must fit.
     limits: Limits,
+    /// The runtime for background inserts and removals, which may begin on a thread outside any runtime.
     pub(super) runtime: Handle,
+    /// The keys that are being renewed, each with its validity.
     kept: Mutex<BTreeMap<RenewedKeyId, Arc<SharedLeaseValidity>>>,
     /// Inserts and removals in flight hold the read lock, so taking the write lock waits for them.
     pub(super) in_flight: Arc<RwLock<()>>,
-    /// How often [`Lease::release_all`] was called.
+    /// The number of calls of [`Lease::release_all`] so far. A call that waits for a lock gives up when this number
+    /// changes.
     releases: AtomicU64,
+    /// The task that runs [`renew_periodically`]. It is set after the keeper is created, because it refers to the
+    /// keeper.
     renewal: ForkGuarded<OnceLock<AbortOnDrop>>,
 }
 
-/// A lock key, with the client's count of cluster changes when it was inserted: two clusters may assign the same key and version.
+/// Identifies a renewed key: the client's count of cluster changes when the key was inserted, and the key. The count is
+/// needed because two clusters may assign the same key and version.
 pub(super) type RenewedKeyId = (u64, LeasedKey);
 
 impl Clerk {
@@ -70,10 +94,12 @@ impl Clerk {
     /// As [`commit`](Self::commit). [`Error::TooLarge`]: `ttl` is shorter than a second or longer than a day.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
         check_lease_ttl(ttl)?;
-        // An empty transaction, to fail early if this client cannot use locks.
+
+        // Commit an empty transaction, to fail early if this client cannot use locks. Read the limits meanwhile.
         let (_, limits) = tokio::try_join!(self.commit_unconditional(Transaction::new()), async {
             Ok(self.cached_limits().await)
         })?;
+
         let clerk = self.with_reads(Reads::Newest);
         let runtime = Handle::current();
         let keeper = Arc::new(LeaseKeeper {
@@ -86,13 +112,15 @@ impl Clerk {
             releases: AtomicU64::new(0),
             renewal: ForkGuarded::new(OnceLock::new()),
         });
+
+        // The task holds only a weak reference, so that it does not keep the lease alive.
         keeper
             .renewal
             .get_or_init(|| AbortOnDrop(tokio::spawn(renew_periodically(Arc::downgrade(&keeper), ttl))));
         Ok(Lease { keeper })
     }
 
-    /// As [`limits`](Self::limits), but a client asks each cluster only once.
+    /// As [`limits`](Self::limits), but a client asks each cluster only once. A cluster's limits never change.
     pub(super) async fn cached_limits(&self) -> Result<Limits> {
         let changes = self.cluster_changes();
         if let Some((_, limits)) =
@@ -100,15 +128,18 @@ impl Clerk {
         {
             return Ok(limits);
         }
+
         let limits = self.limits().await?;
         self.shared.apply_input(|state, _| state.limits = Some((changes, limits)));
         Ok(limits)
     }
 
-    /// Refuses a key that could be stored, but neither renewed nor released: those transactions name it twice.
+    /// Refuses a key that could be stored, but neither renewed nor released. Those transactions name the key twice, in
+    /// a condition and in a step, and so may exceed the limit on a transaction's length.
     pub(super) fn check_renewal_fits(&self, entry: &LeasedKey, ttl: Duration, limits: &Limits) -> Result<()> {
         let mut renewal = self.mark_as_lease(entry.add_renewal(Transaction::new(), ttl));
         renewal.prepend_prefix(&self.prefix);
+
         let Err(TransactionLimitError::Length { length, limit }) = renewal.check(limits) else {
             return Ok(());
         };
@@ -118,6 +149,7 @@ impl Clerk {
     }
 }
 
+/// Fails if `ttl` is outside the range that a lease or a registration may have.
 pub(in crate::clerk) fn check_lease_ttl(ttl: Duration) -> Result<()> {
     match (LEASE_TTL_MIN..=LEASE_TTL_MAX).contains(&ttl) {
         true => Ok(()),
@@ -128,7 +160,8 @@ pub(in crate::clerk) fn check_lease_ttl(ttl: Duration) -> Result<()> {
     }
 }
 
-/// Renews often enough to tolerate one failed attempt.
+/// Renews the keys of `keeper` every quarter of `ttl`, which is often enough to tolerate a failed attempt. Runs until
+/// the lease is dropped or its client is closed.
 async fn renew_periodically(keeper: Weak<LeaseKeeper>, ttl: Duration) {
     let mut pause = ttl / 4;
     loop {
@@ -136,6 +169,7 @@ async fn renew_periodically(keeper: Weak<LeaseKeeper>, ttl: Duration) {
         let Some(keeper) = keeper.upgrade().filter(|keeper| keeper.clerk.check_usable().is_ok()) else {
             return;
         };
+
         pause = match keeper.renew_all_keys().await {
             Ok(()) => ttl / 4,
             Err(error)
@@ -158,24 +192,34 @@ async fn renew_periodically(keeper: Weak<LeaseKeeper>, ttl: Duration) {
 }
 
 impl Lease {
-    /// Releases all locks of this lease, leaves all wait queues, and waits until that is done. Dropping the locks does the same
-    /// in the background, but a process exit cuts that short. [`Lock::lost`](crate::Lock::lost) returns before another client can
-    /// acquire the lock, and calls that are waiting for a lock fail with [`Error::Released`].
+    /// Releases all locks of this lease, leaves all wait queues, and waits until that is done. Dropping the locks does
+    /// the same in the background, but a process exit cuts that short.
+    ///
+    /// [`Lock::lost`](crate::Lock::lost) returns before another client can acquire the lock, and calls that are waiting
+    /// for a lock fail with [`Error::Released`].
     ///
     /// # Errors
     /// As [`Lock::release`](crate::Lock::release). The locks that were not released expire after the TTL.
     pub async fn release_all(&self) -> Result<()> {
         self.keeper.clerk.check_usable()?;
+
+        // Make the calls that wait for a lock give up, and let the inserts in flight finish, so that no key is missed.
         self.keeper.releases.fetch_add(1, Ordering::Relaxed);
         self.wait_for_background_writes().await;
+
+        // Tell all owners before any key is removed.
         let (clerk, kept) = self.keeper.keys_in_current_cluster();
         for (_, shared_validity) in kept.iter() {
             shared_validity.mark_lost();
         }
+
+        // Create the guards first. If a release fails, dropping the other guards removes their keys in the background.
         let held = |(entry, shared_validity)| {
             LeasedKeyGuard::new(self.keeper.clone(), clerk.clone(), entry, shared_validity)
         };
         let all: Vec<LeasedKeyGuard> = kept.into_iter().map(held).collect();
+
+        // A lost claim is reported, but does not stop the other releases.
         let mut outcome = Ok(());
         for held in &all {
             match held.release().await {
@@ -195,11 +239,13 @@ impl Lease {
 }
 
 impl LeaseKeeper {
+    /// Returns the number of calls of [`Lease::release_all`] so far.
     pub(in crate::clerk) fn release_all_count(&self) -> u64 {
         self.releases.load(Ordering::Relaxed)
     }
 
-    /// Inserts a key at the end of a lock's queue if `condition` is met, and starts renewing it.
+    /// Inserts a key with `value` at the end of a lock's queue, and starts renewing it. Returns `None` if `condition`
+    /// is not met.
     pub(in crate::clerk) async fn join_queue(
         self: &Arc<Self>,
         queue: &LockWaitQueue,
@@ -211,23 +257,27 @@ impl LeaseKeeper {
         self.store_and_renew(insert, move |version| queue.contender_key_at_version(version)).await
     }
 
-    /// Commits `insert`, and starts renewing the key that it stores. `entry` names that key, given the commit's version. `None`:
-    /// a condition was not met.
+    /// Commits the transaction `insert`, and starts renewing the key that it stores. `entry` returns that key, given
+    /// the version of the commit. Returns `None` if a condition of `insert` was not met.
     pub(in crate::clerk) async fn store_and_renew(
         self: &Arc<Self>,
         insert: Transaction,
         entry: impl Fn(u64) -> LeasedKey + Send + 'static,
     ) -> Result<Option<LeasedKeyGuard>> {
         self.clerk.check_usable()?;
+
+        // The version is not known yet, so check with the largest one.
         self.clerk.check_renewal_fits(&entry(u64::MAX), self.ttl, &self.limits)?;
         if self.lock_renewed_keys().len() >= KEYS_PER_LEASE_MAX {
             return Err(Error::TooLarge(format!(
                 "a lease keeps {KEYS_PER_LEASE_MAX} locks at most, make another one"
             )));
         }
+
+        // Commit in a separate task, which removes the key again if the caller's future has been dropped. Otherwise the
+        // key would stay in the queue until it expires.
         let keeper = self.clone();
         let in_flight = self.in_flight.clone().read_owned().await;
-        // A separate task: otherwise the key of a cancelled caller would stay in the queue until it expires.
         let (taken, waiting) = oneshot::channel();
         self.runtime.spawn(async move {
             if let Err(Ok(Some(unwanted))) = taken.send(keeper.commit_and_track(insert, entry).await) {
@@ -235,36 +285,44 @@ impl LeaseKeeper {
             }
             drop(in_flight);
         });
+
         waiting.await.unwrap_or_else(|_| Err(self.clerk.shutdown_error()))
     }
 
+    /// Commits `insert`, and adds the key that it stores to the renewed keys. Returns `None` if a condition was not
+    /// met.
     async fn commit_and_track(
         self: &Arc<Self>,
         insert: Transaction,
         entry: impl FnOnce(u64) -> LeasedKey,
     ) -> Result<Option<LeasedKeyGuard>> {
+        // The validity counts from before the first attempt, which may be the attempt that is applied.
         let sent = clock::time_since_boot();
         let (clerk, transacted) = loop {
             let clerk = self.clerk.with_one_cluster();
             match clerk.commit(clerk.mark_as_lease(insert.clone())).await {
-                // If no server responds at all, the key expires.
+                // Resolve an unknown outcome. If no server responds within the TTL, the key expires anyway.
                 Err(Error::Unknown(pending)) => break (clerk, pending.transacted(self.ttl).await?),
+                // The attempt had no effect. Repeat it in the new cluster.
                 Err(error) if self.clerk.survives_cluster_change(&error) => {}
                 other => break (clerk, other?),
             }
         };
         let Transacted::Done { version, .. } = transacted else { return Ok(None) };
+
         let entry = entry(version);
         let shared_validity = Arc::new(SharedLeaseValidity::new(sent, self.ttl));
         self.lock_renewed_keys().insert((clerk.cluster_changes(), entry.clone()), shared_validity.clone());
         Ok(Some(LeasedKeyGuard::new(self.clone(), clerk, entry, shared_validity)))
     }
 
-    /// Drops the keys of earlier clusters. Returns a handle for the current cluster, and the keys in it.
+    /// Forgets the keys of earlier clusters. Returns a handle that is bound to the current cluster, and that cluster's
+    /// keys with their validities.
     fn keys_in_current_cluster(&self) -> (Clerk, Vec<(LeasedKey, Arc<SharedLeaseValidity>)>) {
         let changes = self.clerk.cluster_changes();
         let mut kept = self.lock_renewed_keys();
         kept.retain(|(taken, _), _| *taken >= changes);
+
         let present = kept.iter().filter(|((taken, _), _)| *taken == changes);
         (
             self.clerk.bound_to_cluster(changes),
@@ -272,22 +330,26 @@ impl LeaseKeeper {
         )
     }
 
-    /// Renews all keys that are not known to be gone.
+    /// Renews all keys that are not known to be gone, in as many transactions as that takes.
     async fn renew_all_keys(&self) -> Result<()> {
         let (clerk, mut left) = self.keys_in_current_cluster();
         let mut at_once = KEYS_PER_RENEWAL_MAX;
+
         while !left.is_empty() {
             at_once = at_once.min(left.len());
             let touch = left[..at_once]
                 .iter()
                 .fold(Transaction::new(), |all, (entry, _)| entry.add_renewal(all, self.ttl));
             let sent = clock::time_since_boot();
+
             match clerk.with_retry_deadline(self.ttl / 4).commit_renewal(touch).await {
                 Ok(Transacted::Done { .. }) => {
                     for (_, shared_validity) in left.drain(..at_once) {
                         shared_validity.extend_after_renewal(sent, self.ttl)
                     }
                 }
+                // Condition `n` belongs to key `n`, which is gone. Nothing was renewed, so the next round repeats the
+                // other keys.
                 Ok(Transacted::Unmet { condition, .. }) if condition < at_once => {
                     let (entry, shared_validity) = left.remove(condition);
                     shared_validity.mark_lost();
@@ -304,6 +366,7 @@ impl LeaseKeeper {
         Ok(())
     }
 
+    /// Locks and returns the table of the keys that are being renewed.
     pub(super) fn lock_renewed_keys(
         &self,
     ) -> MutexGuard<'_, BTreeMap<RenewedKeyId, Arc<SharedLeaseValidity>>> {

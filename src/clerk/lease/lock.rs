@@ -1,4 +1,18 @@
 //! Locks, semaphores and leader elections: waiting in a queue, and holding.
+//!
+//! All three are a *wait queue* of keys under a common prefix, with one key per *contender*. The keys sort in the order
+//! of their insertion, and the first `permits` keys are the holders. A lock or an election has one permit. The
+//! contender's [`Lease`] renews the key's TTL, so the key of a dead process expires.
+//!
+//! A contender acquires a lock in these steps:
+//!
+//! 1. It inserts its key on the condition that a permit is free. If the condition is met, it holds the lock.
+//! 2. Otherwise it inserts its key without a condition, and reads the keys ahead of its own.
+//! 3. While `permits` keys or more are ahead, it watches the nearest of them, and reads again after each change.
+//! 4. If its own key may have expired meanwhile, it starts again at step 2.
+//!
+//! The version of the holder's key is the *fencing token*. A *claim* is a simpler relative of a lock: a single key that
+//! the caller names, held by the lease without a queue.
 
 use std::time::Duration;
 
@@ -14,7 +28,7 @@ use crate::clerk::{Clerk, DEFAULT_DEADLINE, Reads, copy_to_bytes, unexpected_res
 use crate::kv::{Condition, Page, Pair, SCAN_PAGE_PAIRS_MAX, Scan, Transaction, Versioned};
 use crate::wire::client::{Query, ResponseBody};
 
-/// The most permits of a semaphore.
+/// The maximum number of permits of a semaphore.
 const SEMAPHORE_PERMITS_MAX: u32 = 1_000;
 
 /// A distributed lock, held until it is released or dropped.
@@ -47,8 +61,9 @@ const SEMAPHORE_PERMITS_MAX: u32 = 1_000;
 #[doc(alias("mutex"))]
 #[derive(Debug)]
 pub struct Lock {
+    /// The key that the lease renews. Dropping the guard removes the key, which releases the lock.
     held: LeasedKeyGuard,
-    /// The key is the caller's own, and not a place in a queue.
+    /// Whether the key is a claim, which the caller has named, instead of a place in a wait queue.
     is_claim: bool,
 }
 
@@ -76,6 +91,8 @@ impl Lease {
         let must_wait = Notify::new();
         let lock = self.acquire_or_wait(name.as_ref(), b"", 1, &must_wait);
         let lock = self.keeper.clerk.timeout_after_first_check(timeout, &must_wait, lock).await?;
+
+        // Dropping the call has started to remove its key in the background. Wait until the key has left the queue.
         if lock.is_none() {
             let _expires_otherwise =
                 tokio::time::timeout(DEFAULT_DEADLINE, self.wait_for_background_writes()).await;
@@ -83,7 +100,7 @@ impl Lease {
         Ok(lock)
     }
 
-    /// Acquires the lock without waiting. `None` if the lock is held or has waiters.
+    /// Acquires the lock without waiting. Returns `None` if the lock is held or has waiters.
     ///
     /// # Errors
     /// As [`Clerk::commit`].
@@ -92,10 +109,13 @@ impl Lease {
         if let Some(held) = self.keeper.join_queue(&queue, b"", Some(queue.free_permit_condition(1))).await? {
             return Ok(Some(Lock { held, is_claim: false }));
         }
+
         if self.keeper.clerk.holder(name.as_ref()).await?.is_some() {
             return Ok(None);
         }
-        // The keys that failed the condition are not the lock's own: they only share its prefix.
+
+        // The lock has no holder, so the condition failed on keys that only share the lock's prefix. Join without the
+        // condition, and check the queue, because another contender may have come first.
         let Some(held) = self.keeper.join_queue(&queue, b"", None).await? else { return Ok(None) };
         match held.read_queue_state(&queue, 1).await?.1 {
             LockContenderState::Holds => Ok(Some(Lock { held, is_claim: false })),
@@ -114,6 +134,7 @@ impl Lease {
                 "{permits} permits are outside of 1 to {SEMAPHORE_PERMITS_MAX}"
             )));
         }
+
         self.acquire_or_wait(name.as_ref(), b"", permits, &Notify::new()).await
     }
 
@@ -126,9 +147,12 @@ impl Lease {
         self.acquire_or_wait(name.as_ref(), value.as_ref(), 1, &Notify::new()).await
     }
 
-    /// Stores `value` under `key` if that is absent, and ties the key to this lease. `None`: the key exists. The key is held
-    /// like a lock, and removed when the lock is released or the lease expires. [`Lock::set_value`] changes the value.
-    /// Every other write of the key loses the claim, also `replace`, `append` and `add`. Only the lease may change its TTL.
+    /// Stores `value` under `key` if the key is absent, and ties the key to this lease. Returns `None` if the key
+    /// exists.
+    ///
+    /// The key is held like a lock, and removed when the lock is released or the lease expires. [`Lock::set_value`]
+    /// changes the value. Every other write of the key loses the claim, including `replace`, `append` and `add`. Only
+    /// the lease may change the key's TTL.
     ///
     /// A `put` takes a claimed key over. After `replace`, `append`, `add` or `put_for` the key has a TTL and no holder: it stays
     /// until it expires, and the claim's `release` fails with `Error::ClaimLost`.
@@ -151,6 +175,7 @@ impl Lease {
     pub async fn claim(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Option<Lock>> {
         let key = copy_to_bytes(key);
         let store = Transaction::new().when(Condition::absent(&key)).put_for(&key, value, self.keeper.ttl);
+
         Ok(self
             .keeper
             .store_and_renew(store, move |version| LeasedKey { key: key.clone(), version })
@@ -158,7 +183,8 @@ impl Lease {
             .map(|held| Lock { held, is_claim: true }))
     }
 
-    /// Notifies `must_wait` when the lock turns out to have another holder.
+    /// Acquires one of the `permits` permits of the lock `name`, and publishes `value` in the contender's key. Notifies
+    /// `must_wait` when the call finds that it has to wait for another holder.
     async fn acquire_or_wait(
         &self,
         name: &[u8],
@@ -167,8 +193,10 @@ impl Lease {
         must_wait: &Notify,
     ) -> Result<Lock> {
         let queue = LockWaitQueue::for_lock(name);
+        // A change of this count means that `release_all` was called, and that this call must give up.
         let releases = self.keeper.release_all_count();
-        // A free lock takes one round trip: the condition shows what otherwise a read of the queue must.
+
+        // A free lock takes one round trip, because the condition makes a read of the queue unnecessary.
         match self.keeper.join_queue(&queue, value, Some(queue.free_permit_condition(permits))).await {
             Ok(Some(held)) if held.is_valid() && self.keeper.release_all_count() == releases => {
                 return Ok(Lock { held, is_claim: false });
@@ -177,6 +205,7 @@ impl Lease {
             Ok(_) | Err(Error::TooLarge(_)) => {}
             Err(error) => return Err(error),
         }
+
         while self.keeper.release_all_count() == releases {
             let Some(held) = self.keeper.join_queue(&queue, value, None).await? else { continue };
             if self.keeper.release_all_count() == releases
@@ -184,20 +213,24 @@ impl Lease {
             {
                 return Ok(Lock { held, is_claim: false });
             }
+
             // An outage outlasted the lease: join the queue again, at its end.
         }
+
         Err(Error::Released)
     }
 }
 
 impl LeasedKeyGuard {
-    /// Waits for this key's turn. Returns false if the key may have expired first.
+    /// Waits until this key is among the first `permits` keys of `queue`. Returns true if the key holds the lock, and
+    /// false if the key is gone or may have expired first. Notifies `must_wait` before each wait.
     async fn wait_until_holder(
         &self,
         queue: &LockWaitQueue,
         permits: u32,
         must_wait: &Notify,
     ) -> Result<bool> {
+        // Returns the final answer, or `None` after waiting for a change in the queue.
         let look = async || match self.read_queue_state(queue, permits).await? {
             (_, LockContenderState::Holds) => Ok(Some(self.is_valid())),
             (_, LockContenderState::Gone) => Ok(Some(false)),
@@ -206,11 +239,13 @@ impl LeasedKeyGuard {
                 self.clerk.wait_for_key_change(WatchCursor { keys, after }).await.map(|()| None)
             }
         };
+
         loop {
             let looked = tokio::select! {
                 looked = look() => looked,
                 () = self.wait_until_expired() => return Ok(false),
             };
+
             match looked {
                 Ok(Some(holds)) => return Ok(holds),
                 Ok(None) => {}
@@ -224,7 +259,10 @@ impl LeasedKeyGuard {
         }
     }
 
-    /// This key's state in the queue, and the index to watch from. Paging is safe: no key can be inserted ahead of this one.
+    /// Reads the queue up to this key. Returns the log index from which to watch for changes, and this key's state in
+    /// the queue.
+    ///
+    /// The pages need not come from one state of the map, because no key can be inserted ahead of this one.
     async fn read_queue_state(
         &self,
         queue: &LockWaitQueue,
@@ -233,47 +271,57 @@ impl LeasedKeyGuard {
         let mut next = Some(queue.scan_up_to(&self.entry));
         let mut since = None;
         let mut nearest = Vec::new();
+
         while let Some(scan) = next {
             let (index, entries);
             (index, entries, next) = self.clerk.read_queue_page(queue, scan, Some(&self.entry)).await?;
+
+            // Watch from the first page's index, so that no later change is missed.
             since = since.or(Some(index));
+
+            // Only this key and the `permits` keys just ahead of it decide the state.
             nearest.extend(entries);
             nearest.drain(..nearest.len().saturating_sub(permits as usize + 1));
         }
+
         Ok((since.unwrap_or(0), self.entry.queue_state(&Page { pairs: nearest, more: false }, permits)))
     }
 }
 
 impl Lock {
-    /// The fencing token, for resources outside the map. It is higher than that of every earlier holder of this lock.
+    /// Returns the fencing token, for resources outside the map. The token is higher than the token of every earlier
+    /// holder of this lock.
     #[doc(alias("fencing_token"))]
     pub fn token(&self) -> u64 {
         self.held.entry.version
     }
 
-    /// A transaction condition that is met only if the lock is still held when the transaction is applied.
+    /// Returns a transaction condition that is met only if the lock is still held when the transaction is applied.
     pub fn held(&self) -> Condition {
-        // The new cluster may have given the same key and version to another client. No key has version `u64::MAX`.
+        // After a restore or a new bootstrap, another client may have the same key and version. Return a condition that
+        // is never met: no key has version `u64::MAX`.
         if self.held.is_in_old_cluster() {
             return Condition::at(&self.held.entry.key, u64::MAX);
         }
+
         self.held.entry.held_condition()
     }
 
-    /// Returns when the lock can no longer be relied on. That is before another client can acquire it, or, if this process was
-    /// paused, as soon as it resumes. A removal of the lock's key is noticed as by a watch. A change of
-    /// [cluster](Clerk::cluster_id) loses every lock.
+    /// Waits until the lock can no longer be relied on. The call returns before another client can acquire the lock,
+    /// or, if this process was paused, as soon as it resumes. A removal of the lock's key is noticed as by a watch. A
+    /// change of [cluster](Clerk::cluster_id) loses every lock.
     pub async fn lost(&self) {
         self.held.wait_until_lost().await;
     }
 
-    /// How much longer the lock is guaranteed to be held, unless another client removes its key. Each renewal resets this to nine
-    /// tenths of the lease's TTL. Zero once the lock is [lost](Self::lost).
+    /// Returns how much longer the lock is guaranteed to be held, unless another client removes its key. Each renewal
+    /// resets this time to nine tenths of the lease's TTL. Returns zero once the lock is [lost](Self::lost).
     pub fn valid_for(&self) -> Duration {
         self.held.valid_for()
     }
 
-    /// Whether [`valid_for`](Self::valid_for) is above zero. Like [`lost`](Self::lost), this is no safety guarantee.
+    /// Returns whether [`valid_for`](Self::valid_for) is above zero. Like [`lost`](Self::lost), this is no safety
+    /// guarantee.
     pub fn is_held(&self) -> bool {
         self.held.is_valid()
     }
@@ -292,11 +340,12 @@ impl Lock {
     /// ```
     ///
     /// # Errors
-    /// As [`Clerk::commit`]. [`Error::Unmet`]: the claim is lost. [`Error::Protocol`]: this lock is no claim.
+    /// As [`Clerk::commit`]. [`Error::Unmet`]: the claim is lost. [`Error::Protocol`]: this lock is not a claim.
     pub async fn set_value(&mut self, value: impl AsRef<[u8]>) -> Result<()> {
         if !self.is_claim {
             return Err(Error::Protocol("only the value of a claim can be set, not that of a lock".into()));
         }
+
         let keeper = self.held.keeper.clone();
         let key = self.held.entry.key.clone();
         let store = Transaction::new().when(self.held()).put_for(&key, value, keeper.ttl);
@@ -306,6 +355,8 @@ impl Lock {
             let found = keeper.clerk.get(&self.held.entry.key).await?;
             return Err(Error::Unmet { condition: 0, current: found.map_or(0, |found| found.version) });
         };
+
+        // The lease renews the key under its new version. The old guard has nothing left to renew or remove.
         std::mem::replace(&mut self.held, held).stop_renewing();
         Ok(())
     }
@@ -319,19 +370,20 @@ impl Lock {
         self.held.release().await
     }
 
-    /// As [`release`](Self::release), for an owner that cannot give the lock away.
+    /// As [`release`](Self::release), for an owner that cannot move the lock out of its own struct.
     pub(crate) async fn release_in_place(&self) -> Result<()> {
         self.held.release().await
     }
 
-    /// As [`release`](Self::release), unless the lock is released already, or its key is known to be gone.
+    /// As [`release`](Self::release), but does nothing if the lock is released already or its key is known to be gone.
     pub(crate) async fn release_if_held(&self) -> Result<()> {
         if self.held.stop_renewing() { self.held.release().await } else { Ok(()) }
     }
 }
 
 impl Clerk {
-    /// The value that the holder of the lock `name` has published, with its fencing token as the version. `None`: no holder.
+    /// Returns the value that the holder of the lock `name` has published, with its fencing token as the version.
+    /// Returns `None` if the lock has no holder.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -349,6 +401,8 @@ impl Clerk {
     pub async fn holder(&self, name: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
         let queue = LockWaitQueue::for_lock(name.as_ref());
         let clerk = self.with_one_cluster();
+
+        // The first key is usually the holder's. If it only shares the lock's prefix, go on in full pages.
         let mut next = Some(Scan { keys: queue.keys(), after: None, limit: 1 });
         while let Some(scan) = next {
             let (_, entries, rest) = clerk.read_queue_page(&queue, scan, None).await?;
@@ -360,7 +414,8 @@ impl Clerk {
         Ok(None)
     }
 
-    /// Reads one page of a lock's queue. Returns the read index, the lock's own keys in the page, and the scan for the next page.
+    /// Reads one page of a lock's queue. Returns the log index of the state that was read, the contenders' keys in the
+    /// page, and the scan for the next page. `own` is the caller's key, if the caller is a contender.
     async fn read_queue_page(
         &self,
         queue: &LockWaitQueue,
@@ -373,10 +428,14 @@ impl Clerk {
             other => return Err(unexpected_response(&other)),
         };
         let next = scan.next(&page);
+
+        // A contender's key has the form of a queue key, and has a TTL. The caller's own key needs no check of its TTL.
+        // It can only be the last key, because the scan ends there.
         let mut entries = page.pairs;
         entries.retain(|pair| queue.may_be_contender_key(pair));
         let own = entries.pop_if(|pair| own.is_some_and(|own| own.key == pair.key));
-        // A key that was removed after the scan still counts, as in the page.
+
+        // A key that was removed after the scan still counts, so that the result describes the state at `index`.
         let mut found = newest.ttls_of(&entries).await?.into_iter();
         entries.retain(|_| found.next().flatten().is_none_or(|found| found.left.is_some()));
         entries.extend(own);

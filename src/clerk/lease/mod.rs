@@ -1,4 +1,18 @@
 //! Leases, and what is built on them: locks, semaphores, elections and registrations.
+//!
+//! Servers know nothing of locks. The client builds them from keys with a time to live (TTL), transactions and watches.
+//! A *lease* keeps renewing the TTLs of some keys, so those keys exist while its process runs and expire when the
+//! process dies.
+//!
+//! | module | job |
+//! |---|---|
+//! | `keeper` | the lease, which stores keys and renews them |
+//! | `held` | one key of a lease: how long it is sure to exist, and its removal |
+//! | `queue` | a lock as a queue of such keys, without I/O |
+//! | `lock` | the public calls that wait in that queue |
+//! | `election` | observing a lock's holder |
+//! | `register` | a single key that renews itself, and is stored again after it has expired |
+//! | `timeout` | timeouts for calls that wait for other clients |
 
 pub(super) mod election;
 mod held;

@@ -1,4 +1,8 @@
 //! Service discovery: a key that exists while its process runs.
+//!
+//! [`Clerk::register`] starts a task that stores the key with a time to live (TTL), and renews the TTL every quarter of
+//! its length. If the key expires during an outage, the task stores it again. A lock differs in that: once lost, it
+//! stays lost. When the [`Registration`] is dropped, the task removes the key.
 
 use std::time::Duration;
 
@@ -13,22 +17,24 @@ use crate::clerk::fork::ForkGuarded;
 use crate::clerk::{Clerk, copy_to_bytes};
 use crate::kv::{Condition, Transacted, Transaction};
 
-/// Keeps the key of [`Clerk::register`] alive. Dropping it removes the key in the background.
+/// Keeps the key of [`Clerk::register`] alive. Dropping the registration removes the key in the background.
 #[derive(Debug)]
 #[must_use = "dropping it removes the key"]
 pub struct Registration {
     clerk: Clerk,
-    /// `None` once it has ended.
+    /// The task that renews the key, or `None` once the registration has ended.
     keeper: ForkGuarded<Option<KeeperTask>>,
 }
 
-/// The task removes the key when the sender is dropped.
+/// The renewing task, with a sender that never sends. The task removes the key when the sender is dropped.
 type KeeperTask = (oneshot::Sender<()>, JoinHandle<Result<()>>);
 
+/// The state of the task that renews a registered key.
 struct RegistrationRenewer {
     clerk: Clerk,
     /// The key, with the version that this process wrote.
     entry: LeasedKey,
+    /// The value, with which an expired key is stored again.
     value: Bytes,
     ttl: Duration,
 }
@@ -60,6 +66,7 @@ impl Clerk {
     ) -> Result<Registration> {
         check_lease_ttl(ttl)?;
         self.check_usable()?;
+
         let clerk = self.clone();
         let key = copy_to_bytes(key);
         let value = copy_to_bytes(value);
@@ -68,9 +75,11 @@ impl Clerk {
             ttl,
             &self.cached_limits().await?,
         )?;
+
         let (stored, storing) = oneshot::channel();
         let (kept, dropped) = oneshot::channel();
-        // The task also does the first put: otherwise the key of a cancelled caller would stay until it expires.
+        // The task also does the first put, so that it can remove the key if the caller's future is dropped. Otherwise
+        // the key would stay until it expires.
         let task = tokio::spawn(async move {
             let version = match clerk.store_registration(&key, &value, ttl).await {
                 Ok(version) => version,
@@ -81,17 +90,22 @@ impl Clerk {
                 .renew_until_dropped(dropped)
                 .await
         });
+
         storing.await.unwrap_or_else(|_| Err(self.shutdown_error()))?;
         Ok(Registration { clerk: self.clone(), keeper: ForkGuarded::new(Some((kept, task))) })
     }
 
-    /// Returns the key's version. At a bound the put names the version that it replaces, and so may use the headroom of claims.
+    /// Stores the key for the first time, and returns its version.
     async fn store_registration(&self, key: &Bytes, value: &Bytes, ttl: Duration) -> Result<u64> {
         let put = |guards: Transaction| self.mark_as_lease(guards.put_for(key, value, ttl));
+
         let refusal = match self.commit_unconditional(put(Transaction::new())).await {
             Err(refusal @ Error::QuotaExceeded { .. }) => refusal,
             stored => return stored.map(|(version, _)| version),
         };
+
+        // The map is at its quota or another bound. The leader keeps some *headroom* beyond the bounds for locks and
+        // claims. A put may use the headroom only if it names the version that it replaces, as a claim does.
         let current = self.get(key).await?.map_or(0, |found| found.version);
         match self.commit(put(Transaction::new().when(Condition::at(key, current)))).await? {
             Transacted::Done { version, .. } => Ok(version),
@@ -108,12 +122,16 @@ impl Registration {
     pub async fn end(mut self) -> Result<()> {
         self.clerk.check_usable()?;
         let Some((kept, task)) = self.keeper.take() else { return Ok(()) };
+
+        // Dropping the sender makes the task remove the key.
         drop(kept);
         task.await.unwrap_or_else(|_| Err(self.clerk.shutdown_error()))
     }
 }
 
 impl RegistrationRenewer {
+    /// Renews the key until the sender of `dropped` is dropped, and then removes the key. At a permanent error, the
+    /// task ends and leaves the key to expire.
     async fn renew_until_dropped(mut self, mut dropped: oneshot::Receiver<()>) -> Result<()> {
         let mut pause = self.ttl / 4;
         while tokio::time::timeout(pause, &mut dropped).await.is_err() {
@@ -133,12 +151,19 @@ impl RegistrationRenewer {
                 }
             };
         }
+
         self.clerk.commit(self.entry.removal_transaction()).await.map(drop)
     }
 
-    /// If the response to a repeated put is lost, the key is taken for another client's: it expires, and is then put again.
+    /// Renews the key's TTL, or stores the key again if it has expired. A key that another client has written is left
+    /// alone.
+    ///
+    /// If the response to the new put is lost, this task does not learn the key's version, and takes the key for
+    /// another client's. The key then expires, and is stored once more.
     async fn renew_or_store_again(&mut self) -> Result<()> {
         let renewed = self.clerk.commit_renewal(self.entry.add_renewal(Transaction::new(), self.ttl)).await?;
+
+        // A current version of 0 means that the key is absent.
         if let Transacted::Unmet { current: 0, .. } = renewed {
             let key = &self.entry.key;
             let again = Transaction::new().when(Condition::absent(key)).put_for(key, &self.value, self.ttl);

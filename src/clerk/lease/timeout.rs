@@ -1,6 +1,7 @@
-//! Timeouts that limit the wait for other clients, and not the first look.
+//! Timeouts that limit the wait for other clients, but not the first check.
 //!
-//! A plain timeout that is shorter than a round trip or a sync would end every call before it has seen anything.
+//! A call that waits for a lock first checks whether it has to wait at all. A plain timeout that is shorter than a
+//! round trip or a disk sync would end the call before that check, and so fail even on a free lock.
 
 use std::time::Duration;
 
@@ -10,8 +11,11 @@ use crate::clerk::Clerk;
 use crate::clerk::error::Result;
 
 impl Clerk {
-    /// Runs `call`, which notifies `must_wait` once it has looked and must wait. `None`: `timeout` has passed, and the call waits, or
-    /// has not got that far within this client's deadline.
+    /// Runs `call` until it ends, or until `timeout` has passed and the call has made its first check. Returns `None`
+    /// if the call was given up.
+    ///
+    /// `call` must notify `must_wait` once its check shows that it has to wait. The first check itself is limited by
+    /// this handle's deadline.
     pub(super) async fn timeout_after_first_check<T>(
         &self,
         timeout: Duration,
@@ -22,6 +26,7 @@ impl Clerk {
             let looked = tokio::time::timeout(self.deadline, must_wait.notified());
             tokio::join!(tokio::time::sleep(timeout), looked)
         };
+
         tokio::select! {
             biased;
             result = call => result.map(Some),

@@ -1,4 +1,11 @@
-//! Lends the pairs of a stream to a closure: straight from the lent map where that serves the read, and otherwise from pages.
+//! Passes the pairs of a [`Pairs`] stream to a closure by reference, which avoids copying them.
+//!
+//! A node in this process may publish a clone of its map for its own client, the *lent map*. If the lent map can serve
+//! the read, the closure borrows the pairs straight from it. Otherwise the stream fetches pages as usual.
+//!
+//! A visit runs in *parts* of at most one page's worth of pairs. [`Pairs::visit_part`] is synchronous, so that both the
+//! async and the blocking API can drive it. Each part uses the lent map anew, so a long visit does not keep an old
+//! state alive.
 
 use std::convert::Infallible;
 use std::ops::ControlFlow;
@@ -12,13 +19,14 @@ use crate::kv::{
     Direction, PairRef, PrefixableKeys, ReadSnapshotId, SCAN_PAGE_PAIRS_MAX, Scan, Visit, VisitEnd,
 };
 
-/// What follows a part of a visit.
+/// What the caller of [`Pairs::visit_part`] must do next.
 pub(crate) enum VisitStep<B> {
-    /// The next part.
+    /// Visit the next part.
     Continue,
-    /// [`Pairs::next`], which fetches a page.
+    /// Call [`Pairs::next`], which fetches a page or reports the end or an error. Pass its pair to the closure, and
+    /// continue.
     Fetch,
-    /// Nothing. It has the value with which the closure broke off, if it did.
+    /// Stop, because the visit has ended. Holds the closure's value if the closure has returned `Break`.
     End(Option<B>),
 }
 
@@ -47,7 +55,8 @@ impl Pairs {
         self.try_visit(without_break(visit)).await.map(drop)
     }
 
-    /// As [`visit`](Self::visit), until the closure breaks off. Returns the value with which it did.
+    /// As [`visit`](Self::visit), but stops when the closure returns `Break`. Returns the value of that `Break`, or
+    /// `None` if all pairs were visited.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
@@ -69,7 +78,9 @@ impl Pairs {
         mut visit: impl FnMut(PairRef<'_>) -> ControlFlow<B>,
     ) -> Result<Option<B>> {
         loop {
+            // A visit of the lent map never waits, so it must yield to the other tasks of its thread.
             consume_budget().await;
+
             match self.visit_part(false, &mut visit) {
                 VisitStep::Continue => {}
                 VisitStep::End(result) => return Ok(result),
@@ -83,18 +94,22 @@ impl Pairs {
         }
     }
 
-    /// Visits what needs no request: the rest of the page, or a page's worth of the lent map. `is_blocking`: the caller is.
+    /// Visits the pairs that are available without a request: the rest of the current page, or else a page's worth of
+    /// the lent map. `is_blocking` says whether the caller uses the blocking API, and so may wait for the disk.
     pub(crate) fn visit_part<B>(
         &mut self,
         is_blocking: bool,
         visit: &mut impl FnMut(PairRef<'_>) -> ControlFlow<B>,
     ) -> VisitStep<B> {
+        // `next` handles the end of the limit, a request in flight, and a closed client.
         if self.wanted == 0 || self.fetching.is_some() || self.source.clerk().check_usable().is_err() {
             return VisitStep::Fetch;
         }
+
         if self.page.len() == 0 {
             return self.visit_lent_map(is_blocking, visit).unwrap_or(VisitStep::Fetch);
         }
+
         for pair in std::mem::take(&mut self.page).take(self.wanted) {
             self.wanted -= 1;
             let value = if self.omits_values { &[] } else { &pair.value[..] };
@@ -105,7 +120,8 @@ impl Pairs {
         VisitStep::Continue
     }
 
-    /// `None`: the node must serve the next page. It also deals with any error of a table or of the request.
+    /// Visits a page's worth of pairs in the lent map, and advances the stream's scan past them. Returns `None` if the
+    /// node must serve the next page. The node also handles any error of a table or of the request.
     fn visit_lent_map<B>(
         &mut self,
         is_blocking: bool,
@@ -114,15 +130,20 @@ impl Pairs {
         let VisitSource { clerk, prefix, snapshot, direction } = self.source.for_visit();
         let next = self.scan.as_mut()?;
         crate::clerk::reads::check_key_length(prefix.len() + next.longest_key()).ok()?;
+
         // The state of a read snapshot is fixed, so it needs no quorum.
         let reads = if snapshot.is_some() { Reads::Any } else { clerk.reads };
         let loan = clerk.read_from_lent_map(reads, |loan| Some(loan.clone()))?;
+
+        // Only a blocking call without a deadline may wait for the disk, through a clone of the map that allows it.
         let blocking = (is_blocking && !clerk.has_deadline()).then(|| loan.lent.blocking_clone(snapshot));
         let lent = blocking.as_ref().unwrap_or(&loan.lent);
         let state = match snapshot {
             Some(id) => lent.snapshots.state_to_visit(id)?,
             None => lent.map.state_to_visit(),
         };
+
+        // The map has full keys, while the stream's scan and the closure see keys without the prefix.
         let limit = SCAN_PAGE_PAIRS_MAX.min(u32::try_from(self.wanted).unwrap_or(u32::MAX));
         let mut scan = Scan { limit, ..next.clone() };
         scan.prepend_prefix(prefix);
@@ -133,6 +154,8 @@ impl Pairs {
             *wanted -= 1;
             visit(PairRef { key: &pair.key[prefix.len()..], ..pair })
         });
+
+        // Record the progress even after an error, so that the node does not return the visited pairs again.
         next.after = part.scan.after.map(|key| key.slice(prefix.len()..));
         Some(match ended.ok()? {
             VisitEnd::Broken(result) => VisitStep::End(Some(result)),
@@ -142,15 +165,18 @@ impl Pairs {
     }
 }
 
-/// Which state a stream reads, and how.
+/// The parts of a [`ScanPageSource`] that a visit of the lent map needs.
 struct VisitSource<'a> {
     clerk: &'a Clerk,
+    /// The prefix of the stream's keys.
     prefix: &'a [u8],
+    /// The read snapshot to visit, or `None` for the live map.
     snapshot: Option<ReadSnapshotId>,
     direction: Direction,
 }
 
 impl ScanPageSource {
+    /// Describes this source for a visit of the lent map.
     fn for_visit(&self) -> VisitSource<'_> {
         match self {
             Self::Map(clerk, direction) => {
@@ -166,7 +192,7 @@ impl ScanPageSource {
     }
 }
 
-/// `visit`, as a closure that never breaks off.
+/// Wraps `visit` in a closure that always returns `Continue`.
 pub(crate) fn without_break(
     mut visit: impl FnMut(PairRef<'_>),
 ) -> impl FnMut(PairRef<'_>) -> ControlFlow<Infallible> {

@@ -1,7 +1,24 @@
-//! Optimistic transactions: the reads become the commit's conditions, and a conflict with another writer causes a retry. The
-//! retry runs in a [turn](super::turn), so that it does not meet the next one.
+//! Optimistic transactions: [`Clerk::transact`] runs the caller's closure, and commits its writes if its reads are
+//! still current.
 //!
-//! The commit checks the reads, so they ask no quorum. An attempt that commits nothing has them confirmed at its end.
+//! - An *attempt* is one run of the closure, the *body*.
+//! - The *read set* is what an attempt has read. Each key or range in it becomes a condition of the commit.
+//! - The *write set* is the attempt's writes, which stay in the client until the commit.
+//! - A *conflict* is a change to the read set by another writer.
+//! - A [*turn*](super::turn) is a short time in which the leader holds back other writes to the transaction's keys.
+//!
+//! For example, a body increments the key `n`:
+//!
+//! 1. The body reads `n` at version 7, and puts the new value into the write set.
+//! 2. The client commits the put on the condition that `n` is still at version 7. Another writer was faster, so the
+//!    condition fails.
+//! 3. The client waits for a turn on `n`. The leader grants the turn together with the current value of `n`.
+//! 4. The body runs again, and reads that value without a request. Its commit succeeds, and ends the turn.
+//!
+//! Each read also carries the conditions of all earlier reads, so a body never sees a mixture of two states.
+//!
+//! The leader answers the reads without confirming its leadership with a quorum, because the commit checks them anyway.
+//! An attempt that commits nothing has a quorum confirm its reads at its end.
 
 mod ranges;
 
@@ -22,46 +39,55 @@ use crate::kv::{
 };
 use crate::wire::turn::KEY_RANGES_PER_TURN_MAX;
 
-/// The limit of the exponential backoff between attempts that get no turn.
+/// The longest pause of the exponential backoff between attempts that get no turn.
 const TRANSACTION_BACKOFF_MAX: Duration = Duration::from_millis(64);
 
-/// A commit is sent only while at least a fifth of the deadline, or this much, is left.
+/// The upper limit of the time that is reserved for the commit, which is otherwise a fifth of the deadline.
 const COMMIT_DEADLINE_MARGIN_MAX: Duration = Duration::from_secs(1);
 
 /// One run of the closure given to [`Clerk::transact`]. It reads the map, and buffers writes until the commit.
 ///
 /// All reads of an attempt see one state of the map, plus its own writes except pushes. Clones refer to the same attempt.
 ///
-/// Each read checks the earlier ones again, so read many keys with one `get_many`. `add` and `append` read nothing, and cause no
-/// conflict. `push` returns a handle that has the key after the commit. A condition from `when` that is not met ends the call
-/// with `Error::Unmet`, without a retry. The steps are committed by key, after clears and pushes, and `Error::Undone` counts them
-/// in that order.
+/// Each read checks the earlier reads again, so read many keys with one `get_many`. `add` and `append` read nothing,
+/// and cause no conflict. `push` returns a handle that has the key after the commit.
+///
+/// A condition from `when` that is not met ends the call with `Error::Unmet`, without a retry. The commit has the
+/// clears and pushes first, and then the other steps in key order. `Error::Undone` counts the steps in that order.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    /// Has no prefix, and `notes` holds full keys: handles with different prefixes may share both.
+    /// A handle without a prefix, bound to one cluster. The attempt's state holds full keys, so that `Attempt`s with
+    /// different prefixes can share it.
     clerk: Clerk,
     /// The prefix of this handle's keys.
     prefix: Bytes,
+    /// The time that is left for this attempt and later ones.
     budget: TransactionTimeBudget,
-    /// Each read asks a quorum.
+    /// Whether each read asks a quorum. This is set once the reads of an earlier attempt could not be confirmed at its
+    /// end.
     confirms_reads: bool,
+    /// The read set and the write set, which all clones share.
     notes: Arc<Mutex<TransactionAttemptState>>,
-    /// Serializes reads: each read carries the results of all earlier ones as conditions.
+    /// Serializes the reads, because each read carries the results of all earlier reads as conditions.
     reads: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The time that one call of [`Clerk::transact`] has for all its attempts.
 #[derive(Clone, Copy, Debug)]
 struct TransactionTimeBudget {
+    /// The deadline of the whole call.
     deadline: DeadlineCountdown,
     /// The duration of this call's slowest commit.
     slowest: Duration,
-    /// An earlier attempt had a conflict.
+    /// Whether an earlier attempt had a conflict. This decides which error reports that the time has run out.
     was_contended: bool,
 }
 
 impl TransactionTimeBudget {
-    /// The deadline for the next request. Fails if too little time is left for a commit, whose outcome would then be unknown.
+    /// Returns the deadline for the next request, which is all the time that is left.
+    ///
+    /// Fails if too little time is left for a commit. A commit that runs into the deadline has an unknown outcome, so
+    /// failing before it is better.
     fn next_request_deadline(&self) -> Result<Duration> {
         let least = (self.deadline.total() / 5).min(COMMIT_DEADLINE_MARGIN_MAX).max(2 * self.slowest);
         match self.deadline.remaining() {
@@ -72,28 +98,32 @@ impl TransactionTimeBudget {
     }
 }
 
-/// An attempt's read set and write set.
+/// The read set and the write set of one attempt. All keys include their prefix.
 #[derive(Debug, Default)]
 struct TransactionAttemptState {
+    /// The keys that were read singly, each with the value found, or `None` if the key was absent.
     read: BTreeMap<Bytes, Option<Versioned>>,
-    /// The conditions on scanned ranges.
+    /// One condition for each scanned range, which is met while the range is unchanged.
     range_conditions: Vec<Condition>,
-    /// The caller's own conditions.
+    /// The caller's own conditions, from [`Attempt::when`].
     required: Vec<Condition>,
+    /// The buffered writes.
     written: WriteSet,
-    /// Something that was read has changed since.
+    /// Whether a read has found that an earlier read is out of date. The attempt then cannot commit.
     is_stale: bool,
-    /// The keys and ranges of the read that found that out.
+    /// The keys and the ranges of the reads that failed for that reason. The next attempt will probably read them too.
     missed: (Vec<Bytes>, Vec<Keys>),
-    /// The values that came with this attempt's turn, until it reads anything else.
+    /// The values that came with this attempt's turn and are not read yet. They are dropped at the first read from a
+    /// server, which may see a later state.
     granted: BTreeMap<Bytes, Option<Versioned>>,
-    /// No quorum has confirmed the reads.
+    /// Whether the read set still needs a quorum's confirmation.
     is_unconfirmed: bool,
-    /// The servers have not answered the latest read.
+    /// Whether the latest read failed without an answer from the servers.
     is_unanswered: bool,
 }
 
 impl TransactionAttemptState {
+    /// Returns the conditions that are met while the whole read set is unchanged: first the keys, then the ranges.
     fn read_conditions(&self) -> Vec<Condition> {
         let version = |found: &Option<Versioned>| found.as_ref().map_or(0, |found| found.version);
         let keys =
@@ -101,8 +131,10 @@ impl TransactionAttemptState {
         keys.chain(self.range_conditions.iter().cloned()).collect()
     }
 
-    /// The transaction to commit. `None`: a conflict is already known. The caller's conditions come last: they may depend on
-    /// the reads, and fail the call only if those are current.
+    /// Returns the transaction to commit, or `None` if a conflict is already known.
+    ///
+    /// The caller's conditions come last. They may depend on the reads, so they should fail the call only if the reads
+    /// are current.
     fn to_transaction(&self) -> Option<Transaction> {
         let conditions = self.read_conditions().into_iter().chain(self.required.iter().cloned());
         let whole = self
@@ -112,7 +144,8 @@ impl TransactionAttemptState {
         (!self.is_stale).then_some(whole)
     }
 
-    /// Adds what this attempt has read and written to the keys and ranges of the next turn, ahead of those of earlier attempts.
+    /// Adds what this attempt has read and written to the keys and ranges of the next turn. They go ahead of the keys
+    /// and ranges of earlier attempts, because a turn covers only a limited number.
     fn extend_next_turn(&self, (keys, ranges): &mut (Vec<Bytes>, Vec<Keys>)) {
         let own = self.read.keys().chain(&self.missed.0).chain(self.written.keys()).cloned();
         let mut known = BTreeSet::new();
@@ -121,6 +154,7 @@ impl TransactionAttemptState {
             .filter(|key| known.insert(key.clone()))
             .take(KEYS_PER_READ_MAX)
             .collect();
+
         let scanned = self.range_conditions.iter().filter_map(|condition| match condition {
             Condition::Count { keys, .. } => Some(keys.clone()),
             Condition::At { .. } | Condition::Present { .. } | Condition::Holds { .. } => None,
@@ -135,29 +169,33 @@ impl TransactionAttemptState {
         }
     }
 
-    /// Reads the keys from the values that came with the turn, if all are there.
+    /// Moves the values of `keys` that came with the turn into the read set. Returns false, and moves nothing, unless
+    /// all of them came with the turn.
     fn read_turn_values(&mut self, keys: &[Bytes]) -> bool {
         let has_all = keys.iter().all(|key| self.granted.contains_key(key));
         if has_all {
             self.read.extend(keys.iter().filter_map(|key| self.granted.remove_entry(key)));
+            // No quorum has confirmed the values of a turn.
             self.is_unconfirmed |= !keys.is_empty();
         }
         has_all
     }
 
-    /// Which of the caller's conditions is the commit's condition number `condition`. `None`: it is that of a read.
+    /// Converts the position of a condition in the commit to its position among the caller's conditions. Returns `None`
+    /// if the condition belongs to a read.
     fn caller_condition_index(&self, condition: usize) -> Option<usize> {
         condition.checked_sub(self.read.len() + self.range_conditions.len())
     }
 
-    /// Whether the value of `key` follows from this attempt's earlier reads and writes.
+    /// Returns whether the value of `key` follows from this attempt's earlier reads and writes.
     fn knows_value_of(&self, key: &Bytes) -> bool {
         self.read.contains_key(key) || self.written.blindly_overwrites_key(key)
     }
 }
 
 impl Attempt {
-    /// The value of `key` and its version, or `None` if it is absent. A value that this attempt has put has version 0.
+    /// Returns the value of `key` and its version, or `None` if the key is absent. A value that this attempt has put
+    /// has version 0.
     ///
     /// # Errors
     /// As [`Clerk::get`]. [`Error::Contended`]: an earlier read is out of date. Return that error, and the next attempt starts.
@@ -176,8 +214,11 @@ impl Attempt {
         self.read_keys(keys.into_iter().map(|key| self.prefixed_key(key)).collect()).await
     }
 
+    /// Returns the values of `keys`, which include the prefix, as they are after this attempt's own writes.
     async fn read_keys(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Versioned>>> {
         let _in_turn = self.reads.lock().await;
+
+        // Add the unknown keys to the read set, from the turn's values or else from a server.
         let new: Vec<Bytes> =
             keys.iter().filter(|key| !self.lock_state().knows_value_of(key)).cloned().collect();
         if !self.lock_state().read_turn_values(&new) {
@@ -187,6 +228,7 @@ impl Attempt {
                 other => return Err(unexpected_response(&other)),
             }
         }
+
         let notes = self.lock_state();
         keys.iter()
             .map(|key| notes.written.value_after_writes(key, notes.read.get(key).cloned().flatten()))
@@ -205,7 +247,7 @@ impl Attempt {
         self.buffer_steps(Transaction::new().put(key, value));
     }
 
-    /// As [`put`](Self::put), and the key expires after `ttl`.
+    /// As [`put`](Self::put), but the key expires after `ttl`.
     pub fn put_for(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) {
         self.buffer_steps(Transaction::new().put_for(key, value, ttl));
     }
@@ -255,11 +297,12 @@ impl Attempt {
         self.buffer_push(copy_to_bytes(&prefix), Transaction::new().push(&prefix, value))
     }
 
-    /// As [`push`](Self::push), and the new key expires after `ttl`.
+    /// As [`push`](Self::push), but the new key expires after `ttl`.
     pub fn push_for(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> PushedKey {
         self.buffer_push(copy_to_bytes(&prefix), Transaction::new().push_for(&prefix, value, ttl))
     }
 
+    /// Adds the steps of a transaction to the write set, under this handle's prefix.
     fn buffer_steps(&self, mut steps: Transaction) {
         steps.prepend_prefix(&self.prefix);
         for step in steps.parts().1.iter() {
@@ -267,7 +310,7 @@ impl Attempt {
         }
     }
 
-    /// As `buffer_steps`, for one push under `prefix`.
+    /// As `buffer_steps`, for a single push under the caller's `prefix`. Returns the handle to the pushed key.
     fn buffer_push(&self, prefix: Bytes, mut push: Transaction) -> PushedKey {
         push.prepend_prefix(&self.prefix);
         let written = &mut self.lock_state().written;
@@ -277,7 +320,7 @@ impl Attempt {
         written.last_pushed_key(prefix)
     }
 
-    /// A handle to this transaction attempt whose keys are under the prefix of `clerk`.
+    /// Returns a handle to this attempt whose keys are under the prefix of `clerk`.
     #[cfg(feature = "json")]
     pub(crate) fn within_prefix_of(&self, clerk: &Clerk) -> Self {
         Self { prefix: clerk.prefix.clone(), ..self.clone() }
@@ -287,7 +330,8 @@ impl Attempt {
         [&self.prefix, key.as_ref()].concat().into()
     }
 
-    /// Reads on the condition that all earlier reads are still current.
+    /// Reads `wanted` on the condition that all earlier reads are still current. Returns the log index of the state
+    /// that was read, and the result. Fails with [`Error::Contended`] if an earlier read is out of date.
     async fn select_if_reads_current(&self, wanted: SelectTarget) -> Result<(u64, SelectResult)> {
         let clerk = self.clerk.with_deadline(self.budget.next_request_deadline()?);
         let conditions = self.lock_state().read_conditions();
@@ -296,12 +340,17 @@ impl Attempt {
             true => clerk.conditional_read(select).await.map(|read| (read, true)),
             false => clerk.conditional_read_at_leader(select).await,
         };
+
+        // A read that is too large or not permitted was refused for its own sake, and does not indicate an outage.
         let mut notes = self.lock_state();
         notes.is_unanswered =
             !matches!(read, Ok(_) | Err(Error::TooLarge(_) | Error::PermissionDenied { .. }));
         let ((index, selected), is_confirmed) = read?;
+
+        // This read has checked all earlier reads, so its confirmation covers them too.
         notes.is_unconfirmed = !is_confirmed;
         notes.granted = BTreeMap::new();
+
         if selected == SelectResult::Unmet {
             notes.is_stale = true;
             notes.missed.0.extend(wanted.keys().iter().map(|key| key.0.clone()));
@@ -311,20 +360,24 @@ impl Attempt {
         Ok((index, selected))
     }
 
-    /// Whether a quorum confirms that all reads are current. `false` also if they are too many to ask.
+    /// Returns whether a quorum confirms that all reads are current. Also returns false if the reads are too many for
+    /// one request.
     async fn confirm_reads(&self) -> Result<bool> {
         if !self.lock_state().is_unconfirmed {
             return Ok(true);
         }
+
         let select = ConditionalSelect {
             conditions: self.lock_state().read_conditions(),
             wanted: SelectTarget::Keys(Vec::new()),
         };
+
         let length = self.budget.deadline.total();
-        // The body may have used up the deadline.
+        // The body may have used up the deadline. Allow the confirmation at least the time that a commit would get.
         let clerk = self.clerk.with_deadline(
             self.budget.deadline.remaining().max((length / 5).min(COMMIT_DEADLINE_MARGIN_MAX)),
         );
+
         match clerk.conditional_read(select).await {
             Ok((_, selected)) => Ok(selected != SelectResult::Unmet),
             Err(Error::TooLarge(_)) => Ok(false),
@@ -341,16 +394,17 @@ impl Clerk {
     /// Runs `body` as an optimistic transaction. Its writes are committed if nothing that it read has changed; otherwise `body`
     /// runs again. The transaction takes effect atomically and exactly once. Other side effects of `body` may repeat.
     ///
-    /// After a conflict the call waits for its turn on the keys, in order of arrival, and the leader holds back other writes to them
-    /// for up to a second. So contention only makes the call slower, unless it gets no turn: the leader is of version 0.3.0,
-    /// or this client may not write a key that `body` reads.
+    /// After a conflict, the call waits for a *turn* on its keys, during which the leader holds back other writes to
+    /// them for up to a second. Turns are granted in order of arrival, so contention only makes the call slower. A call
+    /// gets no turn if the leader is of version 0.3.0, or if this client may not write a key that `body` reads.
     ///
-    /// Reads ask no quorum, because the commit checks them. A body that writes nothing, or fails, has them confirmed at its end.
+    /// Reads ask no quorum, because the commit checks them. If `body` writes nothing or fails, a quorum confirms its
+    /// reads at its end.
     ///
-    /// If ten calls increment one key, the last one waits for nine round trips and commits; other keys do not wait. A turn ends
-    /// with the commit, or after twice the time of the attempt or turn before it, between 0.1 s and 1 s. A client that stalls or
-    /// dies holds up a key that long, and its other waiting calls can add 0.2 s. A body that takes over a second can keep
-    /// conflicting. A call without a turn retries after a backoff of up to 64 ms.
+    /// If ten calls increment one key, the last one waits for nine round trips and then commits. Other keys do not
+    /// wait. A turn ends with the commit, or after twice the time of the attempt or turn before it, between 0.1 s and 1
+    /// s. A client that stalls or dies holds up a key for that long, and its other waiting calls can add 0.2 s. A body
+    /// that takes over a second can keep conflicting. A call without a turn retries after a backoff of up to 64 ms.
     ///
     /// Turns have these limits:
     ///
@@ -358,7 +412,7 @@ impl Clerk {
     /// |---|---|
     /// | keys of a turn | its first 1,024 keys and 16 ranges, within 256 KiB |
     /// | turns at a leader, waiting ones included | 1,024; further ones are retried until their deadline |
-    /// | writes that turns hold back | 8,192, within 32 MiB; the same |
+    /// | writes that turns hold back | 8,192, within 32 MiB; further ones are retried until their deadline |
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -407,7 +461,9 @@ impl Clerk {
         let mut granted = BTreeMap::new();
         let mut confirms_reads = false;
         let mut bound = clerk.with_one_cluster();
+
         loop {
+            // Run the body.
             let notes = TransactionAttemptState {
                 granted: std::mem::take(&mut granted),
                 ..TransactionAttemptState::default()
@@ -418,6 +474,8 @@ impl Clerk {
             let prefix = self.prefix.clone();
             let attempt = Attempt { clerk: bound.clone(), prefix, budget, confirms_reads, notes, reads };
             let result = body(attempt.clone()).await;
+
+            // Commit the writes, or confirm the reads if there is nothing to commit.
             let transaction = attempt.lock_state().to_transaction();
             let has_work = |transaction: &Transaction| {
                 !transaction.changes_nothing() || !attempt.lock_state().required.is_empty()
@@ -430,6 +488,7 @@ impl Clerk {
                         Some(turn) => turn.commit(&clerk, transaction).await?,
                         None => clerk.commit(transaction).await?,
                     };
+
                     match transacted {
                         Transacted::Done { version, .. } => {
                             attempt.lock_state().written.set_commit_version(version);
@@ -444,18 +503,22 @@ impl Clerk {
                     budget.slowest = budget.slowest.max(sent.elapsed());
                 }
                 (Some(_), result) => {
-                    // A confirmation would only hide why the body has failed.
+                    // If the body failed because the servers do not answer, a confirmation would fail too, and hide the
+                    // body's error.
                     let is_unanswered = result.is_err() && attempt.lock_state().is_unanswered;
                     if is_unanswered || attempt.confirm_reads().await? {
                         return result;
                     }
-                    // Reads that are confirmed as they are made need no turn.
+
+                    // Run the body again, with each read confirmed as it is made. Such reads need no turn.
                     confirms_reads = true;
                     turn = None;
                     continue;
                 }
                 (None, _) => {}
             }
+
+            // The attempt had a conflict. Wait for a turn on everything that the attempts have touched.
             drop(turn);
             budget.was_contended = true;
             length = Turn::length_after_conflict(length, begun.elapsed());
@@ -469,16 +532,18 @@ impl Clerk {
                 Err(Error::NoAnswer { .. }) => return Err(Error::Contended.into()),
                 turn => turn?,
             };
+
             if let Some(turn) = &mut turn {
                 let found =
                     turn.found.take().into_iter().flatten().map(|found| found.map(|found| found.found));
                 granted = cover.0.iter().cloned().zip(found).collect();
             } else {
-                // Jitter, so that conflicting clients do not all retry at once.
+                // There is no turn, so back off. The jitter keeps conflicting clients from all retrying at once.
                 let wait = pause.mul_f64((random_u64() % 1_000) as f64 / 1_000.0);
                 tokio::time::sleep(wait.min(budget.next_request_deadline()?)).await;
                 pause = TRANSACTION_BACKOFF_MAX.min(pause * 2);
             }
+
             budget.next_request_deadline()?;
         }
     }

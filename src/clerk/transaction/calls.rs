@@ -1,4 +1,12 @@
 //! Calls that change or read several keys at once.
+//!
+//! A [`Transaction`] is a list of conditions and a list of steps. The cluster checks and applies it in one log entry,
+//! and the client retries it like any other write. [`Clerk::commit`] sends a transaction, and the other writes in this
+//! file are shorthands for it.
+//!
+//! A *conditional read* ([`ConditionalSelect`]) is the counterpart for reading: it returns keys or a page from one
+//! state of the map, if its conditions are met in that state. `Clerk::transact` uses the conditions to check that its
+//! earlier reads are still current.
 
 use std::time::Duration;
 
@@ -15,7 +23,8 @@ use crate::kv::{
 };
 use crate::wire::client::{Query, REQUEST_BYTES_MAX, ResponseBody};
 
-/// How long a refusal waits to learn the map's limits.
+/// How long a call that refuses an oversized transaction waits for the map's limits, which only improve the error
+/// message.
 const LIMITS_QUERY_DEADLINE: Duration = Duration::from_secs(1);
 
 impl Clerk {
@@ -45,7 +54,8 @@ impl Clerk {
         self.commit_with(ClientMachine::start_transaction, transaction).await
     }
 
-    /// As [`commit`](Self::commit), but an unmet condition is an error. Returns the version of the keys that it stores.
+    /// As [`commit`](Self::commit), but an unmet condition is an error. Returns the version of the keys that the
+    /// transaction stores.
     ///
     /// # Errors
     /// As [`commit`](Self::commit), and [`Error::Unmet`].
@@ -77,37 +87,46 @@ impl Clerk {
         Ok(pushed_key(prefix.as_ref(), version, 0))
     }
 
-    /// Commits the renewal of TTLs, ahead of this client's other writes. An unknown outcome is not resolved: the next renewal
-    /// replaces it.
+    /// Commits a transaction that renews the TTLs of a lease or a registration, ahead of this client's other writes. An
+    /// unknown outcome is not resolved, because the next renewal replaces this one.
     pub(in crate::clerk) async fn commit_renewal(&self, transaction: Transaction) -> Result<Transacted> {
         self.resolving(Duration::ZERO)
             .commit_with(ClientMachine::start_renewal, self.mark_as_lease(transaction))
             .await
     }
 
-    /// Marks a transaction that sets the TTLs of a lease or a registration: the next run of a private map removes those keys.
+    /// Marks a transaction that sets the TTLs of a lease or a registration, if the map is private (a single node
+    /// without a network). When such a map is next opened, it removes the marked keys, whose holders are gone.
     pub(in crate::clerk) fn mark_as_lease(&self, transaction: Transaction) -> Transaction {
         if self.is_private() { transaction.with_lease_mark() } else { transaction }
     }
 
+    /// Checks `transaction` and commits it under this handle's prefix. `begin` enters it into the client's state
+    /// machine, given the current time and the time at which the deadline passes.
     pub(in crate::clerk) async fn commit_with(
         &self,
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration, Transaction) -> CallId,
         mut transaction: Transaction,
     ) -> Result<Transacted> {
         if !self.prefix.is_empty() {
-            // An empty key is refused also where the prefix would hide that.
+            // Check the keys before adding the prefix, which would hide an empty key.
             transaction.check_parts(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
             transaction.prepend_prefix(&self.prefix);
         }
+
+        // Refuse what exceeds the highest limits of any map. The rare error path is boxed to keep this future small.
         if let Err(error) = transaction.check(&Limits::WIDEST) {
             return Err(Box::pin(self.over_limit_error(&transaction, error)).await);
         }
+
         let begun = self.start_call(|machine, now, deadline| begin(machine, now, deadline, transaction));
         self.finish_write(begun).await.and_then(into_transacted)
     }
 
-    /// The refusal of a transaction that no map takes. It names this map's limit, which a shorter one would meet next.
+    /// Returns the error for a transaction that is too large for any map, as `for_any_map` describes.
+    ///
+    /// If the transaction is too long, the message names this map's own limit where possible. Otherwise the caller
+    /// would shorten the transaction, and then run into that lower limit.
     async fn over_limit_error(&self, transaction: &Transaction, for_any_map: TransactionLimitError) -> Error {
         let limits = match for_any_map {
             TransactionLimitError::Length { .. } => {
@@ -115,6 +134,7 @@ impl Clerk {
             }
             _ => None,
         };
+
         let error = limits.and_then(|limits| transaction.check(&limits).err()).unwrap_or(for_any_map);
         Error::TooLarge(error.to_string())
     }
@@ -138,8 +158,8 @@ impl Clerk {
         Ok(self.commit_unconditional(Transaction::new().add(key, by)).await?.1)
     }
 
-    /// Reads up to 1,024 keys at one point in time. Returns the log index of the state that was read, and the values in the order
-    /// of `keys`. Linearizable, as [`get`](Self::get).
+    /// Reads up to 1,024 keys at one point in time. Returns the log index of the state that was read, and the values in
+    /// the order of `keys`. The read is linearizable, like [`get`](Self::get).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -166,7 +186,8 @@ impl Clerk {
         }
     }
 
-    /// A conditional read. Also returns the log index of the state that was read.
+    /// Runs a conditional read at this handle's consistency level. Returns the log index of the state that was read,
+    /// and the result.
     pub(in crate::clerk) async fn conditional_read(
         &self,
         select: ConditionalSelect,
@@ -175,8 +196,9 @@ impl Clerk {
         into_select_result(self.run_query(Query::Select(select), self.reads).await?)
     }
 
-    /// As [`select`](Self::conditional_read) from the leader's state, on a handle without a prefix. Also returns whether the read is
-    /// linearizable: it is only if that costs nothing.
+    /// As [`conditional_read`](Self::conditional_read), but reads the leader's state without asking a quorum. The
+    /// handle must have no prefix. The `bool` says whether the read is linearizable nevertheless, which it is where
+    /// that costs nothing.
     pub(in crate::clerk) async fn conditional_read_at_leader(
         &self,
         select: ConditionalSelect,
@@ -185,6 +207,9 @@ impl Clerk {
         let query = Query::Select(select);
         check_key_length(query.longest_key_len())?;
         tokio::task::coop::consume_budget().await;
+
+        // The clone of the map that an in-process node lends to its client needs no quorum, and neither does a private
+        // map.
         match self.read_from_lent_map(Reads::Newest, |loan| self.query_lent_map(loan, &query)) {
             Some(answer) => Ok((into_select_result(answer)?, true)),
             None if self.is_private() => {
@@ -199,9 +224,12 @@ impl Clerk {
         }
     }
 
+    /// Refuses a conditional read that has too many conditions or keys, or would not fit into a request.
     fn check_select_size(&self, select: &ConditionalSelect) -> Result<()> {
         let keys = select.wanted.keys().len();
+        // The prefix is added to each key, and to up to two keys of each condition.
         let bytes = select.memory_bytes() + (keys + 2 * select.conditions.len()) * self.prefix.len();
+
         if select.conditions.len() > CONDITIONS_MAX {
             return Err(Error::TooLarge(format!(
                 "a transaction cannot read more than {CONDITIONS_MAX} keys and ranges"
@@ -211,6 +239,7 @@ impl Clerk {
     }
 }
 
+/// Converts the response to a conditional read into the log index of the state that was read, and the result.
 fn into_select_result(answer: ResponseBody) -> Result<(u64, SelectResult)> {
     match answer {
         ResponseBody::Selected { selected: SelectResult::TooLong, .. } => Err(values_too_long_error()),
@@ -243,7 +272,7 @@ impl Pending {
     }
 }
 
-/// Refuses a read that would not fit into a request.
+/// Refuses a read of `keys` keys in a request of `bytes` bytes, if either is too many for one request.
 pub(in crate::clerk) fn check_read_size(keys: usize, bytes: usize) -> Result<()> {
     if keys > KEYS_PER_READ_MAX || bytes > REQUEST_BYTES_MAX {
         let message = format!(
@@ -254,12 +283,14 @@ pub(in crate::clerk) fn check_read_size(keys: usize, bytes: usize) -> Result<()>
     Ok(())
 }
 
+/// Returns the error for a read whose values do not fit into one response.
 pub(in crate::clerk) fn values_too_long_error() -> Error {
     Error::TooLarge(format!(
         "values of more than {SELECT_RESPONSE_BYTES_MAX} bytes together cannot be read at once"
     ))
 }
 
+/// Converts the response to a transaction into its result.
 fn into_transacted(answer: ResponseBody) -> Result<Transacted> {
     match answer {
         ResponseBody::Transacted { result, .. } => result.map_err(Error::Undone),

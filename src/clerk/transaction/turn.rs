@@ -1,4 +1,17 @@
-//! A transaction's turn on its keys: after a conflict, the leader holds back other writes to them until the commit.
+//! A transaction's *turn* on its keys: a short time in which the leader holds back other writes to them.
+//!
+//! An optimistic transaction on a busy key could conflict again at every retry. So after a conflict it retries in a
+//! turn:
+//!
+//! 1. [`Clerk::wait_for_turn`] sends the keys and a random id to the leader, which queues the requests in order of
+//!    arrival.
+//! 2. While earlier turns are running, the leader answers `Queued`. The client asks again with the same id, and keeps
+//!    its place.
+//! 3. When the turn begins, the leader answers with the current values of the keys.
+//! 4. The turn ends with [`Turn::commit`], when the [`Turn`] is dropped, or when its time runs out.
+//!
+//! A turn only prevents conflicts. The conditions of the commit keep the transaction correct even if the turn has run
+//! out.
 
 use std::time::Duration;
 
@@ -16,26 +29,30 @@ use crate::wire::turn::{
     TransactionTurnRequest,
 };
 
-/// The most bytes of keys in a turn. A transaction with more gets a turn on its first ones.
+/// The maximum size of a turn's keys and ranges, in bytes. A transaction with more gets a turn on its first keys and
+/// ranges.
 const TRANSACTION_TURN_KEY_BYTES_MAX: usize = 256 << 10;
 
-/// A turn that has begun. Dropping it ends it.
+/// A turn that has begun. Dropping the value ends the turn.
 #[derive(Debug)]
 pub struct Turn {
     clerk: Clerk,
-    /// `None` once the commit ends the turn.
+    /// The id of the turn, or `None` if the drop need not end it: the commit ends it, or the leader has granted none.
     ticket: Option<TransactionTurnId>,
-    /// The values of its keys, as the leader has applied them: no quorum has confirmed that. `None` if they are too many.
+    /// The values of the turn's keys, in order, as the leader has applied them. No quorum has confirmed these values.
+    /// `None` if the keys or the values were too many.
     pub found: Option<Vec<Option<WithTtl>>>,
 }
 
 impl Turn {
-    /// The length of the turn after a conflict: twice the longer of the last turn and the attempt.
+    /// Returns the length of the turn to request after a conflict. That is twice the longer of the `last` turn and the
+    /// failed `attempt`, within the limits on a turn's length.
     pub fn length_after_conflict(last: Duration, attempt: Duration) -> Duration {
         last.max(attempt).saturating_mul(2).clamp(TURN_DURATION_MIN, TURN_DURATION_MAX)
     }
 
-    /// As [`Clerk::commit`] on `clerk`, ahead of the writes that were held back.
+    /// Commits `transaction` as [`Clerk::commit`] does on `clerk`, and ends the turn. The transaction goes ahead of the
+    /// writes that the turn has held back.
     pub async fn commit(mut self, clerk: &Clerk, transaction: Transaction) -> Result<Transacted> {
         clerk
             .commit_with(
@@ -49,7 +66,7 @@ impl Turn {
 }
 
 impl Drop for Turn {
-    /// Sends the request without waiting. If it is lost, the turn runs out.
+    /// Sends the request to end the turn, without waiting. If the request is lost, the turn runs out.
     fn drop(&mut self) {
         if let Some(end) =
             self.ticket.map(|ticket| RequestBody::Turn(TransactionTurnRequest::End(ticket).into()))
@@ -62,8 +79,8 @@ impl Drop for Turn {
 }
 
 impl Clerk {
-    /// Waits for a turn of this length on these keys and ranges. `None`: there is none to be had, because the leader is of
-    /// version 0.3.0 or earlier, or this client may not write them all.
+    /// Waits for a turn of `length` on `keys` and `ranges`. Returns `None` if no turn is available: the leader runs
+    /// version 0.3.0 or earlier, which has no turns, or this client may not write all the keys.
     #[doc(hidden)]
     pub async fn wait_for_turn(
         &self,
@@ -79,6 +96,8 @@ impl Clerk {
         let take = RequestBody::Turn(
             TransactionTurnRequest::Take { turn_id: ticket, keys: cover, length_ms }.into(),
         );
+
+        // Create the `Turn` before asking. If this call fails or is dropped, its drop gives up the place in the queue.
         let mut turn = Turn { clerk: self.clone(), ticket: Some(ticket), found: None };
         loop {
             let clerk = self.with_deadline(end.remaining());
@@ -88,6 +107,7 @@ impl Clerk {
             {
                 Ok(ResponseBody::Queued) => {}
                 Ok(ResponseBody::Selected { selected, .. }) => {
+                    // The values are of use only if there is one for each of the caller's keys.
                     if let SelectResult::Ttls(found) = selected {
                         turn.found = Some(found).filter(|found| is_whole && found.len() == keys.len());
                     }
@@ -103,17 +123,21 @@ impl Clerk {
         }
     }
 
+    /// Returns the keys and ranges to request a turn on: the first of `keys` and `ranges` that fit the limits, under
+    /// this handle's prefix.
     fn keys_for_transaction_turn(&self, keys: &[Bytes], ranges: &[Keys]) -> TransactionTurnKeys {
         let mut cover = TransactionTurnKeys {
             keys: keys.iter().take(KEYS_PER_READ_MAX).cloned().map(SelectedKey).collect(),
             ranges: ranges.iter().take(KEY_RANGES_PER_TURN_MAX).cloned().collect(),
         };
+
         for key in cover.keys.iter_mut() {
             key.0.prepend_prefix(&self.prefix);
         }
         for range in cover.ranges.iter_mut() {
             range.prepend_prefix(&self.prefix);
         }
+
         while cover.memory_bytes() > TRANSACTION_TURN_KEY_BYTES_MAX {
             cover.keys.truncate(cover.keys.len() / 2);
             cover.ranges.truncate(cover.ranges.len() / 2);

@@ -1,4 +1,21 @@
-//! The pure logic of watches and mirrors: how responses update them. No sockets or clocks, so the simulator runs it too.
+//! The pure logic of watches and mirrors: which request comes next, and how a response updates them. It uses no sockets
+//! or clocks, so the simulator runs it too.
+//!
+//! A request asks a member for the changes of some keys after a log index. Members keep only a short history of
+//! changes. If a response starts at another index than the requested one, changes may have been missed, which is a
+//! *gap*.
+//!
+//! A *watch* passes the changes and gaps on to its reader. Its whole state is a [`WatchCursor`].
+//!
+//! A *mirror* keeps a local copy of the keys, in a [`MirrorState`]:
+//!
+//! 1. It loads the keys page by page. Each response also has the changes to the keys loaded so far, so the partial copy
+//!    always matches one log index.
+//! 2. The complete copy becomes the [`View`] that the reader sees.
+//! 3. Each later change is applied to the view. It is also recorded as *undelivered*, until the reader takes all such
+//!    changes as one [`Update`].
+//! 4. After a gap, the mirror loads a new copy while the reader still sees the old view. The difference between the two
+//!    becomes undelivered changes.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +24,11 @@ use imbl::OrdMap;
 
 use crate::kv::{KeyChange, Keys, MirrorLoadProgress, Versioned, WatchRequest, WatchResponse};
 
-/// A consistent snapshot of some keys at one log index. Cheap to clone.
+/// A consistent snapshot of some keys at one log index. A view is cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     index: u64,
+    /// The pairs, in a persistent map whose clones share their unchanged parts.
     pairs: OrdMap<Bytes, Versioned>,
 }
 
@@ -22,9 +40,9 @@ pub struct Change {
     pub key: Bytes,
     /// The previous value. Always `None` from a [`Watch`](crate::Watch), which keeps no copy.
     pub before: Option<Versioned>,
-    /// The new value; `None`: the key was removed.
+    /// The new value, or `None` if the key was removed.
     pub now: Option<Versioned>,
-    /// The key was removed because its TTL ran out.
+    /// Whether the key was removed because its TTL ran out.
     pub expired: bool,
 }
 
@@ -34,10 +52,10 @@ pub struct Change {
 pub struct Update {
     /// The index of the later view.
     pub index: u64,
-    /// One change for each key that differs, in ascending key order. May be empty, if a key was created and removed again and a
-    /// view was taken in between.
+    /// One change for each key that differs, in ascending key order. The list may be empty, if a key was created and
+    /// removed again and a view was taken in between.
     pub changes: Vec<Change>,
-    /// The update combines, or may combine, several log entries.
+    /// Whether the update combines, or may combine, several log entries.
     pub merged: bool,
 }
 
@@ -48,7 +66,7 @@ pub enum Event {
     Changes {
         /// The entry's log index.
         index: u64,
-        /// The keys that expired, then those changed by the write or transaction.
+        /// The keys that expired, followed by the keys that the write or transaction changed.
         changes: Vec<Change>,
     },
     /// Changes may have been missed: read the keys again. The watch continues after `until`.
@@ -69,37 +87,38 @@ pub enum Event {
 }
 
 impl View {
-    /// The view reflects the log up to this index, and nothing later.
+    /// Returns the log index of the view, which reflects the log up to this index and nothing later.
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// The value of `key` and its version.
+    /// Returns the value of `key` and its version, or `None` if the key is absent.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<&Versioned> {
         self.pairs.get(key.as_ref())
     }
 
-    /// All pairs, in ascending key order.
+    /// Returns all pairs, in ascending key order.
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, &Versioned)> {
         self.pairs.iter()
     }
 
-    /// The pairs of a range, in ascending key order.
+    /// Returns the pairs of a range, in ascending key order.
     pub fn range(&self, keys: Keys) -> impl Iterator<Item = (&Bytes, &Versioned)> {
         let (Keys::Prefix(first) | Keys::Range { start: first, .. }) = keys.clone();
         self.pairs.range(first..).take_while(move |(key, _)| keys.contains(key))
     }
 
-    /// The number of pairs.
+    /// Returns the number of pairs.
     pub fn len(&self) -> usize {
         self.pairs.len()
     }
 
-    /// Whether there is no pair.
+    /// Returns whether the view has no pairs.
     pub fn is_empty(&self) -> bool {
         self.pairs.is_empty()
     }
 
+    /// Applies a change from a server, and returns it together with the key's previous value.
     fn apply(&mut self, changed: KeyChange) -> Change {
         let change = Change::from(changed);
         let before = match &change.now {
@@ -116,7 +135,7 @@ impl From<KeyChange> for Change {
     }
 }
 
-/// The position of a watch.
+/// The position of a watch in the log.
 #[derive(Clone, Debug)]
 pub struct WatchCursor {
     /// The watched keys.
@@ -126,22 +145,25 @@ pub struct WatchCursor {
 }
 
 impl WatchCursor {
-    /// The next request.
+    /// Returns the request for the changes after the cursor. The member may wait up to `wait_ms` milliseconds for a
+    /// change.
     pub fn next_request(&self, wait_ms: u32) -> WatchRequest {
         WatchRequest { keys: self.keys.clone(), after: self.after, through: MirrorLoadProgress::All, wait_ms }
     }
 
-    /// Continues after the index `until` of another cluster's log, and returns the gap.
+    /// Moves the cursor to the index `until` in the log of a restored or new cluster, and returns the gap to report.
     pub fn restart_in_new_cluster(&mut self, until: u64) -> Event {
         Event::Gap { after: std::mem::replace(&mut self.after, until), until }
     }
 
-    /// Advances the cursor by a response, and returns its events.
+    /// Advances the cursor past `response`, and returns the response's events.
     pub fn apply_response(&mut self, response: WatchResponse) -> Vec<Event> {
         let mut events = Vec::new();
         if response.after != self.after {
             events.push(Event::Gap { after: self.after, until: response.after });
         }
+
+        // The changes are in log order. Those of one log entry form one event.
         for changed in response.changes {
             match events.last_mut() {
                 Some(Event::Changes { index, changes }) if *index == changed.index => {
@@ -152,32 +174,39 @@ impl WatchCursor {
                 }
             }
         }
+
         self.after = response.index;
         events
     }
 }
 
-/// A copy of some keys, and its changes since the last update that its reader got.
+/// A mirror's copy of some keys, and the changes since the last update that its reader took.
 #[derive(Debug)]
 pub struct MirrorState {
+    /// The mirrored keys.
     keys: Keys,
+    /// The latest complete copy, which the reader sees.
     shown: View,
+    /// Whether the first load has completed.
     was_loaded: bool,
     /// A copy that replaces `shown` once it is complete, and how far it is loaded.
     loading: Option<(View, MirrorLoadProgress)>,
-    /// How often loading has restarted since the copy was last complete.
+    /// The number of times that loading has restarted since the copy was last complete.
     load_restarts: u32,
-    /// The undelivered changes. Bounded by the keys of the two views, however slow the reader is.
+    /// The net change of each key since the last update. However slow the reader is, there are no more changes than
+    /// keys in the two views.
     undelivered: BTreeMap<Bytes, Change>,
-    /// The log index of the first undelivered change. `merged` is set if later entries added more.
+    /// The log index of the first undelivered change.
     first_undelivered: Option<u64>,
+    /// Whether the undelivered changes come from several log entries, or from a reload.
     merged: bool,
-    /// The reader has taken a view with undelivered changes, and must get an update even if they are reverted.
+    /// Whether the reader has taken a view that includes undelivered changes. The reader must then get an update even
+    /// if later changes cancel them out, because its view is out of date.
     has_viewed_undelivered: bool,
 }
 
 impl MirrorState {
-    /// An empty copy that is yet to be loaded.
+    /// Creates an empty copy of `keys` that is yet to be loaded.
     pub fn new(keys: Keys) -> Self {
         let shown = View::default();
         let loading = Some((View::default(), MirrorLoadProgress::Nothing));
@@ -194,33 +223,35 @@ impl MirrorState {
         }
     }
 
-    /// The latest complete copy.
+    /// Returns the latest complete copy.
     pub fn view(&self) -> &View {
         &self.shown
     }
 
-    /// As `view`, for a reader that relies on the copy until the next update.
+    /// Returns the latest complete copy, for a reader that relies on it until the next update.
     pub fn take_baseline(&mut self) -> View {
         self.has_viewed_undelivered |= !self.undelivered.is_empty();
         self.shown.clone()
     }
 
-    /// Whether a newer copy is being loaded.
+    /// Returns whether a new copy is being loaded.
     pub fn is_loading(&self) -> bool {
         self.loading.is_some()
     }
 
-    /// Starts loading a new copy, from another cluster. The old copy is shown until the new one is complete.
+    /// Starts loading a new copy, as is needed after a change of cluster. The old copy is shown until the new one is
+    /// complete.
     pub fn reload(&mut self) {
         self.loading = Some((View::default(), MirrorLoadProgress::Nothing));
     }
 
-    /// How often the map has changed faster than the copy was loaded.
+    /// Returns how often the current load has restarted, because the map changed faster than the copy was loaded.
     pub fn load_restarts(&self) -> u32 {
         self.load_restarts
     }
 
-    /// The next request.
+    /// Returns the next request. The member may wait up to `wait_ms` milliseconds for a change, unless a page is to be
+    /// loaded.
     pub fn next_request(&self, wait_ms: u32) -> WatchRequest {
         let keys = self.keys.clone();
         match &self.loading {
@@ -231,11 +262,14 @@ impl MirrorState {
         }
     }
 
-    /// Applies a response, unless another response to the same request came first.
+    /// Applies the `response` to `request`.
     pub fn apply_response(&mut self, request: &WatchRequest, response: WatchResponse) {
+        // Two tasks may have sent the same request. Only the first response fits the current state.
         if *request != self.next_request(request.wait_ms) {
             return;
         }
+
+        // A gap invalidates the copy, unless nothing is loaded yet.
         if request.through != MirrorLoadProgress::Nothing && response.after != request.after {
             sometimes!("a mirror restarted loading its keys");
             self.load_restarts += u32::from(self.is_loading());
@@ -252,16 +286,21 @@ impl MirrorState {
         }
     }
 
+    /// Applies a response to the partial copy `view`, which is loaded as far as `through` says. Shows the copy if it is
+    /// complete.
     fn apply_loaded_page(
         &mut self,
         mut view: View,
         mut through: MirrorLoadProgress,
         response: WatchResponse,
     ) {
+        // Bring the keys loaded so far up to the response's index.
         view.index = response.index;
         for changed in response.changes {
             _ = view.apply(changed);
         }
+
+        // A response has no page if its changes did not reach the member's current state.
         if let Some(page) = response.page {
             let last = if page.more { page.pairs.last() } else { None };
             through = last.map_or(MirrorLoadProgress::All, |pair| MirrorLoadProgress::Key(pair.key.clone()));
@@ -269,19 +308,23 @@ impl MirrorState {
                 view.pairs.insert(pair.key, Versioned { value: pair.value, version: pair.version });
             }
         }
+
         match through {
             MirrorLoadProgress::All => self.replace_view(view),
             MirrorLoadProgress::Nothing | MirrorLoadProgress::Key(_) => self.loading = Some((view, through)),
         }
     }
 
+    /// Shows a newly loaded copy, and records its differences from the old copy as undelivered changes.
     fn replace_view(&mut self, new: View) {
         let old = std::mem::replace(&mut self.shown, new.clone());
         self.load_restarts = 0;
+
         // The initial load is not reported as an update.
         if !std::mem::replace(&mut self.was_loaded, true) {
             return;
         }
+
         let came = new.pairs.keys().filter(|key| old.get(key).is_none());
         for key in old.pairs.keys().chain(came).filter(|key| old.get(key) != new.get(key)) {
             let before = old.get(key).cloned();
@@ -291,6 +334,8 @@ impl MirrorState {
         self.merged = true;
     }
 
+    /// Combines `change` with the undelivered change of the same key, if any. A change that restores the value and
+    /// version that the reader last got leaves nothing to deliver.
     fn record_undelivered(&mut self, mut change: Change) {
         if let Some(earlier) = self.undelivered.remove(&change.key) {
             change.before = earlier.before;
@@ -300,11 +345,12 @@ impl MirrorState {
         }
     }
 
-    /// The changes since the previous call, if there are any.
+    /// Returns the changes since the previous call, or `None` if the reader needs no update.
     pub fn take_update(&mut self) -> Option<Update> {
         if !std::mem::take(&mut self.has_viewed_undelivered) && self.undelivered.is_empty() {
             return None;
         }
+
         self.first_undelivered = None;
         let changes = std::mem::take(&mut self.undelivered).into_values().collect();
         Some(Update { index: self.shown.index, changes, merged: std::mem::take(&mut self.merged) })

@@ -1,4 +1,8 @@
-//! Carries what the task of a watch or a mirror finds to its reader.
+//! The channel from the background task of a watch or a mirror to its reader.
+//!
+//! The task polls a server and sends *deliveries*: a batch of events for a watch, or a bare signal for a mirror. The
+//! reader turns these into the items of its stream. [`WatchTaskReceiver`] has what both streams have in common: they
+//! end after the first error or when the client is closed, and dropping them stops the task.
 
 use std::task::{Context, Poll, ready};
 
@@ -9,7 +13,7 @@ use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::fork::ForkGuarded;
 
-/// A task that is aborted when this is dropped.
+/// Owns a task, and aborts it when dropped.
 #[derive(Debug)]
 pub(in crate::clerk) struct AbortOnDrop(pub(in crate::clerk) JoinHandle<()>);
 
@@ -19,11 +23,14 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// What the task of a watch or a mirror delivers. Ends after the first error, and with its client.
+/// The reader's end of the channel, which receives deliveries of type `T` from the task.
 #[derive(Debug)]
 pub(super) struct WatchTaskReceiver<T> {
+    /// The client, whose close ends the stream.
     pub(super) clerk: Clerk,
+    /// The channel and the task that feeds it.
     source: ForkGuarded<(mpsc::Receiver<Result<T>>, AbortOnDrop)>,
+    /// Whether the stream has returned an error, and so has ended.
     has_failed: bool,
 }
 
@@ -32,7 +39,10 @@ impl<T> WatchTaskReceiver<T> {
         Self { clerk, source: ForkGuarded::new((receiver, AbortOnDrop(task))), has_failed: false }
     }
 
-    /// The next item of a stream. `take` yields one if there is any, and gets each delivery of the task.
+    /// Polls for the next item of the reader's stream.
+    ///
+    /// `take` returns the next item if the reader has one. It is called first with `None`, for an item that is already
+    /// buffered, and then with each delivery of the task until it returns an item.
     pub(super) fn poll_next<I>(
         &mut self,
         context: &mut Context<'_>,
@@ -47,6 +57,7 @@ impl<T> WatchTaskReceiver<T> {
                 }
                 None => match ready!(self.source.0.poll_recv(context)) {
                     Some(next) => delivered = next.map(Some),
+                    // The task has ended. That is an error if the client was closed meanwhile.
                     None if self.clerk.check_usable().is_ok() => break,
                     None => delivered = Err(self.clerk.shutdown_error()),
                 },
@@ -55,7 +66,7 @@ impl<T> WatchTaskReceiver<T> {
         Poll::Ready(None)
     }
 
-    /// The error for a call after the end.
+    /// Returns the error for a call that asks for an item after the stream has ended.
     pub(super) fn error_after_end(&self) -> Error {
         self.clerk.check_usable().err().unwrap_or_else(|| self.clerk.explain_stop(Error::Stopped))
     }

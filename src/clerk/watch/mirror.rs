@@ -1,4 +1,16 @@
 //! Mirrors: a local copy of some keys that a task keeps up to date.
+//!
+//! The copy and its logic are a [`MirrorState`]. This file adds the requests and the locking:
+//!
+//! 1. [`Clerk::mirror`] loads the copy page by page, and then starts the task.
+//! 2. The task *long-polls*: it asks for changes, and the member holds back the response until there is a change or a
+//!    few seconds have passed. The task applies each response, and signals the reader.
+//! 3. The reader takes views and updates from the shared copy. A slow reader gets fewer and larger updates, and never
+//!    blocks the task.
+//!
+//! A client *changes cluster* if its servers are restored or bootstrapped again, and its count of these changes
+//! identifies the cluster. Log indexes of the old cluster mean nothing in the new one, so the mirror then loads its
+//! copy again.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,31 +28,38 @@ use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, Reads, Restarts};
 use crate::kv::{Keys, WatchRequest, WatchResponse};
 
-/// The limit on restarts of the initial load, which happen when more changes between two pages than the members' history holds.
+/// The number of restarts at which the initial load fails. A load restarts if more changes happen between two pages
+/// than the members' history holds.
 const MIRROR_LOAD_RESTARTS_MAX: u32 = 3;
-/// Between two polls for whether the log has reached an index.
+/// The pause between two polls for whether the log has reached an index.
 const MIRROR_INDEX_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A local copy of some keys that stays up to date until it is dropped: see [`Clerk::mirror`]. Lag never makes it fail.
+/// A local copy of some keys that stays up to date until it is dropped: see [`Clerk::mirror`]. A mirror that falls
+/// behind reloads instead of failing.
 #[derive(Debug)]
 pub struct Mirror {
+    /// The handle for the requests of [`Mirror::reached`].
     clerk: Clerk,
+    /// The copy, which the task updates.
     state: Arc<SharedMirror>,
     /// Signals a possible update, or the error that ended the mirror.
     updates: WatchTaskReceiver<()>,
 }
 
+/// The copy, behind the lock by which the reader and the task share it.
 #[derive(Debug)]
 struct SharedMirror(Mutex<MirrorCopy>);
 
+/// The mirrored pairs, with their age and the cluster that they come from.
 #[derive(Debug)]
 struct MirrorCopy {
+    /// The pairs, the progress of a load, and the changes that the reader has not taken yet.
     replica: MirrorState,
-    /// When a member last confirmed that the copy is current.
+    /// The time at which a member last confirmed that the copy is current, as measured by [`clock::time_since_boot`].
     confirmed: Duration,
-    /// The client's count of cluster changes that the mirror's requests belong to.
+    /// The cluster that the mirror's requests are meant for, as a count of cluster changes.
     request_cluster: u64,
-    /// The client's count of cluster changes that the visible view belongs to: below `request_cluster` while a new cluster's copy loads.
+    /// The cluster that the visible view comes from. It is below `request_cluster` while a new cluster's copy loads.
     view_cluster: u64,
 }
 
@@ -49,11 +68,13 @@ impl SharedMirror {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Calls `look` with the mirror's state, under the lock.
     fn with_state<T>(&self, look: impl FnOnce(&mut MirrorState) -> T) -> T {
         look(&mut self.lock().replica)
     }
 
-    /// The next request, and a handle that is bound to the cluster it is meant for.
+    /// Returns the next request, and a handle that is bound to the cluster that the request is meant for. Starts a
+    /// reload if the client has changed cluster.
     fn next_request(&self, clerk: &Clerk, wait_ms: u32) -> (WatchRequest, Clerk) {
         let changes = clerk.cluster_changes();
         let mut copy = self.lock();
@@ -61,15 +82,20 @@ impl SharedMirror {
             copy.request_cluster = changes;
             copy.replica.reload();
         }
+
         (copy.replica.next_request(wait_ms), clerk.bound_to_cluster(copy.request_cluster))
     }
 
+    /// Applies the `response` to `request`, which was sent through the handle `bound`. Ignores a response from an
+    /// earlier cluster.
     fn apply_response(&self, bound: &Clerk, request: &WatchRequest, response: WatchResponse) {
         let changes = bound.cluster_changes();
         let mut copy = self.lock();
         if changes != copy.request_cluster {
             return;
         }
+
+        // A response that hit its size limit may end before the member's latest entry, and so confirms nothing.
         let confirmed = if response.may_be_cut_short() { copy.confirmed } else { clock::time_since_boot() };
         copy.replica.apply_response(request, response);
         if !copy.replica.is_loading() {
@@ -78,16 +104,19 @@ impl SharedMirror {
         }
     }
 
-    /// Polls once, without waiting for changes.
+    /// Sends one request that does not wait for changes, and applies the response.
     async fn poll_once(&self, clerk: &Clerk) -> Result<()> {
         let (request, bound) = self.next_request(clerk, 0);
         match bound.request_changes(request.clone()).await {
+            // The next request starts the reload.
             Err(error) if clerk.survives_cluster_change(&error) => {}
             response => self.apply_response(&bound, &request, response?),
         }
         Ok(())
     }
 
+    /// Runs the mirror's task: long-polls for changes, and signals each response on `updates`. Ends at a permanent
+    /// error, which it sends there too.
     async fn poll_until_error(self: Arc<Self>, clerk: Clerk, updates: mpsc::Sender<Result<()>>) {
         loop {
             let (request, bound) = self.next_request(&clerk, LONG_POLL_WAIT_MS);
@@ -96,6 +125,8 @@ impl SharedMirror {
                 Err(error) if clerk.survives_cluster_change(&error) => {}
                 Err(error) => return drop(updates.send(Err(error)).await),
             }
+
+            // The channel holds one signal. If it is full, the reader has yet to see the previous signal.
             let _told_already = updates.try_send(Ok(()));
         }
     }
@@ -129,7 +160,9 @@ impl Clerk {
         };
         let state = Arc::new(SharedMirror(Mutex::new(copy)));
 
-        // A load also starts over if the next host of a shared map lacks the old one's history, which says nothing about its speed.
+        // Load the copy, and give up if the load keeps restarting. In a shared map, a load also restarts when another
+        // process takes over as the host, because that process lacks the history of changes. Such restarts say nothing
+        // about the speed of the load, so the limit is raised if the host has changed.
         let mut restarts = Restarts::new(self);
         let mut load_restarts_max = MIRROR_LOAD_RESTARTS_MAX;
         while state.with_state(|replica| replica.is_loading()) {
@@ -152,16 +185,18 @@ impl Clerk {
 }
 
 impl Mirror {
-    /// A snapshot of all mirrored keys at one log index. Sends no request. After a close it is the last one; in a forked
-    /// child it is empty.
+    /// Returns a snapshot of all mirrored keys at one log index, without sending a request. After the map is closed,
+    /// this returns the last snapshot. In a forked child, the snapshot is empty.
     pub fn view(&self) -> View {
         if self.clerk.is_forked() {
             return View::default();
         }
+
         self.state.with_state(MirrorState::take_baseline)
     }
 
-    /// Waits for changes since the previous call, or since the initial copy. Cancel-safe: dropping the future loses nothing.
+    /// Waits for changes since the previous call, or since the initial copy. This method is cancel-safe: dropping the
+    /// future loses nothing.
     ///
     /// # Errors
     /// As [`Watch::next`](crate::Watch::next).
@@ -176,11 +211,15 @@ impl Mirror {
     /// As [`Clerk::get`]; also [`Error::NoAnswer`] if the log does not reach `index` before the deadline.
     pub async fn reached(&self, index: u64) -> Result<()> {
         self.clerk.check_usable()?;
+
+        // The index of a view from an earlier cluster cannot be compared with `index`.
         let is_behind = || {
             let changes = self.clerk.cluster_changes();
             let copy = self.state.lock();
             copy.view_cluster < changes || copy.replica.view().index() < index
         };
+
+        // Poll here, because the task's long poll returns early only if a mirrored key changes.
         let catch_up = async {
             while is_behind() {
                 self.state.poll_once(&self.clerk).await?;
@@ -190,15 +229,18 @@ impl Mirror {
             }
             Ok(())
         };
+
         let deadline = self.clerk.deadline;
         tokio::time::timeout(deadline, catch_up).await.unwrap_or(Err(Error::NoAnswer { deadline }))
     }
 
-    /// How long ago a member that had a leader confirmed the view: up to five seconds in a healthy cluster.
+    /// Returns how long ago a member that had a leader confirmed the view. In a healthy cluster, the age is up to five
+    /// seconds.
     pub fn age(&self) -> Duration {
         if self.clerk.is_forked() {
             return Duration::MAX;
         }
+
         clock::time_since_boot().saturating_sub(self.state.lock().confirmed)
     }
 }

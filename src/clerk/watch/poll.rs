@@ -1,4 +1,11 @@
-//! The requests for changes, and their retries. Watches, mirrors and the waiters of a lock all poll this way.
+//! The requests for changes, and their retries. Watches, mirrors and the waiters of a lock all use them.
+//!
+//! A request asks for the changes of some keys after a log index. In a *long poll*, the member holds back its response
+//! until there is a change or the request's wait is over. A response covers the log from its `after` to its `index`. If
+//! `after` differs from the requested index, the response has a *gap*: the member cannot supply the changes in between.
+//!
+//! A member also reports a gap for a single log entry whose changes do not fit into one response. The client then
+//! fetches that entry in parts, so that its caller sees no gap.
 
 use std::time::Duration;
 
@@ -8,27 +15,34 @@ use crate::clerk::{Clerk, Reads, clock, unexpected_response};
 use crate::kv::{WatchRequest, WatchResponse};
 use crate::wire::client::{Query, ResponseBody};
 
-/// The wait of a long poll: how long a member may wait for a change before it responds that there was none.
+/// The wait of a long poll in milliseconds: how long a member may wait for a change before it responds that there was
+/// none.
 pub(in crate::clerk) const LONG_POLL_WAIT_MS: u32 = 5_000;
 
-/// A long poll's time beyond its wait. After a silent member is abandoned, the next one starts the full wait again.
+/// The time that a long poll's deadline allows beyond its wait. If the client gives up on a silent member, the next
+/// member starts the full wait again.
 const LONG_POLL_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Between a failed request and its retry.
+/// The pause between a failed request and its retry.
 pub(in crate::clerk) const WATCH_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// An upper bound on the keys that one entry changes by its steps, by clearing a range, and by expiry.
 const KEYS_CHANGED_PER_ENTRY_MAX: usize = 4_096;
 
 impl Clerk {
+    /// Requests the changes that `watch` describes. If the next entry's changes are too long for one response, fetches
+    /// them in parts.
     pub(in crate::clerk) async fn request_changes(&self, watch: WatchRequest) -> Result<WatchResponse> {
         let response = self.run_watch_query(Query::WatchRequest(Box::new(watch.clone())), self.reads).await?;
-        // A member reports such a gap for an entry whose changes do not fit into one response.
+
+        // For an entry whose changes do not fit into one response, a member reports a gap and nothing after it.
         let may_be_long =
             response.after > watch.after && response.after == response.index && response.page.is_none();
         if !may_be_long {
             return Ok(response);
         }
+
+        // If the member lacks the entry, or is too old to send parts, the gap stands.
         match self.fetch_entry_parts(&watch).await {
             Ok(entry) => Ok(entry.unwrap_or(response)),
             Err(Error::Unsupported(_)) => Ok(response),
@@ -36,7 +50,7 @@ impl Clerk {
         }
     }
 
-    /// Fetches, in parts, the changes of the next entry that has any. `None`: the member no longer has them.
+    /// Fetches, in parts, the changes of the next entry that has any. Returns `None` if the member no longer has them.
     async fn fetch_entry_parts(&self, watch: &WatchRequest) -> Result<Option<WatchResponse>> {
         let mut whole = WatchResponse::without_changes(watch.after..watch.after);
         loop {
@@ -44,10 +58,14 @@ impl Clerk {
             let part = self
                 .run_watch_query(Query::Entry { watch: Box::new(watch.clone()), skip }, Reads::Own)
                 .await?;
+
+            // Give up at a gap, and at more changes than any entry can have.
             let Some(entry) = part.changes.first().map(|changed| changed.index) else { return Ok(None) };
             if part.after != watch.after || whole.changes.len() > KEYS_CHANGED_PER_ENTRY_MAX {
                 return Ok(None);
             }
+
+            // Only the last part reaches the entry's index.
             whole.changes.extend(part.changes);
             if part.index == entry {
                 return Ok(Some(WatchResponse { index: entry, ..whole }));
@@ -55,6 +73,7 @@ impl Clerk {
         }
     }
 
+    /// Runs a query whose response is a [`WatchResponse`].
     async fn run_watch_query(&self, query: Query, reads: Reads) -> Result<WatchResponse> {
         match self.run_query(query, reads).await? {
             ResponseBody::WatchResponse(response) => Ok(*response),
@@ -62,7 +81,8 @@ impl Clerk {
         }
     }
 
-    /// Retries until there is a response or a permanent error. A long outage is logged once.
+    /// As [`request_changes`](Self::request_changes), but retries until there is a response or a permanent error. A
+    /// long outage is logged once as a warning.
     pub(in crate::clerk) async fn request_changes_with_retry(
         &self,
         watch: &WatchRequest,
@@ -70,6 +90,7 @@ impl Clerk {
         let long_polling =
             self.with_retry_deadline(Duration::from_millis(watch.wait_ms.into()) + LONG_POLL_GRACE_PERIOD);
         let mut warn_at = Some(clock::time_since_boot() + LONG_POLL_GRACE_PERIOD);
+
         loop {
             match long_polling.request_changes(watch.clone()).await {
                 Err(error) if !self.is_permanent_error(&error) => {
@@ -84,7 +105,8 @@ impl Clerk {
         }
     }
 
-    /// A handle for the cluster that the client has changed to, and that cluster's commit index.
+    /// Returns a handle that is bound to the cluster that the client has changed to, and that cluster's commit index.
+    /// Retries until there is a response or a permanent error.
     pub(super) async fn bind_to_new_cluster(&self) -> Result<(Self, u64)> {
         loop {
             let bound = self.with_one_cluster().with_deadline(LONG_POLL_GRACE_PERIOD);
@@ -97,7 +119,8 @@ impl Clerk {
         }
     }
 
-    /// Returns when one of these keys may have changed.
+    /// Waits until one of the cursor's keys may have changed after the cursor's index. A gap counts as a possible
+    /// change.
     pub(in crate::clerk) async fn wait_for_key_change(&self, mut cursor: WatchCursor) -> Result<()> {
         while cursor
             .apply_response(self.request_changes_with_retry(&cursor.next_request(LONG_POLL_WAIT_MS)).await?)

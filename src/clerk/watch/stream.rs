@@ -1,4 +1,16 @@
-//! Watches: a task long-polls for the changes of some keys, and delivers them in order.
+//! Watches: a background task polls for the changes of some keys, and delivers them in order.
+//!
+//! 1. [`Clerk::watch`] makes the first request itself, so that it can report errors, and then starts the task.
+//! 2. The task *long-polls*: the member holds back its response until there is a change or a few seconds have passed. A
+//!    [`WatchCursor`] turns each response into events, and remembers the log index for the next request.
+//! 3. The task sends the events of each response to the [`Watch`], as one *delivery* on a bounded channel.
+//!
+//! If the reader is slow, the channel fills up and the task pauses. Members keep only a short history of changes, so a
+//! watch that falls too far behind gets a *gap*: an event that says that changes may have been missed.
+//!
+//! A response without events is normally not delivered. [`Watch::next_until`] needs it, to learn that nothing has
+//! changed up to an index. That call therefore *hurries* the task, which then asks at once and delivers whatever it
+//! gets.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -14,13 +26,15 @@ use crate::clerk::Clerk;
 use crate::clerk::error::Result;
 use crate::kv::{Keys, WatchResponse};
 
-/// Responses buffered for a slow reader, of at most 2 MiB each. Beyond that, the members' history is the buffer.
+/// The maximum number of responses that are buffered for a slow reader, of at most 2 MiB each. Further changes wait in
+/// the members' history.
 const BUFFERED_WATCH_RESPONSES_MAX: usize = 8;
 
 /// A stream of all changes of some keys, in log order: see [`Clerk::watch`]. Dropping it ends the watch.
 ///
-/// An outage is no error, and is logged as a warning after 10 to 15 seconds. Watches and mirrors end with `Error::NotConnected`
-/// if the servers refuse the client for good: its key is revoked, its CA was dropped, or it is pinned to another cluster id.
+/// An outage is not an error, and is logged as a warning after 10 to 15 seconds. Watches and mirrors end with
+/// `Error::NotConnected` if the servers refuse the client for good: its key is revoked, its CA was dropped, or it is
+/// pinned to another cluster id.
 ///
 /// Watches and mirrors have these limits:
 ///
@@ -31,10 +45,11 @@ const BUFFERED_WATCH_RESPONSES_MAX: usize = 8;
 /// | responses that a watch buffers | 8; it then pauses until you read |
 #[derive(Debug)]
 pub struct Watch {
+    /// The events of the latest delivery that the reader has not received yet.
     events: std::vec::IntoIter<Event>,
-    /// All changes up to this index were delivered, or are in `events`.
+    /// All changes up to this log index were returned to the reader, or are in `events`.
     reached: u64,
-    /// The events of each response, and the index at which it ends.
+    /// The task's deliveries: the events of each response, and the log index at which the response ends.
     deliveries: WatchTaskReceiver<(Vec<Event>, u64)>,
     /// Makes the task deliver a response without waiting for a change.
     hurry: Arc<Notify>,
@@ -45,8 +60,9 @@ impl Clerk {
     /// twice, across reconnects, leader changes and membership changes. [`Event::Gap`] reports changes that are no longer
     /// available, and a change of [cluster](Self::cluster_id).
     ///
-    /// Watches use the leader, which learns of changes first, or the nearest member if the client has other `Reads`. A member
-    /// that is partitioned or has no room for log entries redirects to the leader.
+    /// Watches use the leader, which learns of changes first, or the nearest member if the handle has a weaker
+    /// consistency level (`Reads`). A member that is partitioned, or has no disk space for log entries, redirects to
+    /// the leader.
     ///
     /// Each write is compared with every waiting watch or mirror whose prefix it matches, so prefer prefixes to ranges whose
     /// bounds share no prefix.
@@ -67,10 +83,13 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get). [`Error::Unsupported`](crate::Error::Unsupported): the member that was asked is too old.
     pub async fn watch(&self, keys: Keys, after: Option<u64>) -> Result<Watch> {
+        // The cursor's index is valid in one cluster only, so all requests go through a handle that is bound to that
+        // cluster.
         let mut bound = self.with_one_cluster();
         let now = bound.applied_index_for_consistency(self.reads).await?;
         let mut cursor = WatchCursor { keys, after: after.unwrap_or(now) };
         let events = cursor.apply_response(bound.request_changes(cursor.next_request(0)).await?).into_iter();
+
         let (sender, deliveries) = mpsc::channel(BUFFERED_WATCH_RESPONSES_MAX);
         let reached = cursor.after;
         let hurry = Arc::new(Notify::new());
@@ -80,6 +99,7 @@ impl Clerk {
             loop {
                 let (response, is_awaited) = bound.poll_changes(&cursor, &hurried).await;
                 let events = match response {
+                    // The servers were restored or bootstrapped again. Report a gap, and go on in the new cluster.
                     Err(error) if clerk.survives_cluster_change(&error) => {
                         clerk.bind_to_new_cluster().await.map(|(new, index)| {
                             bound = new;
@@ -88,6 +108,8 @@ impl Clerk {
                     }
                     response => response.map(|response| cursor.apply_response(response)),
                 };
+
+                // End after an error, or once the reader is gone.
                 let is_last = events.is_err();
                 let is_empty = events.as_ref().is_ok_and(Vec::is_empty);
                 let delivery = events.map(|events| (events, cursor.after));
@@ -96,6 +118,7 @@ impl Clerk {
                 }
             }
         });
+
         Ok(Watch {
             events,
             reached,
@@ -104,7 +127,8 @@ impl Clerk {
         })
     }
 
-    /// One long poll, which `hurry` cuts short. Also returns whether it did.
+    /// Makes one long poll, which a notification of `hurry` cuts short. Returns the response, and whether the poll was
+    /// hurried.
     async fn poll_changes(&self, cursor: &WatchCursor, hurry: &Notify) -> (Result<WatchResponse>, bool) {
         let long_request = cursor.next_request(LONG_POLL_WAIT_MS);
         let immediate_request = cursor.next_request(0);
@@ -113,7 +137,10 @@ impl Clerk {
             response = &mut long_poll => return (response, false),
             () = hurry.notified() => {}
         }
-        // A waiting request outlasts the member's history of other keys. So only the long poll can prove a gap.
+
+        // Ask again without a wait, but keep the long poll running. While a request waits at a member, the member's
+        // history may move past the cursor through changes of other keys. The new request then reports a gap although
+        // nothing was missed, so only the long poll's gap is believed.
         let at_once = async {
             self.request_changes(immediate_request)
                 .await
@@ -128,7 +155,7 @@ impl Clerk {
 }
 
 impl Watch {
-    /// Waits for the next event, without a time limit. Cancel-safe: dropping the future loses nothing.
+    /// Waits for the next event, without a time limit. This method is cancel-safe: dropping the future loses nothing.
     ///
     /// # Errors
     /// No server can be asked any more: the map is closed, the client's only node or its runtime has stopped, or the servers
@@ -144,6 +171,7 @@ impl Watch {
     /// # Errors
     /// As [`next`](Self::next).
     pub async fn next_until(&mut self, index: u64) -> Result<Option<Event>> {
+        // The value of `reached` when the task was last hurried.
         let mut asked_at = None;
         loop {
             self.deliveries.clerk.check_usable()?;
@@ -153,10 +181,12 @@ impl Watch {
                 None if self.reached >= index => return Ok(None),
                 None => {}
             }
-            // The member that answered is behind, or the log is not that long yet.
+
+            // If the last response brought no progress, pause: the member is behind, or the log is not that long yet.
             if asked_at.replace(self.reached) == Some(self.reached) {
                 tokio::time::sleep(WATCH_RETRY_PAUSE).await;
             }
+
             self.hurry.notify_one();
             let delivery =
                 std::future::poll_fn(|context| self.deliveries.poll_next(context, |delivered| delivered));
@@ -168,7 +198,7 @@ impl Watch {
     }
 }
 
-/// Ends after the first error.
+/// Yields the results of [`Watch::next`]. Ends after the first error.
 impl Stream for Watch {
     type Item = Result<Event>;
 

@@ -1,4 +1,14 @@
-//! An attempt's reads of ranges. Each page becomes a condition on the keys that it covers, and on no others.
+//! The reads of ranges within an [`Attempt`], which is one run of a transaction's closure.
+//!
+//! The attempt may commit only if what it has read, its *read set*, is unchanged. Each page that it reads therefore
+//! becomes a condition of the commit: the page's range still has the same number of pairs, and none has changed since
+//! the read. This detects inserts, updates and deletes.
+//!
+//! A condition covers only the part of the range that its page covers. For example, if `jobs/` has the keys `jobs/1` to
+//! `jobs/9`, then `first` with a count of 2 depends on the range from `jobs/` through `jobs/2`. A new `jobs/99` is no
+//! conflict.
+//!
+//! The caller sees each page with the attempt's own buffered writes applied.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +22,7 @@ use crate::kv::{
     PrefixableKeys, Scan, SelectResult, SelectTarget, Versioned,
 };
 
+/// The key order in which a range is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Direction {
     Ascending,
@@ -19,13 +30,14 @@ enum Direction {
 }
 
 impl Attempt {
-    /// All pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB.
+    /// Returns all pairs of a range in ascending key order. The range may hold at most 1,024 pairs and 1 MiB.
     ///
     /// # Errors
     /// As [`get`](Self::get). [`Error::TooLarge`]: the range holds more than that.
     pub async fn range(&self, mut keys: Keys) -> Result<Vec<Pair>> {
         keys.prepend_prefix(&self.prefix);
         let _in_turn = self.reads.lock().await;
+
         let scan = Scan { keys: keys.clone(), after: None, limit: PAIRS_COUNTED_OR_CLEARED_MAX };
         let (index, page) = self.read_page(SelectTarget::Page(scan)).await?;
         if page.more {
@@ -34,11 +46,14 @@ impl Attempt {
                  ends of a long range with `first` or `last`"
             )));
         }
+
         self.add_to_read_set(keys, index, page.pairs)
     }
 
-    /// The first `count` pairs of a range of any length, in ascending key order. A change beyond the last of them is no conflict,
-    /// so consumers of a queue do not meet its producers. All ranges of an attempt may read 4,096 pairs together.
+    /// Returns the first `count` pairs of a range of any length, in ascending key order.
+    ///
+    /// A change beyond the last of these pairs is no conflict, so the consumers of a queue do not conflict with its
+    /// producers. All ranges of an attempt may read 4,096 pairs together.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
@@ -71,12 +86,14 @@ impl Attempt {
         self.read_from_end(keys, count, Direction::Descending).await
     }
 
+    /// Reads the first `count` pairs of `keys` in `direction`, in as many pages as that takes.
     async fn read_from_end(&self, mut keys: Keys, count: usize, direction: Direction) -> Result<Vec<Pair>> {
         keys.prepend_prefix(&self.prefix);
         let _in_turn = self.reads.lock().await;
+
         let mut pairs = Vec::new();
         let mut unread = Some(keys);
-        // The attempt's own deletes shorten a page, and the next one is then longer.
+        // The number of stored pairs that the attempt's own deletes have hidden. Each makes later pages longer by one.
         let mut passed = 0;
         while let Some(keys) = unread
             && pairs.len() < count
@@ -87,6 +104,7 @@ impl Attempt {
                      fewer"
                 )));
             }
+
             let limit =
                 (count - pairs.len()).saturating_add(passed).min(PAIRS_COUNTED_OR_CLEARED_MAX as usize);
             let scan = Scan { keys: keys.clone(), after: None, limit: limit as u32 };
@@ -96,6 +114,8 @@ impl Attempt {
                 SelectTarget::PageBack(scan)
             };
             let (index, page) = self.read_page(wanted).await?;
+
+            // If the range may continue beyond the page, the condition covers only the keys up to the page's last one.
             let covered;
             let is_cut_short = page.more || page.pairs.len() == limit;
             let last = if is_cut_short { page.pairs.last() } else { None };
@@ -103,6 +123,7 @@ impl Attempt {
                 Some(last) => split_behind(&keys, &last.key, direction),
                 None => (keys, None),
             };
+
             let stored = page.pairs.len();
             let mut seen = self.add_to_read_set(covered, index, page.pairs)?;
             passed += stored.saturating_sub(seen.len());
@@ -111,10 +132,13 @@ impl Attempt {
             }
             pairs.append(&mut seen);
         }
+
         pairs.truncate(count);
         Ok(pairs)
     }
 
+    /// Reads a page if all earlier reads are still current. Returns the log index of the state that was read, and the
+    /// page.
     async fn read_page(&self, wanted: SelectTarget) -> Result<(u64, Page)> {
         match self.select_if_reads_current(wanted).await? {
             (index, SelectResult::Page(page)) => Ok((index, page)),
@@ -122,11 +146,14 @@ impl Attempt {
         }
     }
 
-    /// `stored` were all pairs of `keys` at `index`. Returns them after the attempt's own writes, in ascending order.
+    /// Records that the pairs `stored` were all pairs of the range `keys` at the log index `index`. Returns the pairs
+    /// of that range after the attempt's own writes, in ascending order and without the prefix.
     fn add_to_read_set(&self, keys: Keys, index: u64, stored: Vec<Pair>) -> Result<Vec<Pair>> {
         let count = u32::try_from(stored.len()).unwrap_or(u32::MAX);
         let mut notes = self.lock_state();
-        // This read has checked an earlier one of the same page, as a loop that takes one head at a time makes them.
+
+        // Replace an earlier condition on the same range, which this read has just checked. A loop that takes one item
+        // of a queue at a time would otherwise pile up such conditions.
         notes
             .range_conditions
             .retain(|it| !matches!(it, Condition::Count { keys: read, .. } if *read == keys));
@@ -135,9 +162,12 @@ impl Attempt {
             pairs: count..=count,
             since: index,
         });
+
+        // Include the keys that only this attempt has written. For a key in both lists, the map keeps the stored value.
         let own = notes.written.keys().filter(|key| keys.contains(key)).map(|key| (key.clone(), None));
         let stored =
             stored.into_iter().map(|Pair { key, value, version }| (key, Some(Versioned { value, version })));
+
         let mut pairs = Vec::new();
         for (key, stored) in own.chain(stored).collect::<BTreeMap<_, _>>() {
             if let Some(Versioned { value, version }) = notes.written.value_after_writes(&key, stored)? {
@@ -148,8 +178,9 @@ impl Attempt {
     }
 }
 
-/// The keys up to and including `last` in this direction, and the others.
+/// Splits `keys` in two. Returns the part up to and including `last` when read in `direction`, and then the rest.
 fn split_behind(keys: &Keys, last: &Bytes, direction: Direction) -> (Keys, Option<Keys>) {
+    // The cut is the first key of the upper part. Appending a zero byte gives the next possible key.
     let cut =
         if direction == Direction::Ascending { [&last[..], &[0]].concat().into() } else { last.clone() };
     let lower = Keys::Range { start: Bytes::copy_from_slice(keys.start_key()), end: Some(cut.clone()) };
