@@ -63,16 +63,13 @@ impl Clerk {
     /// Adds the reason of the in-process node's failure to `error`, as [`NodeFailure::explain`] does. Returns `error`
     /// unchanged if this client is closed, or if the error may concern another server.
     pub(super) fn explain_stop(&self, error: Error) -> Error {
-        match self.shared.node_failure.get() {
-            Some(failure)
-                if matches!(error, Error::Stopped | Error::NotReady { .. })
-                    && !self.shared.is_closed()
-                    && (self.is_private || self.shared.has_no_server_left()) =>
-            {
-                failure.explain(error)
-            }
-            Some(_) | None => error,
+        let Some(failure) = self.shared.node_failure.get() else { return error };
+        if !matches!(error, Error::Stopped | Error::NotReady { .. }) || self.shared.is_closed() {
+            return error;
         }
+
+        let concerns_own_node = self.is_private || self.shared.has_no_server_left();
+        if concerns_own_node { failure.explain(error) } else { error }
     }
 
     /// Fails if this client is closed, or was inherited through a fork. Takes no lock.
@@ -96,10 +93,15 @@ impl Clerk {
     pub(super) fn is_permanent_error(&self, error: &Error) -> bool {
         // These loops make only requests that are safe to repeat. So they also retry a renewal that has an unknown
         // outcome or has met the quota.
-        let may_pass =
+        let is_temporary =
             error.is_transient() || error.is_in_doubt() || matches!(error, Error::QuotaExceeded { .. });
         let is_refused = matches!(error, Error::NotConnected { .. }) && self.shared.is_refused_by_all();
-        !may_pass || is_refused || self.shared.has_no_server_left()
+        !is_temporary || is_refused || self.shared.has_no_server_left()
+    }
+
+    /// Returns whether a retry loop that can continue in a restored or new cluster must end after `error`.
+    pub(super) fn must_give_up_after(&self, error: &Error) -> bool {
+        !self.survives_cluster_change(error) && self.is_permanent_error(error)
     }
 
     /// Returns the error for a call or a task of this client that has ended without a result. If the client is neither

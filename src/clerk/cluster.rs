@@ -66,17 +66,17 @@ impl Clerk {
     /// bound, and otherwise the client's current count.
     #[doc(hidden)]
     pub fn cluster_changes(&self) -> u64 {
-        self.bound.unwrap_or_else(|| self.shared.cluster_changes())
+        self.bound_cluster.unwrap_or_else(|| self.shared.cluster_changes())
     }
 
     /// Returns a handle that is bound to the cluster that the client used after `changes` cluster changes.
     pub(super) fn bound_to_cluster(&self, changes: u64) -> Self {
-        Self { bound: Some(changes), ..self.clone() }
+        Self { bound_cluster: Some(changes), ..self.clone() }
     }
 
     /// Returns whether `error` reports a cluster change, and this handle can go on in the new cluster because it is not
     /// bound.
     pub(super) fn survives_cluster_change(&self, error: &Error) -> bool {
-        matches!(error, Error::ClusterChanged) && self.bound.is_none()
+        matches!(error, Error::ClusterChanged) && self.bound_cluster.is_none()
     }
 }

@@ -413,7 +413,7 @@ impl Error {
     pub(crate) fn busy(limit: Limit) -> Self {
         let message = CLIENT_AND_SERVER_BUSY_MESSAGES
             .iter()
-            .find(|(passing, _)| *passing == limit)
+            .find(|(listed, _)| *listed == limit)
             .map(|(_, message)| *message);
         Self::Busy(message.unwrap_or("a limit is reached"))
     }

@@ -21,7 +21,7 @@ use raftmap_storage::types::NodeId;
 use super::deadline::DeadlineCountdown;
 use super::error::{Error, Result};
 use super::machine::CallOutcome;
-use super::{CallGuard, Clerk, unexpected_response};
+use super::{CallGuard, Clerk, StartedCall, unexpected_response};
 use crate::kv::Limits;
 use crate::wire::client::{Refusal, RequestBody, ResponseBody};
 use crate::wire::cluster::ClusterUuid;
@@ -129,18 +129,13 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get). [`Error::Unsupported`]: the leader runs version 0.1.0.
     pub async fn members(&self) -> Result<Members> {
-        let end = DeadlineCountdown::start(self.deadline);
+        let countdown = DeadlineCountdown::start(self.deadline);
         loop {
             // Only the leader serves a read index, so this directs the next request to the leader.
-            let left = self.with_deadline(end.remaining());
-            left.read_index().await?;
+            let clerk = self.with_deadline(countdown.remaining());
+            clerk.read_index().await?;
 
-            match left
-                .run_call(|machine, now, deadline| {
-                    machine.start_node_call(now, deadline, RequestBody::Members)
-                })
-                .await?
-            {
+            match clerk.run_node_call(RequestBody::Members).await? {
                 ResponseBody::Members(members) if members.leader == Some(members.node) => {
                     return Ok(*members);
                 }
@@ -170,15 +165,15 @@ impl Clerk {
     /// # Errors
     /// [`MemberError::Unfinished`] says what was missing at the timeout. [`MemberError::Call`]: as [`members`](Self::members).
     pub async fn wait_voter(&self, id: u64, timeout: Duration) -> Result<Members, MemberError> {
-        let end = DeadlineCountdown::start(timeout);
+        let countdown = DeadlineCountdown::start(timeout);
         let mut unfinished = None;
         loop {
-            let members = match self.with_deadline(end.remaining()).members().await {
+            let members = match self.with_deadline(countdown.remaining()).members().await {
                 Ok(members) => members,
                 // What the change was waiting for is more informative than the timeout of the last poll.
                 Err(error) => {
                     return Err(match unfinished {
-                        Some(unfinished) if end.remaining().is_zero() => unfinished,
+                        Some(unfinished) if countdown.remaining().is_zero() => unfinished,
                         _ => error.into(),
                     });
                 }
@@ -196,7 +191,7 @@ impl Clerk {
                 (Some(_), None) => format!("node {id} to ask for a vote"),
             };
 
-            if end.remaining() <= MEMBER_CHANGE_POLL_INTERVAL {
+            if countdown.remaining() <= MEMBER_CHANGE_POLL_INTERVAL {
                 return Err(MemberError::Unfinished { waits_for });
             }
             unfinished = Some(MemberError::Unfinished { waits_for });
@@ -217,18 +212,13 @@ impl Clerk {
     /// # Errors
     /// As [`members`](Self::members).
     pub async fn limits(&self) -> Result<Limits> {
-        let end = DeadlineCountdown::start(self.deadline);
-        let left = || self.with_deadline(end.remaining());
+        let countdown = DeadlineCountdown::start(self.deadline);
         loop {
             // The read directs the client to a member with a log. An empty node does not know the limits.
-            left().read_index().await?;
+            self.with_deadline(countdown.remaining()).read_index().await?;
 
-            match left()
-                .run_call(|machine, now, deadline| {
-                    machine.start_node_call(now, deadline, RequestBody::NodeInfo)
-                })
-                .await?
-            {
+            let clerk = self.with_deadline(countdown.remaining());
+            match clerk.run_node_call(RequestBody::NodeInfo).await? {
                 ResponseBody::NodeInfo(about) => match about.limits {
                     Some(limits) => return Ok(limits),
                     None => tokio::time::sleep(MEMBER_CHANGE_POLL_INTERVAL).await,
@@ -279,9 +269,9 @@ impl Clerk {
 
         // The change is done. If listing the members fails, a plain call error would wrongly say that the call had no
         // effect.
-        let unlisted =
-            |error| MemberError::Unfinished { waits_for: format!("the new list of members ({error})") };
-        self.members().await.map_err(unlisted)
+        self.members().await.map_err(|error| MemberError::Unfinished {
+            waits_for: format!("the new list of members ({error})"),
+        })
     }
 
     /// Transfers leadership to the member `to`, and returns the new leader's id. With `None`, the target is the most
@@ -300,7 +290,7 @@ impl Clerk {
     /// # Errors
     /// See [`MemberError`].
     pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, MemberError> {
-        let end = DeadlineCountdown::start(self.deadline);
+        let countdown = DeadlineCountdown::start(self.deadline);
 
         // Each request names its target. Otherwise a repeated request would make the new leader transfer leadership
         // too.
@@ -313,9 +303,9 @@ impl Clerk {
         let mut has_begun = false;
         let mut refusal = AdminError::Refused("no other voter answers".into());
         for to in candidates {
-            let left = self.with_deadline(end.remaining());
+            let clerk = self.with_deadline(countdown.remaining());
             let request = AdminRequest::Lead(Some(NodeId(to)));
-            match left.repeat_until_final(request, &mut has_begun).await? {
+            match clerk.repeat_until_final(request, &mut has_begun).await? {
                 Some(error) => refusal = error,
                 None => return Ok(to),
             }
@@ -345,8 +335,10 @@ impl Clerk {
     #[doc(hidden)]
     pub async fn admin_request(&self, admin_request: AdminRequest) -> Result<(), MemberError> {
         let mut has_begun = false;
-        let refusal = self.repeat_until_final(admin_request, &mut has_begun).await?;
-        refusal.map_or(Ok(()), |refusal| Err(MemberError::from_refusal(refusal, has_begun)))
+        match self.repeat_until_final(admin_request, &mut has_begun).await? {
+            Some(refusal) => Err(MemberError::from_refusal(refusal, has_begun)),
+            None => Ok(()),
+        }
     }
 
     /// Repeats `admin_request` until the leader grants or refuses it. Returns the refusal, or `None` if the request was
@@ -360,21 +352,24 @@ impl Clerk {
         admin_request: AdminRequest,
         has_begun: &mut bool,
     ) -> Result<Option<AdminError>, MemberError> {
-        let end = DeadlineCountdown::start(self.deadline);
+        let countdown = DeadlineCountdown::start(self.deadline);
 
         // The latest report that the change is under way. Once there is such a report, no error may claim that the call
         // had no effect.
-        let mut unfinished = has_begun.then(|| AdminError::UnderWay { waits_for: "a leader".into() });
+        let mut unfinished = None;
+        if *has_begun {
+            unfinished = Some(AdminError::UnderWay { waits_for: "a leader".into() });
+        }
 
         loop {
-            let left = self.with_deadline(end.remaining());
-            match left.admin_request_once(admin_request.clone()).await {
+            let clerk = self.with_deadline(countdown.remaining());
+            match clerk.admin_request_once(admin_request.clone()).await {
                 Ok(Some(error @ AdminError::UnderWay { .. })) => {
                     *has_begun |= error.may_have_taken_effect();
-                    if end.remaining() <= MEMBER_CHANGE_POLL_INTERVAL {
+                    if countdown.remaining() <= MEMBER_CHANGE_POLL_INTERVAL {
                         // The last attempt may have had no time for a response.
                         return Err(match unfinished {
-                            Some(unfinished) if end.remaining().is_zero() => unfinished.into(),
+                            Some(unfinished) if countdown.remaining().is_zero() => unfinished.into(),
                             _ => error.into(),
                         });
                     }
@@ -384,22 +379,24 @@ impl Clerk {
                 }
                 // A member of version 0.1.0 cannot decode the request, and so cannot name the leader. Listing the
                 // members directs the client to the leader, or fails if the leader is as old.
-                Ok(Some(AdminError::Older { ids })) if ids.is_empty() => _ = left.members().await?,
+                Ok(Some(AdminError::Older { ids })) if ids.is_empty() => {
+                    clerk.members().await?;
+                }
                 Ok(refusal) => return Ok(refusal),
                 // An earlier "in progress" response is more informative than the timeout.
-                Err(error) => return Err(unfinished.map_or_else(|| error.into(), MemberError::from)),
+                Err(error) => {
+                    return Err(match unfinished {
+                        Some(unfinished) => unfinished.into(),
+                        None => error.into(),
+                    });
+                }
             }
         }
     }
 
     /// Returns the cluster id that the client's current server reports. Servers up to version 0.2.0 report none.
     pub(crate) async fn reported_cluster_id(&self) -> Result<Option<ClusterUuid>> {
-        match self
-            .run_call(|machine, now, deadline| {
-                machine.start_node_call(now, deadline, RequestBody::ClusterInfo)
-            })
-            .await
-        {
+        match self.run_node_call(RequestBody::ClusterInfo).await {
             Ok(ResponseBody::ClusterInfo(info)) => Ok(info.cluster_id),
             Ok(other) => Err(unexpected_response(&other)),
             Err(Error::Unsupported(_)) => Ok(None),
@@ -415,44 +412,52 @@ impl Clerk {
     /// Sends an admin request to the leader once. Returns the reason why the request is not fulfilled yet, or `None` if
     /// it is fulfilled.
     pub(crate) async fn admin_request_once(&self, admin_request: AdminRequest) -> Result<Option<AdminError>> {
-        let (id, ending) = self.start_call(|machine, now, deadline| {
+        let StartedCall { id, receiver } = self.start_call(|machine, now, deadline| {
             machine.start_node_call(now, deadline, RequestBody::AdminRequest(admin_request))
         });
         let _guard = CallGuard { shared: &self.shared, id: Some(id) };
 
-        match ending.await.map_err(|_| self.shutdown_error())? {
+        match receiver.await.map_err(|_| self.shutdown_error())? {
             CallOutcome::Done(ResponseBody::Granted) => Ok(None),
             // A private map is a single node, so it can wait only for its disk, not for a quorum.
             CallOutcome::NotDone(Refusal::AdminRequest(AdminError::UnderWay { .. })) if self.is_private() => {
                 Ok(Some(AdminError::UnderWay { waits_for: "the disk".into() }))
             }
             CallOutcome::NotDone(Refusal::AdminRequest(error)) => Ok(Some(error)),
-            ending => ending
-                .into_result(self.deadline)
-                .map_err(|error| self.explain_stop(error))
-                .and_then(|answer| Err(unexpected_response(&answer))),
+            outcome => {
+                let answer = outcome.into_result(self.deadline).map_err(|error| self.explain_stop(error))?;
+                Err(unexpected_response(&answer))
+            }
         }
     }
+}
+
+/// A voter that may become the leader.
+struct TransferCandidate {
+    id: u64,
+    /// The highest log index that the voter is known to hold.
+    matched: u64,
+    /// The milliseconds since the leader last heard from the voter.
+    heard_ms: u64,
 }
 
 /// Returns the ids of the candidates for a leadership transfer: the voters other than the leader that respond, the most
 /// up-to-date first.
 fn leadership_transfer_candidates(members: &Members) -> Vec<u64> {
-    let others = members.members.iter().filter(|member| Some(member.id) != members.leader);
-    let voters = others.filter(|member| member.role == MemberRole::Voter);
+    let mut candidates = Vec::new();
+    for member in &members.members {
+        let is_other_voter = Some(member.id) != members.leader && member.role == MemberRole::Voter;
+        if is_other_voter && let Some(heard_ms) = member.heard_ms {
+            candidates.push(TransferCandidate { id: member.id, matched: member.matched, heard_ms });
+        }
+    }
 
-    // `matched` is the highest log index that a voter is known to hold, and `heard_ms` the time since the leader last
-    // heard from it.
-    let mut heard: Vec<_> =
-        voters.filter_map(|member| Some((Reverse(member.matched), member.heard_ms?, member.id))).collect();
-    let latest = heard.iter().map(|(_, heard_ms, _)| *heard_ms).min().unwrap_or(0);
+    // Pass over the voters that have been silent for much longer than the others.
+    let least_silence_ms = candidates.iter().map(|voter| voter.heard_ms).min().unwrap_or(0);
+    candidates.retain(|voter| voter.heard_ms - least_silence_ms < CANDIDATE_EXTRA_SILENCE_MS_MAX);
 
-    heard.sort_unstable();
-    heard
-        .into_iter()
-        .filter(|(_, heard_ms, _)| heard_ms - latest < CANDIDATE_EXTRA_SILENCE_MS_MAX)
-        .map(|(.., id)| id)
-        .collect()
+    candidates.sort_unstable_by_key(|voter| (Reverse(voter.matched), voter.heard_ms, voter.id));
+    candidates.iter().map(|voter| voter.id).collect()
 }
 
 #[cfg(test)]

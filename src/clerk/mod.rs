@@ -88,7 +88,7 @@ pub use self::watch::mirror::Mirror;
 pub use self::watch::stream::Watch;
 pub use self::writes::{Compared, Written};
 use crate::kv::{LimitError, Limits, SESSION_WINDOW_MIN};
-use crate::wire::client::{Refusal, ResponseBody, ServerTiming};
+use crate::wire::client::{Refusal, RequestBody, ResponseBody, ServerTiming};
 
 /// The time that a call may take, unless [`Clerk::with_deadline`] sets another deadline. The calls of a private map
 /// have no deadline.
@@ -151,7 +151,7 @@ pub struct Clerk {
     prefix: Bytes,
     /// The cluster to which this handle is bound, identified by the number of times that the client had changed cluster
     /// before. The handle's calls fail once the client has left that cluster. If `None`, the handle follows the client.
-    bound: Option<u64>,
+    bound_cluster: Option<u64>,
     /// Whether the client serves a private map. A shared map counts as private.
     is_private: bool,
     /// Whether the client serves a shared map.
@@ -189,7 +189,7 @@ impl Clerk {
             resolves_for: Duration::ZERO,
             reads: Reads::Newest,
             prefix: Bytes::new(),
-            bound: None,
+            bound_cluster: None,
             is_private: false,
             is_shared: false,
         }
@@ -286,24 +286,29 @@ impl Clerk {
         &self,
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration) -> CallId,
     ) -> Result<ResponseBody> {
-        let (id, ending) = self.start_call(begin);
+        let StartedCall { id, receiver } = self.start_call(begin);
 
         // The guard cancels the call if this future is dropped while it waits.
         let guard = CallGuard { shared: &self.shared, id: Some(id) };
-        let ending = ending.await.map_err(|_| self.shutdown_error())?;
+        let outcome = receiver.await.map_err(|_| self.shutdown_error())?;
         guard.disarm();
 
-        ending.into_result(self.deadline).map_err(|error| self.explain_stop(error))
+        outcome.into_result(self.deadline).map_err(|error| self.explain_stop(error))
     }
 
-    /// Starts a call, and returns its id and the channel on which its outcome arrives.
+    /// Runs a request that concerns a node or the cluster instead of the map's keys, such as listing the members.
+    async fn run_node_call(&self, request: RequestBody) -> Result<ResponseBody> {
+        self.run_call(|machine, now, deadline| machine.start_node_call(now, deadline, request)).await
+    }
+
+    /// Starts a call, without waiting for its outcome.
     ///
     /// `begin` enters the call into the state machine, and runs under the client's lock. Its arguments are the current
     /// time and the time at which the deadline passes.
     fn start_call(
         &self,
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration) -> CallId,
-    ) -> (CallId, oneshot::Receiver<CallOutcome>) {
+    ) -> StartedCall {
         let (sender, receiver) = oneshot::channel();
         let mut id = REFUSED_BEFORE_START_CALL_ID;
         let input = |state: &mut ClientDriverState, now: Duration| {
@@ -320,13 +325,15 @@ impl Clerk {
             if !state.machine.has_local_cluster_id() {
                 state.poll_local_cluster_id(now);
             }
-            if self.bound.is_some_and(|changes| changes != state.machine.cluster_changes()) {
+            if let Some(bound) = self.bound_cluster
+                && bound != state.machine.cluster_changes()
+            {
                 let _received_below = sender.send(CallOutcome::ClusterChanged);
                 return;
             }
 
             id = begin(&mut state.machine, now, now.saturating_add(self.deadline));
-            if self.bound.is_some() {
+            if self.bound_cluster.is_some() {
                 state.machine.bind_to_cluster(id);
             }
             state.callers.insert(id, sender);
@@ -334,12 +341,20 @@ impl Clerk {
 
         // A blocking caller may run the replica on its own thread. A hung disk would then hold the caller beyond any
         // deadline, so only a call without a deadline does so.
-        match self.has_deadline() || self.is_forked() {
-            true => self.shared.apply_input(input),
-            false => self.shared.apply_input_inline(input),
+        if self.has_deadline() || self.is_forked() {
+            self.shared.apply_input(input);
+        } else {
+            self.shared.apply_input_inline(input);
         }
-        (id, receiver)
+        StartedCall { id, receiver }
     }
+}
+
+/// A call that has been started, and whose outcome has not been received yet.
+struct StartedCall {
+    id: CallId,
+    /// The channel on which the outcome arrives. It closes without an outcome if the client or its runtime ends.
+    receiver: oneshot::Receiver<CallOutcome>,
 }
 
 impl CallOutcome {

@@ -21,9 +21,11 @@ use crate::kv::{
     SelectResult, SelectTarget,
 };
 
-/// The number of pairs in the first page. Each later page may be four times as large as the one before, so a reader
-/// that stops early has fetched little.
+/// The number of pairs in the first page. It is small, so that a reader that stops early has fetched little.
 const FIRST_SCAN_PAGE_PAIRS: u32 = 16;
+
+/// The factor by which each page may be larger than the page before, up to [`SCAN_PAGE_PAIRS_MAX`].
+const PAGE_GROWTH_FACTOR: u32 = 4;
 
 /// A stream of the pairs in a range, from [`Clerk::pairs`] or a [`Snapshot`]. It holds one page at a time, and ends
 /// after the first error.
@@ -213,8 +215,9 @@ impl Stream for Pairs {
         let Self { source, scan, fetching, page, wanted, omits_values } = self.get_mut();
         while *wanted > 0 {
             // A closed or forked client ends an unfinished stream with an error, even if pairs are buffered.
+            let is_unfinished = page.len() > 0 || scan.is_some();
             if let Err(error) = source.clerk().check_usable()
-                && (page.len() > 0 || scan.is_some())
+                && is_unfinished
             {
                 *scan = None;
                 *page = Vec::new().into_iter();
@@ -240,8 +243,10 @@ impl Stream for Pairs {
             // Take the scan before checking the result, so that an error ends the stream.
             let asked = scan.take();
             let fetched = fetched?;
-            let rest = asked.and_then(|asked| asked.next(&fetched));
-            *scan = rest.map(|rest| Scan { limit: SCAN_PAGE_PAIRS_MAX.min(4 * rest.limit), ..rest });
+            if let Some(rest) = asked.and_then(|asked| asked.next(&fetched)) {
+                let limit = SCAN_PAGE_PAIRS_MAX.min(PAGE_GROWTH_FACTOR * rest.limit);
+                *scan = Some(Scan { limit, ..rest });
+            }
             *page = fetched.pairs.into_iter();
         }
         Poll::Ready(None)

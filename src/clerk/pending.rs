@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use super::error::{Error, Result};
 use super::machine::{CallId, CallOutcome};
 use super::writes::{Written, into_written};
-use super::{CallGuard, Clerk, NodeFailure};
+use super::{CallGuard, Clerk, NodeFailure, StartedCall};
 use crate::wire::client::ResponseBody;
 
 /// A write whose outcome is unknown. The write keeps its sequence number, so resolving it can never execute it twice.
@@ -110,7 +110,8 @@ impl Pending {
     pub(super) async fn retry(mut self, deadline: Duration) -> Result<ResponseBody> {
         let Some(id) = self.id.take() else { return Err(Error::Stopped) };
         let clerk = self.clerk.with_deadline(deadline).resolving(Duration::ZERO);
-        clerk.finish_write((id, clerk.resume_call(id, deadline))).await
+        let receiver = clerk.resume_call(id, deadline);
+        clerk.finish_write(StartedCall { id, receiver }).await
     }
 }
 
@@ -165,21 +166,23 @@ impl Clerk {
     /// [`Pending`] takes over the call.
     pub(super) async fn finish_write(
         &self,
-        (id, ending): (CallId, oneshot::Receiver<CallOutcome>),
+        StartedCall { id, receiver }: StartedCall,
     ) -> Result<ResponseBody> {
         // The guard abandons the write if this future is dropped while it waits.
         let guard = CallGuard { shared: &self.shared, id: Some(id) };
-        let mut ending = ending.await;
-        if matches!(ending, Ok(CallOutcome::Unknown)) && !self.resolves_for.is_zero() {
-            ending = self.resume_call(id, self.resolves_for).await;
+        let mut outcome = receiver.await;
+        if matches!(outcome, Ok(CallOutcome::Unknown)) && !self.resolves_for.is_zero() {
+            outcome = self.resume_call(id, self.resolves_for).await;
         }
         guard.disarm();
 
         // An `Err` means that the driver has dropped the sender without an outcome.
-        let doubt = match ending {
+        let doubt = match outcome {
             Ok(CallOutcome::Unknown) if self.shared.has_no_server_left() => UnknownOutcomeCause::Stopped,
             Ok(CallOutcome::Unknown) => UnknownOutcomeCause::Deadline,
-            Ok(ending) => return ending.into_result(self.deadline).map_err(|error| self.explain_stop(error)),
+            Ok(outcome) => {
+                return outcome.into_result(self.deadline).map_err(|error| self.explain_stop(error));
+            }
             Err(_) if self.is_forked() => return Err(Error::Forked),
             Err(_) if self.shared.is_closed() => UnknownOutcomeCause::Stopped,
             // Without its runtime the client has no connection on which a response could arrive.

@@ -22,15 +22,12 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get). A leader of version 0.2.0 or earlier has no quota: [`Error::Unsupported`](crate::Error::Unsupported).
     pub async fn quota(&self) -> Result<Quota> {
-        let end = DeadlineCountdown::start(self.deadline);
+        let countdown = DeadlineCountdown::start(self.deadline);
 
         // Only the leader serves a read index, so this directs the next request to the leader.
         self.read_index().await?;
-        let left = self.with_deadline(end.remaining());
-        let mut quota = match left
-            .run_call(|machine, now, deadline| machine.start_node_call(now, deadline, RequestBody::Quota))
-            .await?
-        {
+        let clerk = self.with_deadline(countdown.remaining());
+        let mut quota = match clerk.run_node_call(RequestBody::Quota).await? {
             ResponseBody::Quota(quota) => quota,
             other => return Err(unexpected_response(&other)),
         };
@@ -38,9 +35,10 @@ impl Clerk {
         // The response does not say what determines an automatic quota. The leader's counters do.
         quota.set_by = match quota.set {
             Some(_) => Some(QuotaSource::Setting),
-            None => QuotaSource::from_counters(
-                &self.with_deadline(end.remaining()).server_metrics().await?.counters,
-            ),
+            None => {
+                let metrics = self.with_deadline(countdown.remaining()).server_metrics().await?;
+                QuotaSource::from_counters(&metrics.counters)
+            }
         };
         Ok(quota)
     }
@@ -49,10 +47,7 @@ impl Clerk {
     /// the leader.
     #[doc(hidden)]
     pub async fn server_metrics(&self) -> Result<Metrics> {
-        match self
-            .run_call(|machine, now, deadline| machine.start_node_call(now, deadline, RequestBody::Metrics))
-            .await?
-        {
+        match self.run_node_call(RequestBody::Metrics).await? {
             ResponseBody::Metrics(metrics) => Ok(metrics),
             other => Err(unexpected_response(&other)),
         }
@@ -80,8 +75,9 @@ impl Clerk {
     /// 0.2.0 or earlier, or keeps a downgrade to that version possible with
     /// [`NodeOptions::max_protocol`](crate::NodeOptions::max_protocol).
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<(), MemberError> {
-        if let Some(bytes) =
-            bytes.filter(|bytes| *bytes < QUOTA_BYTES_MIN && *bytes != QUOTA_FORBIDDING_GROWTH)
+        if let Some(bytes) = bytes
+            && bytes < QUOTA_BYTES_MIN
+            && bytes != QUOTA_FORBIDDING_GROWTH
         {
             return Err(MemberError::Refused(format!(
                 "a quota of {bytes} bytes has no room for a single key: give a size of at least {QUOTA_BYTES_MIN} bytes"
@@ -90,8 +86,8 @@ impl Clerk {
 
         // Read the quota first, which fails if the leader is too old to have one. Such a leader would not understand
         // the admin request, and would not report that.
-        let end = DeadlineCountdown::start(self.deadline);
+        let countdown = DeadlineCountdown::start(self.deadline);
         self.quota().await?;
-        self.with_deadline(end.remaining()).admin_request(AdminRequest::Quota(bytes)).await
+        self.with_deadline(countdown.remaining()).admin_request(AdminRequest::Quota(bytes)).await
     }
 }

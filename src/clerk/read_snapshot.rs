@@ -87,10 +87,11 @@ impl Clerk {
         let token = random_u64();
         let mut opening = OpeningGuard { clerk: self, token, taken: None };
 
-        match clerk.run_query(Query::Snapshot(ReadSnapshotRequest::Open { token }.into()), self.reads).await?
-        {
+        let open = Query::Snapshot(ReadSnapshotRequest::Open { token }.into());
+        match clerk.run_query(open, self.reads).await? {
             ResponseBody::Snapshot { index, response: ReadSnapshotResponse::Opened } => {
-                let id = *opening.taken.insert(ReadSnapshotId { index, token });
+                let id = ReadSnapshotId { index, token };
+                opening.taken = Some(id);
                 Ok(Snapshot { open: Arc::new(OpenReadSnapshot { clerk, id }), prefix: self.prefix.clone() })
             }
             ResponseBody::Snapshot { response: ReadSnapshotResponse::TooMany, .. } => {
@@ -162,12 +163,8 @@ impl Snapshot {
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Result<Vec<Option<Versioned>>> {
-        match self
-            .read(ReadSnapshotSelection::Keys(
-                keys.into_iter().map(|key| SelectedKey(copy_to_bytes(key))).collect(),
-            ))
-            .await?
-        {
+        let keys = keys.into_iter().map(|key| SelectedKey(copy_to_bytes(key))).collect();
+        match self.read(ReadSnapshotSelection::Keys(keys)).await? {
             ResponseBody::Snapshot { response: ReadSnapshotResponse::Values(values), .. } => Ok(values),
             ResponseBody::Snapshot { response: ReadSnapshotResponse::TooLong, .. } => {
                 Err(values_too_long_error())

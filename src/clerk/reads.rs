@@ -276,9 +276,8 @@ impl Clerk {
 
         // The state of a read snapshot is fixed, so it needs no quorum.
         let is_fixed = matches!(&query, Query::Snapshot(request) if request.id().is_some());
-        let lent = self.read_from_lent_map(if is_fixed { Reads::Any } else { reads }, |loan| {
-            self.query_lent_map(loan, &query)
-        });
+        let lent_reads = if is_fixed { Reads::Any } else { reads };
+        let lent = self.read_from_lent_map(lent_reads, |loan| self.query_lent_map(loan, &query));
 
         let mut answer = match lent {
             Some(answer) => answer,
@@ -354,7 +353,7 @@ impl Clerk {
     ) -> Option<T> {
         self.check_usable().ok()?;
         let _ban = self.page_cache_ban();
-        self.shared.read_from_lent_map(reads, self.bound, read)
+        self.shared.read_from_lent_map(reads, self.bound_cluster, read)
     }
 
     /// Returns a guard that keeps this thread from reading tables through the page cache, if this handle has a
@@ -369,10 +368,9 @@ type ReadFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + Sync + 
 
 /// Fails if a key of `longest` bytes is too long for any map.
 pub(super) fn check_key_length(longest: usize) -> Result<()> {
-    match longest > KEY_BYTES_MAX as usize {
-        true => {
-            Err(too_large_error(&LimitError::KeyTooLong { length: longest as u64, limit: KEY_BYTES_MAX }))
-        }
-        false => Ok(()),
+    if longest > KEY_BYTES_MAX as usize {
+        let error = LimitError::KeyTooLong { length: longest as u64, limit: KEY_BYTES_MAX };
+        return Err(too_large_error(&error));
     }
+    Ok(())
 }

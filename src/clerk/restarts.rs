@@ -51,9 +51,10 @@ impl<'a> Restarts<'a> {
         // the response comes from the next host if the old one is on its way out.
         self.clerk.ask_host(RequestBody::Quota).await?;
         let host_count = self.clerk.host_count();
-        if std::mem::replace(&mut self.host_count, host_count) == host_count {
+        if host_count == self.host_count {
             return Err(error);
         }
+        self.host_count = host_count;
 
         self.lost_attempts = self.lost_attempts.saturating_add(1);
         if self.lost_attempts >= ATTEMPTS_MIN && self.deadline.remaining().is_zero() {

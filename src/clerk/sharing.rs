@@ -49,7 +49,7 @@ impl Clerk {
 
     /// Sends a request about the node to the current host.
     pub(crate) async fn ask_host(&self, body: RequestBody) -> Result<ResponseBody> {
-        self.run_call(|machine, now, deadline| machine.start_node_call(now, deadline, body)).await
+        self.run_node_call(body).await
     }
 
     /// Returns the number of hosts that this client has had so far, including the current one. Returns 0 if the map is

@@ -12,6 +12,15 @@ use crate::kv::{
     Transaction, WithTtl,
 };
 
+/// The result of a transaction without conditions, which is always [`Transacted::Done`].
+pub(super) struct Committed {
+    /// The version of every stored key, which is the transaction's log index.
+    pub(super) version: u64,
+    /// The result of the last step that has one: the sum of an add, the number of pairs that a clear removed, or 1
+    /// if a touched key existed.
+    pub(super) number: i64,
+}
+
 impl Clerk {
     /// As [`get_with_ttl`](Self::get_with_ttl) for the keys of a whole page, which may take several reads. The results
     /// are in the order of `pairs`.
@@ -20,8 +29,12 @@ impl Clerk {
         let mut found = Vec::with_capacity(pairs.len());
         let mut at_once = KEYS_PER_READ_MAX;
 
-        while let Some(part) = pairs.get(found.len()..).and_then(|left| left.chunks(at_once).next()) {
-            match self.get_with_ttl(part.iter().map(|pair| pair.key.clone()).collect::<Vec<_>>()).await {
+        while found.len() < pairs.len() {
+            let unread = &pairs[found.len()..];
+            let part = &unread[..unread.len().min(at_once)];
+            let keys: Vec<_> = part.iter().map(|pair| pair.key.clone()).collect();
+
+            match self.get_with_ttl(keys).await {
                 Ok(ttls) if ttls.len() == part.len() => found.extend(ttls),
                 Ok(_) => {
                     return Err(Error::Protocol(
@@ -65,7 +78,7 @@ impl Clerk {
         value: impl AsRef<[u8]>,
         ttl: Duration,
     ) -> Result<u64> {
-        Ok(self.commit_unconditional(Transaction::new().put_for(key, value, ttl)).await?.0)
+        Ok(self.commit_unconditional(Transaction::new().put_for(key, value, ttl)).await?.version)
     }
 
     /// Sets `key` to expire `ttl` from now, and returns whether the key exists. Its value and version do not change.
@@ -86,7 +99,8 @@ impl Clerk {
     /// As [`commit`](Self::commit).
     #[doc(alias("expire", "renew_ttl"))]
     pub async fn touch(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<bool> {
-        Ok(self.commit_unconditional(Transaction::new().touch(key, ttl)).await?.1 == 1)
+        let touched = self.commit_unconditional(Transaction::new().touch(key, ttl)).await?;
+        Ok(touched.number == 1)
     }
 
     /// As [`add`](Self::add), but a key that this call creates expires after `ttl`. Later additions do not extend that
@@ -104,7 +118,7 @@ impl Clerk {
     /// # Errors
     /// As [`add`](Self::add).
     pub async fn add_for(&self, key: impl AsRef<[u8]>, by: i64, ttl: Duration) -> Result<i64> {
-        Ok(self.commit_unconditional(Transaction::new().add_for(key, by, ttl)).await?.1)
+        Ok(self.commit_unconditional(Transaction::new().add_for(key, by, ttl)).await?.number)
     }
 
     /// As [`get_many`](Self::get_many), with each key's remaining TTL.
@@ -133,12 +147,10 @@ impl Clerk {
         }
     }
 
-    /// Commits a transaction without conditions, and returns the `version` and the `number` of its
-    /// [`Transacted::Done`]. The number is the result of the last step that has one: the sum of an add, the number of
-    /// pairs that a clear removed, or 1 if a touched key existed.
-    pub(super) async fn commit_unconditional(&self, transaction: Transaction) -> Result<(u64, i64)> {
+    /// Commits a transaction that has no conditions.
+    pub(super) async fn commit_unconditional(&self, transaction: Transaction) -> Result<Committed> {
         match self.commit(transaction).await? {
-            Transacted::Done { version, number } => Ok((version, number)),
+            Transacted::Done { version, number } => Ok(Committed { version, number }),
             Transacted::Unmet { .. } => Err(Error::Protocol("unmet condition, but none was set".into())),
         }
     }

@@ -6,11 +6,9 @@
 //!
 //! The *version* of a key is the log index of its last change.
 
-use tokio::sync::oneshot;
-
 use super::error::{Error, Result};
-use super::machine::{BATCHABLE_WRITE_BYTES_MAX, CallId, CallOutcome};
-use super::{Clerk, copy_to_bytes, too_large_error, unexpected_response};
+use super::machine::BATCHABLE_WRITE_BYTES_MAX;
+use super::{Clerk, StartedCall, copy_to_bytes, too_large_error, unexpected_response};
 use crate::kv::{
     Command, CommandRef, Limits, MapCommandKind, PrefixableKeys, Reply, Transacted, UnencodedWrite,
 };
@@ -129,11 +127,7 @@ impl Clerk {
     ///
     /// Concurrent short writes are sent together, as a *batch*. A put that joins a batch is copied straight into it,
     /// and needs no allocation of its own.
-    pub(super) fn begin_put(
-        &self,
-        key: &[u8],
-        value: &[u8],
-    ) -> Result<(CallId, oneshot::Receiver<CallOutcome>)> {
+    pub(super) fn begin_put(&self, key: &[u8], value: &[u8]) -> Result<StartedCall> {
         let put = CommandRef { verb: MapCommandKind::Put, key, value };
         if !self.prefix.is_empty() || key.len() + value.len() > BATCHABLE_WRITE_BYTES_MAX {
             return self.begin_write(put.into());
@@ -148,10 +142,7 @@ impl Clerk {
     }
 
     /// Checks `command` and starts it, under this handle's prefix. Returns the call for `finish_write`.
-    pub(super) fn begin_write(
-        &self,
-        mut command: Command,
-    ) -> Result<(CallId, oneshot::Receiver<CallOutcome>)> {
+    pub(super) fn begin_write(&self, mut command: Command) -> Result<StartedCall> {
         // An empty key stays empty, so that the check below refuses it.
         if !command.key().is_empty() {
             command.prepend_prefix(&self.prefix);

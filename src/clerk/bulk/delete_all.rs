@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::GuardedWrite;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::writes::into_written;
-use crate::clerk::{CallGuard, Clerk, Reads};
+use crate::clerk::{Clerk, Reads};
 use crate::kv::{
     AbortReason, Aborted, Command, Keys, PAIRS_COUNTED_OR_CLEARED_MAX, Pair, PrefixableKeys, Scan,
     Transaction,
@@ -62,7 +63,7 @@ impl Clerk {
             let first = scan.after.clone().unwrap_or_else(|| Bytes::copy_from_slice(scan.keys.start_key()));
             let clear = Transaction::new().clear(Keys::range(first..=last.key.clone()));
             match clerk.commit_unconditional(clear).await {
-                Ok((_, count)) => *removed += count.unsigned_abs(),
+                Ok(cleared) => *removed += cleared.number.unsigned_abs(),
                 // Keys were inserted into the page's range since the scan, and the range has too many. Read a shorter
                 // page.
                 Err(Error::Undone(Aborted { why: AbortReason::TooMany, .. })) if scan.limit > 1 => {
@@ -86,25 +87,29 @@ impl Clerk {
     /// Deletes the keys of `pairs` concurrently, and adds the number of keys that existed to `removed`. If several
     /// deletes fail, an error with an unknown outcome is returned in preference to the others.
     async fn delete_concurrently(&self, pairs: &[Pair], removed: &mut u64) -> Result<()> {
-        // All deletes are started first. Each guard abandons its delete if this future is dropped before waiting for
-        // it.
-        let begin = |pair: &Pair| {
+        // Start all deletes before waiting for any.
+        let mut deletes = Vec::with_capacity(pairs.len());
+        for pair in pairs {
             let call = self.begin_write(Command::Delete { key: pair.key.clone() })?;
-            Ok((CallGuard { shared: &self.shared, id: Some(call.0) }, call))
-        };
+            deletes.push(GuardedWrite::new(self, call));
+        }
 
         let without_retry = self.resolving(Duration::ZERO);
-        let mut failed = None;
-        for (guard, call) in pairs.iter().map(begin).collect::<Result<Vec<_>>>()? {
-            guard.disarm();
+        let mut failed: Option<Error> = None;
+        for delete in deletes {
             // After a failure, do not resolve unknown outcomes, or each further delete would wait out its own timeout.
             let clerk = if failed.is_some() { &without_retry } else { self };
-            match clerk.finish_write(call).await.and_then(into_written).and_then(|written| written.delete()) {
+            let response = clerk.finish_write(delete.disarm()).await;
+            match response.and_then(into_written).and_then(|written| written.delete()) {
                 Ok(existed) => *removed += u64::from(existed),
-                Err(error) => failed = failed.filter(Error::is_in_doubt).or(Some(error)),
+                Err(_) if failed.as_ref().is_some_and(Error::is_in_doubt) => {}
+                Err(error) => failed = Some(error),
             }
         }
 
-        failed.map_or(Ok(()), Err)
+        match failed {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 }

@@ -32,6 +32,8 @@ const BULK_LOAD_TRANSACTION_BYTES_MAX: usize = VALUE_BYTES_MAX as usize;
 const PUT_OVERHEAD_BYTES: usize = 21;
 /// The size of the blocks into which pairs are copied, so that short pairs share an allocation.
 const BULK_LOAD_COPY_BUFFER_BYTES: usize = 64 << 10;
+/// After each commit, a lowered limit on the transaction's size grows again by one part in this many.
+const BUDGET_GROWTH_DIVISOR: usize = 8;
 
 /// An item of a [bulk load](Clerk::load): a pair `(key, value)`, or a `Result` of one.
 pub trait Row {
@@ -295,12 +297,12 @@ impl BulkLoad {
             self.block = BytesMut::with_capacity(BULK_LOAD_COPY_BUFFER_BYTES.max(key.len() + value.len()));
         }
 
-        let pair = [key, value].map(|bytes| {
-            self.block.extend_from_slice(bytes);
-            self.block.split().freeze()
-        });
-        let pair = pair.into();
+        self.block.extend_from_slice(key);
+        let key = self.block.split().freeze();
+        self.block.extend_from_slice(value);
+        let value = self.block.split().freeze();
 
+        let pair = (key, value);
         self.queued_bytes += encoded_put_bytes(&pair);
         self.queue.push_back(pair);
     }
@@ -308,10 +310,18 @@ impl BulkLoad {
     /// Stores the pairs of the queue. If `more_follow`, a rest that does not fill a transaction stays in the queue for
     /// the next rows.
     async fn store_queue(&mut self, more_follow: bool) -> Result<()> {
-        while if more_follow { self.is_full() } else { !self.queue.is_empty() } {
-            if self.has_transactions { self.commit_next().await? } else { self.store_by_puts().await? }
+        loop {
+            let has_enough = if more_follow { self.is_full() } else { !self.queue.is_empty() };
+            if !has_enough {
+                return Ok(());
+            }
+
+            if self.has_transactions {
+                self.commit_next().await?;
+            } else {
+                self.store_by_puts().await?;
+            }
         }
-        Ok(())
     }
 
     /// Tries to commit the front of the queue as one transaction. `Ok` means that the load can go on: either the pairs
@@ -333,7 +343,8 @@ impl BulkLoad {
         match self.clerk.apply(Transaction::from_steps(puts.collect())).await {
             Ok(_) => {
                 self.mark_stored(count);
-                self.budget = BULK_LOAD_TRANSACTION_BYTES_MAX.min(self.budget + self.budget.div_ceil(8));
+                let raised = self.budget + self.budget.div_ceil(BUDGET_GROWTH_DIVISOR);
+                self.budget = BULK_LOAD_TRANSACTION_BYTES_MAX.min(raised);
             }
             Err(Error::Unsupported(_)) if self.ttl_ms.is_none() => self.has_transactions = false,
             // The refusal may be due to the transaction's size or to one of its later pairs. Try half as many bytes.
@@ -363,7 +374,10 @@ impl BulkLoad {
         // stored.
         self.mark_stored(failure.failed);
         let rest = failure.results.get(failure.failed..).unwrap_or_default();
-        let may_be_stored = |result: &Result<u64>| result.as_ref().err().is_none_or(Error::is_in_doubt);
+        let may_be_stored = |result: &Result<u64>| match result {
+            Ok(_) => true,
+            Err(error) => error.is_in_doubt(),
+        };
         self.in_doubt = rest.iter().rposition(may_be_stored).map_or(0, |last| last + 1);
         Err(failure.into())
     }

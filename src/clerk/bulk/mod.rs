@@ -6,3 +6,26 @@
 mod delete_all;
 pub(super) mod load;
 pub(super) mod put_many;
+
+use super::{CallGuard, Clerk, StartedCall};
+
+/// A write that a bulk call has started and is not waiting for yet. Dropping it abandons the write, so that a
+/// cancelled bulk call leaves nothing in the client's state machine.
+struct GuardedWrite<'a> {
+    guard: CallGuard<'a>,
+    call: StartedCall,
+}
+
+impl<'a> GuardedWrite<'a> {
+    #[inline]
+    fn new(clerk: &'a Clerk, call: StartedCall) -> Self {
+        Self { guard: CallGuard { shared: &clerk.shared, id: Some(call.id) }, call }
+    }
+
+    /// Returns the call for `Clerk::finish_write`, which guards it from then on.
+    #[inline]
+    fn disarm(self) -> StartedCall {
+        self.guard.disarm();
+        self.call
+    }
+}

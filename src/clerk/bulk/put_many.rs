@@ -10,12 +10,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap_process::error::{apply, debug_with_message};
-use tokio::sync::oneshot;
 
+use super::GuardedWrite;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::machine::{CallId, CallOutcome};
 use crate::clerk::writes::into_written;
-use crate::clerk::{CallGuard, Clerk, copy_to_bytes};
+use crate::clerk::{Clerk, copy_to_bytes};
 
 /// The maximum number of puts that one call has in flight. This leaves half of the client's limit on writes to other
 /// callers.
@@ -68,8 +67,8 @@ struct PutInFlight<'a> {
     key: Bytes,
     /// The length of the key and the value together.
     bytes: usize,
-    /// The started call with the guard that abandons it, or the error with which the put was refused at once.
-    call: Result<(CallGuard<'a>, (CallId, oneshot::Receiver<CallOutcome>))>,
+    /// The started put, or the error with which it was refused at once.
+    write: Result<GuardedWrite<'a>>,
 }
 
 impl Clerk {
@@ -97,49 +96,61 @@ impl Clerk {
     ) -> Result<Vec<u64>, PutManyError> {
         let mut pairs = pairs.into_iter().map(|(key, value)| (copy_to_bytes(key), copy_to_bytes(value)));
         let mut results = Vec::new();
+        // The position in `results` of the first error.
         let mut failed = None;
+        // The pair that has been taken from the iterator, and is not started yet.
         let mut next = pairs.next();
+
         let mut in_flight = VecDeque::new();
-        let mut keys = HashSet::new();
-        let mut bytes = 0;
+        let mut keys_in_flight = HashSet::new();
+        let mut bytes_in_flight = 0;
         let without_retry = self.resolving(Duration::ZERO);
 
         loop {
             // Start the next put, if the window has capacity and its key is not in flight.
-            let has_room =
-                failed.is_none() && in_flight.len() < IN_FLIGHT_PUTS_MAX && bytes < IN_FLIGHT_BYTES_MAX;
-            if let Some((key, value)) = next.take_if(|(key, _)| has_room && keys.insert(key.clone())) {
-                let length = key.len() + value.len();
-                let call = self.begin_put(&key, &value);
-                let call = call.map(|call| (CallGuard { shared: &self.shared, id: Some(call.0) }, call));
+            // The insert succeeds only for a key that is not in the set yet.
+            let has_capacity = failed.is_none()
+                && in_flight.len() < IN_FLIGHT_PUTS_MAX
+                && bytes_in_flight < IN_FLIGHT_BYTES_MAX;
+            let startable = next.take_if(|(key, _)| has_capacity && keys_in_flight.insert(key.clone()));
+            if let Some((key, value)) = startable {
+                let bytes = key.len() + value.len();
+                let write = self.begin_put(&key, &value).map(|call| GuardedWrite::new(self, call));
                 // A pair that is refused at once ends the input.
-                next = call.is_ok().then(|| pairs.next()).flatten();
-                bytes += length;
-                in_flight.push_back(PutInFlight { key, bytes: length, call });
+                if write.is_ok() {
+                    next = pairs.next();
+                }
+                bytes_in_flight += bytes;
+                in_flight.push_back(PutInFlight { key, bytes, write });
                 continue;
             }
 
             // Otherwise wait for the oldest put.
             let Some(oldest) = in_flight.pop_front() else { break };
-            let result = match oldest.call {
-                Ok((guard, call)) => {
-                    guard.disarm();
+            let result = match oldest.write {
+                Ok(write) => {
                     // After a failure, do not resolve unknown outcomes, or each further put would wait out its own
                     // timeout.
                     let clerk = if failed.is_some() { &without_retry } else { self };
-                    clerk.finish_write(call).await.and_then(into_written).and_then(|written| written.put())
+                    let response = clerk.finish_write(write.disarm()).await;
+                    response.and_then(into_written).and_then(|written| written.put())
                 }
                 Err(error) => Err(error),
             };
 
-            keys.remove(&oldest.key);
-            bytes -= oldest.bytes;
-            failed = failed.or(result.is_err().then_some(results.len()));
+            keys_in_flight.remove(&oldest.key);
+            bytes_in_flight -= oldest.bytes;
+            if result.is_err() && failed.is_none() {
+                failed = Some(results.len());
+            }
             results.push(result);
         }
 
         // After a failure, one pair may be left that was taken from the iterator and never started.
-        results.extend(next.map(|_| Err(Error::NotSent)));
+        if next.is_some() {
+            results.push(Err(Error::NotSent));
+        }
+
         match failed {
             Some(failed) => Err(PutManyError { results, failed }),
             None => Ok(results.into_iter().flatten().collect()),

@@ -73,10 +73,9 @@ impl Election {
     pub(crate) async fn changed_timeout(&mut self, timeout: Duration) -> Result<bool> {
         let clerk = self.clerk.clone();
         let must_wait = Notify::new();
-        Ok(clerk
-            .timeout_after_first_check(timeout, &must_wait, self.wait_for_change(&must_wait))
-            .await?
-            .is_some())
+        let change = self.wait_for_change(&must_wait);
+        let changed = clerk.timeout_after_first_check(timeout, &must_wait, change).await?;
+        Ok(changed.is_some())
     }
 
     /// Waits for another holder, through outages and cluster changes, and records that holder. Notifies `must_wait`
@@ -88,12 +87,7 @@ impl Election {
                     self.holder.clone_from(&holder);
                     return Ok(holder);
                 }
-                Err(error)
-                    if self.clerk.is_permanent_error(&error)
-                        && !self.clerk.survives_cluster_change(&error) =>
-                {
-                    return Err(error);
-                }
+                Err(error) if self.clerk.must_give_up_after(&error) => return Err(error),
                 Err(error) => {
                     tracing::debug!(%error, "cannot read the holder of a lock");
                     tokio::time::sleep(WATCH_RETRY_PAUSE).await;
@@ -115,9 +109,8 @@ impl Election {
             }
 
             must_wait.notify_one();
-            clerk
-                .wait_for_key_change(WatchCursor { keys: LockWaitQueue::for_lock(&self.name).keys(), after })
-                .await?;
+            let keys = LockWaitQueue::for_lock(&self.name).keys();
+            clerk.wait_for_key_change(WatchCursor { keys, after }).await?;
         }
     }
 }

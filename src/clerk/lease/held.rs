@@ -31,6 +31,9 @@ use crate::kv::Transacted;
 /// The longest interval between two checks of the clock, which may have jumped during a system suspend.
 const LEASE_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The minimum number of checks of the clock per TTL, so that a short TTL is checked more often.
+const CLOCK_CHECKS_PER_TTL: u32 = 20;
+
 /// The validity of one key, in a channel that wakes the tasks that wait for the key's loss.
 #[derive(Debug)]
 pub(super) struct SharedLeaseValidity(ForkGuarded<watch::Sender<LeaseValidity>>);
@@ -102,26 +105,25 @@ impl SharedLeaseValidity {
     /// Watches the key, and marks it as lost as soon as another client removes or replaces it. Ends without marking the
     /// key at a permanent error.
     async fn watch_for_removal(self: Arc<Self>, clerk: Clerk, entry: LeasedKey) {
-        // Returns true if the key is gone. Otherwise waits for a change of the key, and returns false.
-        let is_gone = async || {
-            let (after, found) = clerk.get_with_index(&entry.key).await?;
-            if found.is_none_or(|found| found.version != entry.version) {
-                return Ok(true);
-            }
-            clerk
-                .wait_for_key_change(WatchCursor { keys: entry.single_key_range(), after })
-                .await
-                .map(|()| false)
-        };
-
         loop {
-            match is_gone().await {
-                Ok(true) => return self.mark_lost(),
-                Ok(false) => {}
+            match wait_until_removed(&clerk, &entry).await {
+                Ok(()) => return self.mark_lost(),
                 Err(error) if clerk.is_permanent_error(&error) => return,
                 Err(_) => tokio::time::sleep(WATCH_RETRY_PAUSE).await,
             }
         }
+    }
+}
+
+/// Waits until the key of `entry` is absent or has another version.
+async fn wait_until_removed(clerk: &Clerk, entry: &LeasedKey) -> Result<()> {
+    loop {
+        let (after, found) = clerk.get_with_index(&entry.key).await?;
+        if found.is_none_or(|found| found.version != entry.version) {
+            return Ok(());
+        }
+
+        clerk.wait_for_key_change(WatchCursor { keys: entry.single_key_range(), after }).await?;
     }
 }
 
@@ -163,8 +165,8 @@ impl LeasedKeyGuard {
             return false;
         }
 
-        let kept = (self.clerk.cluster_changes(), self.entry.clone());
-        self.keeper.lock_renewed_keys().remove(&kept).is_some()
+        let id = (self.clerk.cluster_changes(), self.entry.clone());
+        self.keeper.lock_renewed_keys().remove(&id).is_some()
     }
 
     /// Waits until the key may be gone, because its validity has run out or another client has removed it.
@@ -189,10 +191,11 @@ impl LeasedKeyGuard {
             }
 
             // Timers do not advance during a system suspend, so sleep only briefly before reading the clock again.
+            let pause = left.min(self.keeper.ttl / CLOCK_CHECKS_PER_TTL).min(LEASE_CLOCK_CHECK_INTERVAL);
             tokio::select! {
                 _ended = shared_validity.changed() => {}
                 () = self.clerk.shared.wait_until_closing() => {}
-                () = tokio::time::sleep(left.min(self.keeper.ttl / 20).min(LEASE_CLOCK_CHECK_INTERVAL)) => {}
+                () = tokio::time::sleep(pause) => {}
             }
         }
     }
@@ -240,9 +243,12 @@ impl LeasedKeyGuard {
             // TTL and without a holder.
             if let Transacted::Unmet { current: current @ 1.., .. } = transacted
                 && !shared_validity.may_have_expired()
-                && clerk.get_with_ttl([&entry.key]).await?.iter().flatten().any(|found| found.left.is_some())
             {
-                return Err(Error::ClaimLost { current });
+                let found = clerk.get_with_ttl([&entry.key]).await?;
+                let has_ttl = found.iter().flatten().any(|found| found.left.is_some());
+                if has_ttl {
+                    return Err(Error::ClaimLost { current });
+                }
             }
 
             shared_validity.mark_removed();

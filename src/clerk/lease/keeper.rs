@@ -38,6 +38,10 @@ const LEASE_TTL_MAX: Duration = Duration::from_secs(86_400);
 const KEYS_PER_LEASE_MAX: usize = 10_000;
 /// The maximum number of keys that one transaction renews. Each key needs a condition and a step.
 const KEYS_PER_RENEWAL_MAX: usize = 128;
+/// The number of renewals per TTL. It leaves time for further attempts before a key expires.
+pub(super) const RENEWALS_PER_TTL: u32 = 4;
+/// After a failed renewal, the next attempt follows in one part in this many of the TTL.
+pub(super) const RETRIES_PER_TTL: u32 = 20;
 
 /// Holds locks and [claimed keys](Self::claim), and renews them until the lease and the locks are dropped. One lease
 /// per process is enough.
@@ -123,8 +127,9 @@ impl Clerk {
     /// As [`limits`](Self::limits), but a client asks each cluster only once. A cluster's limits never change.
     pub(super) async fn cached_limits(&self) -> Result<Limits> {
         let changes = self.cluster_changes();
-        if let Some((_, limits)) =
-            self.shared.apply_input(|state, _| state.limits).filter(|(of, _)| *of == changes)
+        let cached = self.shared.apply_input(|state, _| state.limits);
+        if let Some((cached_for, limits)) = cached
+            && cached_for == changes
         {
             return Ok(limits);
         }
@@ -151,41 +156,37 @@ impl Clerk {
 
 /// Fails if `ttl` is outside the range that a lease or a registration may have.
 pub(in crate::clerk) fn check_lease_ttl(ttl: Duration) -> Result<()> {
-    match (LEASE_TTL_MIN..=LEASE_TTL_MAX).contains(&ttl) {
-        true => Ok(()),
-        false => Err(Error::TooLarge(format!(
-            "a lease TTL of {ttl:?} is not in {:?} to {:?}",
-            LEASE_TTL_MIN, LEASE_TTL_MAX
-        ))),
+    if (LEASE_TTL_MIN..=LEASE_TTL_MAX).contains(&ttl) {
+        return Ok(());
     }
+    Err(Error::TooLarge(format!(
+        "a lease TTL of {ttl:?} is not in {:?} to {:?}",
+        LEASE_TTL_MIN, LEASE_TTL_MAX
+    )))
 }
 
 /// Renews the keys of `keeper` every quarter of `ttl`, which is often enough to tolerate a failed attempt. Runs until
 /// the lease is dropped or its client is closed.
 async fn renew_periodically(keeper: Weak<LeaseKeeper>, ttl: Duration) {
-    let mut pause = ttl / 4;
+    let interval = ttl / RENEWALS_PER_TTL;
+    let mut pause = interval;
     loop {
         tokio::time::sleep(pause).await;
-        let Some(keeper) = keeper.upgrade().filter(|keeper| keeper.clerk.check_usable().is_ok()) else {
+        let Some(keeper) = keeper.upgrade() else { return };
+        if keeper.clerk.check_usable().is_err() {
             return;
-        };
+        }
 
         pause = match keeper.renew_all_keys().await {
-            Ok(()) => ttl / 4,
-            Err(error)
-                if keeper.clerk.survives_cluster_change(&error)
-                    || !keeper.clerk.is_permanent_error(&error) =>
-            {
-                tracing::debug!(%error, "a lease was not renewed");
-                ttl / 20
+            Ok(()) => interval,
+            Err(error) if keeper.clerk.must_give_up_after(&error) => {
+                tracing::warn!(%error, "a lease cannot be renewed: its locks are lost");
+                keeper.abandon_all_keys();
+                interval
             }
             Err(error) => {
-                tracing::warn!(%error, "a lease cannot be renewed: its locks are lost");
-                for (_, shared_validity) in keeper.keys_in_current_cluster().1.iter() {
-                    shared_validity.mark_lost();
-                }
-                keeper.lock_renewed_keys().clear();
-                ttl / 4
+                tracing::debug!(%error, "a lease was not renewed");
+                ttl / RETRIES_PER_TTL
             }
         };
     }
@@ -252,7 +253,11 @@ impl LeaseKeeper {
         value: &[u8],
         condition: Option<Condition>,
     ) -> Result<Option<LeasedKeyGuard>> {
-        let insert = condition.into_iter().fold(queue.join_transaction(value, self.ttl), Transaction::when);
+        let mut insert = queue.join_transaction(value, self.ttl);
+        if let Some(condition) = condition {
+            insert = insert.when(condition);
+        }
+
         let queue = queue.clone();
         self.store_and_renew(insert, move |version| queue.contender_key_at_version(version)).await
     }
@@ -278,15 +283,17 @@ impl LeaseKeeper {
         // key would stay in the queue until it expires.
         let keeper = self.clone();
         let in_flight = self.in_flight.clone().read_owned().await;
-        let (taken, waiting) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         self.runtime.spawn(async move {
-            if let Err(Ok(Some(unwanted))) = taken.send(keeper.commit_and_track(insert, entry).await) {
-                let _goes_by_itself = unwanted.remove().await;
+            let stored = keeper.commit_and_track(insert, entry).await;
+            // If the caller is gone, `send` hands the result back.
+            if let Err(Ok(Some(unwanted))) = sender.send(stored) {
+                let _expires_otherwise = unwanted.remove().await;
             }
             drop(in_flight);
         });
 
-        waiting.await.unwrap_or_else(|_| Err(self.clerk.shutdown_error()))
+        receiver.await.unwrap_or_else(|_| Err(self.clerk.shutdown_error()))
     }
 
     /// Commits `insert`, and adds the key that it stores to the renewed keys. Returns `None` if a condition was not
@@ -321,37 +328,47 @@ impl LeaseKeeper {
     fn keys_in_current_cluster(&self) -> (Clerk, Vec<(LeasedKey, Arc<SharedLeaseValidity>)>) {
         let changes = self.clerk.cluster_changes();
         let mut kept = self.lock_renewed_keys();
-        kept.retain(|(taken, _), _| *taken >= changes);
+        kept.retain(|(cluster, _), _| *cluster >= changes);
 
-        let present = kept.iter().filter(|((taken, _), _)| *taken == changes);
+        let present = kept.iter().filter(|((cluster, _), _)| *cluster == changes);
         (
             self.clerk.bound_to_cluster(changes),
             present.map(|((_, entry), shared_validity)| (entry.clone(), shared_validity.clone())).collect(),
         )
     }
 
+    /// Marks all keys as lost, and stops renewing them.
+    fn abandon_all_keys(&self) {
+        let (_, keys) = self.keys_in_current_cluster();
+        for (_, shared_validity) in keys {
+            shared_validity.mark_lost();
+        }
+        self.lock_renewed_keys().clear();
+    }
+
     /// Renews all keys that are not known to be gone, in as many transactions as that takes.
     async fn renew_all_keys(&self) -> Result<()> {
-        let (clerk, mut left) = self.keys_in_current_cluster();
+        let (clerk, mut unrenewed) = self.keys_in_current_cluster();
         let mut at_once = KEYS_PER_RENEWAL_MAX;
 
-        while !left.is_empty() {
-            at_once = at_once.min(left.len());
-            let touch = left[..at_once]
-                .iter()
-                .fold(Transaction::new(), |all, (entry, _)| entry.add_renewal(all, self.ttl));
-            let sent = clock::time_since_boot();
+        while !unrenewed.is_empty() {
+            at_once = at_once.min(unrenewed.len());
+            let mut renewal = Transaction::new();
+            for (entry, _) in &unrenewed[..at_once] {
+                renewal = entry.add_renewal(renewal, self.ttl);
+            }
 
-            match clerk.with_retry_deadline(self.ttl / 4).commit_renewal(touch).await {
+            let sent = clock::time_since_boot();
+            match clerk.with_retry_deadline(self.ttl / RENEWALS_PER_TTL).commit_renewal(renewal).await {
                 Ok(Transacted::Done { .. }) => {
-                    for (_, shared_validity) in left.drain(..at_once) {
+                    for (_, shared_validity) in unrenewed.drain(..at_once) {
                         shared_validity.extend_after_renewal(sent, self.ttl)
                     }
                 }
                 // Condition `n` belongs to key `n`, which is gone. Nothing was renewed, so the next round repeats the
                 // other keys.
                 Ok(Transacted::Unmet { condition, .. }) if condition < at_once => {
-                    let (entry, shared_validity) = left.remove(condition);
+                    let (entry, shared_validity) = unrenewed.remove(condition);
                     shared_validity.mark_lost();
                     self.lock_renewed_keys().remove(&(clerk.cluster_changes(), entry));
                 }

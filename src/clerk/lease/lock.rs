@@ -117,7 +117,8 @@ impl Lease {
         // The lock has no holder, so the condition failed on keys that only share the lock's prefix. Join without the
         // condition, and check the queue, because another contender may have come first.
         let Some(held) = self.keeper.join_queue(&queue, b"", None).await? else { return Ok(None) };
-        match held.read_queue_state(&queue, 1).await?.1 {
+        let (_, state) = held.read_queue_state(&queue, 1).await?;
+        match state {
             LockContenderState::Holds => Ok(Some(Lock { held, is_claim: false })),
             LockContenderState::Waits(_) | LockContenderState::Gone => held.release().await.map(|()| None),
         }
@@ -176,11 +177,9 @@ impl Lease {
         let key = copy_to_bytes(key);
         let store = Transaction::new().when(Condition::absent(&key)).put_for(&key, value, self.keeper.ttl);
 
-        Ok(self
-            .keeper
-            .store_and_renew(store, move |version| LeasedKey { key: key.clone(), version })
-            .await?
-            .map(|held| Lock { held, is_claim: true }))
+        let leased_key = move |version| LeasedKey { key: key.clone(), version };
+        let held = self.keeper.store_and_renew(store, leased_key).await?;
+        Ok(held.map(|held| Lock { held, is_claim: true }))
     }
 
     /// Acquires one of the `permits` permits of the lock `name`, and publishes `value` in the contender's key. Notifies
@@ -208,9 +207,12 @@ impl Lease {
 
         while self.keeper.release_all_count() == releases {
             let Some(held) = self.keeper.join_queue(&queue, value, None).await? else { continue };
-            if self.keeper.release_all_count() == releases
-                && held.wait_until_holder(&queue, permits, must_wait).await?
-            {
+            if self.keeper.release_all_count() != releases {
+                break;
+            }
+
+            let is_holder = held.wait_until_holder(&queue, permits, must_wait).await?;
+            if is_holder {
                 return Ok(Lock { held, is_claim: false });
             }
 
@@ -219,6 +221,26 @@ impl Lease {
 
         Err(Error::Released)
     }
+}
+
+/// What a waiting contender has learned from one check of its queue.
+enum QueueCheck {
+    /// The contender holds the lock.
+    Acquired,
+    /// The contender's key is gone, or may have expired.
+    Lost,
+    /// The contender had to wait, and a key ahead of it may have changed since.
+    Changed,
+}
+
+/// One page of a lock's queue.
+struct QueuePage {
+    /// The log index of the state that was read.
+    index: u64,
+    /// The contenders' keys in the page, in the order of the queue.
+    contenders: Vec<Pair>,
+    /// The scan for the next page, or `None` after the last page.
+    next: Option<Scan>,
 }
 
 impl LeasedKeyGuard {
@@ -230,31 +252,41 @@ impl LeasedKeyGuard {
         permits: u32,
         must_wait: &Notify,
     ) -> Result<bool> {
-        // Returns the final answer, or `None` after waiting for a change in the queue.
-        let look = async || match self.read_queue_state(queue, permits).await? {
-            (_, LockContenderState::Holds) => Ok(Some(self.is_valid())),
-            (_, LockContenderState::Gone) => Ok(Some(false)),
-            (after, LockContenderState::Waits(keys)) => {
-                must_wait.notify_one();
-                self.clerk.wait_for_key_change(WatchCursor { keys, after }).await.map(|()| None)
-            }
-        };
-
         loop {
-            let looked = tokio::select! {
-                looked = look() => looked,
+            let checked = tokio::select! {
+                checked = self.check_queue_and_wait(queue, permits, must_wait) => checked,
                 () = self.wait_until_expired() => return Ok(false),
             };
 
-            match looked {
-                Ok(Some(holds)) => return Ok(holds),
-                Ok(None) => {}
+            match checked {
+                Ok(QueueCheck::Acquired) => return Ok(true),
+                Ok(QueueCheck::Lost) => return Ok(false),
+                Ok(QueueCheck::Changed) => {}
                 Err(Error::ClusterChanged) => return Ok(false),
                 Err(error) if self.clerk.is_permanent_error(&error) => return Err(error),
                 Err(error) => {
                     tracing::debug!(%error, "cannot read a lock's wait queue");
                     tokio::time::sleep(WATCH_RETRY_PAUSE).await;
                 }
+            }
+        }
+    }
+
+    /// Reads this key's state in the queue. If the key has to wait, notifies `must_wait` and waits for one change.
+    async fn check_queue_and_wait(
+        &self,
+        queue: &LockWaitQueue,
+        permits: u32,
+        must_wait: &Notify,
+    ) -> Result<QueueCheck> {
+        let (after, state) = self.read_queue_state(queue, permits).await?;
+        match state {
+            LockContenderState::Holds if self.is_valid() => Ok(QueueCheck::Acquired),
+            LockContenderState::Holds | LockContenderState::Gone => Ok(QueueCheck::Lost),
+            LockContenderState::Waits(keys) => {
+                must_wait.notify_one();
+                self.clerk.wait_for_key_change(WatchCursor { keys, after }).await?;
+                Ok(QueueCheck::Changed)
             }
         }
     }
@@ -273,18 +305,19 @@ impl LeasedKeyGuard {
         let mut nearest = Vec::new();
 
         while let Some(scan) = next {
-            let (index, entries);
-            (index, entries, next) = self.clerk.read_queue_page(queue, scan, Some(&self.entry)).await?;
+            let page = self.clerk.read_queue_page(queue, scan, Some(&self.entry)).await?;
+            next = page.next;
 
             // Watch from the first page's index, so that no later change is missed.
-            since = since.or(Some(index));
+            since = since.or(Some(page.index));
 
             // Only this key and the `permits` keys just ahead of it decide the state.
-            nearest.extend(entries);
+            nearest.extend(page.contenders);
             nearest.drain(..nearest.len().saturating_sub(permits as usize + 1));
         }
 
-        Ok((since.unwrap_or(0), self.entry.queue_state(&Page { pairs: nearest, more: false }, permits)))
+        let state = self.entry.queue_state(&Page { pairs: nearest, more: false }, permits);
+        Ok((since.unwrap_or(0), state))
     }
 }
 
@@ -405,23 +438,22 @@ impl Clerk {
         // The first key is usually the holder's. If it only shares the lock's prefix, go on in full pages.
         let mut next = Some(Scan { keys: queue.keys(), after: None, limit: 1 });
         while let Some(scan) = next {
-            let (_, entries, rest) = clerk.read_queue_page(&queue, scan, None).await?;
-            if let Some(Pair { value, version, .. }) = entries.into_iter().next() {
+            let page = clerk.read_queue_page(&queue, scan, None).await?;
+            if let Some(Pair { value, version, .. }) = page.contenders.into_iter().next() {
                 return Ok(Some(Versioned { value, version }));
             }
-            next = rest.map(|scan| Scan { limit: SCAN_PAGE_PAIRS_MAX, ..scan });
+            next = page.next.map(|scan| Scan { limit: SCAN_PAGE_PAIRS_MAX, ..scan });
         }
         Ok(None)
     }
 
-    /// Reads one page of a lock's queue. Returns the log index of the state that was read, the contenders' keys in the
-    /// page, and the scan for the next page. `own` is the caller's key, if the caller is a contender.
+    /// Reads one page of a lock's queue. `own` is the caller's key, if the caller is a contender.
     async fn read_queue_page(
         &self,
         queue: &LockWaitQueue,
         scan: Scan,
         own: Option<&LeasedKey>,
-    ) -> Result<(u64, Vec<Pair>, Option<Scan>)> {
+    ) -> Result<QueuePage> {
         let newest = self.with_reads(Reads::Newest);
         let (index, page) = match newest.run_query(Query::Scan(scan.clone()), Reads::Newest).await? {
             ResponseBody::Page { index, page } => (index.0, page),
@@ -431,14 +463,18 @@ impl Clerk {
 
         // A contender's key has the form of a queue key, and has a TTL. The caller's own key needs no check of its TTL.
         // It can only be the last key, because the scan ends there.
-        let mut entries = page.pairs;
-        entries.retain(|pair| queue.may_be_contender_key(pair));
-        let own = entries.pop_if(|pair| own.is_some_and(|own| own.key == pair.key));
+        let mut contenders = page.pairs;
+        contenders.retain(|pair| queue.may_be_contender_key(pair));
+        let own = contenders.pop_if(|pair| own.is_some_and(|own| own.key == pair.key));
 
         // A key that was removed after the scan still counts, so that the result describes the state at `index`.
-        let mut found = newest.ttls_of(&entries).await?.into_iter();
-        entries.retain(|_| found.next().flatten().is_none_or(|found| found.left.is_some()));
-        entries.extend(own);
-        Ok((index, entries, next))
+        let mut ttls = newest.ttls_of(&contenders).await?.into_iter();
+        contenders.retain(|_| match ttls.next().flatten() {
+            Some(found) => found.left.is_some(),
+            None => true,
+        });
+        contenders.extend(own);
+
+        Ok(QueuePage { index, contenders, next })
     }
 }

@@ -65,8 +65,11 @@ impl LockWaitQueue {
         for part in name.split(|byte| *byte == b'/') {
             // Escape a segment that begins like a contender's key. Otherwise the keys of the lock `orders/000017` would
             // be in the queue of `orders`. The escape character is escaped too, so that different names stay different.
-            let looks_like_an_entry = part.starts_with(b"0000") || part.starts_with(b"~");
-            prefix.extend(looks_like_an_entry.then_some(&b'~').into_iter().chain(part).chain(b"/"));
+            if part.starts_with(b"0000") || part.starts_with(b"~") {
+                prefix.push(b'~');
+            }
+            prefix.extend_from_slice(part);
+            prefix.push(b'/');
         }
         Self { prefix }
     }
@@ -139,17 +142,21 @@ impl LeasedKey {
     /// Returns this contender's state in a lock with `permits` simultaneous holders. `found` is the result of
     /// [`LockWaitQueue::scan_up_to`] for this key.
     pub fn queue_state(&self, found: &Page, permits: u32) -> LockContenderState {
-        let is_there = found.pairs.last().is_some_and(|pair| pair.key == self.key);
-        let ahead = found.pairs.len() - usize::from(is_there);
+        // The scan ends at this key. If the page was cut short, the key may still be on a later page.
+        let is_in_page = found.pairs.last().is_some_and(|pair| pair.key == self.key);
+        if !is_in_page && !found.more {
+            return LockContenderState::Gone;
+        }
 
-        // A waiter watches the `permits` keys just ahead of it. If the page was cut short, its own key may be on a
-        // later page.
+        let ahead = found.pairs.len() - usize::from(is_in_page);
+        if is_in_page && ahead < permits as usize {
+            return LockContenderState::Holds;
+        }
+
+        // A waiter watches the `permits` keys just ahead of it.
         match found.pairs.get(ahead.saturating_sub(permits as usize)) {
-            _ if is_there && ahead < permits as usize => LockContenderState::Holds,
-            Some(first) if is_there || found.more => {
-                LockContenderState::Waits(self.range_through(first.key.clone()))
-            }
-            Some(_) | None => LockContenderState::Gone,
+            Some(first) => LockContenderState::Waits(self.range_through(first.key.clone())),
+            None => LockContenderState::Gone,
         }
     }
 

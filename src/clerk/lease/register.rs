@@ -1,8 +1,7 @@
 //! Service discovery: a key that exists while its process runs.
 //!
 //! [`Clerk::register`] starts a task that stores the key with a time to live (TTL), and renews the TTL every quarter of
-//! its length. If the key expires during an outage, the task stores it again. A lock differs in that: once lost, it
-//! stays lost. When the [`Registration`] is dropped, the task removes the key.
+//! its length. If the key expires during an outage, the task stores it again. A lock, by contrast, stays lost once its key has expired. When the [`Registration`] is dropped, the task removes the key.
 
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use super::keeper::check_lease_ttl;
+use super::keeper::{RENEWALS_PER_TTL, RETRIES_PER_TTL, check_lease_ttl};
 use super::queue::LeasedKey;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::fork::ForkGuarded;
@@ -70,20 +69,20 @@ impl Clerk {
         let clerk = self.clone();
         let key = copy_to_bytes(key);
         let value = copy_to_bytes(value);
-        self.check_renewal_fits(
-            &LeasedKey { key: key.clone(), version: u64::MAX },
-            ttl,
-            &self.cached_limits().await?,
-        )?;
+        let limits = self.cached_limits().await?;
+        self.check_renewal_fits(&LeasedKey { key: key.clone(), version: u64::MAX }, ttl, &limits)?;
 
         let (stored, storing) = oneshot::channel();
-        let (kept, dropped) = oneshot::channel();
+        let (keep_alive, dropped) = oneshot::channel();
         // The task also does the first put, so that it can remove the key if the caller's future is dropped. Otherwise
         // the key would stay until it expires.
         let task = tokio::spawn(async move {
             let version = match clerk.store_registration(&key, &value, ttl).await {
                 Ok(version) => version,
-                Err(error) => return stored.send(Err(error)).or(Ok(())),
+                Err(error) => {
+                    let _cancelled = stored.send(Err(error));
+                    return Ok(());
+                }
             };
             let _cancelled = stored.send(Ok(()));
             RegistrationRenewer { clerk, entry: LeasedKey { key, version }, value, ttl }
@@ -92,7 +91,7 @@ impl Clerk {
         });
 
         storing.await.unwrap_or_else(|_| Err(self.shutdown_error()))?;
-        Ok(Registration { clerk: self.clone(), keeper: ForkGuarded::new(Some((kept, task))) })
+        Ok(Registration { clerk: self.clone(), keeper: ForkGuarded::new(Some((keep_alive, task))) })
     }
 
     /// Stores the key for the first time, and returns its version.
@@ -101,7 +100,7 @@ impl Clerk {
 
         let refusal = match self.commit_unconditional(put(Transaction::new())).await {
             Err(refusal @ Error::QuotaExceeded { .. }) => refusal,
-            stored => return stored.map(|(version, _)| version),
+            stored => return stored.map(|committed| committed.version),
         };
 
         // The map is at its quota or another bound. The leader keeps some *headroom* beyond the bounds for locks and
@@ -121,10 +120,10 @@ impl Registration {
     /// As [`Clerk::commit`]. The key then expires after its TTL.
     pub async fn end(mut self) -> Result<()> {
         self.clerk.check_usable()?;
-        let Some((kept, task)) = self.keeper.take() else { return Ok(()) };
+        let Some((keep_alive, task)) = self.keeper.take() else { return Ok(()) };
 
         // Dropping the sender makes the task remove the key.
-        drop(kept);
+        drop(keep_alive);
         task.await.unwrap_or_else(|_| Err(self.clerk.shutdown_error()))
     }
 }
@@ -133,21 +132,18 @@ impl RegistrationRenewer {
     /// Renews the key until the sender of `dropped` is dropped, and then removes the key. At a permanent error, the
     /// task ends and leaves the key to expire.
     async fn renew_until_dropped(mut self, mut dropped: oneshot::Receiver<()>) -> Result<()> {
-        let mut pause = self.ttl / 4;
+        let mut pause = self.ttl / RENEWALS_PER_TTL;
         while tokio::time::timeout(pause, &mut dropped).await.is_err() {
             pause = match self.renew_or_store_again().await {
-                Ok(()) => self.ttl / 4,
+                Ok(()) => self.ttl / RENEWALS_PER_TTL,
                 Err(error) if self.clerk.check_usable().is_err() => return Err(error),
-                Err(error)
-                    if !self.clerk.survives_cluster_change(&error)
-                        && self.clerk.is_permanent_error(&error) =>
-                {
+                Err(error) if self.clerk.must_give_up_after(&error) => {
                     tracing::warn!(%error, "a registration cannot be renewed: its key will expire");
                     return Err(error);
                 }
                 Err(error) => {
                     tracing::debug!(%error, "a registration was not renewed");
-                    self.ttl / 20
+                    self.ttl / RETRIES_PER_TTL
                 }
             };
         }

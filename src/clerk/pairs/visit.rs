@@ -136,7 +136,8 @@ impl Pairs {
         let loan = clerk.read_from_lent_map(reads, |loan| Some(loan.clone()))?;
 
         // Only a blocking call without a deadline may wait for the disk, through a clone of the map that allows it.
-        let blocking = (is_blocking && !clerk.has_deadline()).then(|| loan.lent.blocking_clone(snapshot));
+        let may_wait_for_disk = is_blocking && !clerk.has_deadline();
+        let blocking = if may_wait_for_disk { Some(loan.lent.blocking_clone(snapshot)) } else { None };
         let lent = blocking.as_ref().unwrap_or(&loan.lent);
         let state = match snapshot {
             Some(id) => lent.snapshots.state_to_visit(id)?,

@@ -29,6 +29,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::calls::LeaderRead;
 use super::write_set::{PushedKey, WriteSet};
 use crate::clerk::deadline::DeadlineCountdown;
 use crate::clerk::error::{Error, Result};
@@ -39,11 +40,20 @@ use crate::kv::{
 };
 use crate::wire::turn::KEY_RANGES_PER_TURN_MAX;
 
+/// The first pause of the exponential backoff between attempts that get no turn.
+const TRANSACTION_BACKOFF_MIN: Duration = Duration::from_millis(1);
+
 /// The longest pause of the exponential backoff between attempts that get no turn.
 const TRANSACTION_BACKOFF_MAX: Duration = Duration::from_millis(64);
 
-/// The upper limit of the time that is reserved for the commit, which is otherwise a fifth of the deadline.
+/// One part in this many of the deadline is reserved for the commit.
+const COMMIT_DEADLINE_MARGIN_DIVISOR: u32 = 5;
+
+/// The upper limit of the time that is reserved for the commit.
 const COMMIT_DEADLINE_MARGIN_MAX: Duration = Duration::from_secs(1);
+
+/// The time that is reserved for a commit is also at least this multiple of the call's slowest commit so far.
+const SLOWEST_COMMIT_FACTOR: u32 = 2;
 
 /// One run of the closure given to [`Clerk::transact`]. It reads the map, and buffers writes until the commit.
 ///
@@ -89,12 +99,20 @@ impl TransactionTimeBudget {
     /// Fails if too little time is left for a commit. A commit that runs into the deadline has an unknown outcome, so
     /// failing before it is better.
     fn next_request_deadline(&self) -> Result<Duration> {
-        let least = (self.deadline.total() / 5).min(COMMIT_DEADLINE_MARGIN_MAX).max(2 * self.slowest);
-        match self.deadline.remaining() {
-            left if left >= least => Ok(left),
-            _ if self.was_contended => Err(Error::Contended),
-            _ => Err(Error::DeadlineExceeded { deadline: self.deadline.total() }),
+        let needed = self.commit_margin().max(SLOWEST_COMMIT_FACTOR * self.slowest);
+        let left = self.deadline.remaining();
+        if left >= needed {
+            Ok(left)
+        } else if self.was_contended {
+            Err(Error::Contended)
+        } else {
+            Err(Error::DeadlineExceeded { deadline: self.deadline.total() })
         }
+    }
+
+    /// Returns the part of the deadline that is reserved for the commit.
+    fn commit_margin(&self) -> Duration {
+        (self.deadline.total() / COMMIT_DEADLINE_MARGIN_DIVISOR).min(COMMIT_DEADLINE_MARGIN_MAX)
     }
 }
 
@@ -136,18 +154,26 @@ impl TransactionAttemptState {
     /// The caller's conditions come last. They may depend on the reads, so they should fail the call only if the reads
     /// are current.
     fn to_transaction(&self) -> Option<Transaction> {
-        let conditions = self.read_conditions().into_iter().chain(self.required.iter().cloned());
-        let whole = self
-            .written
-            .steps()
-            .fold(conditions.fold(Transaction::new(), Transaction::when), Transaction::with_step);
-        (!self.is_stale).then_some(whole)
+        if self.is_stale {
+            return None;
+        }
+
+        let mut transaction = Transaction::new();
+        for condition in self.read_conditions().into_iter().chain(self.required.iter().cloned()) {
+            transaction = transaction.when(condition);
+        }
+        for step in self.written.steps() {
+            transaction = transaction.with_step(step);
+        }
+        Some(transaction)
     }
 
     /// Adds what this attempt has read and written to the keys and ranges of the next turn. They go ahead of the keys
     /// and ranges of earlier attempts, because a turn covers only a limited number.
-    fn extend_next_turn(&self, (keys, ranges): &mut (Vec<Bytes>, Vec<Keys>)) {
-        let own = self.read.keys().chain(&self.missed.0).chain(self.written.keys()).cloned();
+    fn extend_next_turn(&self, keys: &mut Vec<Bytes>, ranges: &mut Vec<Keys>) {
+        let (missed_keys, missed_ranges) = &self.missed;
+
+        let own = self.read.keys().chain(missed_keys).chain(self.written.keys()).cloned();
         let mut known = BTreeSet::new();
         *keys = own
             .chain(std::mem::take(keys))
@@ -160,9 +186,8 @@ impl TransactionAttemptState {
             Condition::At { .. } | Condition::Present { .. } | Condition::Holds { .. } => None,
         });
         let earlier = std::mem::take(ranges);
-        for range in
-            scanned.chain(self.missed.1.clone()).chain(self.written.cleared_or_pushed_ranges()).chain(earlier)
-        {
+        let own = scanned.chain(missed_ranges.clone()).chain(self.written.cleared_or_pushed_ranges());
+        for range in own.chain(earlier) {
             if ranges.len() < KEY_RANGES_PER_TURN_MAX && !ranges.contains(&range) {
                 ranges.push(range);
             }
@@ -216,12 +241,13 @@ impl Attempt {
 
     /// Returns the values of `keys`, which include the prefix, as they are after this attempt's own writes.
     async fn read_keys(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Versioned>>> {
-        let _in_turn = self.reads.lock().await;
+        let _one_read_at_a_time = self.reads.lock().await;
 
         // Add the unknown keys to the read set, from the turn's values or else from a server.
         let new: Vec<Bytes> =
             keys.iter().filter(|key| !self.lock_state().knows_value_of(key)).cloned().collect();
-        if !self.lock_state().read_turn_values(&new) {
+        let came_with_turn = self.lock_state().read_turn_values(&new);
+        if !came_with_turn {
             let wanted = SelectTarget::Keys(new.iter().cloned().map(SelectedKey).collect());
             match self.select_if_reads_current(wanted).await?.1 {
                 SelectResult::Values(values) => self.lock_state().read.extend(new.into_iter().zip(values)),
@@ -229,9 +255,9 @@ impl Attempt {
             }
         }
 
-        let notes = self.lock_state();
+        let state = self.lock_state();
         keys.iter()
-            .map(|key| notes.written.value_after_writes(key, notes.read.get(key).cloned().flatten()))
+            .map(|key| state.written.value_after_writes(key, state.read.get(key).cloned().flatten()))
             .collect()
     }
 
@@ -336,25 +362,28 @@ impl Attempt {
         let clerk = self.clerk.with_deadline(self.budget.next_request_deadline()?);
         let conditions = self.lock_state().read_conditions();
         let select = ConditionalSelect { conditions, wanted: wanted.clone() };
-        let read = match self.confirms_reads {
-            true => clerk.conditional_read(select).await.map(|read| (read, true)),
-            false => clerk.conditional_read_at_leader(select).await,
+        let read = if self.confirms_reads {
+            let read = clerk.conditional_read(select).await;
+            read.map(|(index, selected)| LeaderRead { index, selected, is_confirmed: true })
+        } else {
+            clerk.conditional_read_at_leader(select).await
         };
 
         // A read that is too large or not permitted was refused for its own sake, and does not indicate an outage.
-        let mut notes = self.lock_state();
-        notes.is_unanswered =
-            !matches!(read, Ok(_) | Err(Error::TooLarge(_) | Error::PermissionDenied { .. }));
-        let ((index, selected), is_confirmed) = read?;
+        let is_answered = matches!(read, Ok(_) | Err(Error::TooLarge(_) | Error::PermissionDenied { .. }));
+        let mut state = self.lock_state();
+        state.is_unanswered = !is_answered;
+        let LeaderRead { index, selected, is_confirmed } = read?;
 
         // This read has checked all earlier reads, so its confirmation covers them too.
-        notes.is_unconfirmed = !is_confirmed;
-        notes.granted = BTreeMap::new();
+        state.is_unconfirmed = !is_confirmed;
+        state.granted = BTreeMap::new();
 
         if selected == SelectResult::Unmet {
-            notes.is_stale = true;
-            notes.missed.0.extend(wanted.keys().iter().map(|key| key.0.clone()));
-            notes.missed.1.extend(wanted.scan().map(|scan| scan.keys.clone()));
+            state.is_stale = true;
+            let (missed_keys, missed_ranges) = &mut state.missed;
+            missed_keys.extend(wanted.keys().iter().map(|key| key.0.clone()));
+            missed_ranges.extend(wanted.scan().map(|scan| scan.keys.clone()));
             return Err(Error::Contended);
         }
         Ok((index, selected))
@@ -372,17 +401,20 @@ impl Attempt {
             wanted: SelectTarget::Keys(Vec::new()),
         };
 
-        let length = self.budget.deadline.total();
         // The body may have used up the deadline. Allow the confirmation at least the time that a commit would get.
-        let clerk = self.clerk.with_deadline(
-            self.budget.deadline.remaining().max((length / 5).min(COMMIT_DEADLINE_MARGIN_MAX)),
-        );
+        let deadline = self.budget.deadline.remaining().max(self.budget.commit_margin());
+        let clerk = self.clerk.with_deadline(deadline);
 
         match clerk.conditional_read(select).await {
             Ok((_, selected)) => Ok(selected != SelectResult::Unmet),
             Err(Error::TooLarge(_)) => Ok(false),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns whether `transaction` must go to the cluster: it has writes, or conditions of the caller to test.
+    fn needs_commit(&self, transaction: &Transaction) -> bool {
+        !transaction.changes_nothing() || !self.lock_state().required.is_empty()
     }
 
     fn lock_state(&self) -> MutexGuard<'_, TransactionAttemptState> {
@@ -448,60 +480,21 @@ impl Clerk {
         E: From<Error>,
         F: Future<Output = Result<T, E>>,
     {
-        let mut budget = TransactionTimeBudget {
-            deadline: DeadlineCountdown::start(self.deadline),
-            slowest: Duration::ZERO,
-            was_contended: false,
-        };
-        let clerk = Self { prefix: Bytes::new(), ..self.with_reads(Reads::Newest) };
-        let mut pause = Duration::from_millis(1);
-        let mut cover = (Vec::new(), Vec::new());
-        let mut length = Duration::ZERO;
-        let mut turn = None::<Turn>;
-        let mut granted = BTreeMap::new();
-        let mut confirms_reads = false;
-        let mut bound = clerk.with_one_cluster();
-
+        let mut call = TransactionCall::new(self);
         loop {
-            // Run the body.
-            let notes = TransactionAttemptState {
-                granted: std::mem::take(&mut granted),
-                ..TransactionAttemptState::default()
-            };
             let begun = Instant::now();
-            let notes = Arc::new(Mutex::new(notes));
-            let reads = Arc::default();
-            let prefix = self.prefix.clone();
-            let attempt = Attempt { clerk: bound.clone(), prefix, budget, confirms_reads, notes, reads };
+            let attempt = call.next_attempt(self.prefix.clone());
             let result = body(attempt.clone()).await;
 
-            // Commit the writes, or confirm the reads if there is nothing to commit.
             let transaction = attempt.lock_state().to_transaction();
-            let has_work = |transaction: &Transaction| {
-                !transaction.changes_nothing() || !attempt.lock_state().required.is_empty()
-            };
             match (transaction, result) {
-                (Some(transaction), Ok(value)) if has_work(&transaction) => {
-                    let clerk = bound.with_deadline(budget.next_request_deadline()?);
-                    let sent = Instant::now();
-                    let transacted = match turn.take() {
-                        Some(turn) => turn.commit(&clerk, transaction).await?,
-                        None => clerk.commit(transaction).await?,
-                    };
-
-                    match transacted {
-                        Transacted::Done { version, .. } => {
-                            attempt.lock_state().written.set_commit_version(version);
-                            return Ok(value);
-                        }
-                        Transacted::Unmet { condition, current } => {
-                            if let Some(condition) = attempt.lock_state().caller_condition_index(condition) {
-                                return Err(Error::Unmet { condition, current }.into());
-                            }
-                        }
+                (Some(transaction), Ok(value)) if attempt.needs_commit(&transaction) => {
+                    let is_committed = call.commit(&attempt, transaction).await?;
+                    if is_committed {
+                        return Ok(value);
                     }
-                    budget.slowest = budget.slowest.max(sent.elapsed());
                 }
+                // There is nothing to commit, but the body's result rests on reads that must be confirmed.
                 (Some(_), result) => {
                     // If the body failed because the servers do not answer, a confirmation would fail too, and hide the
                     // body's error.
@@ -511,40 +504,146 @@ impl Clerk {
                     }
 
                     // Run the body again, with each read confirmed as it is made. Such reads need no turn.
-                    confirms_reads = true;
-                    turn = None;
+                    call.confirms_reads = true;
+                    call.turn = None;
                     continue;
                 }
+                // A read has already found a conflict, so the body's result does not count.
                 (None, _) => {}
             }
 
-            // The attempt had a conflict. Wait for a turn on everything that the attempts have touched.
-            drop(turn);
-            budget.was_contended = true;
-            length = Turn::length_after_conflict(length, begun.elapsed());
-            attempt.lock_state().extend_next_turn(&mut cover);
-            bound = clerk.with_one_cluster();
-            turn = match bound
-                .with_deadline(budget.next_request_deadline()?)
-                .wait_for_turn(&cover.0, &cover.1, length)
-                .await
-            {
-                Err(Error::NoAnswer { .. }) => return Err(Error::Contended.into()),
-                turn => turn?,
-            };
-
-            if let Some(turn) = &mut turn {
-                let found =
-                    turn.found.take().into_iter().flatten().map(|found| found.map(|found| found.found));
-                granted = cover.0.iter().cloned().zip(found).collect();
-            } else {
-                // There is no turn, so back off. The jitter keeps conflicting clients from all retrying at once.
-                let wait = pause.mul_f64((random_u64() % 1_000) as f64 / 1_000.0);
-                tokio::time::sleep(wait.min(budget.next_request_deadline()?)).await;
-                pause = TRANSACTION_BACKOFF_MAX.min(pause * 2);
-            }
-
-            budget.next_request_deadline()?;
+            call.wait_after_conflict(&attempt, begun).await?;
         }
+    }
+}
+
+/// The state that one call of [`Clerk::transact`] carries from one attempt to the next.
+struct TransactionCall {
+    /// A handle without a prefix, whose reads are linearizable.
+    clerk: Clerk,
+    /// The same handle, bound to the cluster of the current attempt. Versions are valid in one cluster only.
+    bound: Clerk,
+    budget: TransactionTimeBudget,
+    /// Whether each read asks a quorum.
+    confirms_reads: bool,
+    /// The turn in which the current attempt runs, if any.
+    turn: Option<Turn>,
+    /// The values that came with the turn, until the next attempt takes them.
+    turn_values: BTreeMap<Bytes, Option<Versioned>>,
+    /// The keys to request a turn on: those that the attempts so far have read or written.
+    turn_keys: Vec<Bytes>,
+    /// The ranges to request a turn on.
+    turn_ranges: Vec<Keys>,
+    /// The length of the latest turn that was requested, or zero before the first.
+    turn_length: Duration,
+    /// The upper limit of the next pause, if no turn is available.
+    backoff: Duration,
+}
+
+impl TransactionCall {
+    /// Starts the countdown of `caller`'s deadline.
+    fn new(caller: &Clerk) -> Self {
+        let budget = TransactionTimeBudget {
+            deadline: DeadlineCountdown::start(caller.deadline),
+            slowest: Duration::ZERO,
+            was_contended: false,
+        };
+        let clerk = Clerk { prefix: Bytes::new(), ..caller.with_reads(Reads::Newest) };
+
+        Self {
+            bound: clerk.with_one_cluster(),
+            clerk,
+            budget,
+            confirms_reads: false,
+            turn: None,
+            turn_values: BTreeMap::new(),
+            turn_keys: Vec::new(),
+            turn_ranges: Vec::new(),
+            turn_length: Duration::ZERO,
+            backoff: TRANSACTION_BACKOFF_MIN,
+        }
+    }
+
+    /// Creates the next attempt, whose keys are under `prefix`.
+    fn next_attempt(&mut self, prefix: Bytes) -> Attempt {
+        let state = TransactionAttemptState {
+            granted: std::mem::take(&mut self.turn_values),
+            ..TransactionAttemptState::default()
+        };
+
+        Attempt {
+            clerk: self.bound.clone(),
+            prefix,
+            budget: self.budget,
+            confirms_reads: self.confirms_reads,
+            notes: Arc::new(Mutex::new(state)),
+            reads: Arc::default(),
+        }
+    }
+
+    /// Commits the `transaction` of `attempt`, which ends the turn. Returns true if it was applied, and false after a
+    /// conflict. Fails with [`Error::Unmet`] if one of the caller's own conditions is not met.
+    async fn commit(&mut self, attempt: &Attempt, transaction: Transaction) -> Result<bool> {
+        let clerk = self.bound.with_deadline(self.budget.next_request_deadline()?);
+        let sent = Instant::now();
+        let transacted = match self.turn.take() {
+            Some(turn) => turn.commit(&clerk, transaction).await?,
+            None => clerk.commit(transaction).await?,
+        };
+
+        match transacted {
+            Transacted::Done { version, .. } => {
+                attempt.lock_state().written.set_commit_version(version);
+                Ok(true)
+            }
+            Transacted::Unmet { condition, current } => {
+                if let Some(condition) = attempt.lock_state().caller_condition_index(condition) {
+                    return Err(Error::Unmet { condition, current });
+                }
+                self.budget.slowest = self.budget.slowest.max(sent.elapsed());
+                Ok(false)
+            }
+        }
+    }
+
+    /// Waits until the next attempt may run, after a conflict of `attempt`, which began at `begun`. Fails if too little
+    /// time is left for another attempt.
+    async fn wait_after_conflict(&mut self, attempt: &Attempt, begun: Instant) -> Result<()> {
+        // End the attempt's own turn, if it still has one.
+        self.turn = None;
+        self.budget.was_contended = true;
+
+        // Ask for a turn on everything that the attempts have touched.
+        self.turn_length = Turn::length_after_conflict(self.turn_length, begun.elapsed());
+        attempt.lock_state().extend_next_turn(&mut self.turn_keys, &mut self.turn_ranges);
+        self.bound = self.clerk.with_one_cluster();
+        let clerk = self.bound.with_deadline(self.budget.next_request_deadline()?);
+        self.turn = match clerk.wait_for_turn(&self.turn_keys, &self.turn_ranges, self.turn_length).await {
+            Err(Error::NoAnswer { .. }) => return Err(Error::Contended),
+            turn => turn?,
+        };
+
+        if let Some(turn) = &mut self.turn {
+            // The values are in the order of the keys. An attempt has no use for their TTLs.
+            let with_ttls = turn.found.take().unwrap_or_default();
+            let values = with_ttls.into_iter().map(|value| value.map(|with_ttl| with_ttl.found));
+            self.turn_values = self.turn_keys.iter().cloned().zip(values).collect();
+        } else {
+            self.back_off().await?;
+        }
+
+        // Do not run the body again if its commit could not be sent.
+        self.budget.next_request_deadline()?;
+        Ok(())
+    }
+
+    /// Pauses for a random part of the backoff, so that conflicting clients do not all retry at once.
+    async fn back_off(&mut self) -> Result<()> {
+        let fraction = (random_u64() % 1_000) as f64 / 1_000.0;
+        let pause = self.backoff.mul_f64(fraction).min(self.budget.next_request_deadline()?);
+        tokio::time::sleep(pause).await;
+
+        self.backoff = TRANSACTION_BACKOFF_MAX.min(self.backoff * 2);
+        Ok(())
     }
 }

@@ -27,6 +27,15 @@ use crate::wire::client::{Query, REQUEST_BYTES_MAX, ResponseBody};
 /// message.
 const LIMITS_QUERY_DEADLINE: Duration = Duration::from_secs(1);
 
+/// The result of a conditional read that may not have asked a quorum.
+pub(in crate::clerk) struct LeaderRead {
+    /// The log index of the state that was read.
+    pub(in crate::clerk) index: u64,
+    pub(in crate::clerk) selected: SelectResult,
+    /// Whether the read is linearizable. Otherwise it may come from a leader that has been replaced.
+    pub(in crate::clerk) is_confirmed: bool,
+}
+
 impl Clerk {
     /// Applies all steps of a transaction or none, in one log entry and exactly once. Returns once a quorum has it on disk.
     ///
@@ -155,7 +164,7 @@ impl Clerk {
     /// # Errors
     /// As [`commit`](Self::commit). [`Error::Undone`]: the value is not a number, or the sum overflows 64 bits.
     pub async fn add(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64> {
-        Ok(self.commit_unconditional(Transaction::new().add(key, by)).await?.1)
+        Ok(self.commit_unconditional(Transaction::new().add(key, by)).await?.number)
     }
 
     /// Reads up to 1,024 keys at one point in time. Returns the log index of the state that was read, and the values in
@@ -196,13 +205,12 @@ impl Clerk {
         into_select_result(self.run_query(Query::Select(select), self.reads).await?)
     }
 
-    /// As [`conditional_read`](Self::conditional_read), but reads the leader's state without asking a quorum. The
-    /// handle must have no prefix. The `bool` says whether the read is linearizable nevertheless, which it is where
-    /// that costs nothing.
+    /// As [`conditional_read`](Self::conditional_read), but reads the leader's state without asking a quorum. The handle
+    /// must have no prefix. The read is confirmed only where that costs nothing.
     pub(in crate::clerk) async fn conditional_read_at_leader(
         &self,
         select: ConditionalSelect,
-    ) -> Result<((u64, SelectResult), bool)> {
+    ) -> Result<LeaderRead> {
         self.check_select_size(&select)?;
         let query = Query::Select(select);
         check_key_length(query.longest_key_len())?;
@@ -210,18 +218,19 @@ impl Clerk {
 
         // The clone of the map that an in-process node lends to its client needs no quorum, and neither does a private
         // map.
-        match self.read_from_lent_map(Reads::Newest, |loan| self.query_lent_map(loan, &query)) {
-            Some(answer) => Ok((into_select_result(answer)?, true)),
-            None if self.is_private() => {
-                Ok((into_select_result(self.run_query(query, Reads::Newest).await?)?, true))
-            }
+        let lent = self.read_from_lent_map(Reads::Newest, |loan| self.query_lent_map(loan, &query));
+        let is_confirmed = lent.is_some() || self.is_private();
+        let answer = match lent {
+            Some(answer) => answer,
+            None if self.is_private() => self.run_query(query, Reads::Newest).await?,
             None => {
-                let answer = self
-                    .run_call(|machine, now, deadline| machine.start_unconfirmed_read(now, deadline, query))
-                    .await?;
-                Ok((into_select_result(answer)?, false))
+                self.run_call(|machine, now, deadline| machine.start_unconfirmed_read(now, deadline, query))
+                    .await?
             }
-        }
+        };
+
+        let (index, selected) = into_select_result(answer)?;
+        Ok(LeaderRead { index, selected, is_confirmed })
     }
 
     /// Refuses a conditional read that has too many conditions or keys, or would not fit into a request.

@@ -68,13 +68,12 @@ impl Turn {
 impl Drop for Turn {
     /// Sends the request to end the turn, without waiting. If the request is lost, the turn runs out.
     fn drop(&mut self) {
-        if let Some(end) =
-            self.ticket.map(|ticket| RequestBody::Turn(TransactionTurnRequest::End(ticket).into()))
-        {
-            let clerk = self.clerk.with_retry_deadline(TURN_DURATION_MAX);
-            let _unawaited =
-                clerk.start_call(|machine, now, deadline| machine.start_node_call(now, deadline, end));
-        }
+        let Some(ticket) = self.ticket else { return };
+
+        let end = RequestBody::Turn(TransactionTurnRequest::End(ticket).into());
+        let clerk = self.clerk.with_retry_deadline(TURN_DURATION_MAX);
+        let _unawaited =
+            clerk.start_call(|machine, now, deadline| machine.start_node_call(now, deadline, end));
     }
 }
 
@@ -88,28 +87,28 @@ impl Clerk {
         ranges: &[Keys],
         length: Duration,
     ) -> Result<Option<Turn>> {
-        let cover = self.keys_for_transaction_turn(keys, ranges);
+        let turn_keys = self.keys_for_transaction_turn(keys, ranges);
         let ticket = TransactionTurnId(random_u64());
-        let end = DeadlineCountdown::start(self.deadline);
-        let is_whole = cover.keys.len() == keys.len();
+        let countdown = DeadlineCountdown::start(self.deadline);
+        let has_all_keys = turn_keys.keys.len() == keys.len();
         let length_ms = length.min(TURN_DURATION_MAX).as_millis() as u32;
         let take = RequestBody::Turn(
-            TransactionTurnRequest::Take { turn_id: ticket, keys: cover, length_ms }.into(),
+            TransactionTurnRequest::Take { turn_id: ticket, keys: turn_keys, length_ms }.into(),
         );
 
         // Create the `Turn` before asking. If this call fails or is dropped, its drop gives up the place in the queue.
         let mut turn = Turn { clerk: self.clone(), ticket: Some(ticket), found: None };
         loop {
-            let clerk = self.with_deadline(end.remaining());
-            match clerk
-                .run_call(|machine, now, deadline| machine.start_node_call(now, deadline, take.clone()))
-                .await
-            {
+            let clerk = self.with_deadline(countdown.remaining());
+            match clerk.run_node_call(take.clone()).await {
                 Ok(ResponseBody::Queued) => {}
                 Ok(ResponseBody::Selected { selected, .. }) => {
                     // The values are of use only if there is one for each of the caller's keys.
-                    if let SelectResult::Ttls(found) = selected {
-                        turn.found = Some(found).filter(|found| is_whole && found.len() == keys.len());
+                    if let SelectResult::Ttls(found) = selected
+                        && has_all_keys
+                        && found.len() == keys.len()
+                    {
+                        turn.found = Some(found);
                     }
                     return Ok(Some(turn));
                 }
@@ -126,22 +125,22 @@ impl Clerk {
     /// Returns the keys and ranges to request a turn on: the first of `keys` and `ranges` that fit the limits, under
     /// this handle's prefix.
     fn keys_for_transaction_turn(&self, keys: &[Bytes], ranges: &[Keys]) -> TransactionTurnKeys {
-        let mut cover = TransactionTurnKeys {
+        let mut turn_keys = TransactionTurnKeys {
             keys: keys.iter().take(KEYS_PER_READ_MAX).cloned().map(SelectedKey).collect(),
             ranges: ranges.iter().take(KEY_RANGES_PER_TURN_MAX).cloned().collect(),
         };
 
-        for key in cover.keys.iter_mut() {
+        for key in turn_keys.keys.iter_mut() {
             key.0.prepend_prefix(&self.prefix);
         }
-        for range in cover.ranges.iter_mut() {
+        for range in turn_keys.ranges.iter_mut() {
             range.prepend_prefix(&self.prefix);
         }
 
-        while cover.memory_bytes() > TRANSACTION_TURN_KEY_BYTES_MAX {
-            cover.keys.truncate(cover.keys.len() / 2);
-            cover.ranges.truncate(cover.ranges.len() / 2);
+        while turn_keys.memory_bytes() > TRANSACTION_TURN_KEY_BYTES_MAX {
+            turn_keys.keys.truncate(turn_keys.keys.len() / 2);
+            turn_keys.ranges.truncate(turn_keys.ranges.len() / 2);
         }
-        cover
+        turn_keys
     }
 }

@@ -58,7 +58,7 @@ impl WriteSet {
         match &step {
             // These two replace both the value and the TTL, so no earlier step on the key matters.
             TransactionWriteStep::Put { key, .. } | TransactionWriteStep::Delete { key } => {
-                _ = self.on_keys.insert(key.clone(), vec![step])
+                self.on_keys.insert(key.clone(), vec![step]);
             }
             TransactionWriteStep::Append { key, .. }
             | TransactionWriteStep::Add { key, .. }

@@ -239,7 +239,7 @@ impl MirrorState {
         self.loading.is_some()
     }
 
-    /// Starts loading a new copy, as is needed after a change of cluster. The old copy is shown until the new one is
+    /// Starts loading a new copy, after a gap or a change of cluster. The old copy is shown until the new one is
     /// complete.
     pub fn reload(&mut self) {
         self.loading = Some((View::default(), MirrorLoadProgress::Nothing));
@@ -270,19 +270,33 @@ impl MirrorState {
         }
 
         // A gap invalidates the copy, unless nothing is loaded yet.
-        if request.through != MirrorLoadProgress::Nothing && response.after != request.after {
+        let has_gap = response.after != request.after;
+        if has_gap && request.through != MirrorLoadProgress::Nothing {
             sometimes!("a mirror restarted loading its keys");
-            self.load_restarts += u32::from(self.is_loading());
-            self.loading = Some((View::default(), MirrorLoadProgress::Nothing));
-        } else if let Some((view, through)) = self.loading.take() {
-            self.apply_loaded_page(view, through, response);
-        } else {
-            self.shown.index = response.index;
-            for changed in response.changes {
-                self.merged |= *self.first_undelivered.get_or_insert(changed.index) != changed.index;
-                let change = self.shown.apply(changed);
-                self.record_undelivered(change);
+            if self.is_loading() {
+                self.load_restarts += 1;
             }
+            self.reload();
+            return;
+        }
+
+        match self.loading.take() {
+            Some((view, through)) => self.apply_loaded_page(view, through, response),
+            None => self.apply_changes(response),
+        }
+    }
+
+    /// Applies a response to the complete copy, and records its changes as undelivered.
+    fn apply_changes(&mut self, response: WatchResponse) {
+        self.shown.index = response.index;
+        for changed in response.changes {
+            match self.first_undelivered {
+                None => self.first_undelivered = Some(changed.index),
+                Some(first) => self.merged |= first != changed.index,
+            }
+
+            let change = self.shown.apply(changed);
+            self.record_undelivered(change);
         }
     }
 
@@ -302,8 +316,10 @@ impl MirrorState {
 
         // A response has no page if its changes did not reach the member's current state.
         if let Some(page) = response.page {
-            let last = if page.more { page.pairs.last() } else { None };
-            through = last.map_or(MirrorLoadProgress::All, |pair| MirrorLoadProgress::Key(pair.key.clone()));
+            through = match page.pairs.last() {
+                Some(last) if page.more => MirrorLoadProgress::Key(last.key.clone()),
+                Some(_) | None => MirrorLoadProgress::All,
+            };
             for pair in page.pairs {
                 view.pairs.insert(pair.key, Versioned { value: pair.value, version: pair.version });
             }
@@ -321,12 +337,13 @@ impl MirrorState {
         self.load_restarts = 0;
 
         // The initial load is not reported as an update.
-        if !std::mem::replace(&mut self.was_loaded, true) {
+        if !self.was_loaded {
+            self.was_loaded = true;
             return;
         }
 
-        let came = new.pairs.keys().filter(|key| old.get(key).is_none());
-        for key in old.pairs.keys().chain(came).filter(|key| old.get(key) != new.get(key)) {
+        let added = new.pairs.keys().filter(|key| old.get(key).is_none());
+        for key in old.pairs.keys().chain(added).filter(|key| old.get(key) != new.get(key)) {
             let before = old.get(key).cloned();
             let now = new.get(key).cloned();
             self.record_undelivered(Change { key: key.clone(), before, now, expired: false });
@@ -347,10 +364,11 @@ impl MirrorState {
 
     /// Returns the changes since the previous call, or `None` if the reader needs no update.
     pub fn take_update(&mut self) -> Option<Update> {
-        if !std::mem::take(&mut self.has_viewed_undelivered) && self.undelivered.is_empty() {
+        if self.undelivered.is_empty() && !self.has_viewed_undelivered {
             return None;
         }
 
+        self.has_viewed_undelivered = false;
         self.first_undelivered = None;
         let changes = std::mem::take(&mut self.undelivered).into_values().collect();
         Some(Update { index: self.shown.index, changes, merged: std::mem::take(&mut self.merged) })

@@ -48,21 +48,28 @@ impl<T> WatchTaskReceiver<T> {
         context: &mut Context<'_>,
         mut take: impl FnMut(Option<T>) -> Option<I>,
     ) -> Poll<Option<Result<I>>> {
-        let mut delivered = Ok(None);
+        let mut delivered: Result<Option<T>> = Ok(None);
         while !self.has_failed {
-            match self.clerk.check_usable().and(delivered).map(&mut take).transpose() {
-                Some(item) => {
-                    self.has_failed = item.is_err();
-                    return Poll::Ready(Some(item));
-                }
-                None => match ready!(self.source.0.poll_recv(context)) {
-                    Some(next) => delivered = next.map(Some),
-                    // The task has ended. That is an error if the client was closed meanwhile.
-                    None if self.clerk.check_usable().is_ok() => break,
-                    None => delivered = Err(self.clerk.shutdown_error()),
-                },
+            // The error of a closed client takes precedence over whatever was delivered.
+            let item = match self.clerk.check_usable().and(delivered) {
+                Ok(delivery) => take(delivery).map(Ok),
+                Err(error) => Some(Err(error)),
+            };
+            if let Some(item) = item {
+                self.has_failed = item.is_err();
+                return Poll::Ready(Some(item));
             }
+
+            // The reader has no item, so wait for the next delivery.
+            let (receiver, _task) = &mut *self.source;
+            delivered = match ready!(receiver.poll_recv(context)) {
+                Some(next) => next.map(Some),
+                // The task has ended. That is an error only if the client was closed meanwhile.
+                None if self.clerk.check_usable().is_ok() => break,
+                None => Err(self.clerk.shutdown_error()),
+            };
         }
+
         Poll::Ready(None)
     }
 

@@ -123,7 +123,10 @@ impl SharedMirror {
             match bound.request_changes_with_retry(&request).await {
                 Ok(response) => self.apply_response(&bound, &request, response),
                 Err(error) if clerk.survives_cluster_change(&error) => {}
-                Err(error) => return drop(updates.send(Err(error)).await),
+                Err(error) => {
+                    let _reader_may_be_gone = updates.send(Err(error)).await;
+                    return;
+                }
             }
 
             // The channel holds one signal. If it is full, the reader has yet to see the previous signal.

@@ -89,14 +89,17 @@ impl Clerk {
     ) -> Result<WatchResponse> {
         let long_polling =
             self.with_retry_deadline(Duration::from_millis(watch.wait_ms.into()) + LONG_POLL_GRACE_PERIOD);
-        let mut warn_at = Some(clock::time_since_boot() + LONG_POLL_GRACE_PERIOD);
+        let warn_at = clock::time_since_boot() + LONG_POLL_GRACE_PERIOD;
+        let mut has_warned = false;
 
         loop {
             match long_polling.request_changes(watch.clone()).await {
                 Err(error) if !self.is_permanent_error(&error) => {
-                    match warn_at.take_if(|at| *at <= clock::time_since_boot()) {
-                        Some(_) => tracing::warn!(%error, "a watch gets no response, and keeps trying"),
-                        None => tracing::debug!(%error, "cannot poll for changes"),
+                    if !has_warned && warn_at <= clock::time_since_boot() {
+                        has_warned = true;
+                        tracing::warn!(%error, "a watch gets no response, and keeps trying");
+                    } else {
+                        tracing::debug!(%error, "cannot poll for changes");
                     }
                 }
                 ended => return ended,
@@ -111,10 +114,9 @@ impl Clerk {
         loop {
             let bound = self.with_one_cluster().with_deadline(LONG_POLL_GRACE_PERIOD);
             match bound.applied_index_for_consistency(Reads::Newest).await {
-                Err(error) if self.survives_cluster_change(&error) || !self.is_permanent_error(&error) => {
-                    tokio::time::sleep(WATCH_RETRY_PAUSE).await
-                }
-                index => return index.map(|index| (bound, index)),
+                Ok(index) => return Ok((bound, index)),
+                Err(error) if self.must_give_up_after(&error) => return Err(error),
+                Err(_) => tokio::time::sleep(WATCH_RETRY_PAUSE).await,
             }
         }
     }
@@ -122,10 +124,13 @@ impl Clerk {
     /// Waits until one of the cursor's keys may have changed after the cursor's index. A gap counts as a possible
     /// change.
     pub(in crate::clerk) async fn wait_for_key_change(&self, mut cursor: WatchCursor) -> Result<()> {
-        while cursor
-            .apply_response(self.request_changes_with_retry(&cursor.next_request(LONG_POLL_WAIT_MS)).await?)
-            .is_empty()
-        {}
-        Ok(())
+        loop {
+            let request = cursor.next_request(LONG_POLL_WAIT_MS);
+            let response = self.request_changes_with_retry(&request).await?;
+            let events = cursor.apply_response(response);
+            if !events.is_empty() {
+                return Ok(());
+            }
+        }
     }
 }

@@ -85,39 +85,17 @@ impl Clerk {
     pub async fn watch(&self, keys: Keys, after: Option<u64>) -> Result<Watch> {
         // The cursor's index is valid in one cluster only, so all requests go through a handle that is bound to that
         // cluster.
-        let mut bound = self.with_one_cluster();
+        let bound = self.with_one_cluster();
         let now = bound.applied_index_for_consistency(self.reads).await?;
         let mut cursor = WatchCursor { keys, after: after.unwrap_or(now) };
-        let events = cursor.apply_response(bound.request_changes(cursor.next_request(0)).await?).into_iter();
+        let response = bound.request_changes(cursor.next_request(0)).await?;
+        let events = cursor.apply_response(response).into_iter();
 
         let (sender, deliveries) = mpsc::channel(BUFFERED_WATCH_RESPONSES_MAX);
         let reached = cursor.after;
         let hurry = Arc::new(Notify::new());
-        let clerk = self.clone();
-        let hurried = hurry.clone();
-        let task = tokio::spawn(async move {
-            loop {
-                let (response, is_awaited) = bound.poll_changes(&cursor, &hurried).await;
-                let events = match response {
-                    // The servers were restored or bootstrapped again. Report a gap, and go on in the new cluster.
-                    Err(error) if clerk.survives_cluster_change(&error) => {
-                        clerk.bind_to_new_cluster().await.map(|(new, index)| {
-                            bound = new;
-                            vec![cursor.restart_in_new_cluster(index)]
-                        })
-                    }
-                    response => response.map(|response| cursor.apply_response(response)),
-                };
-
-                // End after an error, or once the reader is gone.
-                let is_last = events.is_err();
-                let is_empty = events.as_ref().is_ok_and(Vec::is_empty);
-                let delivery = events.map(|events| (events, cursor.after));
-                if (is_awaited || !is_empty) && sender.send(delivery).await.is_err() || is_last {
-                    return;
-                }
-            }
-        });
+        let task = WatchTask { clerk: self.clone(), bound, cursor, hurry: hurry.clone(), sender };
+        let task = tokio::spawn(task.run());
 
         Ok(Watch {
             events,
@@ -126,13 +104,63 @@ impl Clerk {
             hurry,
         })
     }
+}
+
+/// The background task of a [`Watch`].
+struct WatchTask {
+    /// The handle on which the watch was created.
+    clerk: Clerk,
+    /// The same handle, bound to the cluster whose log `cursor` refers to.
+    bound: Clerk,
+    cursor: WatchCursor,
+    /// Notified when the reader wants a response without waiting for a change.
+    hurry: Arc<Notify>,
+    /// Carries the events of each response, and the log index at which the response ends.
+    sender: mpsc::Sender<Result<(Vec<Event>, u64)>>,
+}
+
+impl WatchTask {
+    /// Polls for changes and delivers them, until there is a permanent error or the reader is gone.
+    async fn run(mut self) {
+        loop {
+            let (response, is_hurried) = self.poll_changes().await;
+            let events = match response {
+                Ok(response) => Ok(self.cursor.apply_response(response)),
+                Err(error) if self.clerk.survives_cluster_change(&error) => {
+                    self.continue_in_new_cluster().await
+                }
+                Err(error) => Err(error),
+            };
+
+            let is_empty = events.as_ref().is_ok_and(Vec::is_empty);
+            if is_empty && !is_hurried {
+                continue;
+            }
+
+            let is_last = events.is_err();
+            let delivery = events.map(|events| (events, self.cursor.after));
+            let sent = self.sender.send(delivery).await;
+            if is_last || sent.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Moves the cursor to the end of the new log, after the servers were restored or bootstrapped again. Returns the
+    /// gap that the reader must get.
+    async fn continue_in_new_cluster(&mut self) -> Result<Vec<Event>> {
+        let (bound, index) = self.clerk.bind_to_new_cluster().await?;
+        self.bound = bound;
+        Ok(vec![self.cursor.restart_in_new_cluster(index)])
+    }
 
     /// Makes one long poll, which a notification of `hurry` cuts short. Returns the response, and whether the poll was
     /// hurried.
-    async fn poll_changes(&self, cursor: &WatchCursor, hurry: &Notify) -> (Result<WatchResponse>, bool) {
+    async fn poll_changes(&self) -> (Result<WatchResponse>, bool) {
+        let Self { bound, cursor, hurry, .. } = self;
         let long_request = cursor.next_request(LONG_POLL_WAIT_MS);
         let immediate_request = cursor.next_request(0);
-        let mut long_poll = pin!(self.request_changes_with_retry(&long_request));
+        let mut long_poll = pin!(bound.request_changes_with_retry(&long_request));
         tokio::select! {
             response = &mut long_poll => return (response, false),
             () = hurry.notified() => {}
@@ -142,10 +170,10 @@ impl Clerk {
         // history may move past the cursor through changes of other keys. The new request then reports a gap although
         // nothing was missed, so only the long poll's gap is believed.
         let at_once = async {
-            self.request_changes(immediate_request)
-                .await
-                .ok()
-                .filter(|response| response.after == cursor.after)
+            match bound.request_changes(immediate_request).await {
+                Ok(response) if response.after == cursor.after => Some(response),
+                Ok(_) | Err(_) => None,
+            }
         };
         tokio::select! {
             response = long_poll => (response, true),
@@ -183,9 +211,10 @@ impl Watch {
             }
 
             // If the last response brought no progress, pause: the member is behind, or the log is not that long yet.
-            if asked_at.replace(self.reached) == Some(self.reached) {
+            if asked_at == Some(self.reached) {
                 tokio::time::sleep(WATCH_RETRY_PAUSE).await;
             }
+            asked_at = Some(self.reached);
 
             self.hurry.notify_one();
             let delivery =

@@ -36,7 +36,7 @@ impl Attempt {
     /// As [`get`](Self::get). [`Error::TooLarge`]: the range holds more than that.
     pub async fn range(&self, mut keys: Keys) -> Result<Vec<Pair>> {
         keys.prepend_prefix(&self.prefix);
-        let _in_turn = self.reads.lock().await;
+        let _one_read_at_a_time = self.reads.lock().await;
 
         let scan = Scan { keys: keys.clone(), after: None, limit: PAIRS_COUNTED_OR_CLEARED_MAX };
         let (index, page) = self.read_page(SelectTarget::Page(scan)).await?;
@@ -89,16 +89,16 @@ impl Attempt {
     /// Reads the first `count` pairs of `keys` in `direction`, in as many pages as that takes.
     async fn read_from_end(&self, mut keys: Keys, count: usize, direction: Direction) -> Result<Vec<Pair>> {
         keys.prepend_prefix(&self.prefix);
-        let _in_turn = self.reads.lock().await;
+        let _one_read_at_a_time = self.reads.lock().await;
 
         let mut pairs = Vec::new();
         let mut unread = Some(keys);
         // The number of stored pairs that the attempt's own deletes have hidden. Each makes later pages longer by one.
-        let mut passed = 0;
+        let mut hidden = 0;
         while let Some(keys) = unread
             && pairs.len() < count
         {
-            if pairs.len() + passed >= PAIRS_COUNTED_PER_TRANSACTION_MAX as usize {
+            if pairs.len() + hidden >= PAIRS_COUNTED_PER_TRANSACTION_MAX as usize {
                 return Err(Error::TooLarge(format!(
                     "an attempt cannot read more than {PAIRS_COUNTED_PER_TRANSACTION_MAX} pairs of ranges: ask `first` or `last` for \
                      fewer"
@@ -106,27 +106,25 @@ impl Attempt {
             }
 
             let limit =
-                (count - pairs.len()).saturating_add(passed).min(PAIRS_COUNTED_OR_CLEARED_MAX as usize);
+                (count - pairs.len()).saturating_add(hidden).min(PAIRS_COUNTED_OR_CLEARED_MAX as usize);
             let scan = Scan { keys: keys.clone(), after: None, limit: limit as u32 };
-            let wanted = if direction == Direction::Ascending {
-                SelectTarget::Page(scan)
-            } else {
-                SelectTarget::PageBack(scan)
+            let wanted = match direction {
+                Direction::Ascending => SelectTarget::Page(scan),
+                Direction::Descending => SelectTarget::PageBack(scan),
             };
             let (index, page) = self.read_page(wanted).await?;
 
             // If the range may continue beyond the page, the condition covers only the keys up to the page's last one.
-            let covered;
             let is_cut_short = page.more || page.pairs.len() == limit;
-            let last = if is_cut_short { page.pairs.last() } else { None };
-            (covered, unread) = match last {
-                Some(last) => split_behind(&keys, &last.key, direction),
-                None => (keys, None),
+            let (covered, rest) = match page.pairs.last() {
+                Some(last) if is_cut_short => split_behind(&keys, &last.key, direction),
+                Some(_) | None => (keys, None),
             };
+            unread = rest;
 
             let stored = page.pairs.len();
             let mut seen = self.add_to_read_set(covered, index, page.pairs)?;
-            passed += stored.saturating_sub(seen.len());
+            hidden += stored.saturating_sub(seen.len());
             if direction == Direction::Descending {
                 seen.reverse();
             }
@@ -150,27 +148,27 @@ impl Attempt {
     /// of that range after the attempt's own writes, in ascending order and without the prefix.
     fn add_to_read_set(&self, keys: Keys, index: u64, stored: Vec<Pair>) -> Result<Vec<Pair>> {
         let count = u32::try_from(stored.len()).unwrap_or(u32::MAX);
-        let mut notes = self.lock_state();
+        let mut state = self.lock_state();
 
         // Replace an earlier condition on the same range, which this read has just checked. A loop that takes one item
         // of a queue at a time would otherwise pile up such conditions.
-        notes
+        state
             .range_conditions
             .retain(|it| !matches!(it, Condition::Count { keys: read, .. } if *read == keys));
-        notes.range_conditions.push(Condition::Count {
+        state.range_conditions.push(Condition::Count {
             keys: keys.clone(),
             pairs: count..=count,
             since: index,
         });
 
         // Include the keys that only this attempt has written. For a key in both lists, the map keeps the stored value.
-        let own = notes.written.keys().filter(|key| keys.contains(key)).map(|key| (key.clone(), None));
+        let own = state.written.keys().filter(|key| keys.contains(key)).map(|key| (key.clone(), None));
         let stored =
             stored.into_iter().map(|Pair { key, value, version }| (key, Some(Versioned { value, version })));
 
         let mut pairs = Vec::new();
         for (key, stored) in own.chain(stored).collect::<BTreeMap<_, _>>() {
-            if let Some(Versioned { value, version }) = notes.written.value_after_writes(&key, stored)? {
+            if let Some(Versioned { value, version }) = state.written.value_after_writes(&key, stored)? {
                 pairs.push(Pair { key: key.slice(self.prefix.len().min(key.len())..), value, version });
             }
         }
@@ -181,9 +179,15 @@ impl Attempt {
 /// Splits `keys` in two. Returns the part up to and including `last` when read in `direction`, and then the rest.
 fn split_behind(keys: &Keys, last: &Bytes, direction: Direction) -> (Keys, Option<Keys>) {
     // The cut is the first key of the upper part. Appending a zero byte gives the next possible key.
-    let cut =
-        if direction == Direction::Ascending { [&last[..], &[0]].concat().into() } else { last.clone() };
+    let cut: Bytes = match direction {
+        Direction::Ascending => [&last[..], &[0]].concat().into(),
+        Direction::Descending => last.clone(),
+    };
     let lower = Keys::Range { start: Bytes::copy_from_slice(keys.start_key()), end: Some(cut.clone()) };
     let upper = Keys::Range { start: cut, end: keys.end_key() };
-    if direction == Direction::Ascending { (lower, Some(upper)) } else { (upper, Some(lower)) }
+
+    match direction {
+        Direction::Ascending => (lower, Some(upper)),
+        Direction::Descending => (upper, Some(lower)),
+    }
 }
