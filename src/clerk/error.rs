@@ -29,7 +29,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// [`Unfinished`](Error::Unfinished), the call definitely had no effect. For a call of many writes, such as
 /// [`load`](crate::Clerk::load), this guarantee covers only the write that failed.
 ///
-/// `?` converts the crate's other errors into this one, so `fn main() -> raftmap::Result<()>` can open, use and close a map.
+/// `?` converts the crate's other errors into this one, so `fn main() -> raftmap::Result<()>` can open, use and close a
+/// map.
 ///
 /// An error that wraps a call's error, such as `LoadError`, converts to the wrapped error, so an unknown outcome is
 /// still reported as unknown. Other errors, such as `StartError`, become `Error::Other`, whose `downcast` returns the
@@ -41,21 +42,21 @@ pub enum Error {
     /// The write may have been applied, or may be applied later. Find out with [`Pending::resolve`].
     #[error("the outcome is unknown: {}", .0.cause_message())]
     Unknown(Pending),
-    /// This client's session expired while a write was unresolved. Only reading the data shows whether the write was applied.
-    /// Later writes open a new session.
+    /// This client's session expired while a write was unresolved. Only reading the data shows whether the write was
+    /// applied. Later writes open a new session.
     #[error(
         "the session expired while the write was unresolved: read the data to see whether the write happened"
     )]
     SessionExpired,
-    /// No server responded in time. Retry later, or check that a majority of the nodes is up and reachable. For a private map,
-    /// the disk is slow or the process was paused.
+    /// No server responded in time. Retry later, or check that a majority of the nodes is up and reachable. For a
+    /// private map, the disk is slow or the process was paused.
     #[error("no answer within {:?}: try again, or allow more time", rounded_deadline(*deadline))]
     NoAnswer {
         /// The call's deadline.
         deadline: Duration,
     },
-    /// No connection was established in time, or every server refuses this client's identity (reported at once). Check the
-    /// addresses, the identity and the servers.
+    /// No connection was established in time, or every server refuses this client's identity (reported at once). Check
+    /// the addresses, the identity and the servers.
     #[error("no server could be reached: {why}")]
     NotConnected {
         /// The call's deadline.
@@ -81,7 +82,8 @@ pub enum Error {
         /// Why the latest connection attempt failed.
         why: String,
     },
-    /// The client's tokio runtime has shut down, which closed its connections. Create a new client on a running runtime.
+    /// The client's tokio runtime has shut down, which closed its connections. Create a new client on a running
+    /// runtime.
     #[error("the tokio runtime of this client has ended: create a new client on a running one")]
     RuntimeEnded,
     /// Backpressure: a limit is reached, and [`limit`](Self::limit) says which. Retry shortly, with less concurrency.
@@ -94,8 +96,8 @@ pub enum Error {
     /// outcome stays unknown until space is freed in two cases: if so many followers are full that no quorum remains,
     /// and after 4,096 such entries.
     ///
-    /// A private map reserves little space. It refuses a write that exceeds its log files and half of the free space. If another
-    /// program takes that space meanwhile, the write waits.
+    /// A private map reserves little space. It refuses a write that exceeds its log files and half of the free space.
+    /// If another program takes that space meanwhile, the write waits.
     #[error("no space left for the log: free disk space; reads still work")]
     NoSpace,
     /// A key or value is over its limit, or a key is empty; [`limit`](Self::limit) says which.
@@ -107,7 +109,8 @@ pub enum Error {
     /// The server rejected the request as invalid: a bug, or a server of another version.
     #[error("refused: {0}")]
     Protocol(String),
-    /// Some members do not support the request, a transaction for example. Upgrade them, or wait until the upgrade is final.
+    /// Some members do not support the request, a transaction for example. Upgrade them, or wait until the upgrade is
+    /// final.
     #[error("this cluster cannot do that yet: {0}")]
     Unsupported(String),
     /// The transaction was aborted: its conditions were met, but a step failed. Nothing has changed.
@@ -119,8 +122,8 @@ pub enum Error {
     /// were waiting for these keys, or the body takes longer than a turn. Retry, or read fewer keys.
     #[error("the transaction conflicted with other writes until its deadline: try again, or read fewer keys")]
     Contended,
-    /// The body of [`Clerk::transact`](crate::Clerk::transact) took so long that no time was left for its commit. Give the call a
-    /// longer deadline.
+    /// The body of [`Clerk::transact`](crate::Clerk::transact) took so long that no time was left for its commit. Give
+    /// the call a longer deadline.
     #[error("the transaction took too long to be committed within {:?}: give the call a longer deadline", rounded_deadline(*deadline))]
     #[non_exhaustive]
     DeadlineExceeded {
@@ -144,11 +147,13 @@ pub enum Error {
         "not allowed: this needs a member's identity, or that of a client named `operator` or `operator-...`"
     )]
     NotAllowed,
-    /// The map was closed, the in-process node has stopped, or the last server that was tried is stopping. Open or start it again.
+    /// The map was closed, the in-process node has stopped, or the last server that was tried is stopping. Open or
+    /// start it again.
     #[error("the map is closed, or its node is stopping or has stopped")]
     Stopped,
     /// The call belongs to a cluster that this client has left: the servers were restored or bootstrapped again.
-    /// Versions, indexes and fencing tokens from before mean nothing in the new cluster. Read again, then repeat the call.
+    /// Versions, indexes and fencing tokens from before mean nothing in the new cluster. Read again, then repeat the
+    /// call.
     ///
     /// A client switches to another cluster when all servers that it knows have failed or belong to another cluster, or
     /// at once when it meets a cluster that was restored more recently than its own. It then logs a warning, and
@@ -200,16 +205,16 @@ pub enum Error {
     },
     /// The [`Snapshot`](crate::Snapshot) can no longer be read. Open a new one, and start again.
     ///
-    /// A snapshot expires at the age of five minutes. The oldest ones expire when a member's snapshots reach their limit on
-    /// memory, or keep more than 96 replaced tables. A snapshot is also lost when its member stops or replaces its map to catch
-    /// up with the leader, and while the client has no connection to that member.
+    /// A snapshot expires at the age of five minutes. The oldest ones expire when a member's snapshots reach their
+    /// limit on memory, or keep more than 96 replaced tables. A snapshot is also lost when its member stops or replaces
+    /// its map to catch up with the leader, and while the client has no connection to that member.
     #[error(
         "the read snapshot has expired: it is over five minutes old, later writes have replaced too much of it, or its member is \
          gone; open a new snapshot"
     )]
     SnapshotExpired,
-    /// A condition of [`Attempt::when`](crate::Attempt::when) or [`Clerk::apply`](crate::Clerk::apply) was not met, such as that
-    /// of a lost lock. Nothing has changed.
+    /// A condition of [`Attempt::when`](crate::Attempt::when) or [`Clerk::apply`](crate::Clerk::apply) was not met,
+    /// such as that of a lost lock. Nothing has changed.
     #[error("condition {condition} of the transaction, counted from 0, was not met: nothing has changed")]
     #[non_exhaustive]
     Unmet {
@@ -218,7 +223,8 @@ pub enum Error {
         /// What was found instead, as in [`Transacted::Unmet`](crate::Transacted::Unmet).
         current: u64,
     },
-    /// This handle was made before the process forked, and its threads exist only in the parent. Open or connect after the fork.
+    /// This handle was made before the process forked, and its threads exist only in the parent. Open or connect after
+    /// the fork.
     #[error("this map belongs to the parent of this forked process: open or connect it after the fork")]
     Forked,
     /// Releasing a [claim](crate::Lease::claim) did not remove its key, because another write had changed the key and

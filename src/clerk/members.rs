@@ -48,7 +48,8 @@ pub enum MemberError {
         /// A description of what the change is waiting for.
         waits_for: String,
     },
-    /// Too few voters respond: the change could be neither completed nor rolled back. Start voters, or replace lost ones.
+    /// Too few voters respond: the change could be neither completed nor rolled back. Start voters, or replace lost
+    /// ones.
     #[error("nothing was changed: {0}")]
     NoMajority(String),
     /// The change would remove the last voter. Add another voter first.
@@ -66,7 +67,8 @@ pub enum MemberError {
     /// The request is not possible as given.
     #[error("nothing was changed: {0}")]
     Refused(String),
-    /// The request was refused after a first step, which is not undone: a leadership transfer, or the raising of the cluster version.
+    /// The request was refused after a first step, which is not undone: a leadership transfer, or the raising of the
+    /// cluster version.
     #[error(
         "the request was refused after it had begun, so the leader or the cluster version may have changed: {why}"
     )]
@@ -228,8 +230,8 @@ impl Clerk {
         }
     }
 
-    /// Removes the member `id` from the cluster, and returns once that is final. The removed node stops by itself, and cannot
-    /// rejoin before [`allow_member`](Self::allow_member).
+    /// Removes the member `id` from the cluster, and returns once that is final. The removed node stops by itself, and
+    /// cannot rejoin before [`allow_member`](Self::allow_member).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -325,8 +327,9 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// See [`MemberError`]. The cluster refuses to revoke the caller's own key, the leader's key, the key of the secret, and a key
-    /// without which no quorum would be connected. It keeps no list of issued keys, so it accepts a key that nobody has.
+    /// See [`MemberError`]. The cluster refuses to revoke the caller's own key, the leader's key, the key of the
+    /// secret, and a key without which no quorum would be connected. It keeps no list of issued keys, so it accepts a
+    /// key that nobody has.
     pub async fn revoke_key(&self, key: [u8; 32]) -> Result<(), MemberError> {
         self.admin_request(AdminRequest::Revoke(key)).await
     }

@@ -103,32 +103,33 @@ const REFUSED_BEFORE_START_CALL_ID: CallId = CallId(0);
 
 /// A client of the replicated map.
 ///
-/// By its deadline, a call ends in one of three ways: with its result; with an error that means it had no effect and never
-/// will; or, for writes only, with [`Error::Unknown`]. That error's [`Pending`] retries with the same sequence number, so the
-/// write is applied once. Calling the method again instead would be a new write. A [`resolving`](Self::resolving) client does
-/// that retry by itself. Rarely, a write ends as
-/// [`Error::SessionExpired`], and only reading the data shows its outcome. That happens if it stays unresolved until its session
-/// expires, or while its cluster is bootstrapped again or restored from a copy.
+/// By its deadline, a call ends in one of three ways: with its result; with an error that means it had no effect and
+/// never will; or, for writes only, with [`Error::Unknown`]. That error's [`Pending`] retries with the same sequence
+/// number, so the write is applied once. Calling the method again instead would be a new write. A
+/// [`resolving`](Self::resolving) client does that retry by itself. Rarely, a write ends as [`Error::SessionExpired`],
+/// and only reading the data shows its outcome. That happens if it stays unresolved until its session expires, or while
+/// its cluster is bootstrapped again or restored from a copy.
 ///
-/// The calls of a [private map](crate::Node::open) have no deadline unless one is set. They wait for the disk, and end as unknown
-/// only if the disk fails, the node [crashes](crate::Node::crash), or it stops while a write in its log waits for disk space.
+/// The calls of a [private map](crate::Node::open) have no deadline unless one is set. They wait for the disk, and end
+/// as unknown only if the disk fails, the node [crashes](crate::Node::crash), or it stops while a write in its log
+/// waits for disk space.
 ///
-/// A `tokio::time::timeout` around a write discards its `Pending`, and with it the way to learn the write's outcome. Give the
-/// client a [deadline](Self::with_deadline) instead.
+/// A `tokio::time::timeout` around a write discards its `Pending`, and with it the way to learn the write's outcome.
+/// Give the client a [deadline](Self::with_deadline) instead.
 ///
-/// At the quota and on a full disk, a retry returns the write's result if an earlier attempt was applied. Otherwise it returns
-/// `Error::QuotaExceeded` or `Error::NoSpace`, and no earlier attempt can take effect after that.
+/// At the quota and on a full disk, a retry returns the write's result if an earlier attempt was applied. Otherwise it
+/// returns `Error::QuotaExceeded` or `Error::NoSpace`, and no earlier attempt can take effect after that.
 ///
-/// Any future can be dropped at any time. A write is then applied once or not at all, and what the call held on a member is
-/// released: a read snapshot at once, the request of a watch or a mirror within five seconds.
+/// Any future can be dropped at any time. A write is then applied once or not at all, and what the call held on a
+/// member is released: a read snapshot at once, the request of a watch or a mirror within five seconds.
 ///
-/// A call fails before its deadline if waiting cannot help: the certificate belongs to another cluster, or the node or runtime
-/// has stopped. Watches, mirrors and waits for a lock fail in the same cases.
+/// A call fails before its deadline if waiting cannot help: the certificate belongs to another cluster, or the node or
+/// runtime has stopped. Watches, mirrors and waits for a lock fail in the same cases.
 ///
-/// A client that outlives its cluster never gets another client's result. Restart a client whose process was cloned, for example
-/// by a VM snapshot: both clones number their writes alike. If each then sends `add("n", 1)`, the cluster takes the second for a
-/// retry and adds only once. After the leader has installed a snapshot, one clone may even get the response to the other's
-/// different write.
+/// A client that outlives its cluster never gets another client's result. Restart a client whose process was cloned,
+/// for example by a VM snapshot: both clones number their writes alike. If each then sends `add("n", 1)`, the cluster
+/// takes the second for a retry and adds only once. After the leader has installed a snapshot, one clone may even get
+/// the response to the other's different write.
 ///
 /// A connection bounds the data in flight:
 ///
@@ -262,8 +263,9 @@ impl Clerk {
         Self { deadline, ..self.clone() }
     }
 
-    /// Closes this client's session, if it has one. Later writes open a new session, and a [`Pending`] of the closed one can no
-    /// longer be resolved. Dropping the last clone of a client also closes its session, but without confirmation.
+    /// Closes this client's session, if it has one. Later writes open a new session, and a [`Pending`] of the closed
+    /// one can no longer be resolved. Dropping the last clone of a client also closes its session, but without
+    /// confirmation.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

@@ -81,8 +81,8 @@ impl Clerk {
         self.pairs(keys)
     }
 
-    /// As [`pairs`](Self::pairs), in descending key order: each page is linearizable by itself. A server must be of version 0.3.0
-    /// or later.
+    /// As [`pairs`](Self::pairs), in descending key order: each page is linearizable by itself. A server must be of
+    /// version 0.3.0 or later.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

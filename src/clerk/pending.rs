@@ -21,9 +21,9 @@ use crate::wire::client::ResponseBody;
 /// A write whose outcome is unknown. The write keeps its sequence number, so resolving it can never execute it twice.
 /// Dropping the `Pending` abandons the number: the write may still be executed later, but at most once.
 ///
-/// A session has a window of 1,024 sequence numbers, starting at its lowest unresolved one. If a `Pending` is held while that
-/// many later writes complete, further writes wait for it, and fail with [`Error::Busy`] at their deadline. On a private map
-/// a `Pending` blocks nothing.
+/// A session has a window of 1,024 sequence numbers, starting at its lowest unresolved one. If a `Pending` is held
+/// while that many later writes complete, further writes wait for it, and fail with [`Error::Busy`] at their deadline.
+/// On a private map a `Pending` blocks nothing.
 #[derive(Debug)]
 pub struct Pending {
     /// The handle that made the write. It is boxed to keep `Error`, and so every `Result`, small.
@@ -76,8 +76,8 @@ impl Pending {
         }
     }
 
-    /// Retries the write with the same sequence number, for at most `deadline`. This executes the write only if it was not
-    /// executed yet.
+    /// Retries the write with the same sequence number, for at most `deadline`. This executes the write only if it was
+    /// not executed yet.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -95,9 +95,9 @@ impl Pending {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Unknown`] again if this deadline passes too. [`Error::SessionExpired`] if the session has expired, so that the
-    /// cluster no longer knows the outcome. Any other error, such as [`Error::QuotaExceeded`] or [`Error::NoSpace`], is
-    /// definite: no attempt of the write was executed, and none will be.
+    /// [`Error::Unknown`] again if this deadline passes too. [`Error::SessionExpired`] if the session has expired, so
+    /// that the cluster no longer knows the outcome. Any other error, such as [`Error::QuotaExceeded`] or
+    /// [`Error::NoSpace`], is definite: no attempt of the write was executed, and none will be.
     ///
     /// For a transaction the reply is [`Reply::Put`](crate::Reply::Put) if it was applied, and
     /// [`Reply::Mismatch`](crate::Reply::Mismatch) if a condition was not met. [`transacted`](Self::transacted) returns

@@ -20,7 +20,8 @@ impl Clerk {
     /// [`Error::QuotaExceeded`](crate::Error::QuotaExceeded).
     ///
     /// # Errors
-    /// As [`get`](Self::get). A leader of version 0.2.0 or earlier has no quota: [`Error::Unsupported`](crate::Error::Unsupported).
+    /// As [`get`](Self::get). A leader of version 0.2.0 or earlier has no quota:
+    /// [`Error::Unsupported`](crate::Error::Unsupported).
     pub async fn quota(&self) -> Result<Quota> {
         let countdown = DeadlineCountdown::start(self.deadline);
 

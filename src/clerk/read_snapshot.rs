@@ -62,7 +62,8 @@ struct OpenReadSnapshot {
 }
 
 impl Clerk {
-    /// Opens a read snapshot of the map, as fresh as a [`get`](Self::get). One member holds the state, and nothing is copied.
+    /// Opens a read snapshot of the map, as fresh as a [`get`](Self::get). One member holds the state, and nothing is
+    /// copied.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

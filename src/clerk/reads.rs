@@ -38,9 +38,9 @@ impl Clerk {
     /// | a private map, or the only voter of a cluster | all |
     /// | any other member | `Own`, `Any`, `Within` while it needs no quorum, and those of a read snapshot that this member holds |
     ///
-    /// The node withdraws the map while it applies a batch of writes, and a read at that moment waits for the batch. Watches,
-    /// `read_index`, and opening or closing a read snapshot always go to the replica. The node's metrics count a read of the lent
-    /// map with a latency of zero.
+    /// The node withdraws the map while it applies a batch of writes, and a read at that moment waits for the batch.
+    /// Watches, `read_index`, and opening or closing a read snapshot always go to the replica. The node's metrics count
+    /// a read of the lent map with a latency of zero.
     ///
     /// If the map is larger than memory, only a blocking call without a deadline waits for the disk on its own thread.
     /// Any other call tries the block cache, and then goes to the node. On Linux, an async call without a deadline also
@@ -103,8 +103,8 @@ impl Clerk {
         Ok(self.get_with_consistency(key.as_ref(), self.reads).await?.1)
     }
 
-    /// As [`get`](Self::get), and also returns the log index of the state that was read. That state includes every entry up to
-    /// the index, so a key that is found has a version at or below it.
+    /// As [`get`](Self::get), and also returns the log index of the state that was read. That state includes every
+    /// entry up to the index, so a key that is found has a version at or below it.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -122,15 +122,16 @@ impl Clerk {
         self.get_with_consistency(key.as_ref(), self.reads).await
     }
 
-    /// As [`get`](Self::get), but the value may be stale: it comes from the applied state of the in-process node, or of the
-    /// server that this client is connected to.
+    /// As [`get`](Self::get), but the value may be stale: it comes from the applied state of the in-process node, or of
+    /// the server that this client is connected to.
     ///
-    /// The value is no older than what this client and its clones have written and read: a node that has not applied all of that
-    /// is skipped. If no such up-to-date node is found within half the deadline, and at most a second, the stale value is
-    /// returned, so that a node stays readable after a permanent loss of quorum.
+    /// The value is no older than what this client and its clones have written and read: a node that has not applied
+    /// all of that is skipped. If no such up-to-date node is found within half the deadline, and at most a second, the
+    /// stale value is returned, so that a node stays readable after a permanent loss of quorum.
     ///
-    /// For example, a client writes through nodes 1 and 2, and both die before node 3 has that write: the next `get_stale` waits
-    /// a second, and returns node 3's value. Until a member has caught up, later reads try only the connected members.
+    /// For example, a client writes through nodes 1 and 2, and both die before node 3 has that write: the next
+    /// `get_stale` waits a second, and returns node 3's value. Until a member has caught up, later reads try only the
+    /// connected members.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

@@ -3,12 +3,14 @@
 //! A *shared map* is opened by several processes. One of them, the *host*, runs the node, and another takes over when
 //! it exits.
 //!
-//! The client resends each single request to the next host. That is not enough for a call whose requests build on each other
-//! through something that only the old host had: the read snapshot of a count, the image of a backup, or the history of changes
-//! while a mirror loads. Such a call runs in a loop, and asks [`Restarts`] after each failed attempt whether to begin again.
+//! The client resends each single request to the next host. That is not enough for a call whose requests build on each
+//! other through something that only the old host had: the read snapshot of a count, the image of a backup, or the
+//! history of changes while a mirror loads. Such a call runs in a loop, and asks [`Restarts`] after each failed attempt
+//! whether to begin again.
 //!
 //! A host that closes in order gives a count or a backup some time to finish, so these calls also end if every host is
-//! short-lived. If each attempt is lost nevertheless, only a deadline ends the call, as it does any other wait for a host.
+//! short-lived. If each attempt is lost nevertheless, only a deadline ends the call, as it does any other wait for a
+//! host.
 
 use super::Clerk;
 use super::deadline::DeadlineCountdown;
@@ -40,15 +42,16 @@ impl<'a> Restarts<'a> {
     /// Takes the `error` that has ended an attempt, and returns once the next attempt may begin.
     ///
     /// # Errors
-    /// The error with which the call ends: `error` itself if the host is still the same, or the reason why no host answers.
+    /// The error with which the call ends: `error` itself if the host is still the same, or the reason why no host
+    /// answers.
     pub(crate) async fn after_failure(&mut self, error: Error) -> Result<()> {
         // A request that has timed out has waited for the next host already.
         if !self.clerk.is_shared() || matches!(error, Error::NoAnswer { .. }) {
             return Err(error);
         }
 
-        // The attempt may have noticed the end of the host before the client has. Only a running node answers this request, so
-        // the response comes from the next host if the old one is on its way out.
+        // The attempt may have noticed the end of the host before the client has. Only a running node answers this
+        // request, so the response comes from the next host if the old one is on its way out.
         self.clerk.ask_host(RequestBody::Quota).await?;
         let host_count = self.clerk.host_count();
         if host_count == self.host_count {

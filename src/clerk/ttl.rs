@@ -53,8 +53,8 @@ impl Clerk {
     /// As [`put`](Self::put), but the key expires after `ttl`: never earlier, and about 0.2 s later while the cluster
     /// has a leader. Time without a leader does not count toward the TTL.
     ///
-    /// A log entry removes the key, so all members agree and reads need no clock. A leader change can add up to 5 s. Many keys
-    /// that expire together are removed in batches, which leave half of the time to other writes.
+    /// A log entry removes the key, so all members agree and reads need no clock. A leader change can add up to 5 s.
+    /// Many keys that expire together are removed in batches, which leave half of the time to other writes.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

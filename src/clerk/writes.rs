@@ -28,9 +28,9 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Unknown`] if the deadline passed first: the write may still be applied. Its [`Pending`](super::Pending) retries
-    /// with the same sequence number, so it is applied once; a second `put` would be a new write. After [`Error::SessionExpired`]
-    /// the outcome is unknown too. After any other error the write was not applied.
+    /// [`Error::Unknown`] if the deadline passed first: the write may still be applied. Its [`Pending`](super::Pending)
+    /// retries with the same sequence number, so it is applied once; a second `put` would be a new write. After
+    /// [`Error::SessionExpired`] the outcome is unknown too. After any other error the write was not applied.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64> {
         let call = self.begin_put(key.as_ref(), value.as_ref())?;
         self.finish_write(call).await.and_then(into_written)?.put()

@@ -39,13 +39,15 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`commit`](Self::commit), for the transaction that failed. Earlier ones are applied; a retry removes the rest.
+    /// As [`commit`](Self::commit), for the transaction that failed. Earlier ones are applied; a retry removes the
+    /// rest.
     pub async fn delete_all(&self, keys: Keys) -> Result<u64> {
         let mut removed = 0;
         self.delete_all_counting(keys, &mut removed).await.map(|()| removed)
     }
 
-    /// As [`delete_all`](Self::delete_all). `removed` counts the keys that are known to be removed, also after an error.
+    /// As [`delete_all`](Self::delete_all). `removed` counts the keys that are known to be removed, also after an
+    /// error.
     #[doc(hidden)]
     pub async fn delete_all_counting(&self, mut keys: Keys, removed: &mut u64) -> Result<()> {
         // Work with full keys. Under the prefix, the key that equals the prefix would be empty, and an empty key is

@@ -71,8 +71,8 @@ impl<K, V, E> Row for Result<(K, V), E> {
     }
 }
 
-/// A [bulk load](Clerk::load) that ended early. To resume it, load `unstored` and then the rest of the iterator; or start the
-/// iterator again, and skip `stored` rows.
+/// A [bulk load](Clerk::load) that ended early. To resume it, load `unstored` and then the rest of the iterator; or
+/// start the iterator again, and skip `stored` rows.
 #[non_exhaustive]
 pub struct LoadError<E = Infallible, P = (Bytes, Bytes)> {
     /// The number of rows that are stored, counted from the first row. No later row is stored, except perhaps those
@@ -151,11 +151,12 @@ impl<E: fmt::Debug + fmt::Display, P> std::error::Error for LoadError<E, P> {
 
 impl Clerk {
     /// Stores any number of rows in constant memory, and returns their number once all are on disk. A row is a pair
-    /// `(key, value)`, or a `Result` of one. The rows take effect in order, so the last value of a repeated key wins. Keys in
-    /// ascending order load fastest.
+    /// `(key, value)`, or a `Result` of one. The rows take effect in order, so the last value of a repeated key wins.
+    /// Keys in ascending order load fastest.
     ///
-    /// The load is not atomic. It commits transactions of up to 1,024 rows, each within the client's deadline, and readers and
-    /// watches see each of them as one change. Dropping the future leaves the first rows stored, and does not tell how many.
+    /// The load is not atomic. It commits transactions of up to 1,024 rows, each within the client's deadline, and
+    /// readers and watches see each of them as one change. Dropping the future leaves the first rows stored, and does
+    /// not tell how many.
     ///
     /// At cluster version 1, which has no transactions, the load falls back to independent puts, so a failure may leave
     /// rows in doubt. `put_many` is slower than a load, and returns a version for each pair. There, a repeated key
@@ -174,8 +175,9 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// The first error of the iterator, or the first row that the map does not take, as for [`put`](Self::put). At the quota,
-    /// the rows that fit are stored. [`LoadError`] tells which rows are stored, and returns the others that were taken.
+    /// The first error of the iterator, or the first row that the map does not take, as for [`put`](Self::put). At the
+    /// quota, the rows that fit are stored. [`LoadError`] tells which rows are stored, and returns the others that were
+    /// taken.
     #[doc(alias("bulk_load", "import", "extend", "ingest"))]
     pub async fn load<R>(&self, rows: impl IntoIterator<Item = R>) -> Result<u64, LoadError<R::Error>>
     where

@@ -89,7 +89,8 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// No pair is taken after a put is known to have failed. [`PutManyError`] has the outcome of each pair that was taken.
+    /// No pair is taken after a put is known to have failed. [`PutManyError`] has the outcome of each pair that was
+    /// taken.
     pub async fn put_many(
         &self,
         pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,

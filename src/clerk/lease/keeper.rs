@@ -91,8 +91,8 @@ pub(in crate::clerk) struct LeaseKeeper {
 pub(super) type RenewedKeyId = (u64, LeasedKey);
 
 impl Clerk {
-    /// Creates a lease for locks. Its locks expire at most `ttl` after this process dies, and usually take nearly that long. A
-    /// shorter TTL frees a lock sooner, but survives only shorter outages.
+    /// Creates a lease for locks. Its locks expire at most `ttl` after this process dies, and usually take nearly that
+    /// long. A shorter TTL frees a lock sooner, but survives only shorter outages.
     ///
     /// # Errors
     /// As [`commit`](Self::commit). [`Error::TooLarge`]: `ttl` is shorter than a second or longer than a day.

@@ -33,10 +33,10 @@ const SEMAPHORE_PERMITS_MAX: u32 = 1_000;
 
 /// A distributed lock, held until it is released or dropped.
 ///
-/// A lease alone gives no mutual exclusion: a paused holder may resume after the lease has expired. Writes to the map under the
-/// condition [`held`](Self::held) are safe, whatever the clocks do. For any other resource, use [`token`](Self::token) as a
-/// fencing token: the resource must refuse tokens lower than the highest it has seen. [`lost`](Self::lost) helps to stop work
-/// early, and is no safety guarantee.
+/// A lease alone gives no mutual exclusion: a paused holder may resume after the lease has expired. Writes to the map
+/// under the condition [`held`](Self::held) are safe, whatever the clocks do. For any other resource, use
+/// [`token`](Self::token) as a fencing token: the resource must refuse tokens lower than the highest it has seen.
+/// [`lost`](Self::lost) helps to stop work early, and is no safety guarantee.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -68,22 +68,22 @@ pub struct Lock {
 }
 
 impl Lease {
-    /// Acquires the lock `name`. Waits without a time limit, first come, first served. Dropping the future leaves the wait queue.
-    /// A free lock takes one round trip. The lock's keys begin with `name` and a slash.
+    /// Acquires the lock `name`. Waits without a time limit, first come, first served. Dropping the future leaves the
+    /// wait queue. A free lock takes one round trip. The lock's keys begin with `name` and a slash.
     ///
-    /// A caller that finds the lock held joins the queue with a second round trip, and is woken by a watch. A release takes one
-    /// round trip. Other keys under the lock's prefix are ignored, unless they look like a lock's and have a TTL. A name segment
-    /// that begins with `0000` or `~` is escaped with a leading `~`.
+    /// A caller that finds the lock held joins the queue with a second round trip, and is woken by a watch. A release
+    /// takes one round trip. Other keys under the lock's prefix are ignored, unless they look like a lock's and have a
+    /// TTL. A name segment that begins with `0000` or `~` is escaped with a leading `~`.
     ///
     /// # Errors
-    /// As [`Clerk::commit`], if joining the queue fails. While waiting, an outage is not an error, but a permanent refusal is.
-    /// [`Error::Released`]: see [`release_all`](Self::release_all).
+    /// As [`Clerk::commit`], if joining the queue fails. While waiting, an outage is not an error, but a permanent
+    /// refusal is. [`Error::Released`]: see [`release_all`](Self::release_all).
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock> {
         self.acquire_or_wait(name.as_ref(), b"", 1, &Notify::new()).await
     }
 
-    /// As [`lock`](Self::lock), but leaves the wait queue after `timeout`, and returns `None`. A free lock is acquired however
-    /// short the timeout is: it limits only the wait for other holders.
+    /// As [`lock`](Self::lock), but leaves the wait queue after `timeout`, and returns `None`. A free lock is acquired
+    /// however short the timeout is: it limits only the wait for other holders.
     ///
     /// # Errors
     /// As [`lock`](Self::lock).
@@ -139,8 +139,8 @@ impl Lease {
         self.acquire_or_wait(name.as_ref(), b"", permits, &Notify::new()).await
     }
 
-    /// Campaigns in a leader election, and waits until elected, as [`lock`](Self::lock) does. Any client can read the winner's
-    /// `value`, an address for example, with [`Clerk::holder`], and follow it with [`Clerk::observe`].
+    /// Campaigns in a leader election, and waits until elected, as [`lock`](Self::lock) does. Any client can read the
+    /// winner's `value`, an address for example, with [`Clerk::holder`], and follow it with [`Clerk::observe`].
     ///
     /// # Errors
     /// As [`lock`](Self::lock).
@@ -155,8 +155,8 @@ impl Lease {
     /// changes the value. Every other write of the key loses the claim, including `replace`, `append` and `add`. Only
     /// the lease may change the key's TTL.
     ///
-    /// A `put` takes a claimed key over. After `replace`, `append`, `add` or `put_for` the key has a TTL and no holder: it stays
-    /// until it expires, and the claim's `release` fails with `Error::ClaimLost`.
+    /// A `put` takes a claimed key over. After `replace`, `append`, `add` or `put_for` the key has a TTL and no holder:
+    /// it stays until it expires, and the claim's `release` fails with `Error::ClaimLost`.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -359,8 +359,9 @@ impl Lock {
         self.held.is_valid()
     }
 
-    /// Stores another value under the key of a [claim](Lease::claim), and keeps the claim. The [token](Self::token) rises to the
-    /// key's new version, so conditions from [`held`](Self::held) must be taken again. Dropping the future may lose the claim.
+    /// Stores another value under the key of a [claim](Lease::claim), and keeps the claim. The [token](Self::token)
+    /// rises to the key's new version, so conditions from [`held`](Self::held) must be taken again. Dropping the future
+    /// may lose the claim.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -394,11 +395,12 @@ impl Lock {
         Ok(())
     }
 
-    /// Releases the lock, and returns once other clients can acquire it. Dropping the lock does the same in the background.
+    /// Releases the lock, and returns once other clients can acquire it. Dropping the lock does the same in the
+    /// background.
     ///
     /// # Errors
-    /// As [`Clerk::commit`]. The lock then becomes free when the lease's TTL runs out. [`Error::ClaimLost`]: a write that
-    /// kept or set a TTL has changed the claimed key, which therefore stays.
+    /// As [`Clerk::commit`]. The lock then becomes free when the lease's TTL runs out. [`Error::ClaimLost`]: a write
+    /// that kept or set a TTL has changed the claimed key, which therefore stays.
     pub async fn release(self) -> Result<()> {
         self.held.release().await
     }

@@ -1,7 +1,8 @@
 //! Service discovery: a key that exists while its process runs.
 //!
 //! [`Clerk::register`] starts a task that stores the key with a time to live (TTL), and renews the TTL every quarter of
-//! its length. If the key expires during an outage, the task stores it again. A lock, by contrast, stays lost once its key has expired. When the [`Registration`] is dropped, the task removes the key.
+//! its length. If the key expires during an outage, the task stores it again. A lock, by contrast, stays lost once its
+//! key has expired. When the [`Registration`] is dropped, the task removes the key.
 
 use std::time::Duration;
 
@@ -39,8 +40,9 @@ struct RegistrationRenewer {
 }
 
 impl Clerk {
-    /// Stores `value` under `key` and keeps renewing its TTL. The key expires `ttl` after this process dies or is cut off, and is
-    /// stored again when the process reconnects. A value that another client stores under the key is left alone.
+    /// Stores `value` under `key` and keeps renewing its TTL. The key expires `ttl` after this process dies or is cut
+    /// off, and is stored again when the process reconnects. A value that another client stores under the key is left
+    /// alone.
     ///
     /// Registering overwrites a value that the key has already.
     ///

@@ -31,12 +31,12 @@ pub(crate) enum VisitStep<B> {
 }
 
 impl Pairs {
-    /// Calls `visit` with each remaining pair. If the map is [in this process](crate::Clerk::with_reads) and serves the read, the
-    /// pairs are neither copied nor shared, which makes this the fastest scan. Otherwise they come in pages, as for
-    /// [`next`](Self::next).
+    /// Calls `visit` with each remaining pair. If the map is [in this process](crate::Clerk::with_reads) and serves the
+    /// read, the pairs are neither copied nor shared, which makes this the fastest scan. Otherwise they come in pages,
+    /// as for [`next`](Self::next).
     ///
-    /// The scan is as consistent as the stream. `visit` may take long and may use the map: it delays no write, and keeps an older
-    /// state in memory only for a mebibyte of pairs at a time.
+    /// The scan is as consistent as the stream. `visit` may take long and may use the map: it delays no write, and
+    /// keeps an older state in memory only for a mebibyte of pairs at a time.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;

@@ -57,7 +57,8 @@ const SLOWEST_COMMIT_FACTOR: u32 = 2;
 
 /// One run of the closure given to [`Clerk::transact`]. It reads the map, and buffers writes until the commit.
 ///
-/// All reads of an attempt see one state of the map, plus its own writes except pushes. Clones refer to the same attempt.
+/// All reads of an attempt see one state of the map, plus its own writes except pushes. Clones refer to the same
+/// attempt.
 ///
 /// Each read checks the earlier reads again, so read many keys with one `get_many`. `add` and `append` read nothing,
 /// and cause no conflict. `push` returns a handle that has the key after the commit.
@@ -223,7 +224,8 @@ impl Attempt {
     /// has version 0.
     ///
     /// # Errors
-    /// As [`Clerk::get`]. [`Error::Contended`]: an earlier read is out of date. Return that error, and the next attempt starts.
+    /// As [`Clerk::get`]. [`Error::Contended`]: an earlier read is out of date. Return that error, and the next attempt
+    /// starts.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
         Ok(self.read_keys(vec![self.prefixed_key(key)]).await?.pop().flatten())
     }
@@ -261,8 +263,8 @@ impl Attempt {
             .collect()
     }
 
-    /// Commits the attempt only if `condition` is met, such as [`Lock::held`](crate::Lock::held). Otherwise the call ends with
-    /// [`Error::Unmet`], and is not retried. The condition is tested before the attempt's own writes.
+    /// Commits the attempt only if `condition` is met, such as [`Lock::held`](crate::Lock::held). Otherwise the call
+    /// ends with [`Error::Unmet`], and is not retried. The condition is tested before the attempt's own writes.
     pub fn when(&self, mut condition: Condition) {
         condition.prepend_prefix(&self.prefix);
         self.lock_state().required.push(condition);
@@ -318,7 +320,8 @@ impl Attempt {
         self.buffer_steps(Transaction::new().clear(keys));
     }
 
-    /// As [`Transaction::push`]. The new key is known once the attempt has committed: return the result from the closure.
+    /// As [`Transaction::push`]. The new key is known once the attempt has committed: return the result from the
+    /// closure.
     pub fn push(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> PushedKey {
         self.buffer_push(copy_to_bytes(&prefix), Transaction::new().push(&prefix, value))
     }
@@ -423,8 +426,9 @@ impl Attempt {
 }
 
 impl Clerk {
-    /// Runs `body` as an optimistic transaction. Its writes are committed if nothing that it read has changed; otherwise `body`
-    /// runs again. The transaction takes effect atomically and exactly once. Other side effects of `body` may repeat.
+    /// Runs `body` as an optimistic transaction. Its writes are committed if nothing that it read has changed;
+    /// otherwise `body` runs again. The transaction takes effect atomically and exactly once. Other side effects of
+    /// `body` may repeat.
     ///
     /// After a conflict, the call waits for a *turn* on its keys, during which the leader holds back other writes to
     /// them for up to a second. Turns are granted in order of arrival, so contention only makes the call slower. A call
@@ -471,10 +475,11 @@ impl Clerk {
     /// A body that returns an error writes nothing, and is retried only if what it read is out of date.
     ///
     /// # Errors
-    /// The errors of `body` and of [`commit`](Self::commit). After [`Error::Unknown`] `body` is not retried, because its writes
-    /// may have been applied: see [`resolving`](Self::resolving). [`Error::Unmet`]: see [`Attempt::when`].
-    /// [`Error::Contended`]: the deadline came before the call's turn, or `body` outlasts every turn. [`Error::DeadlineExceeded`]:
-    /// the deadline, which covers the whole call including `body`, left no time for the commit.
+    /// The errors of `body` and of [`commit`](Self::commit). After [`Error::Unknown`] `body` is not retried, because
+    /// its writes may have been applied: see [`resolving`](Self::resolving). [`Error::Unmet`]: see [`Attempt::when`].
+    /// [`Error::Contended`]: the deadline came before the call's turn, or `body` outlasts every turn.
+    /// [`Error::DeadlineExceeded`]: the deadline, which covers the whole call including `body`, left no time for the
+    /// commit.
     pub async fn transact<T, E, F>(&self, mut body: impl FnMut(Attempt) -> F) -> Result<T, E>
     where
         E: From<Error>,

@@ -37,7 +37,8 @@ pub(in crate::clerk) struct LeaderRead {
 }
 
 impl Clerk {
-    /// Applies all steps of a transaction or none, in one log entry and exactly once. Returns once a quorum has it on disk.
+    /// Applies all steps of a transaction or none, in one log entry and exactly once. Returns once a quorum has it on
+    /// disk.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -57,8 +58,8 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`put`](Self::put). An unmet condition is not an error. [`Error::Undone`]: a step failed, and the transaction was
-    /// aborted. [`Error::Unsupported`]: some members are too old.
+    /// As [`put`](Self::put). An unmet condition is not an error. [`Error::Undone`]: a step failed, and the transaction
+    /// was aborted. [`Error::Unsupported`]: some members are too old.
     pub async fn commit(&self, transaction: Transaction) -> Result<Transacted> {
         self.commit_with(ClientMachine::start_transaction, transaction).await
     }
@@ -148,8 +149,8 @@ impl Clerk {
         Error::TooLarge(error.to_string())
     }
 
-    /// Adds `by` to the decimal number that `key` holds, and returns the sum. An absent key counts as 0. The addition is applied
-    /// exactly once, however often it is retried.
+    /// Adds `by` to the decimal number that `key` holds, and returns the sum. An absent key counts as 0. The addition
+    /// is applied exactly once, however often it is retried.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -205,8 +206,8 @@ impl Clerk {
         into_select_result(self.run_query(Query::Select(select), self.reads).await?)
     }
 
-    /// As [`conditional_read`](Self::conditional_read), but reads the leader's state without asking a quorum. The handle
-    /// must have no prefix. The read is confirmed only where that costs nothing.
+    /// As [`conditional_read`](Self::conditional_read), but reads the leader's state without asking a quorum. The
+    /// handle must have no prefix. The read is confirmed only where that costs nothing.
     pub(in crate::clerk) async fn conditional_read_at_leader(
         &self,
         select: ConditionalSelect,

@@ -151,7 +151,8 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`watch`](Self::watch); the deadline applies to each page. [`Error::Busy`]: the map changes faster than it loads.
+    /// As [`watch`](Self::watch); the deadline applies to each page. [`Error::Busy`]: the map changes faster than it
+    /// loads.
     pub async fn mirror(&self, keys: Keys) -> Result<Mirror> {
         let replica = MirrorState::new(keys);
         let changes = self.cluster_changes();

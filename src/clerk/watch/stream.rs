@@ -56,16 +56,16 @@ pub struct Watch {
 }
 
 impl Clerk {
-    /// Watches `keys` for changes after the log index `after`, or from now on with `None`. Changes arrive in order and never
-    /// twice, across reconnects, leader changes and membership changes. [`Event::Gap`] reports changes that are no longer
-    /// available, and a change of [cluster](Self::cluster_id).
+    /// Watches `keys` for changes after the log index `after`, or from now on with `None`. Changes arrive in order and
+    /// never twice, across reconnects, leader changes and membership changes. [`Event::Gap`] reports changes that are
+    /// no longer available, and a change of [cluster](Self::cluster_id).
     ///
     /// Watches use the leader, which learns of changes first, or the nearest member if the handle has a weaker
     /// consistency level (`Reads`). A member that is partitioned, or has no disk space for log entries, redirects to
     /// the leader.
     ///
-    /// Each write is compared with every waiting watch or mirror whose prefix it matches, so prefer prefixes to ranges whose
-    /// bounds share no prefix.
+    /// Each write is compared with every waiting watch or mirror whose prefix it matches, so prefer prefixes to ranges
+    /// whose bounds share no prefix.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -186,15 +186,16 @@ impl Watch {
     /// Waits for the next event, without a time limit. This method is cancel-safe: dropping the future loses nothing.
     ///
     /// # Errors
-    /// No server can be asked any more: the map is closed, the client's only node or its runtime has stopped, or the servers
-    /// refuse its certificate ([`Error::NotConnected`](crate::Error::NotConnected)). An outage is not an error.
+    /// No server can be asked any more: the map is closed, the client's only node or its runtime has stopped, or the
+    /// servers refuse its certificate ([`Error::NotConnected`](crate::Error::NotConnected)). An outage is not an error.
     pub async fn next(&mut self) -> Result<Event> {
         let next = std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context));
         next.await.unwrap_or_else(|| Err(self.deliveries.error_after_end()))
     }
 
-    /// As [`next`](Self::next), but returns `None` once all changes up to the log index `index` were delivered. Later changes
-    /// stay in the watch. With a [`read_index`](Clerk::read_index), this drains the watch of every write that is acknowledged.
+    /// As [`next`](Self::next), but returns `None` once all changes up to the log index `index` were delivered. Later
+    /// changes stay in the watch. With a [`read_index`](Clerk::read_index), this drains the watch of every write that
+    /// is acknowledged.
     ///
     /// # Errors
     /// As [`next`](Self::next).
