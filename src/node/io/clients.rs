@@ -1,4 +1,8 @@
-//! The connected clients, and the destination of each one's responses.
+//! The registry of connected clients, which routes each response to its client.
+//!
+//! The replica and the background jobs know a client only by its [`ClientId`]. Each connection, whether over the
+//! network or in this process, registers a [`ResponseSink`] here and is given such an id. Every refusal that passes
+//! through is counted for the node's metrics.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +13,7 @@ use crate::node::io::node_state::lock;
 use crate::wire::client::{Refusal, Response};
 use crate::wire::quota::QuotaSource;
 
-/// The destination of a client's responses. Never blocks.
+/// The destination of a client's responses. No method may block.
 pub trait ResponseSink: Send + Sync {
     /// Sends a response, which is lost if the client has disconnected.
     fn reply(&self, response: Response);
@@ -21,11 +25,12 @@ pub trait ResponseSink: Send + Sync {
         }
     }
 
-    /// The replica has ended. A remote client learns that from its connection.
+    /// Tells the client that the replica has ended, and whether the replica has answered every request that reached its
+    /// inbox. The default does nothing, because a remote client learns of the end from its connection.
     fn notify_node_stopped(&self, _has_answered_all: bool) {}
 }
 
-/// The connected clients. Bounded by the connections that the network layer accepts.
+/// The connected clients. Their number is bounded by the connections that the network layer accepts.
 #[derive(Default)]
 pub struct ConnectedClients {
     next_id: AtomicU64,
@@ -34,7 +39,7 @@ pub struct ConnectedClients {
     refusal_counts: Mutex<BTreeMap<&'static str, u64>>,
 }
 
-/// The counter of a refusal.
+/// Returns the name of the metric that counts this kind of refusal.
 fn refusal_counter_name(refusal: &Refusal) -> &'static str {
     match refusal {
         Refusal::NotLeader { .. } | Refusal::NotServing { .. } => "node_refused_not_leader",
@@ -53,19 +58,19 @@ fn refusal_counter_name(refusal: &Refusal) -> &'static str {
 }
 
 impl ConnectedClients {
-    /// A client has connected.
+    /// Registers a client that has connected, and returns its new id.
     pub fn add(&self, reply_to: Arc<dyn ResponseSink>) -> ClientId {
         let id = ClientId(self.next_id.fetch_add(1, Ordering::Relaxed));
         lock(&self.connected).insert(id, reply_to);
         id
     }
 
-    /// A client has disconnected.
+    /// Forgets a client that has disconnected.
     pub fn remove(&self, id: ClientId) {
         lock(&self.connected).remove(&id);
     }
 
-    /// Tells every client that the replica has ended, and whether it has answered all that reached its inbox.
+    /// Tells every client that the replica has ended, and whether it has answered every request that reached its inbox.
     pub fn notify_node_stopped(&self, has_answered_all: bool) {
         let connected: Vec<_> = lock(&self.connected).values().cloned().collect();
         for reply_to in connected.iter() {
@@ -73,7 +78,7 @@ impl ConnectedClients {
         }
     }
 
-    /// Whether a client is still connected.
+    /// Returns whether a client is still connected.
     pub fn is_connected(&self, id: ClientId) -> bool {
         lock(&self.connected).contains_key(&id)
     }
@@ -87,22 +92,26 @@ impl ConnectedClients {
         }
     }
 
-    /// Refuses these requests of a client.
+    /// Sends `refusal` as the response to each of the client's requests with these `ids`.
     pub fn refuse(&self, client: ClientId, ids: impl Iterator<Item = u64>, refusal: &Refusal) {
         self.reply_all(ids.map(|id| (client, Response { id, body: Err(refusal.clone()) })).collect());
     }
 
-    /// As [`reply`](Self::reply) for each response, with one call for each run of responses to the same client.
+    /// Sends each response as [`reply`](Self::reply) does. Consecutive responses to the same client go to its sink in
+    /// one call.
     pub fn reply_all(&self, responses: Vec<(ClientId, Response)>) {
         let mut responses =
             responses.into_iter().inspect(|(_, response)| self.count_refusal(response)).peekable();
         while let Some(&(id, _)) = responses.peek() {
             let mut run =
                 std::iter::from_fn(|| responses.next_if(|(to, _)| *to == id)).map(|(_, response)| response);
+
             let found = lock(&self.connected).get(&id).cloned();
             if let Some(reply_to) = found {
                 reply_to.reply_all(&mut run);
             }
+
+            // Skip what was not taken, which is the whole run if the client has disconnected.
             run.for_each(drop);
         }
     }
@@ -113,7 +122,8 @@ impl ConnectedClients {
         }
     }
 
-    /// The number of refusals of each kind. The kinds that alerts look for are listed before they first happen.
+    /// Returns the number of refusals by the name of their metric. The kinds that alerts look for are listed even while
+    /// their count is 0.
     pub fn refusal_counts_by_kind(&self) -> BTreeMap<&'static str, u64> {
         let usual = [
             Refusal::Busy,

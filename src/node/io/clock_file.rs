@@ -1,8 +1,20 @@
-//! The state file `CLOCK`, which holds a private map's [anchor](crate::node::core::replica::wall_clock). `storage/FORMAT.md` has its
-//! layout. It may be missing or corrupt: the time for which the map was closed then does not count, and nothing else is lost.
+//! Reads and writes the state file `CLOCK`, which lets TTLs run on while a private map (a map without a network) is
+//! closed.
 //!
-//! The file has two records. Releases before 0.6.0 read and overwrite only the *short* one at its start, so they can run between
-//! two runs of this release. The *full* record follows it within the same sector, so both take one write and one sync.
+//! TTLs are measured in *log time*, the clock that log entries carry. The file holds an
+//! [*anchor*](crate::node::core::replica::wall_clock), which relates log time to the machine's clocks, so that the next
+//! run can tell how much time has passed. Each run leads in a new Raft term, and the anchor names the last term that
+//! has followed it. If the file is missing or corrupt, the time for which the map was closed does not count, and
+//! nothing else is lost.
+//!
+//! The file has two records, whose layout is in `storage/FORMAT.md`:
+//!
+//! - The *short* record has one log time and one wall-clock time. Releases before 0.6.0 read and overwrite only this
+//!   record, so they can run between two runs of this release.
+//! - The *full* record has the whole anchor. That includes the *settings*: each offset from log time at which the wall
+//!   clock has been seen.
+//!
+//! Both records lie within one sector, so they take one write and one sync.
 
 use std::time::Duration;
 
@@ -22,28 +34,31 @@ const SHORT_RECORD_MAGIC: &[u8] = b"RAFTCLCK\x01\0\0\0";
 /// The magic and format version of the full record.
 const FULL_RECORD_MAGIC: &[u8] = b"RAFTCLCK\x02\0\0\0";
 
-/// The bytes of the short record.
+/// The length of the short record in bytes.
 const SHORT_RECORD_BYTES: usize = 84;
 
-/// The bytes of both records.
+/// The length of both records together in bytes.
 const CLOCK_FILE_BYTES: usize = 288;
 
-/// Stands for a boot that is unknown.
+/// The encoding of an unknown boot id.
 const NO_BOOT: BootId = BootId([0; 16]);
 
-/// Stands for the index of a setting without a gap.
+/// The encoding of `None` in `ClockSetting::gap_after`.
 const NO_GAP: Index = Index(u64::MAX);
 
 /// The anchor as releases before 0.6.0 know it: a log time and a wall-clock time that were the same moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ShortRecord {
+    /// The latest term whose log time follows this record.
     term: Term,
     log_time: LogTime,
+    /// The wall clock at `log_time`, in milliseconds since 1970.
     wall_ms: u64,
 }
 
 impl ShortRecord {
-    /// The short record of `anchor`. If that has never seen a plausible clock, the record has term 0, which is ignored.
+    /// Returns the short record for `anchor`. If the anchor has never seen a plausible wall clock, the record gets term
+    /// 0, which makes older releases ignore it.
     fn of(anchor: &WallClockAnchor) -> Self {
         let wall_ms = anchor.latest_wall_ms();
         Self {
@@ -55,8 +70,11 @@ impl ShortRecord {
 }
 
 impl<F: Fs> StateFiles<F> {
-    /// The wall clock for the run that will lead in `term`, on a log whose last entry is at `last`. The anchor is extended to that
-    /// term before the log has it, so that a crash does not make this run look like one without the wall clock.
+    /// Returns the mapping from the machine's clocks to log time for the run that will lead in `term`. `last` is the
+    /// position of the log's last entry.
+    ///
+    /// A stored anchor is extended to `term` before the log has that term. Otherwise a crash could leave a log that is
+    /// ahead of the anchor, as if this run had not followed the wall clock.
     ///
     /// # Errors
     /// The disk has failed.
@@ -71,27 +89,29 @@ impl<F: Fs> StateFiles<F> {
         let has_anchor = stored.is_some();
         let mut mapping = WallClockMapping::begin_run(stored, (term, last.index), boot, reading);
 
-        // A first anchor needs the log time, which only the replica finds out.
+        // A first anchor is stored later, because it needs the log time, which only the replica finds out.
         if has_anchor {
             mapping.store_if_due(Duration::ZERO, |anchor| self.store_clock_anchor(anchor))?;
         }
         Ok(mapping)
     }
 
-    /// Whether the run that wrote the log's last entry, of term `logged`, followed the wall clock.
+    /// Returns whether the run that wrote the log's last entry, whose term is `logged`, followed the wall clock.
     pub(in crate::node) fn has_clock_anchor(&self, logged: Term) -> bool {
         self.read_clock_anchor(logged).is_some()
     }
 
+    /// Returns the stored anchor, unless it is out of date: the log's last term, `logged`, is of a later run that did
+    /// not follow the wall clock.
     fn read_clock_anchor(&self, logged: Term) -> Option<WallClockAnchor> {
         self.read_optional(LOG_CLOCK_FILE, CLOCK_FILE_BYTES, decode_clock_file)
             .filter(|anchor| anchor.term >= logged)
     }
 
-    /// Makes `CLOCK` durable. `false`: the disk is full.
+    /// Writes `anchor` to `CLOCK` and syncs the file. Returns `false` if the disk is full.
     ///
     /// # Errors
-    /// The disk has failed, for this reason.
+    /// The disk has failed. The error gives the reason.
     pub fn store_clock_anchor(&self, anchor: &WallClockAnchor) -> Result<bool, String> {
         match self.overwrite_durably(LOG_CLOCK_FILE, &encode_clock_file(self.disk_id(), anchor)) {
             Ok(()) => Ok(true),
@@ -105,12 +125,15 @@ fn encode_clock_file(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u8> {
     [encode_short_record(disk, ShortRecord::of(anchor)), encode_full_record(disk, anchor)].concat()
 }
 
+/// Returns the id of the data directory that the file belongs to, and the anchor. Returns `None` if the short record is
+/// corrupt.
 fn decode_clock_file(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
     let (short, full) = bytes.split_at_checked(SHORT_RECORD_BYTES)?;
     let (disk, short) = decode_short_record(short)?;
     let full = decode_full_record(full).filter(|(own, _)| *own == disk).map(|(_, anchor)| anchor);
 
-    // An older release raises the term at each open. It changes the times only if it no longer follows this anchor.
+    // An older release may have overwritten the short record. It raises the term at each open, but changes the times
+    // only when it stops following this anchor. So the full record is valid if the times still agree.
     let still_holds =
         |anchor: &WallClockAnchor| ShortRecord { term: short.term, ..ShortRecord::of(anchor) } == short;
     let anchor = match full {
@@ -129,11 +152,13 @@ fn encode_short_record(disk: DiskId, ShortRecord { term, log_time, wall_ms }: Sh
 
 fn decode_short_record(bytes: &[u8]) -> Option<(DiskId, ShortRecord)> {
     let (disk, rest) = strip_magic_and_hash(bytes, SHORT_RECORD_MAGIC)?.split_first_chunk()?;
+
     let (&[term, log_time, wall_ms], []) = rest.as_chunks() else { return None };
     let [term, log_time, wall_ms] = [term, log_time, wall_ms].map(u64::from_le_bytes);
     Some((DiskId(*disk), ShortRecord { term: Term(term), log_time: LogTime(log_time), wall_ms }))
 }
 
+/// Encodes the magic, the disk id, the boot id, four numbers, one slot of three numbers for each setting, and a hash.
 fn encode_full_record(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u8> {
     let WallClockAnchor { term, log_time, boot, uptime_ms, settings } = anchor;
     let numbers = [term.0, log_time.0, *uptime_ms, settings.len() as u64].map(u64::to_le_bytes);
@@ -150,6 +175,7 @@ fn encode_full_record(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u8> {
     append_hash([FULL_RECORD_MAGIC, &disk.0, &boot.0, numbers.as_flattened(), slots].concat())
 }
 
+/// Reverses [`encode_full_record`]. Returns `None` if the record is missing or corrupt.
 fn decode_full_record(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
     let (disk, rest) = strip_magic_and_hash(bytes, FULL_RECORD_MAGIC)?.split_first_chunk()?;
     let (boot, rest) = rest.split_first_chunk()?;

@@ -1,8 +1,11 @@
-//! The name of a running node's cluster, which `NODE` and every snapshot carry.
+//! The name of a running node's cluster, which the data directory's file `NODE` and every snapshot carry.
 //!
-//! The name is usually that of the certificate. Under the development identity it is that of the log, so an empty node
-//! [learns it from a peer](crate::node::core::membership). A snapshot under one name in a directory of another would never open again. So the
-//! name can change only until a snapshot is written or accepted under it.
+//! The name usually comes from the node's certificate, and never changes. Under the *development identity*, which is
+//! used in place of certificate files, the name comes from the log instead. An empty node then starts with a
+//! provisional name, and [learns the real name from a peer](crate::node::core::membership).
+//!
+//! A directory that held a snapshot with another name than its own would never open again. So the name can change only
+//! until a snapshot is written or accepted under it.
 
 use std::sync::{Arc, Mutex};
 
@@ -10,33 +13,35 @@ use raftmap_storage::types::ClusterId;
 
 use crate::node::io::node_state::lock;
 
-/// A handle to the name, shared by the replica's host and the threads that write or receive snapshots.
+/// A handle to the name, shared by the replica's effects and the threads that write or receive snapshots.
 #[derive(Clone, Debug)]
 pub struct ClusterName(Arc<Mutex<NameState>>);
 
 #[derive(Debug)]
 struct NameState {
     name: ClusterId,
+    /// Whether the name can no longer change.
     is_final: bool,
 }
 
 impl ClusterName {
-    /// A name that may still be [changed](Self::change).
+    /// Creates a name that may still be [changed](Self::change).
     pub(in crate::node) fn provisional(name: ClusterId) -> Self {
         Self(Arc::new(Mutex::new(NameState { name, is_final: false })))
     }
 
-    /// The name for a snapshot. It never changes after this call.
+    /// Makes the name final, and returns it for use in a snapshot.
     pub(in crate::node) fn settle(&self) -> ClusterId {
         let mut state = lock(&self.0);
         state.is_final = true;
         state.name
     }
 
-    /// Changes the name, unless it is final or `store` returns `false`. Returns whether it has changed.
+    /// Changes the name, unless it is final. `store` is called first to make the new name durable, and may decline by
+    /// returning `false`. Returns whether the name has changed.
     ///
     /// # Errors
-    /// Those of `store`, which makes the new name durable.
+    /// The error of `store`.
     pub(in crate::node) fn change<E>(
         &self,
         name: ClusterId,
@@ -51,7 +56,7 @@ impl ClusterName {
     }
 }
 
-/// A name that is final.
+/// Creates a name that is final from the start.
 impl From<ClusterId> for ClusterName {
     fn from(name: ClusterId) -> Self {
         Self(Arc::new(Mutex::new(NameState { name, is_final: true })))

@@ -1,8 +1,18 @@
-//! Runs the replica: feeds it inputs from the inbox and clock ticks, and carries out the results.
+//! Runs the replica: feeds it the inputs from the inbox and the ticks of the clock.
 //!
-//! That is the job of one task, which shares the node's own runtime with the network's tasks, so that a request needs no thread
-//! switch. While the task sleeps, a blocking caller of a private map may take a few turns in its place: a lone write is then
-//! proposed, synced and applied on its caller's thread.
+//! The replica is the node's state machine without I/O. The driver runs it in *iterations*, each of which has three
+//! steps:
+//!
+//! 1. Take all inputs out of the inbox.
+//! 2. Pass the inputs, and the ticks that are due, to the replica.
+//! 3. Let the replica advance: it sends messages, writes its log and responds to clients through its *effects* (`host`
+//!    in the code).
+//!
+//! Between iterations the driver sleeps until an input arrives or a tick is due. All this is the job of one task. The
+//! task shares the node's runtime with the network's tasks, so that a request needs no thread switch.
+//!
+//! While the task sleeps, a blocking caller of a *private map* (a map without a network) may run a few iterations
+//! *inline*, in the task's place. A lone write is then proposed, synced and applied on its caller's thread.
 
 use std::panic::{AssertUnwindSafe, RefUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
@@ -17,37 +27,43 @@ use crate::node::core::stop::StopReason;
 use crate::node::io::node_state::{SharedNodeState, lock};
 use crate::wire::client::{Refusal, Response};
 
-/// The turns that a caller takes at most: one proposes and syncs its write, the next applies it and responds.
+/// The maximum number of iterations that a caller runs inline. The first proposes and syncs the caller's write, and the
+/// second applies the write and responds.
 const INLINE_REPLICA_ITERATIONS_MAX: usize = 2;
 
-/// A replica with its host and its clock.
+/// Owns a replica, its effects and its clock, and runs the replica on a task or on a caller's thread.
 pub struct ReplicaDriver<H> {
     shared: Arc<SharedNodeState>,
-    /// `None` once the task has ended.
+    /// Locked by the thread that runs an iteration. `None` once the task has ended.
     state: Mutex<Option<ReplicaDriverState<H>>>,
 }
 
+/// What an iteration works on.
 struct ReplicaDriverState<H> {
     replica: Replica,
+    /// The effects through which the replica acts.
     host: H,
     ticker: Ticker,
+    /// The origin of all times that the replica and the ticker are given.
     started: Instant,
-    /// When the task wakes up by itself.
+    /// When the sleeping task will wake up by itself, as a time since `started`.
     wake_at: Duration,
+    /// What the last iteration has left to do.
     next: ReplicaDriverAction,
 }
 
-/// What follows a turn.
+/// What follows an iteration.
 enum ReplicaDriverAction {
     /// Wait for an input or a tick.
     Sleep,
-    /// Another turn, at once.
+    /// Run another iteration at once.
     RunAgain,
+    /// End the task, with an error if the replica has failed.
     End(Result<(), StopReason>),
 }
 
 impl<H: ReplicaHost> ReplicaDriver<H> {
-    /// A driver for the inbox of `shared`. Nothing happens before [`run`](Self::run).
+    /// Creates a driver for the inbox of `shared`. Nothing happens before [`run`](Self::run) is called.
     pub fn new(replica: Replica, host: H, shared: Arc<SharedNodeState>) -> Self {
         let ticker = Ticker::new(Duration::ZERO);
         let started = Instant::now();
@@ -62,10 +78,14 @@ impl<H: ReplicaHost> ReplicaDriver<H> {
         Self { shared, state: Mutex::new(Some(engine)) }
     }
 
-    /// The replica's task. Runs until the inbox is closed, the replica may leave, a crash is requested, or the replica fails. On
-    /// return every pending request has had a response, except after a crash or a panic. Also returns the host.
+    /// Runs the replica until the inbox is closed, the replica is ready to stop, a crash is requested, or the replica
+    /// fails.
+    ///
+    /// Returns the reason of a failure, and the replica's effects, which are `None` only if the driver had already
+    /// ended. On return, every pending request has had a response, except after a crash or a panic.
     pub async fn run(&self) -> (Result<(), StopReason>, Option<H>) {
         let _links = LocalLinksGuard(&self.shared);
+
         let mut wait = lock(&self.state).as_mut().and_then(ReplicaDriverState::next_wait);
         while let Some(time) = wait {
             self.shared.inbox.wait(time).await;
@@ -74,47 +94,56 @@ impl<H: ReplicaHost> ReplicaDriver<H> {
                 engine.next_wait()
             });
         }
+
         let engine = lock(&self.state).take();
         engine.map_or((Ok(()), None), |engine| engine.finish(&self.shared))
     }
 
-    /// Takes a caller's turns. Returns whether the task may sleep on.
+    /// Runs a few iterations on the calling thread. Returns `true` if the task may sleep on, and `false` if the task
+    /// must be woken up.
     fn run_inline(&self) -> bool {
         let Ok(mut engine) = self.state.try_lock() else { return false };
         let Some(engine) = engine.as_mut() else { return false };
+
         for _ in 0..INLINE_REPLICA_ITERATIONS_MAX {
             if self.shared.inbox.has_inputs() {
                 engine.run_iteration(&self.shared);
             }
         }
+
+        // The task's timer is already set, so it must not be later than the replica's next tick that acts.
         matches!(engine.next, ReplicaDriverAction::Sleep)
             && engine.ticker.defer_idle_ticks(&engine.replica) >= engine.wake_at
     }
 }
 
-// A panic of the replica ends it.
+// A panic of the replica is caught and ends the driver, so no caller sees a half-changed state.
 impl<H> RefUnwindSafe for ReplicaDriver<H> {}
 
 impl<H: ReplicaHost + Send> CallerThreadReplica for ReplicaDriver<H> {
     fn submit_and_serve(&self, submit: &mut dyn FnMut()) {
+        // If the task is awake, it will find the request in the inbox by itself.
         let Some(mut stand_in) = self.shared.inbox.try_claim_replica() else {
             return submit();
         };
+
         submit();
         stand_in.is_done = self.run_inline();
     }
 }
 
 impl<H: ReplicaHost> ReplicaDriverState<H> {
-    /// Takes all inputs and the ticks that are due, and carries out their effects.
+    /// Passes all inputs and the ticks that are due to the replica, lets the replica advance, and sets `next`.
     fn run_iteration(&mut self, shared: &SharedNodeState) {
         if matches!(self.next, ReplicaDriverAction::End(_)) {
             return;
         }
+
+        // A closed inbox ends the driver once it is empty. A crash ends the driver at once.
         let inputs = shared.inbox.drain();
         let inputs = if shared.crashed.load(Ordering::Acquire) { None } else { inputs };
         let Some(inputs) = inputs else { return self.next = ReplicaDriverAction::End(Ok(())) };
-        // This may be the application's thread, which a bug of the replica must not unwind.
+        // This may be the application's thread, which a bug in the replica must not unwind.
         let advanced = catch_unwind(AssertUnwindSafe(|| {
             self.ticker.deliver_inputs_and_ticks(
                 self.started.elapsed(),
@@ -131,6 +160,8 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
             Ok(Ok(ReplicaAdvanceOutcome::Done)) => ReplicaDriverAction::Sleep,
             Ok(Ok(ReplicaAdvanceOutcome::MoreWork)) => ReplicaDriverAction::RunAgain,
         };
+
+        // Record the failure before closing the inbox, so that each refused call can name the cause.
         if let ReplicaDriverAction::End(result) = &self.next {
             if let Some(fault) = result.as_ref().err() {
                 shared.failure.set(fault);
@@ -139,7 +170,7 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
         }
     }
 
-    /// How long the task waits for an input. `None`: it ends.
+    /// Sets `wake_at`, and returns how long the task may wait for an input. Returns `None` if the task must end.
     fn next_wait(&mut self) -> Option<Duration> {
         self.wake_at = match self.next {
             ReplicaDriverAction::Sleep => self.ticker.defer_idle_ticks(&self.replica),
@@ -149,12 +180,13 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
         Some(self.wake_at.saturating_sub(self.started.elapsed()))
     }
 
+    /// Refuses the requests that are still queued or pending, and returns the result for [`ReplicaDriver::run`].
     fn finish(mut self, shared: &SharedNodeState) -> (Result<(), StopReason>, Option<H>) {
         let result = match self.next {
             ReplicaDriverAction::End(result) => result,
             ReplicaDriverAction::Sleep | ReplicaDriverAction::RunAgain => Ok(()),
         };
-        // After a panic the replica's state is unknown.
+        // After a panic the replica's state is unknown, and after a crash no client may be told anything.
         let has_panicked = matches!(result, Err(StopReason::Thread(_)));
         if !shared.crashed.load(Ordering::Acquire) && !has_panicked {
             let unread = shared.inbox.drain().unwrap_or_default();
@@ -164,6 +196,7 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
             self.replica.step(self.started.elapsed(), ReplicaInput::Stop, &mut self.host);
             shared.clients.notify_node_stopped(true);
         }
+
         (result, Some(self.host))
     }
 }

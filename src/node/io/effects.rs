@@ -1,4 +1,11 @@
-//! The host of a running node: the real network, log and threads.
+//! The replica's effects in a real node.
+//!
+//! The replica does no I/O itself. It acts and measures through the three traits in
+//! [`core::effects`](crate::node::core::effects), which document each method. The simulator implements those traits
+//! with models. This module implements them by passing each call on to the network, the log's thread, a background job
+//! or a file.
+//!
+//! A *private map* is a node without a network. Its effects on other members do nothing.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -41,39 +48,49 @@ use crate::wire::hello::MemberHello;
 use crate::wire::members::NodeInfo;
 use crate::wire::software::LoadedAuthorities;
 
+/// The handles through which the replica of a real node reaches the outside world.
 pub(in crate::node) struct ProductionReplicaHost<F: Fs> {
-    /// `None` for a private map.
+    /// Sends to other members. `None` for a private map.
     pub(in crate::node) peers: Option<PeerSender>,
     pub(in crate::node) writer: LogWriterHandle<F>,
     pub(in crate::node) shared: Arc<SharedNodeState>,
     pub(in crate::node) jobs: JobSender,
+    /// Publishes the node's role, term and leader to the other threads.
     pub(in crate::node) soft_state: watch::Sender<SoftState>,
+    /// Publishes the leader and the members to the node's monitors.
     pub(in crate::node) views: watch::Sender<ClusterView>,
+    /// The small files beside the log.
     pub(in crate::node) files: StateFiles<F>,
-    /// `None` for a private map, which sends no heartbeats and so asks its disk directly.
+    /// Measures the free disk space for metrics without delaying heartbeats. `None` for a private map, which sends no
+    /// heartbeats and so asks its disk directly.
     pub(in crate::node) free_space: Option<FreeSpaceCache>,
-    /// Requests to the leader: see [`leader_client`](super::leader_client).
+    /// The queue of requests to the leader: see [`leader_client`](super::leader_client).
     pub(in crate::node) leader_requests: mpsc::Sender<RequestToLeader>,
-    /// `None` for a private map.
+    /// Finds out who answers at an address. `None` for a private map.
     pub(in crate::node) reachability: Option<Arc<AddressProber>>,
+    /// The origin of the monotonic clock for metrics.
     pub(in crate::node) started: Instant,
-    /// The hello of this process.
+    /// What this node tells its peers about itself in a handshake.
     pub(in crate::node) hello: MemberHello,
-    /// The name of the cluster. The one in `hello` is that of the start.
+    /// The current name of the cluster. `hello` has the name from the node's start, which may have changed since.
     pub(in crate::node) cluster_name: ClusterName,
-    /// `None`: the node has no development identity, or no network.
+    /// Publishes a changed cluster name under the development identity, which is used in place of certificate files.
+    /// `None` if the node has another identity, or no network.
     pub(in crate::node) dev_name_record: Option<DevNameRecord>,
-    /// Progress of an incoming snapshot.
+    /// The progress of an incoming snapshot.
     pub(in crate::node) receive_progress: SnapshotProgressGauge,
-    /// See [`NodeOptions::memory`](crate::node::NodeOptions::memory).
+    /// The configured memory limit in bytes. See [`NodeOptions::memory`](crate::node::NodeOptions::memory).
     pub(in crate::node) memory: Option<u64>,
-    /// The usable memory as the start has just found it, which answers the first poll.
+    /// The usable memory in bytes that the node's start has measured. The first poll takes this value instead of
+    /// measuring again.
     pub(in crate::node) memory_at_start: Cell<Option<u64>>,
-    /// `None`: the node was opened with sizes of its own.
+    /// This map's entry among the maps that divide the process's memory. `None` if the node was opened with explicit
+    /// sizes.
     pub(in crate::node) registration: Option<ProcessRegistration>,
 }
 
 impl<F: Fs> ProductionReplicaHost<F> {
+    /// Returns the connections to other members, or `None` for a private map.
     fn network(&self) -> Option<&PeerTransport> {
         self.peers.as_ref().map(|output| &*output.peers)
     }
@@ -172,10 +189,12 @@ impl<F: Fs> MembershipEffects for ProductionReplicaHost<F> {
 
     fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileError> {
         match file {
+            // These files must be durable on return. All others are written in the background.
             StateFileWrite::Cluster(_) | StateFileWrite::Fenced(_) | StateFileWrite::Lineage(_) => {
                 return self.files.store(&file);
             }
-            // The mark is a hint for a restore: no other member can ask a sole voter to truncate its log.
+            // A private map skips the sync. No other member can ask it to truncate its log, so its mark of the last
+            // committed entry only helps a restore.
             StateFileWrite::Commit { mark, .. } if self.peers.is_none() => {
                 self.jobs.store_state_file(StateFileWrite::Commit { mark, sync: false });
             }
@@ -196,7 +215,7 @@ impl<F: Fs> MembershipEffects for ProductionReplicaHost<F> {
 
     fn delete_quarantine(&mut self) {
         let files = self.files.clone();
-        // Detached: nothing waits for the deletion. Without a thread, the next start deletes the files.
+        // Nothing waits for the deletion. If no thread can be started, the node's next start deletes the files.
         let _detached = raftmap_process::threads::spawn("raftmap-unlink", move || files.delete_quarantine());
     }
 }
@@ -233,6 +252,7 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
     }
 
     fn usable_memory(&self) -> Option<u64> {
+        // Only the first call finds the value from the start.
         self.memory_at_start.take().or_else(|| {
             let usable = memory::usable_memory(self.memory)?;
             if self.memory.is_none() {
@@ -275,6 +295,7 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
             self.network().map_or_else(PeerTransport::zeroed_counters, PeerTransport::counters);
         counters.extend(self.shared.inbox.queue_counters());
         counters.extend(self.shared.clients.refusal_counts_by_kind());
+
         let SnapshotReceiveProgress { received_bytes, total_bytes } =
             self.receive_progress.read().unwrap_or_default();
         counters.extend([
@@ -284,26 +305,28 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
             ("node_filled_bytes_now", received_bytes),
             ("node_fill_bytes_now", total_bytes),
         ]);
+
         let files = self.files.clone();
         let free = match &self.free_space {
             Some(free_space) => free_space.free_bytes(move || files.free_bytes()),
             None => files.free_bytes(),
         };
-        // A file system without a limit reports the maximum.
+        // A file system without a limit reports `u64::MAX`, which is left out.
         counters.extend(free.filter(|free| *free < u64::MAX).map(|free| (DISK_FREE_GAUGE, free)));
         counters.extend(memory::resident_memory().map(|bytes| (RESIDENT_MEMORY_GAUGE, bytes)));
+
         counters
     }
 }
 
-/// This build's version as one number: 0.3.1 is 3001.
+/// Returns this build's version as one number, with three decimal digits for each part: 0.3.1 is 3001.
 fn build_version_as_number() -> u64 {
     let parts =
         [env!("CARGO_PKG_VERSION_MAJOR"), env!("CARGO_PKG_VERSION_MINOR"), env!("CARGO_PKG_VERSION_PATCH")];
     parts.iter().fold(0, |number, part| number * 1_000 + part.parse().unwrap_or(0))
 }
 
-/// Gives the network the members' addresses to dial.
+/// Tells the network at which addresses to dial each member.
 pub(in crate::node) fn set_dial_addresses(peers: &PeerTransport, admission: &PeerAdmission) {
     let members = admission.addresses_to_dial().into_iter();
     peers.set(members.map(|(id, all)| (id.0, all.iter().map(|one| one.as_str().into()).collect())).collect());

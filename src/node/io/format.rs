@@ -1,8 +1,13 @@
-//! Keeps older releases out of a data directory from the moment when it records a cluster version that they do not support.
+//! Keeps older releases out of a data directory that they could misread.
 //!
-//! Storage does that for version 2 by itself, because the first configuration has that version. For later ones the directory is
-//! upgraded before the configuration is durable: in an entry, or in a snapshot that the log is about to refer to. Every open
-//! catches up on it, because release 0.3.0 waited for the first span.
+//! The *cluster version*, which is part of the cluster's configuration, decides which features the log and the
+//! snapshots may use. A data directory has a *format* number in its file `NODE`, and a release refuses to open a format
+//! that it does not know. So the format is raised before a configuration with a new cluster version becomes durable,
+//! whether in a log entry or in a snapshot.
+//!
+//! Storage raises the format for cluster version 2 by itself, when it stores the first configuration. This module maps
+//! the later versions to their formats. Every open also catches up on the format, because release 0.3.0 raised it only
+//! with the first *span*, an entry with several writes.
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::SnapshotError;
@@ -11,7 +16,7 @@ use raftmap_storage::{DataDirFormat, DirGuard};
 use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
 
-/// The format that a cluster version needs, if it is later than what storage sees to.
+/// Returns the format that a cluster version needs, or `None` for versions 1 and 2, which storage handles by itself.
 fn directory_format_for_version(version: Version) -> Option<DataDirFormat> {
     if version >= Version::V5 {
         Some(DataDirFormat::Fifth)
@@ -22,7 +27,8 @@ fn directory_format_for_version(version: Version) -> Option<DataDirFormat> {
     }
 }
 
-/// The format that this entry needs, if it is a configuration.
+/// Returns the format that a log entry with this payload needs. That is the first format unless the entry is a
+/// configuration of cluster version 3 or later.
 pub(in crate::node) fn format_required_by_entry(payload: &[u8]) -> DataDirFormat {
     Configuration::decode(payload)
         .ok()
@@ -30,7 +36,7 @@ pub(in crate::node) fn format_required_by_entry(payload: &[u8]) -> DataDirFormat
         .unwrap_or(DataDirFormat::First)
 }
 
-/// Upgrades the directory to the format that `configuration` needs.
+/// Raises the format of `directory` to what `configuration` needs. Does nothing if `directory` is `None`.
 pub(in crate::node) fn require_format_for<F: Fs>(
     directory: Option<&DirGuard<F>>,
     configuration: &Configuration,

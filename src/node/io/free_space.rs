@@ -1,5 +1,8 @@
-//! The free space on a member's disk, for its metrics. A disk may take seconds to tell, and heartbeats must not wait for that. So a
-//! thread asks the disk, and the replica waits a moment at most.
+//! Measures the free space on a member's disk for its metrics, without delaying heartbeats.
+//!
+//! A disk may take seconds to report its free space. So a short-lived thread asks the disk, and the replica waits only
+//! a moment for the result. If the disk is slower, the replica reports the previous measurement, and picks up the new
+//! one at a later call.
 
 use std::cell::Cell;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
@@ -9,12 +12,15 @@ use std::time::{Duration, Instant};
 const FREE_SPACE_MEASUREMENT_TIMEOUT: Duration = Duration::from_millis(10);
 /// The shortest time between two measurements.
 const FREE_SPACE_MEASUREMENT_INTERVAL: Duration = Duration::from_secs(1);
-/// An older measurement is not reported.
+/// The age at which a measurement is too old to be reported.
 const REPORTED_FREE_SPACE_AGE_MAX: Duration = Duration::from_secs(600);
 
+/// The result of asking the disk once.
 #[derive(Clone, Copy)]
 struct FreeSpaceMeasurement {
+    /// When the disk answered.
     at: Instant,
+    /// The free bytes, or `None` if the disk could not tell.
     bytes: Option<u64>,
 }
 
@@ -24,24 +30,28 @@ impl FreeSpaceMeasurement {
     }
 }
 
-/// The latest measurement, and at most one that is under way.
+/// Holds the latest measurement, and runs at most one further measurement at a time.
 pub(in crate::node) struct FreeSpaceCache {
     latest: Cell<FreeSpaceMeasurement>,
+    /// The channel for the result of the running measurement, if there is any.
     in_progress: Cell<Option<Receiver<FreeSpaceMeasurement>>>,
 }
 
 impl FreeSpaceCache {
+    /// Creates a cache whose first measurement, `bytes`, has just been taken.
     pub(in crate::node) fn new(bytes: Option<u64>) -> Self {
         Self { latest: FreeSpaceMeasurement::now(bytes).into(), in_progress: None.into() }
     }
 
-    /// The free bytes: from `measure` if the disk is quick, or else from an earlier call.
+    /// Returns the free bytes, or `None` if they are unknown. If a new measurement is due, runs `measure` on another
+    /// thread, and uses its result if that comes quickly.
     pub(super) fn free_bytes(&self, measure: impl FnOnce() -> Option<u64> + Send + 'static) -> Option<u64> {
         self.wait_for_running_measurement(Duration::ZERO);
+
         match self.in_progress.take() {
             None if self.latest.get().at.elapsed() >= FREE_SPACE_MEASUREMENT_INTERVAL => {
                 let (sender, receiver) = sync_channel(1);
-                // Without a thread the channel closes, and the next call tries again.
+                // If no thread can be started, the channel closes, and the next call tries again.
                 let _detached = raftmap_process::threads::spawn("raftmap-statfs", move || {
                     sender.send(FreeSpaceMeasurement::now(measure()))
                 });
@@ -50,10 +60,12 @@ impl FreeSpaceCache {
             }
             under_way => self.in_progress.set(under_way),
         }
+
         let FreeSpaceMeasurement { at, bytes } = self.latest.get();
         if at.elapsed() < REPORTED_FREE_SPACE_AGE_MAX { bytes } else { None }
     }
 
+    /// Waits at most `wait` for the running measurement, if there is any, and stores its result.
     fn wait_for_running_measurement(&self, wait: Duration) {
         let Some(receiver) = self.in_progress.take() else { return };
         match receiver.recv_timeout(wait) {

@@ -1,5 +1,11 @@
-//! The replica's inbox: inputs from any thread, in order of arrival. Each lane is bounded and defines what happens on overflow,
-//! so that no sender can exhaust the node's memory or block another sender.
+//! The replica's inbox: one queue for the inputs from all threads, in order of arrival.
+//!
+//! Each input counts against the limits of a *lane*, which depends on its source. A full lane refuses further inputs
+//! and leaves the other lanes alone, so no sender can exhaust the node's memory or block another kind of sender. For
+//! example, a flood of client requests cannot keep out a heartbeat.
+//!
+//! The replica's task alternates between [`Inbox::wait`] and [`Inbox::drain`], which empties all lanes at once. While
+//! that task sleeps, another thread may run the replica in its place: see [`Inbox::try_claim_replica`].
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,19 +16,21 @@ use tokio::sync::Notify;
 use crate::node::core::replica::ReplicaInput;
 use crate::raft::{Message, MessageBody};
 
-/// Maximum preallocated capacity of an empty inbox, in inputs.
+/// The maximum number of inputs for which an emptied inbox allocates in advance.
 const INBOX_PREALLOCATED_INPUTS_MAX: usize = 256;
 
 /// The limits on queued inputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InboxLimits {
-    /// Bytes of entries from members; a single message may exceed it. Overflow is dropped: the leader resends it.
+    /// The bytes of appends from members. A single append may exceed this limit. Further appends are dropped, and the
+    /// leader sends them again.
     pub peer_bytes: usize,
-    /// Bytes of other messages from members. Overflow is dropped, as any message may be lost.
+    /// The bytes of other messages from members. Further messages are dropped, which Raft tolerates.
     pub urgent_bytes: usize,
-    /// Client requests, with each write of a batch as one. Overflow is refused with `Busy`.
+    /// The number of client requests, where each write of a batch counts as one. Further requests are refused with
+    /// `Busy`.
     pub clients: usize,
-    /// Bytes of those requests.
+    /// The total bytes of client requests.
     pub client_bytes: usize,
 }
 
@@ -35,18 +43,18 @@ impl Default for InboxLimits {
 /// The source of an input, which decides which of the [`InboxLimits`] applies.
 #[derive(Clone, Copy, Debug)]
 pub enum InboxLane {
-    /// The node's own threads; bounded by what they were given to do.
+    /// The node's own threads. This lane has no limit, because these threads only report on work that they were given.
     Internal,
     /// Members' votes, heartbeats and acknowledgements, with the bytes of the message.
     Urgent(usize),
     /// Members' entries, with the bytes of the message.
     Peer(usize),
-    /// Clients, with the bytes of the request.
+    /// Clients' requests, with the bytes of the request.
     Client(usize),
 }
 
 impl InboxLane {
-    /// The lane for a member's message of size `bytes`.
+    /// Returns the lane for a member's message of `bytes` bytes.
     pub fn for_message(message: &Message, bytes: usize) -> Self {
         match message.body {
             MessageBody::Append(_) => Self::Peer(bytes),
@@ -65,15 +73,16 @@ impl InboxLane {
     }
 }
 
-/// Why an input was not taken.
+/// Why the inbox has refused an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InboxPushError {
-    /// The input's lane is at its bound: try later.
+    /// The input's lane is at its limit. A later try may succeed.
     Full,
     /// The inbox is closed.
     Closed,
 }
 
+/// The queue, and how much of each of the [`InboxLimits`] is in use.
 #[derive(Default)]
 struct InboxState {
     limits: InboxLimits,
@@ -83,18 +92,23 @@ struct InboxState {
     clients: usize,
     client_bytes: usize,
     closed: bool,
+    /// Whether the replica's task is asleep, so that the next input must wake it. Whoever clears this flag takes on the
+    /// duty to wake the task.
     sleeping: bool,
-    /// The sum of the arrival times of the queued requests.
+    /// The sum of the arrival times of the queued client requests, each as a time since `Inbox::started`.
     arrival_time_sum: Duration,
+    /// The number of client requests that were drained so far.
     drained_requests: u64,
-    /// The total time of those requests in the queue.
+    /// The total time that the drained requests have spent in the queue.
     drained_wait: Duration,
 }
 
 /// The replica's bounded input queue.
 pub struct Inbox {
     state: Mutex<InboxState>,
+    /// Wakes the replica's task.
     wakeup: Notify,
+    /// The origin of the arrival times.
     started: Instant,
 }
 
@@ -111,7 +125,7 @@ impl std::fmt::Debug for Inbox {
 }
 
 impl Inbox {
-    /// An inbox with these bounds. Production uses the default.
+    /// Creates an inbox with these limits. Production uses the default limits.
     pub fn new(limits: InboxLimits) -> Self {
         Self {
             state: Mutex::new(InboxState { limits, ..InboxState::default() }),
@@ -120,8 +134,9 @@ impl Inbox {
         }
     }
 
-    /// Puts an input in; never blocks.
+    /// Queues an input without waiting, and wakes the replica's task if it sleeps.
     pub fn push(&self, lane: InboxLane, input: ReplicaInput) -> Result<(), InboxPushError> {
+        // Only client requests are timed.
         let now = match lane {
             InboxLane::Client(_) => self.started.elapsed(),
             InboxLane::Internal | InboxLane::Urgent(_) | InboxLane::Peer(_) => Duration::ZERO,
@@ -131,6 +146,7 @@ impl Inbox {
         } else {
             1
         };
+
         let mut state = self.lock();
         if state.closed {
             return Err(InboxPushError::Closed);
@@ -138,18 +154,19 @@ impl Inbox {
         if !state.try_reserve_lane_capacity(lane, count) {
             return Err(InboxPushError::Full);
         }
+
         state.inputs.push_back(input);
         state.arrival_time_sum += now * count as u32;
         let wake = std::mem::take(&mut state.sleeping);
         drop(state);
+
         if wake {
             self.wakeup.notify_one();
         }
         Ok(())
     }
 
-    /// Waits until there is something to drain, or `timeout` has passed. Yields to the thread's other tasks, so that their inputs
-    /// join the same batch.
+    /// Waits until there is something to drain, the inbox is closed, or `timeout` has passed.
     pub async fn wait(&self, timeout: Duration) {
         let sleeps = {
             let mut state = self.lock();
@@ -160,41 +177,49 @@ impl Inbox {
             let _passed = tokio::time::timeout(timeout, self.wakeup.notified()).await;
             self.lock().sleeping = false;
         }
+
+        // Let the thread's other tasks run first, so that their inputs join the same batch.
         tokio::task::yield_now().await;
     }
 
-    /// Lets this thread stand in for the replica's task, if that sleeps: no input wakes the task until the result is dropped.
+    /// Lets the calling thread run the replica in place of its sleeping task. No input wakes the task until the guard
+    /// is dropped. Returns `None` if the task is awake, or another thread has claimed the replica.
     pub fn try_claim_replica(&self) -> Option<InlineReplicaGuard<'_>> {
         std::mem::take(&mut self.lock().sleeping).then(|| InlineReplicaGuard { inbox: self, is_done: false })
     }
 
-    /// Whether an input waits.
+    /// Returns whether any input is queued.
     pub fn has_inputs(&self) -> bool {
         !self.lock().inputs.is_empty()
     }
 
-    /// Takes everything that waits. `None` once closed and empty.
+    /// Takes all queued inputs. Returns `None` once the inbox is closed and empty.
     pub fn drain(&self) -> Option<VecDeque<ReplicaInput>> {
         let mut state = self.lock();
         if state.closed && state.inputs.is_empty() {
             return None;
         }
+
+        // Each request has waited from its arrival until now, so all together have waited
+        // `count * now - sum of arrivals`.
         if let Ok(clients @ 1..) = u32::try_from(state.clients) {
             let waited = (self.started.elapsed() * clients)
                 .saturating_sub(std::mem::take(&mut state.arrival_time_sum));
             state.drained_requests += u64::from(clients);
             state.drained_wait += waited;
         }
+
         state.urgent_bytes = 0;
         state.peer_bytes = 0;
         state.clients = 0;
         state.client_bytes = 0;
-        // The next batch is probably of similar size: avoid reallocation.
+        // The next batch is probably of a similar size, so allocate for it at once.
         let next = VecDeque::with_capacity(state.inputs.len().min(INBOX_PREALLOCATED_INPUTS_MAX));
         Some(std::mem::replace(&mut state.inputs, next))
     }
 
-    /// The number of client requests drained so far, and their total time in the queue in microseconds.
+    /// Returns two named counters: the client requests drained so far, and their total time in the queue in
+    /// microseconds.
     pub fn queue_counters(&self) -> [(&'static str, u64); 2] {
         let state = self.lock();
         let micros = u64::try_from(state.drained_wait.as_micros()).unwrap_or(u64::MAX);
@@ -207,22 +232,23 @@ impl Inbox {
         self.wakeup.notify_one();
     }
 
-    /// Whether [`close`](Self::close) was called.
+    /// Returns whether [`close`](Self::close) was called.
     pub fn is_closed(&self) -> bool {
         self.lock().closed
     }
 
-    /// Ignores poisoning: each change is a single step, so a panic leaves the queue consistent.
+    /// Locks the state. Poisoning is ignored, because each change is a single step that a panic cannot leave half done.
     fn lock(&self) -> MutexGuard<'_, InboxState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A thread that runs the replica in place of its task. Dropping it wakes the task, unless nothing is left to do.
+/// The claim of a thread that runs the replica in place of its task. Dropping the guard wakes the task, unless nothing
+/// is left to do.
 #[derive(Debug)]
 pub struct InlineReplicaGuard<'a> {
     inbox: &'a Inbox,
-    /// The replica needs no turn before the task's own timer.
+    /// Set by the thread if the replica has nothing to do before the task's own timer fires.
     pub is_done: bool,
 }
 
@@ -238,6 +264,8 @@ impl Drop for InlineReplicaGuard<'_> {
 }
 
 impl InboxState {
+    /// Counts an input against its lane's limits if it fits, and returns whether it does. `count` is the number of
+    /// requests in a client's input.
     fn try_reserve_lane_capacity(&mut self, lane: InboxLane, count: usize) -> bool {
         match lane {
             InboxLane::Internal => true,
@@ -247,6 +275,7 @@ impl InboxState {
                 fits
             }
             InboxLane::Peer(bytes) => {
+                // An empty lane takes an append of any size, or an oversized append could never be delivered.
                 let fits = self.peer_bytes + bytes <= self.limits.peer_bytes || self.peer_bytes == 0;
                 self.peer_bytes += if fits { bytes } else { 0 };
                 fits

@@ -1,6 +1,17 @@
-//! Background jobs: writing a snapshot file, reading a received one, hashing an image. One thread runs these in sequence. A
-//! second thread reads the evicted log entries that members wait for, and writes the state files in between. Results go back
-//! through the inbox.
+//! Runs the replica's background jobs: the work that is too slow for the replica's own task.
+//!
+//! The replica passes each job to [`JobSender::start`], which chooses a thread for it. The job reports its result to
+//! the replica's inbox, or responds directly to a client.
+//!
+//! | thread          | jobs                                                                                  |
+//! |-----------------|---------------------------------------------------------------------------------------|
+//! | snapshot worker | writes snapshots, starts sending them, computes digests and drops maps, one at a time |
+//! | file worker     | reads evicted log entries for other members, and writes state files                   |
+//! | table threads   | all jobs that work on tables, the sorted files of a map that is larger than memory    |
+//! | backup threads  | each holds one image, and serves its parts                                            |
+//!
+//! An *image* is a copy of the map at one log index, and a *digest* is a hash of an image. *Evicted* entries are in the
+//! log's files but no longer in memory. *State files* are the small files beside the log.
 
 use std::mem::discriminant;
 use std::path::PathBuf;
@@ -32,20 +43,21 @@ use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHan
 use crate::wire::client::{Refusal, Response, ResponseBody};
 use crate::wire::peer::SnapshotAnnouncement;
 
-/// Maximum of queued digests. Overflow is refused with `Busy`.
+/// The maximum number of digests that are queued or running. Each holds an image. Further requests are refused with
+/// `Busy`.
 pub const QUEUED_DIGEST_JOBS_MAX: usize = 16;
 
-/// The resources of the job threads.
+/// What the jobs need in order to run.
 pub struct JobResources<F: Fs> {
-    /// The disk.
+    /// The file system.
     pub fs: F,
-    /// The node's directory.
+    /// The node's data directory.
     pub dir: PathBuf,
     /// The cluster that the snapshots belong to.
     pub cluster: ClusterName,
-    /// Where results and answers go.
+    /// The inbox for the jobs' results, and the clients for their responses.
     pub shared: Arc<SharedNodeState>,
-    /// How members are reached. `None` for a private map.
+    /// The connections to other members. `None` for a private map, which has no network.
     pub peers: Option<Arc<PeerTransport>>,
     /// Keeps the data directory locked while a snapshot is written.
     pub guard: DirGuard<F>,
@@ -55,36 +67,43 @@ pub struct JobResources<F: Fs> {
     pub tables: Arc<TableDir<F>>,
     /// The receiver of other members' snapshots.
     pub snapshot_receiver: SnapshotReceiver<F>,
-    /// See [`TableSizeLimits::readers`](crate::node::core::tables::sizes::TableSizeLimits).
+    /// The maximum number of threads that read from tables at once. See
+    /// [`TableSizeLimits::readers`](crate::node::core::tables::sizes::TableSizeLimits).
     pub readers: usize,
 }
 
-/// A job for the second thread.
+/// A task for the file worker.
 enum FileWorkerTask {
+    /// Read or close sealed segments of the log.
     Segments(SegmentJob),
-    /// [`UnwrittenFiles`] has a file.
+    /// Write all state files that wait in [`UnwrittenFiles`].
     StoreStateFiles,
 }
 
-/// The latest unwritten content of each file, so that a slow disk builds no queue.
+/// The state files that wait to be written. Only the latest content of each file is kept, so that a slow disk builds up
+/// no queue.
 type UnwrittenFiles = Arc<Mutex<Vec<StateFileWrite>>>;
 
-/// Hands each thread its jobs, and never waits. Threads that have ended take none; the node is stopping then.
+/// Hands each job to its thread without waiting. A thread that has ended drops its jobs, because the node is stopping
+/// then.
 pub struct JobSender {
+    /// The queue of the snapshot worker.
     jobs: WorkSender<BackgroundJob>,
+    /// The queue of the file worker.
     file_tasks: WorkSender<FileWorkerTask>,
     unwritten: UnwrittenFiles,
     shared: Arc<SharedNodeState>,
-    /// How many digests wait.
+    /// The number of digests that are queued or running.
     queued_digests: Arc<AtomicUsize>,
     images: BackupImages,
+    /// Asks a running snapshot or merge to pause.
     pause: SnapshotPauseRequest,
-    /// Starts a job on a thread of its own, or returns it if there is none to be had.
+    /// Starts a job on a table thread. Gives the job back if no thread is available.
     start_on_table_thread: Box<dyn Fn(BackgroundJob) -> Option<BackgroundJob> + Send>,
 }
 
 impl JobSender {
-    /// Starts a job, or responds `Busy` if too many of its kind are queued.
+    /// Starts a job, or responds with `Busy` if too many jobs of its kind are queued.
     pub fn start(&mut self, job: BackgroundJob) {
         match job {
             BackgroundJob::HoldImage { requester, image, configuration } => {
@@ -110,7 +129,8 @@ impl JobSender {
             | BackgroundJob::DropMap { .. }
             | BackgroundJob::Tables(_) => {}
         }
-        // The next table must not wait behind a job that reads all others.
+        // A job that reads all tables may take long. It gets a table thread, so that the next snapshot does not wait
+        // behind it.
         let reads_tables = match &job {
             BackgroundJob::Digest { image, .. } => image.has_tables(),
             BackgroundJob::SendSnapshot { tables, stream, .. } => !tables.is_empty() || stream.is_some(),
@@ -121,20 +141,23 @@ impl JobSender {
         }
     }
 
-    /// Lets the snapshot that is being written pause once, unless a digest waits behind it.
+    /// Makes the running snapshot or merge pause once, unless a digest is outstanding, which may be waiting behind the
+    /// snapshot.
     pub fn pause_snapshot(&self) {
         if self.queued_digests.load(Ordering::Relaxed) == 0 {
             self.pause.request_pause();
         }
     }
 
-    /// Writes a file in the background, replacing earlier content that is still queued.
+    /// Queues a state file for the file worker, in place of any content for the same file that is still queued.
     pub fn store_state_file(&self, file: StateFileWrite) {
         let mut unwritten = lock(&self.unwritten);
         let is_first = unwritten.is_empty();
         unwritten.retain(|waiting| discriminant(waiting) != discriminant(&file));
         unwritten.push(file);
         drop(unwritten);
+
+        // If other files were waiting, the worker already has a task, which will write this file too.
         if is_first {
             self.file_tasks.send(FileWorkerTask::StoreStateFiles);
         }
@@ -142,7 +165,11 @@ impl JobSender {
 }
 
 impl<F: Fs> JobResources<F> {
-    /// Starts the two workers, which end when the sender is dropped. The threads for tables come on demand.
+    /// Starts the snapshot worker and the file worker, which end when the sender is dropped. Table threads start on
+    /// demand.
+    ///
+    /// Returns the sender, and the handles that wait for the table threads, the snapshot worker and the file worker, in
+    /// that order.
     pub fn start_workers(
         self,
         threading: ThreadStartPolicy,
@@ -151,6 +178,7 @@ impl<F: Fs> JobResources<F> {
         let unwritten = UnwrittenFiles::default();
         let (file_tasks, reader) =
             start_file_worker(&shared, self.files.clone(), unwritten.clone(), threading)?;
+
         let images = BackupImages::new(shared.clone(), self.cluster.clone());
         let queued_digests = Arc::<AtomicUsize>::default();
         let pause = SnapshotPauseRequest::default();
@@ -161,7 +189,8 @@ impl<F: Fs> JobResources<F> {
             pause: pause.clone(),
             resources: self,
         });
-        // The sender may outlive the node, and must not keep its directory locked.
+        // The guard stops the node if the worker ends. The sender gets only a weak reference to the runner, because the
+        // sender may outlive the node, and must not keep the data directory locked.
         let close = NodeGuard(shared.clone());
         let weak = Arc::downgrade(&running);
         let (jobs, writer) = worker::start_worker("raftmap-snap", threading, move |job| {
@@ -169,6 +198,7 @@ impl<F: Fs> JobResources<F> {
             running.run(job);
         })?;
         let start_on_table_thread = Box::new(move |job| weak.upgrade()?.start_on_table_thread(job));
+
         let ends = [WorkerJoinHandle::new(move || threads.join_all()), writer, reader];
         Ok((
             JobSender {
@@ -186,18 +216,21 @@ impl<F: Fs> JobResources<F> {
     }
 }
 
-/// What the threads of the jobs share.
+/// Runs jobs. The snapshot worker and the table threads share one runner.
 struct JobRunner<F: Fs> {
     resources: JobResources<F>,
     threads: TableThreads,
+    /// The number of digests that are queued or running.
     queued_digests: Arc<AtomicUsize>,
     pause: SnapshotPauseRequest,
 }
 
 impl<F: Fs> JobRunner<F> {
+    /// Starts `job` on a table thread. Gives the job back if no thread is available.
     fn start_on_table_thread(self: Arc<Self>, job: BackgroundJob) -> Option<BackgroundJob> {
         let of_tables = if let BackgroundJob::Tables(job) = &job { Some(job) } else { None };
         let Some(thread) = self.threads.reserve(of_tables) else { return Some(job) };
+
         thread.run(move || match job {
             BackgroundJob::Tables(job) => job.run(&self.resources.tables, &self.threads),
             job => {
@@ -208,12 +241,15 @@ impl<F: Fs> JobRunner<F> {
         None
     }
 
+    /// Runs `job` on the calling thread.
     fn run(&self, job: BackgroundJob) {
         let JobResources { fs, dir, cluster, shared, guard, files, tables, .. } = &self.resources;
         match job {
             BackgroundJob::WriteSnapshot { image, configuration } => {
+                // Free the space of a half-received snapshot that this node has overtaken.
                 self.resources.snapshot_receiver.drop_obsolete_transfer(image.applied().index);
                 files.store_leased_keys(&image);
+
                 let mut pace = SnapshotWriteThrottle::new(&self.pause, Instant::now());
                 let wrote = |bytes| std::thread::sleep(pace.pause_after(bytes, Instant::now()));
                 let report = |input| _ = shared.inbox.push(InboxLane::Internal, input);
@@ -238,11 +274,12 @@ impl<F: Fs> JobRunner<F> {
             }
             BackgroundJob::DropMap { map } => drop(map),
             BackgroundJob::ReadEvicted(read_job) => run_segment_job(read_job, &shared.inbox),
+            // This job comes here only if no table thread was available.
             BackgroundJob::Tables(job) => {
                 _ = TableJob::run(job, tables, &self.threads)
                     .map(|it| shared.inbox.push(InboxLane::Internal, it))
             }
-            // Each image has a thread of its own.
+            // The sender passes these jobs to the backup threads.
             BackgroundJob::HoldImage { .. } | BackgroundJob::SendImagePart { .. } => {}
             BackgroundJob::Digest { client, id, image } => {
                 let applied = image.applied().index;
@@ -256,6 +293,7 @@ impl<F: Fs> JobRunner<F> {
                         Err(Refusal::Busy)
                     }
                 };
+
                 drop(image);
                 self.queued_digests.fetch_sub(1, Ordering::Relaxed);
                 shared.clients.reply(client, Response { id, body });
@@ -264,7 +302,8 @@ impl<F: Fs> JobRunner<F> {
     }
 }
 
-/// Tells the replica of damage that a request for the whole map has met. Returns whether it is damage.
+/// Tells the replica if `error`, which a digest or a backup has met, means that a table is damaged. Returns whether it
+/// does.
 pub(in crate::node) fn report_if_damage(error: &TableError, shared: &SharedNodeState) -> bool {
     let report = |damage| {
         shared.inbox.push(InboxLane::Internal, ReplicaInput::Tables(TableEvent::Damaged(damage, None)))
@@ -272,6 +311,7 @@ pub(in crate::node) fn report_if_damage(error: &TableError, shared: &SharedNodeS
     TableDamage::from_read_error(error).map(report).is_some()
 }
 
+/// Starts the file worker, which stops the node if it ends.
 fn start_file_worker<F: Fs>(
     shared: &Arc<SharedNodeState>,
     files: StateFiles<F>,
@@ -294,6 +334,7 @@ fn start_file_worker<F: Fs>(
     })
 }
 
+/// Reads or closes segments of the log, and reports the result, if the job has any.
 fn run_segment_job(read_job: SegmentJob, inbox: &Inbox) {
     if let Some(input) = read_job.run() {
         let _stopping = inbox.push(InboxLane::Internal, input);

@@ -1,4 +1,10 @@
-//! The in-process path from a client to its node, which bypasses the network.
+//! The path from a client in the node's own process to the node, which bypasses the network.
+//!
+//! Requests go straight into the replica's inbox, and responses come back through a [`ResponseSink`]. Nothing is
+//! encoded, and no permission is checked. [`LocalGateway`] serves two kinds of callers:
+//!
+//! - The `Node` handle and its monitor send single requests, and await each response.
+//! - A `Clerk` opens a connection, which it uses like a connection over the network.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,18 +24,22 @@ use crate::node::core::replica::{ClientId, ReplicaInput, Requester};
 use crate::node::io::node_state::{SharedNodeState, lock};
 use crate::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
 
+/// The entry point for requests from this process.
 #[derive(Clone, Debug)]
 pub(in crate::node) struct LocalGateway {
     shared: Arc<SharedNodeState>,
+    /// The identity that owns the client sessions which are opened through this gateway.
     owner: SessionOwner,
     pending_calls: Arc<HandleRequests>,
+    /// The client id under which the responses to `pending_calls` arrive.
     handle_client_id: ClientId,
 }
 
-/// Pending requests of the `Node` handle itself.
+/// The requests of the `Node` handle that await their responses.
 #[derive(Debug, Default)]
 struct HandleRequests {
     next_id: AtomicU64,
+    /// The channel for each response, by request id.
     waiting: Mutex<HashMap<u64, oneshot::Sender<Response>>>,
 }
 
@@ -49,7 +59,7 @@ impl LocalGateway {
         Self { shared, owner, pending_calls, handle_client_id }
     }
 
-    /// Sends a request to this node.
+    /// Sends a request to this node, and waits for the response.
     pub(in crate::node) async fn request(&self, body: RequestBody) -> Result<ResponseBody> {
         self.submit_and_wait(|Requester { client, id }| {
             serve::submit_request(&self.shared.inbox, client, self.owner, Request { id, body }, 0)
@@ -57,7 +67,8 @@ impl LocalGateway {
         .await
     }
 
-    /// Gives the replica an input that no client can send, and waits for its response.
+    /// Gives the replica an input that no client can send, and waits for the response. `input` builds the input from
+    /// the address to which the replica must respond.
     pub(in crate::node) async fn request_by_input(
         &self,
         input: impl FnOnce(Requester) -> ReplicaInput,
@@ -68,6 +79,7 @@ impl LocalGateway {
         .await
     }
 
+    /// Calls `submit` with the address for a new request's response, and waits for that response.
     async fn submit_and_wait(
         &self,
         submit: impl FnOnce(Requester) -> Result<(), Refusal>,
@@ -75,14 +87,17 @@ impl LocalGateway {
         let id = self.pending_calls.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         lock(&self.pending_calls.waiting).insert(id, sender);
+
+        // A refusal at the inbox takes the same way as a response from the replica.
         if let Err(refusal) = submit(Requester { client: self.handle_client_id, id }) {
             self.pending_calls.reply(Response { id, body: Err(refusal) });
         }
+
         let response = receiver.await.map_err(|_| Error::Stopped)?;
         response.body.map_err(Error::from)
     }
 
-    /// Opens an in-process connection for a client.
+    /// Opens an in-process connection for a client, which receives its responses through `events`.
     pub(in crate::node) fn open_in_process_connection(
         &self,
         events: ConnectionEventForwarder,
@@ -92,6 +107,7 @@ impl LocalGateway {
     }
 }
 
+/// Delivers the responses of an in-process connection to its client.
 struct LocalSink {
     events: ConnectionEventForwarder,
 }
@@ -110,7 +126,8 @@ impl ResponseSink for LocalSink {
     }
 }
 
-/// Ends the in-process links that are left when the replica's task ends, however that happens. Their requests are then in doubt.
+/// Closes the in-process connections that are left when the replica's task ends, even by a panic. Their clients cannot
+/// know whether the unanswered requests have taken effect.
 pub(super) struct LocalLinksGuard<'a>(pub(super) &'a SharedNodeState);
 
 impl Drop for LocalLinksGuard<'_> {
@@ -125,6 +142,7 @@ impl ResponseSink for mpsc::UnboundedSender<Response> {
     }
 }
 
+/// The sending side of an in-process connection. Dropping it disconnects the client.
 struct LocalConnection {
     shared: Arc<SharedNodeState>,
     owner: SessionOwner,
@@ -149,7 +167,8 @@ impl LocalServer for LocalConnection {
     fn send(&self, request: Request) -> SendOutcome {
         let ids = request.response_ids();
         let length = request.approximate_len();
-        // A closed inbox does not end the link: the responses to earlier requests may still come.
+        // The request counts as sent even if the inbox is closed. The connection must stay open, because responses to
+        // earlier requests may still come.
         if let Err(refusal) =
             serve::submit_request(&self.shared.inbox, self.client, self.owner, request, length)
         {

@@ -1,5 +1,18 @@
-//! The log's two threads: one owns the log writer and waits for orders and for the disk, the other runs segment maintenance
-//! jobs. While the first one sleeps, the replica may borrow the writer for a small batch.
+//! The two threads that write the log.
+//!
+//! The *log writer* (`LogWriter`) decides when the write-ahead log is written and synced, but has no thread. This
+//! module runs it:
+//!
+//! - The *log thread* takes batches of entries from the replica, writes and syncs them, and reports the results to the
+//!   replica's inbox.
+//! - The *maintenance thread* creates, recycles and unlinks the log's segment files, so that no batch waits for that
+//!   work.
+//!
+//! The writer is behind a mutex, which the log thread releases only while it sleeps. In that time the replica may
+//! borrow the writer and write a small batch *inline*, on its own thread, which saves two thread switches.
+//!
+//! After each sync the log appends a *witness*, a small record which proves that everything before it was durable. If
+//! no further batch comes, the log thread syncs the witness by itself.
 
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -19,34 +32,39 @@ use crate::node::io::node_state::{NodeGuard, SharedNodeState, lock};
 use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};
 use crate::raft::BatchNumber;
 
-/// Hands batches to the writer, in order.
+/// The replica's handle to the log writer. Batches are written in the order in which they are submitted.
 pub struct LogWriterHandle<F: Fs> {
     messages: Sender<LogWriterMessage<F>>,
+    /// The writer, for inline writes. The reference is weak, so that the log is closed when the log thread ends.
     writer: Weak<Mutex<LogWriterState<F>>>,
+    /// The latest batch that was submitted, whether queued or written inline.
     last_submitted: Option<BatchNumber>,
 }
 
-/// What wakes the log's thread.
+/// A message that wakes the log thread.
 enum LogWriterMessage<F: Fs> {
     Command(LogWriterCommand<F>),
-    /// The replica returns the borrowed writer with work left, or with an error.
+    /// Makes the thread look at the writer again. The replica sends this if an inline write has failed or has left work
+    /// to do.
     Resume(Result<(), StoreError>),
 }
 
 impl<F: Fs> LogWriterHandle<F> {
-    /// Queues a batch. A writer that has stopped takes none; the node is stopping then.
+    /// Queues a batch for the log thread. If that thread has ended, the node is stopping, and the batch is dropped.
     pub fn submit(&mut self, number: BatchNumber, batch: Batch) {
         self.last_submitted = Some(number);
         let _stopped = self.messages.send(LogWriterMessage::Command(LogWriterCommand::Write(number, batch)));
     }
 
-    /// Queues a step of giving disk space back.
+    /// Queues one step of freeing the log's disk space.
     pub fn reclaim(&self, step: SpaceReclaimStep) {
         let _stopped = self.messages.send(LogWriterMessage::Command(LogWriterCommand::Reclaim(step)));
     }
 
-    /// Writes and syncs a batch on this thread if the log is idle and its disk is fast; otherwise queues it.
+    /// Writes and syncs a batch on the calling thread if the log is idle and its disk is fast. Otherwise queues the
+    /// batch.
     pub fn submit_inline(&mut self, number: BatchNumber, batch: Batch) {
+        // The batch must not overtake a queued batch, so the writer must have taken all that were submitted.
         let writer = self.writer.upgrade();
         let idle = writer.as_ref().and_then(|writer| writer.try_lock().ok());
         let Some(mut writer) =
@@ -54,6 +72,7 @@ impl<F: Fs> LogWriterHandle<F> {
         else {
             return self.submit(number, batch);
         };
+
         self.last_submitted = Some(number);
         match writer.write_inline(number, batch) {
             Ok(LogWriterAction::Wait(_)) => {}
@@ -62,8 +81,8 @@ impl<F: Fs> LogWriterHandle<F> {
     }
 }
 
-/// Stops the writer on drop, so that a node that fails to start releases its data directory. The writer first finishes the queued
-/// batches and syncs the last witness.
+/// Stops the writer when dropped, so that a node that fails to start releases its data directory. The writer first
+/// finishes the queued batches and syncs the last witness.
 pub struct LogWriterGuard<F: Fs>(Sender<LogWriterMessage<F>>);
 
 impl<F: Fs> Drop for LogWriterGuard<F> {
@@ -72,17 +91,18 @@ impl<F: Fs> Drop for LogWriterGuard<F> {
     }
 }
 
-/// The two threads.
+/// The handles with which a stopping node ends the two threads and waits for them.
 pub struct LogWriterThreads<F: Fs> {
-    /// Ends with the fault that stopped the log, if one did.
+    /// The log thread. It returns the failure that stopped the log, if there was any.
     pub writer: JoinHandle<Option<StopReason>>,
-    /// Ends after the writer.
+    /// The maintenance thread, which ends after the log thread.
     pub maintenance: WorkerJoinHandle,
-    /// Drop it before waiting for them.
+    /// Must be dropped before waiting for the threads.
     pub stop: LogWriterGuard<F>,
 }
 
-/// Starts both threads. If the node crashes, they end at once, without a last sync.
+/// Starts the log thread and the maintenance thread. `threading` applies only to the maintenance thread. If the node
+/// crashes, both end without a last sync.
 pub fn start_log_writer<F: Fs>(
     wal: Wal<F>,
     shared: Arc<SharedNodeState>,
@@ -90,7 +110,8 @@ pub fn start_log_writer<F: Fs>(
 ) -> std::io::Result<(LogWriterHandle<F>, LogWriterThreads<F>)> {
     let (messages, received) = channel();
     let done = messages.clone();
-    // A panic of either thread stops the node: a leader without a disk must not stay leader.
+    // Each thread owns a guard that stops the node when the thread ends, even by a panic. A leader that cannot write
+    // its log must not stay leader.
     let close = NodeGuard(shared.clone());
     let (maintenance, maintenance_thread) =
         worker::start_worker("raftmap-segment", threading, move |job: WalMaintenanceJob<F>| {
@@ -98,6 +119,7 @@ pub fn start_log_writer<F: Fs>(
             let _stopped =
                 done.send(LogWriterMessage::Command(LogWriterCommand::MaintenanceJobDone(job.run())));
         })?;
+
     let log = LogWriter::new(wal);
     let close = NodeGuard(shared.clone());
     let writer = Arc::new(Mutex::new(LogWriterState {
@@ -109,6 +131,7 @@ pub fn start_log_writer<F: Fs>(
     }));
     let handle =
         LogWriterHandle { messages: messages.clone(), writer: Arc::downgrade(&writer), last_submitted: None };
+
     let writer_thread = raftmap_process::threads::spawn("raftmap-log", move || {
         let close = close;
         let error = run_log_thread(&writer, &received).err()?;
@@ -116,34 +139,39 @@ pub fn start_log_writer<F: Fs>(
         close.0.failure.set(&fault);
         Some(fault)
     })?;
+
     let stop = LogWriterGuard(messages);
     Ok((handle, LogWriterThreads { writer: writer_thread, maintenance: maintenance_thread, stop }))
 }
 
-/// The log's thread. It holds the writer's lock except while it sleeps.
+/// Runs the log thread until the writer is stopped or fails, or the node crashes. Holds the writer's lock except while
+/// it sleeps.
 fn run_log_thread<F: Fs>(
     shared: &Mutex<LogWriterState<F>>,
     messages: &Receiver<LogWriterMessage<F>>,
 ) -> Result<(), StoreError> {
     let mut writer = lock(shared);
     loop {
-        // Take all orders that arrived during the last disk operation.
+        // Take all messages that arrived during the last disk operation, so that their batches share a sync.
         messages.try_iter().try_for_each(|message| writer.handle_message(message))?;
-        // After a panic in the middle of a write, nothing more is written.
+        // A poisoned lock means that an inline write has panicked halfway. Nothing more may be written then.
         if writer.shared.crashed.load(Ordering::Acquire) || shared.is_poisoned() {
             return Ok(());
         }
+
         match writer.poll() {
             LogWriterAction::Sync => writer.sync()?,
             LogWriterAction::SyncWitness => writer.log.sync_last_durability_witness()?,
             LogWriterAction::End => return writer.log.close(),
             LogWriterAction::Wait(until) => {
                 let time = until.map_or(Duration::MAX, |until| until.saturating_sub(writer.now()));
+                // Release the writer while sleeping, so that the replica can write inline.
                 drop(writer);
                 let message = messages.recv_timeout(time).unwrap_or_else(|error| match error {
                     RecvTimeoutError::Timeout => LogWriterMessage::Resume(Ok(())),
                     RecvTimeoutError::Disconnected => LogWriterMessage::Command(LogWriterCommand::Stop),
                 });
+
                 writer = lock(shared);
                 writer.handle_message(message)?;
             }
@@ -151,26 +179,32 @@ fn run_log_thread<F: Fs>(
     }
 }
 
+/// The log writer, with what is needed to carry out its requests.
 struct LogWriterState<F: Fs> {
     log: LogWriter<F>,
     shared: Arc<SharedNodeState>,
-    /// The latest batch that the writer has taken.
+    /// The latest batch that was passed to `log`.
     last_taken: Option<BatchNumber>,
+    /// The queue of the maintenance thread.
     maintenance: WorkSender<WalMaintenanceJob<F>>,
+    /// The origin of the times that `log` is given.
     started: Instant,
 }
 
 impl<F: Fs> LogWriterState<F> {
+    /// Passes a command to the writer, or returns the error of an inline write.
     fn handle_message(&mut self, message: LogWriterMessage<F>) -> Result<(), StoreError> {
         if let LogWriterMessage::Command(LogWriterCommand::Write(number, _)) = message {
             self.last_taken = Some(number);
         }
+
         match message {
             LogWriterMessage::Command(command) => self.log.handle_command(command, self.now()),
             LogWriterMessage::Resume(result) => result,
         }
     }
 
+    /// Passes on the writer's report and maintenance job, if it has any, and returns what the writer wants done next.
     fn poll(&mut self) -> LogWriterAction {
         let LogWriterOutput { report, job, step } = self.log.poll(self.now());
         if let Some(input) = report {
@@ -182,7 +216,7 @@ impl<F: Fs> LogWriterState<F> {
         step
     }
 
-    /// One batch and one sync. Returns what is left for the log's thread.
+    /// Takes one batch, and syncs at most once. Returns the action that is left for the log thread.
     fn write_inline(&mut self, number: BatchNumber, batch: Batch) -> Result<LogWriterAction, StoreError> {
         self.handle_message(LogWriterMessage::Command(LogWriterCommand::Write(number, batch)))?;
         if self.poll() == LogWriterAction::Sync {
@@ -191,6 +225,7 @@ impl<F: Fs> LogWriterState<F> {
         Ok(self.poll())
     }
 
+    /// Writes and syncs the queued batches, and reports the result to the replica.
     fn sync(&mut self) -> Result<(), StoreError> {
         let synced = self.log.sync()?;
         let reports = self.log.on_synced(synced, self.now());
@@ -201,7 +236,7 @@ impl<F: Fs> LogWriterState<F> {
     }
 
     fn report_to_replica(&self, input: ReplicaInput) {
-        // Refused only when the node is stopping, and then nothing waits for the input.
+        // The inbox refuses the input only when the node is stopping, and then nothing waits for it.
         let _stopping = self.shared.inbox.push(InboxLane::Internal, input);
     }
 

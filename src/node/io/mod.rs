@@ -1,5 +1,15 @@
-//! The half of a node that waits: the replica's task and inbox, the connections to peers and clients, the files, and every thread.
-//! It carries out what [`core`](super::core) has decided, and feeds the results back through the inbox.
+//! The half of a node that does I/O: its threads, its connections and its files.
+//!
+//! The *replica* in [`core`](super::core) makes every decision, but never waits for anything. This module carries those
+//! decisions out, and feeds the results back to the replica as inputs:
+//!
+//! 1. Requests from clients (`serve`, `local`), messages from other members (`peers`) and the results of background
+//!    work all go into one queue, the `inbox`.
+//! 2. The `driver` takes the inputs out of the inbox, and passes them to the replica with the ticks of the `ticker`.
+//! 3. The replica acts through its `effects`. These hand log entries to the `log_threads`, slow work to `jobs`,
+//!    messages to `peers`, and responses to `clients`.
+//!
+//! `node_state` has what all threads of a node share, and `snapshot` follows a snapshot from one node to another.
 
 pub mod clients;
 mod clock_file;

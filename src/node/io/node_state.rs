@@ -1,4 +1,8 @@
-//! What all threads of a node share.
+//! The state that all threads of a node share.
+//!
+//! The replica's own state belongs to one task. Whatever another thread needs is here instead: the inbox through which
+//! it reaches the replica, the connected clients and peers, what the replica has published, and whether and why the
+//! node is stopping.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -23,46 +27,50 @@ use crate::wire::software::LoadedAuthorities;
 pub struct SharedNodeState {
     /// The replica's inputs.
     pub inbox: Inbox,
-    /// The directory of a temporary map, which goes with the last thread and handle.
+    /// The directory of a temporary map. It is deleted when the last thread or handle drops this state.
     pub temporary_dir: std::sync::OnceLock<tempfile::TempDir>,
     /// The connected clients.
     pub clients: ConnectedClients,
     /// The connected peers. The network's threads need them before the replica has processed the handshake.
     pub connected_peers: Mutex<BTreeMap<NodeId, ConnectedPeer>>,
-    /// The node must end as if killed: nothing is flushed, and no peer or client is notified.
+    /// Whether the node must end as if it were killed: nothing is flushed, and no peer or client is notified.
     pub crashed: AtomicBool,
-    /// A graceful stop has begun.
+    /// Whether a graceful stop has begun.
     pub is_stopping: AtomicBool,
-    /// Why this start quarantined the log.
+    /// The part of the node's description that its start has found: why the old log was set aside, if it was.
     pub node_info: Mutex<NodeInfo>,
-    /// The CAs of the identity in use.
+    /// The certificate authorities of the identity in use.
     pub authorities: Mutex<LoadedAuthorities>,
     /// The latencies that the replica has recorded.
     pub latency_histograms: LatencyHistograms,
-    /// The map, while it is lent to the in-process client.
+    /// Holds the *lent map*: a clone of the map that the client in this process reads without asking the replica.
     pub(crate) shelf: Arc<LentMapCell>,
-    /// Why the node stops by itself, for the errors of the in-process client. Set before a call is refused for it.
+    /// Why the node stops by itself, for the errors of the in-process client. It is set before any call is refused for
+    /// that reason.
     pub(crate) failure: NodeFailure,
+    /// The first reason for which the node has stopped by itself.
     fault: Mutex<Option<StopReason>>,
+    /// The rules for accepting peers that the replica has last published.
     admission: Mutex<Option<Arc<PeerAdmission>>>,
 }
 
 /// A connected member, as its hello describes it.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectedPeer {
-    /// Its disk id.
+    /// The id of the member's data directory.
     pub disk: DiskId,
-    /// The newest protocol version that it supports.
+    /// The newest protocol version that the member supports.
     pub max_protocol: Version,
 }
 
 impl SharedNodeState {
-    /// With an inbox of these bounds.
+    /// Creates the state of a node whose inbox has these limits.
     pub fn new(bounds: InboxLimits) -> Self {
         Self { inbox: Inbox::new(bounds), ..Self::default() }
     }
 
-    /// The latencies so far. A read of the lent map has waited for nothing.
+    /// Returns a copy of the histogram for one kind of latency. Reads of the lent map bypass the replica, and count
+    /// with a latency of zero.
     #[cfg(feature = "metrics")]
     pub(crate) fn latencies(
         &self,
@@ -76,56 +84,58 @@ impl SharedNodeState {
         })
     }
 
-    /// The member that is connected under this id.
+    /// Returns the member that is connected under this node id, if any.
     pub fn connected_peer(&self, member: NodeId) -> Option<ConnectedPeer> {
         lock(&self.connected_peers).get(&member).copied()
     }
 
-    /// Remembers why the node stops by itself. The first reason counts.
+    /// Records why the node stops by itself. Only the first reason is kept.
     pub fn set_fault(&self, fault: StopReason) {
         self.failure.set(&fault);
         lock(&self.fault).get_or_insert(fault);
     }
 
-    /// Stops the node for this reason, after responding to all pending requests.
+    /// Stops the node for this reason. The replica still responds to all pending requests.
     pub fn stop_with_fault(&self, fault: StopReason) {
         self.set_fault(fault);
         self.close();
     }
 
-    /// Takes no more requests, and serves no more reads from the lent map.
+    /// Closes the inbox, which ends the replica's task, and stops reads from the lent map.
     pub fn close(&self) {
         self.shelf.end_all_loans();
         self.inbox.close();
     }
 
-    /// The replica's latest admission. A running node has one.
+    /// Returns the latest rules for accepting peers. Returns `None` only before the replica has published any.
     pub fn admission(&self) -> Option<Arc<PeerAdmission>> {
         lock(&self.admission).clone()
     }
 
-    /// Handshakes are answered from this admission from now on.
+    /// Publishes the rules by which the network answers handshakes.
     pub fn set_admission(&self, admission: &Arc<PeerAdmission>) {
         *lock(&self.admission) = Some(admission.clone());
     }
 
-    /// The restore epoch: how often the cluster was restored. `None` while the log is empty.
+    /// Returns the restore epoch, which rises each time the cluster is restored from a backup. Returns `None` while the
+    /// log is empty.
     pub fn restore_epoch(&self) -> Option<u32> {
         lock(&self.admission).as_ref()?.restore_epoch()
     }
 
-    /// The cluster id, once this node knows that it is committed.
+    /// Returns the cluster id, or `None` until this node knows that the id is committed.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
         lock(&self.admission).as_ref()?.cluster_id()
     }
 
-    /// Why the node stopped by itself, if it did.
+    /// Returns why the node has stopped by itself, or `None` if it has not.
     pub fn fault(&self) -> Option<StopReason> {
         lock(&self.fault).clone()
     }
 }
 
-/// Stops the node when the owning thread ends, for any reason: a panic must not leave a leader that receives nothing.
+/// Stops the node when dropped. Each essential thread owns one, so that its panic cannot leave a half-working node that
+/// still leads.
 pub struct NodeGuard(pub Arc<SharedNodeState>);
 
 impl Drop for NodeGuard {
@@ -134,7 +144,8 @@ impl Drop for NodeGuard {
     }
 }
 
-/// Locks, ignoring poisoning: the data under a node's mutexes is consistent at every step, and the panic stops the node.
+/// Locks `mutex`, ignoring poisoning. The data under a node's mutexes is consistent at every step, and a panic stops
+/// the node anyway.
 pub(in crate::node) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

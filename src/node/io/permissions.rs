@@ -1,4 +1,14 @@
-//! What each kind of identity may request. Every request from the network is checked here, before the replica sees it.
+//! Decides what a client may request. Every request from a remote client is checked here, before the replica sees it.
+//!
+//! The role in a client's certificate puts the client in one of three groups:
+//!
+//! - An *operator* may use every key, take backups and change the cluster. Operators are the nodes that have
+//!   not been removed, and unrestricted clients named `operator` or `operator-…`.
+//! - An *ordinary* client may read and write every key.
+//! - A *restricted* client has *rights*: the prefixes of the keys that it may read, and those that it may write.
+//!
+//! A *guest* is a process that uses a shared map through the process that runs the map. It has no certificate, and its
+//! file permissions decide whether it may write.
 
 use bytes::Bytes;
 use raftmap_net::CertificateRole;
@@ -12,31 +22,35 @@ use crate::raft::membership::request::AdminRequest;
 use crate::wire::client::{Query, Refusal, RequestBody};
 use crate::wire::turn::TransactionTurnRequest;
 
-/// What one certificate allows.
+/// What one client is allowed to do.
 #[derive(Debug)]
 pub(in crate::node) struct ClientPermissions {
     role: CertificateRole,
-    /// `None`: the whole map.
+    /// The key prefixes to which the client is restricted. `None` if it may read and write the whole map.
     rights: Option<Rights>,
 }
 
 impl ClientPermissions {
+    /// Returns the permissions of a client whose certificate has this role.
     pub(super) fn for_role(role: CertificateRole) -> Self {
         Self { rights: role.rights(), role }
     }
 
-    /// A guest of a shared map has the rights that its files give it.
+    /// Returns the permissions of a guest: those of an operator if it `may_write` the map's files, and otherwise the
+    /// right to read every key.
     pub(in crate::node) fn for_guest(may_write: bool) -> Self {
+        // The empty prefix covers all keys.
         let rights = (!may_write).then(|| Rights::new(vec![Vec::new()], Vec::new()).unwrap_or_default());
         Self { role: CertificateRole::Client("operator".into()), rights }
     }
 
-    /// As [`check`](Self::check). A guest that may read the files may also back them up.
+    /// Checks a guest's request. Unlike in [`check`](Self::check), every guest may take a backup, since it can read the
+    /// files anyway. A guest that may write can also request a compaction.
     pub(in crate::node) fn check_guest(&self, request_body: &RequestBody) -> Result<(), Refusal> {
         match request_body {
             RequestBody::Image { .. } | RequestBody::Part { .. } => Ok(()),
             RequestBody::Compact if self.rights.is_none() => Ok(()),
-            // Each of these appends to the log.
+            // Each of these requests appends to the log, which a read-only guest must not cause.
             RequestBody::Open
             | RequestBody::Close { .. }
             | RequestBody::Write(_)
@@ -53,8 +67,8 @@ impl ClientPermissions {
         }
     }
 
-    /// Backups expose data that no other request does, such as session owners, and admin requests affect every client, so both
-    /// need an operator. A node may request a join only for itself. A removed node is an ordinary client.
+    /// Checks a request, and returns the refusal if it is not allowed. `is_removed` tells whether a node was removed
+    /// from the cluster, which makes it an ordinary client.
     pub(super) fn check(
         &self,
         request_body: &RequestBody,
@@ -69,6 +83,8 @@ impl ClientPermissions {
             {
                 Ok(())
             }
+            // Backups expose data that no other request does, such as the owners of sessions, and admin requests affect
+            // every client.
             RequestBody::Image { .. }
             | RequestBody::Part { .. }
             | RequestBody::Init(_)
@@ -79,6 +95,7 @@ impl ClientPermissions {
                 | AdminRequest::Revoke(_)
                 | AdminRequest::Quota(_),
             ) => only_if(self.is_operator(is_removed)),
+            // A node may request a join only for itself.
             RequestBody::AdminRequest(AdminRequest::Join(joiner)) => {
                 only_if(self.role == CertificateRole::Node(joiner.incarnation.id.0))
             }
@@ -107,7 +124,8 @@ impl ClientPermissions {
                 limited.map_or(Ok(()), |limited| limited.check_query(query))
             }
             RequestBody::Compact => Err(Refusal::NotAllowed),
-            // A digest would confirm a guess of the other keys.
+            // A digest, which is a hash of the whole map, would let a restricted client confirm a guess of the other
+            // keys.
             RequestBody::Digest => {
                 limited.map_or(Ok(()), |limited| limited.check_range(&Keys::prefix(""), KeyAccess::Read))
             }
@@ -123,6 +141,7 @@ impl ClientPermissions {
         }
     }
 
+    /// Returns whether the client may take backups and change the cluster.
     fn is_operator(&self, is_removed: impl Fn(NodeId) -> bool) -> bool {
         match &self.role {
             CertificateRole::Node(id) => !is_removed(NodeId(*id)),
@@ -133,6 +152,7 @@ impl ClientPermissions {
     }
 }
 
+/// What a request does with a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum KeyAccess {
     Read,
@@ -144,11 +164,12 @@ enum KeyAccess {
 struct KeyPermissionChecker<'a>(&'a Rights);
 
 impl KeyPermissionChecker<'_> {
+    /// Checks that the client may read every key that `query` looks at.
     fn check_query(self, query: &Query) -> Result<(), Refusal> {
         match query {
             Query::Get { key } => self.check_key(key, KeyAccess::Read),
             Query::Scan(scan) => self.check_range(&scan.keys, KeyAccess::Read),
-            // Every client needs it for a read index, and the status has the same number.
+            // Every client needs this query to get a read index, and the node's status shows the same number anyway.
             Query::Len => Ok(()),
             Query::Select(select) => {
                 self.check_conditions(&select.conditions).and_then(|()| match &select.wanted {
@@ -171,13 +192,15 @@ impl KeyPermissionChecker<'_> {
         }
     }
 
+    /// Checks that the client may read the keys of all conditions, and write the keys of all steps.
     fn check_transaction(self, transaction: &Transaction) -> Result<(), Refusal> {
         let (conditions, steps) = transaction.parts();
         self.check_conditions(conditions)
             .and_then(|()| steps.iter().try_for_each(|step| self.check_step(step)))
     }
 
-    /// A turn delays the writers of its keys, so only a writer may take one.
+    /// Checks a request about a *turn*, in which a transaction has some keys to itself. A turn delays other writers of
+    /// those keys, so only a client that may write them can take it.
     fn check_transaction_turn(self, request: &TransactionTurnRequest) -> Result<(), Refusal> {
         match request {
             TransactionTurnRequest::Take { keys, .. } => {
@@ -218,12 +241,14 @@ impl KeyPermissionChecker<'_> {
             .ok_or_else(|| permission_denied(key, false, access))
     }
 
-    /// A range is refused whole, never filtered: a partial result would pass for a complete one.
+    /// Checks that all of `keys` lie within one permitted prefix. A range is refused as a whole and never filtered,
+    /// because a partial result would pass for a complete one.
     fn check_range(self, keys: &Keys, access: KeyAccess) -> Result<(), Refusal> {
         self.require_permitted_prefix(access, |prefix| keys.is_within_prefix(prefix))
             .ok_or_else(|| permission_denied(keys.start_key(), true, access))
     }
 
+    /// Returns `Some` if `covers` accepts any of the prefixes for which the client has this access.
     fn require_permitted_prefix(self, access: KeyAccess, covers: impl Fn(&[u8]) -> bool) -> Option<()> {
         match access {
             KeyAccess::Read => self.0.readable().any(covers).then_some(()),
@@ -232,6 +257,7 @@ impl KeyPermissionChecker<'_> {
     }
 }
 
+/// Returns the refusal for a key, or for the range that starts at the key. An overlong key is cut off.
 fn permission_denied(key: &[u8], is_range: bool, access: KeyAccess) -> Refusal {
     let key = Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX as usize)]);
     Refusal::PermissionDenied { key, is_range, is_write: access == KeyAccess::Write }

@@ -1,5 +1,9 @@
-//! What a private map needs from outside: the machine's clocks, and the state file `LEASES`. `storage/FORMAT.md` has its layout.
-//! It may be missing or corrupt: some keys then live longer, and nothing else is lost.
+//! What a *private map*, a map without a network, needs from its machine: the clocks, and the state file `LEASES`.
+//!
+//! A *leased* key, such as a lock, has a TTL that its client keeps renewing. A private map cleans up the leased keys of
+//! earlier runs, whose clients are gone. A snapshot does not tell leased keys from other keys with a TTL, so `LEASES`
+//! lists them beside the snapshot. If that file is missing or corrupt, those keys live until their TTLs end, and
+//! nothing else is lost. `storage/FORMAT.md` has the file's layout.
 
 use std::time::SystemTime;
 
@@ -14,25 +18,26 @@ use crate::kv::{LeasedKeyExpiry, LogTime, SnapshotImage, StateMachine};
 use crate::node::core::membership::files::{append_hash, strip_magic_and_hash};
 use crate::node::core::replica::{BootId, ClockReading};
 
-/// Magic and format version.
+/// The magic and format version of `LEASES`.
 const LEASES_FILE_MAGIC: &[u8] = b"RAFTLEAS\x01\0\0\0";
-/// The most bytes of `LEASES` that are read.
+/// The maximum number of bytes that are read from `LEASES`.
 const LEASES_FILE_BYTES_MAX: usize = 1 << 30;
 
-/// Milliseconds since 1970; 0 before that.
+/// Returns the wall clock in milliseconds since 1970, or 0 if it shows an earlier time.
 pub(super) fn wall_clock_ms() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The machine's boot, if it is known, and its clocks.
+/// Returns the id of the machine's current boot, if it is known, and a reading of the wall clock and the uptime.
 pub(in crate::node) fn read_machine_clocks() -> (Option<BootId>, ClockReading) {
     let boot =
         describe_boot().and_then(|text| blake3::hash(text.as_bytes()).as_bytes().first_chunk().copied());
     (boot.map(BootId), ClockReading::new(wall_clock_ms(), time_since_boot()))
 }
 
-/// A text that two processes have in common only if their uptimes can be compared. A time namespace shifts the uptime.
+/// Returns a text that two processes have in common only if their uptimes can be compared. It includes the offsets of
+/// the time namespace, which shift the uptime.
 #[cfg(not(target_os = "macos"))]
 fn describe_boot() -> Option<String> {
     let read = |path: &str| raftmap_process::without_forks(|| std::fs::read_to_string(path)).ok();
@@ -40,7 +45,7 @@ fn describe_boot() -> Option<String> {
     Some(id + &read("/proc/self/timens_offsets").unwrap_or_default())
 }
 
-/// A text that two processes have in common only if their uptimes can be compared.
+/// Returns a text that two processes have in common only if their uptimes can be compared.
 #[cfg(target_os = "macos")]
 fn describe_boot() -> Option<String> {
     use sysctl::Sysctl;
@@ -48,7 +53,8 @@ fn describe_boot() -> Option<String> {
 }
 
 impl<F: Fs> StateFiles<F> {
-    /// Records the leased keys of an image, before its snapshot is written. That syncs the directory.
+    /// Writes the leased keys of `image` to `LEASES`, if there are any. The caller writes the image's snapshot next,
+    /// which syncs the directory for both files.
     pub(in crate::node) fn store_leased_keys(&self, image: &SnapshotImage) {
         let mut leased = image.keys_held_by_leases().peekable();
         if leased.peek().is_some() {
@@ -59,12 +65,15 @@ impl<F: Fs> StateFiles<F> {
         }
     }
 
-    /// Tells a map that was just loaded from its snapshot which keys are leased. The file may be that of a later snapshot, which
-    /// a crash kept out of the log: the keys that changed in between are then set by their entries.
+    /// Marks the leased keys in a map that was just loaded from its snapshot.
+    ///
+    /// A file from an earlier snapshot is ignored. A file from a later snapshot, which a crash kept the log from
+    /// recording, is used: replaying the log corrects the keys that changed in between.
     pub(in crate::node) fn load_leased_keys(&self, map: &mut StateMachine) {
         if map.keys_with_ttl_count() == 0 {
             return;
         }
+
         let found = self.read_optional(LEASED_KEYS_FILE, LEASES_FILE_BYTES_MAX, decode_leases_file);
         if let Some((_, leased)) = found.filter(|(index, _)| *index >= map.applied_index()) {
             for key in leased.iter() {
@@ -74,6 +83,8 @@ impl<F: Fs> StateFiles<F> {
     }
 }
 
+/// Encodes the magic, the disk id and the snapshot's log index, then each key's expiry time, length and bytes, and last
+/// a hash.
 fn encode_leases_file(disk: DiskId, index: Index, leased: impl Iterator<Item = LeasedKeyExpiry>) -> Vec<u8> {
     let mut bytes = [LEASES_FILE_MAGIC, &disk.0, &index.0.to_le_bytes()].concat();
     for (key, end) in leased {
@@ -82,9 +93,11 @@ fn encode_leases_file(disk: DiskId, index: Index, leased: impl Iterator<Item = L
     append_hash(bytes)
 }
 
+/// Returns the disk id, the snapshot's log index and the leased keys, or `None` if the file is corrupt.
 fn decode_leases_file(bytes: &[u8]) -> Option<(DiskId, (Index, Vec<LeasedKeyExpiry>))> {
     let (disk, rest) = strip_magic_and_hash(bytes, LEASES_FILE_MAGIC)?.split_first_chunk()?;
     let (index, mut rest) = rest.split_first_chunk()?;
+
     let mut leased = Vec::new();
     while !rest.is_empty() {
         let (end, after) = rest.split_first_chunk()?;
@@ -93,6 +106,7 @@ fn decode_leases_file(bytes: &[u8]) -> Option<(DiskId, (Index, Vec<LeasedKeyExpi
         leased.push((Bytes::copy_from_slice(key), LogTime(u64::from_le_bytes(*end))));
         rest = after;
     }
+
     Some((DiskId(*disk), (Index(u64::from_le_bytes(*index)), leased)))
 }
 

@@ -1,4 +1,9 @@
-//! The open maps of this process, which [share](crate::node::core::tables::memory) its memory and its descriptors.
+//! The list of the maps that are open in this process, which [divide](crate::node::core::tables::memory) its memory and
+//! its file descriptors among them.
+//!
+//! Each map has a [`ProcessRegistration`], through which its replica reports what the map uses. After each report, and
+//! when a map closes, every map's *share*, the part that it may use, is computed anew. A map whose share has changed is
+//! woken up through its inbox, and learns the new share with its next report.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -14,43 +19,57 @@ use crate::node::core::tables::memory::{
 use crate::node::io::node_state::{SharedNodeState, lock};
 use crate::node::start::memory;
 
+/// One map's entry in the list.
 struct OpenMap {
+    /// Identifies the map within this process.
     number: u64,
+    /// Whether the map has a memory limit of its own, or uses the memory of the process.
     source: MemorySource,
+    /// What the map has last reported.
     usage: MapUsage,
-    /// What it was last told, or woken up for.
+    /// The share that the map was last told, or was woken up to ask for.
     share: ProcessShare,
+    /// The node to wake up. Empty while the map is being opened.
     node: Weak<SharedNodeState>,
 }
 
+/// The list of one process's maps.
 struct OpenMaps {
+    /// The process that created the list. After a fork, it differs from the child's id.
     pid: u32,
     list: Mutex<Vec<OpenMap>>,
 }
 
 impl OpenMaps {
-    /// A forked child begins a list of its own. It runs none of its parent's maps, and their list may be locked for good.
+    /// Returns the list of this process, and creates it at the first call.
+    ///
+    /// A forked child gets a new list. The child runs none of its parent's maps, and the parent's list may be locked by
+    /// a thread that does not exist in the child.
     fn of_this_process() -> Arc<Self> {
         static CURRENT: ArcSwapOption<OpenMaps> = ArcSwapOption::const_empty();
         let pid = std::process::id();
         let new = Arc::new(Self { pid, list: Mutex::default() });
+
+        // Install the new list unless this process has one. `rcu` returns the value from before the update.
         let is_own = |maps: &Arc<Self>| maps.pid == pid;
         let before = CURRENT.rcu(|current| current.clone().filter(is_own).or_else(|| Some(new.clone())));
         before.filter(is_own).unwrap_or(new)
     }
 }
 
-/// A map's entry among those of its process, until this is dropped.
+/// Keeps a map in the list of its process until dropped.
 pub struct ProcessRegistration {
     number: u64,
     maps: Arc<OpenMaps>,
 }
 
 impl ProcessRegistration {
+    /// Adds a map to the list, with no usage yet.
     pub(in crate::node) fn new(source: MemorySource) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let maps = OpenMaps::of_this_process();
+
         let usage = MapUsage::default();
         lock(&maps.list).push(OpenMap {
             number,
@@ -62,28 +81,31 @@ impl ProcessRegistration {
         Self { number, maps }
     }
 
-    /// See [`ProcessUsage::check_maps_fit`].
+    /// Checks that the maps of this process fit into `memory_bytes`. See [`ProcessUsage::check_maps_fit`].
     pub(in crate::node) fn check_maps_fit(&self, memory_bytes: u64) -> Result<(), MemoryShortage> {
         total_usage(&lock(&self.maps.list)).check_maps_fit(memory_bytes, memory::private_map_stack_bytes())
     }
 
-    /// From now on `node` is woken up when its share changes.
+    /// Sets the node that is woken up when this map's share changes.
     pub(in crate::node) fn attach(&self, node: &Arc<SharedNodeState>) {
         if let Some(own) = lock(&self.maps.list).iter_mut().find(|map| map.number == self.number) {
             own.node = Arc::downgrade(node);
         }
     }
 
-    /// Records what this map takes, and wakes up the others whose shares that changes.
+    /// Records what this map uses, and wakes up the other maps whose shares change as a result. Returns this map's
+    /// share.
     pub(in crate::node) fn report(&self, usage: MapUsage) -> UsageResponse {
         let mut maps = lock(&self.maps.list);
         let Some(at) = maps.iter().position(|map| map.number == self.number) else {
             return UsageResponse::ALONE;
         };
+
         maps[at].usage = usage;
         let (total, changed) = update_shares(&mut maps, self.number);
         let response =
             UsageResponse { share: maps[at].share, others_bytes: total.others_bytes(maps[at].source, usage) };
+
         drop(maps);
         wake_up(changed);
         response
@@ -96,6 +118,7 @@ impl Drop for ProcessRegistration {
         if self.maps.pid != std::process::id() {
             return;
         }
+
         let mut maps = lock(&self.maps.list);
         maps.retain(|map| map.number != self.number);
         let (_, changed) = update_shares(&mut maps, self.number);
@@ -112,7 +135,8 @@ fn total_usage(maps: &[OpenMap]) -> ProcessUsage {
     total
 }
 
-/// Returns the sums, and the nodes besides `caller` whose shares have changed.
+/// Recomputes the share of every map. Returns the total usage, and the nodes whose shares have changed, except for the
+/// map with the number `caller`.
 fn update_shares(maps: &mut [OpenMap], caller: u64) -> (ProcessUsage, Vec<Weak<SharedNodeState>>) {
     let total = total_usage(maps);
     let limits = ProcessLimits {
@@ -123,9 +147,10 @@ fn update_shares(maps: &mut [OpenMap], caller: u64) -> (ProcessUsage, Vec<Weak<S
             .flatten(),
         stack_bytes_per_map: memory::private_map_stack_bytes(),
     };
-    // They all have found the same limit, but for those that have not reported yet.
+    // The maps that divide the process's memory all report the same size of it, or 0 before their first report.
     let shared = maps.iter().filter(|map| map.source == MemorySource::Shared);
     let common = total.common_share(shared.map(|map| map.usage.memory_bytes).max().unwrap_or(0), limits);
+
     let mut changed = Vec::new();
     for map in maps {
         let share = map.usage.share(map.source, common);
@@ -133,16 +158,19 @@ fn update_shares(maps: &mut [OpenMap], caller: u64) -> (ProcessUsage, Vec<Weak<S
             changed.push(map.node.clone());
         }
     }
+
     (total, changed)
 }
 
+/// Tells each node that its share has changed.
 fn wake_up(nodes: Vec<Weak<SharedNodeState>>) {
     for node in nodes.iter().filter_map(Weak::upgrade) {
         let _stopping = node.inbox.push(InboxLane::Internal, ReplicaInput::ProcessShareChanged);
     }
 }
 
-/// Whether the process lacks the two descriptors with which a file is created and its directory is synced.
+/// Returns whether the process lacks the two descriptors that it takes to create a file and sync its directory. Opening
+/// a pipe tests for exactly two.
 pub(super) fn lacks_descriptors() -> bool {
     raftmap_process::without_forks(|| std::io::pipe().is_err())
 }

@@ -1,4 +1,7 @@
-//! Probes addresses for the replica: dials one as a client, and reports who answers there.
+//! Finds out for the replica which node answers at an address.
+//!
+//! For example, a leader checks that a joining node can be reached at the address that the node has given. A *probe*
+//! connects to the address as a client, asks the node there who it is, and puts the result into the replica's inbox.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -22,11 +25,11 @@ use crate::raft::membership::configuration::{MEMBERS_MAX, WILDCARD_DISK_ID};
 use crate::wire::client::{RequestBody, ResponseBody};
 use crate::wire::members::Address;
 
-/// Timeout for a handshake, and for a response.
+/// How long a probe waits for the handshake, and for each response.
 const ADDRESS_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Addresses of one name that are tried.
+/// The maximum number of socket addresses that are tried for one host name.
 const PROBED_ADDRESSES_PER_HOST_MAX: usize = 4;
-/// Probes in flight. A further one is not started, and the replica asks for it again.
+/// The maximum number of probes that run at once. A further probe is not started, and the replica asks for it again.
 const RUNNING_ADDRESS_PROBES_MAX: usize = 4 * MEMBERS_MAX;
 
 /// Runs probes, at most one at a time for each address.
@@ -34,6 +37,7 @@ pub(in crate::node) struct AddressProber {
     endpoint: ClientEndpoint,
     runtime: Handle,
     shared: Arc<SharedNodeState>,
+    /// The addresses that are being probed.
     running: Mutex<BTreeSet<Address>>,
 }
 
@@ -46,8 +50,11 @@ impl AddressProber {
         Self { endpoint, runtime, shared, running: Mutex::default() }
     }
 
-    /// Calls `then` once the result is in the replica's inbox. If the address is being probed already, `then` is called at once: a
-    /// failing probe takes longer than a joining node waits, so its repeated request is judged by the result before.
+    /// Starts a probe of `address`, and calls `then` once the result is in the replica's inbox.
+    ///
+    /// If the address is already being probed, or too many probes are running, `then` is called at once. A failing
+    /// probe takes longer than a joining node waits for a response, so the node's repeated request is judged by the
+    /// previous result.
     pub(in crate::node) fn probe(self: &Arc<Self>, address: Address, then: impl FnOnce() + Send + 'static) {
         let mut running = lock(&self.running);
         let is_started = running.len() < RUNNING_ADDRESS_PROBES_MAX && running.insert(address.clone());
@@ -55,12 +62,14 @@ impl AddressProber {
         if !is_started {
             return then();
         }
+
         let this = self.clone();
         self.runtime.spawn(async move {
             let responder = probe_all_resolved_addresses(&this.endpoint, &address)
                 .await
                 .unwrap_or_else(AddressProbeResult::Unreachable);
             lock(&this.running).remove(&address);
+
             let _stopping =
                 this.shared.inbox.push(InboxLane::Internal, ReplicaInput::ProbeFinished(address, responder));
             then();
@@ -68,7 +77,8 @@ impl AddressProber {
     }
 }
 
-/// Dials all addresses of a name at once: `localhost` has one on which few nodes listen.
+/// Dials the socket addresses of a host name at once, and returns the first answer, or else the reason of the last
+/// failure. One address is not enough: `localhost`, for example, has one on which few nodes listen.
 async fn probe_all_resolved_addresses(
     endpoint: &ClientEndpoint,
     address: &Address,
@@ -78,6 +88,7 @@ async fn probe_all_resolved_addresses(
         .take(PROBED_ADDRESSES_PER_HOST_MAX)
         .map(|socket| probe_socket(endpoint.clone(), socket))
         .collect();
+
     let mut why = "the name has no address".to_owned();
     while let Some(Ok(asked)) = asking.join_next().await {
         why = match asked {
@@ -89,12 +100,15 @@ async fn probe_all_resolved_addresses(
     Err(why)
 }
 
+/// Connects to `socket`, and asks the node there for its incarnation (its node id and disk id) and its cluster id.
 async fn probe_socket(endpoint: ClientEndpoint, socket: SocketAddr) -> Result<AddressProbeResult, Error> {
     let mut conversation = AdminConnection::connect(socket, endpoint, ADDRESS_PROBE_TIMEOUT).await?;
     let unexpected = || Error::Protocol("the response is of another kind than the request".into());
     let ResponseBody::Status(status) = conversation.request(RequestBody::Status).await? else {
         return Err(unexpected());
     };
+
+    // A node before release 0.3.0 can tell only its node id.
     let (incarnation, cluster_id) = match conversation.server_supports_0_3() {
         false => (Incarnation { id: status.id, disk: WILDCARD_DISK_ID }, None),
         true => match conversation.request(RequestBody::ClusterInfo).await? {
@@ -104,5 +118,6 @@ async fn probe_socket(endpoint: ClientEndpoint, socket: SocketAddr) -> Result<Ad
             _ => return Err(unexpected()),
         },
     };
+
     Ok(AddressProbeResult::Node { incarnation, cluster_id })
 }

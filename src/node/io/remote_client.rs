@@ -1,4 +1,11 @@
-//! Sends responses to a client on the network: in packs or alone, and after a notice if the cluster id has changed.
+//! Sends responses to a client that is connected over the network.
+//!
+//! Small responses share a frame, called a *pack*, if the client has shown that it understands packs. All other
+//! responses get a frame each.
+//!
+//! A client checks that it keeps talking to the same cluster. The *welcome*, the node's first message on a connection,
+//! carries the cluster id, but a new node may not know that id yet. The node then sends a *notice* with the id ahead of
+//! a later response.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,12 +22,14 @@ use crate::wire::client::{
 };
 use crate::wire::pack;
 
+/// The destination of the responses to one remote client.
 pub(super) struct RemoteSink {
     pub(super) replies: ReplySender,
+    /// The client's first message, which tells what its release understands.
     pub(super) hello: ClientHello,
-    /// `None` for a client of version 0.2.0 or earlier.
+    /// `None` for a client of release 0.2.0 or earlier, which does not understand cluster ids.
     pub(super) notifier: Option<ClusterIdNotifier>,
-    /// The client has sent a pack.
+    /// Whether the client has sent a pack, and so can read packs too.
     pub(super) accepts_packs: AtomicBool,
 }
 
@@ -29,21 +38,28 @@ pub(super) struct ClusterIdNotifier {
     pub(super) shared: Arc<SharedNodeState>,
     pub(super) node: NodeId,
     pub(super) timing: ServerTiming,
-    /// Locked until a notice is queued, so that no response of another thread overtakes it.
+    /// What the client was last told. Stays locked until a notice is queued, so that no response from another thread
+    /// overtakes the notice.
     pub(super) last_sent: Mutex<ReportedClusterId>,
+    /// Whether `last_sent` is a known id. This can be read without the lock.
     pub(super) has_sent_id: AtomicBool,
 }
 
 impl ClusterIdNotifier {
+    /// Sends a notice ahead of `response`, if the cluster id differs from what the client was last told.
     fn send_notice_if_changed(&self, response: &Response, hello: &ClientHello, replies: &ReplySender) {
+        // Only the cluster that opened the client's session can answer a write, so the client need not check the id
+        // again.
         if response.answers_write() && self.has_sent_id.load(Ordering::Acquire) {
             return;
         }
+
         let mut last_sent = lock(&self.last_sent);
         let cluster = self.shared.cluster_id().into();
         if cluster == *last_sent {
             return;
         }
+
         let welcome = ServerWelcome {
             node: self.node,
             era: self.shared.restore_epoch().unwrap_or(0),
@@ -71,9 +87,13 @@ impl ResponseSink for RemoteSink {
             if let Some(notices) = &self.notifier {
                 notices.send_notice_if_changed(&response, &self.hello, &self.replies);
             }
+
+            // An older client gets a refusal that it can decode.
             if let Err(refusal) = &mut response.body {
                 self.hello.downgrade_refusal(refusal);
             }
+
+            // A response that is not sent in a pack gets a frame of its own.
             let is_packed = takes_packs
                 && response.fits_in_packed_frame()
                 && pack::try_encode_packed(&response, &mut packed);
@@ -85,6 +105,7 @@ impl ResponseSink for RemoteSink {
 }
 
 impl RemoteSink {
+    /// Sends a response in a frame of its own. A response that cannot be encoded is replaced by a refusal.
     fn send_single_response(&self, response: Response) {
         let id = response.id;
         let bytes = encode_response(&response).or_else(|error| {
@@ -92,10 +113,12 @@ impl RemoteSink {
             encode_response(&Response { id, body })
         });
         let Ok(bytes) = bytes else { return };
+
         if !is_response_to_read(&response) {
             self.replies.send(&[bytes]);
         } else if self.replies.try_send(&[bytes]) == Err(SendError::Busy) {
-            // Backpressure: a client that requested much at once is not a slow reader, so it is told to retry.
+            // The send queue is full. A client that has requested much at once need not be a slow reader, so tell it to
+            // retry.
             if let Ok(busy) = encode_response(&Response { id, body: Err(Refusal::Busy) }) {
                 self.replies.send(&[busy]);
             }
@@ -103,10 +126,10 @@ impl RemoteSink {
     }
 }
 
-/// Whether this responds to a read. Only those responses are large, and safe to request again.
+/// Returns whether `response` is the result of a read. Only such responses are large, and safe to request again.
 pub(in crate::node) fn is_response_to_read(response: &Response) -> bool {
     match &response.body {
-        // A repeated request would open a second one.
+        // Repeating the request that opened a read snapshot would open a second snapshot.
         Ok(ResponseBody::Snapshot { response, .. }) => *response != ReadSnapshotResponse::Opened,
         Ok(
             ResponseBody::Got { .. }

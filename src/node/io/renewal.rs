@@ -1,8 +1,18 @@
-//! Certificate rotation while a node runs: its own connections are made anew with the new certificate, and its clients stay
-//! connected.
+//! Rotates a node's certificate while the node runs.
 //!
-//! The node takes as much of its new files as the other members allow, by [`Identity::step_towards`]. If a part must wait for one
-//! of them, a task goes on trying, so that a rotation ends even in a program that reloads only once.
+//! An *identity* is a certificate, its key, and the certificate authorities (CAs) that the node trusts. After a
+//! rotation the node reconnects to the other members with its new certificate. Its clients stay connected.
+//!
+//! Members get their new files at different times, so a node that switched at once could cut itself off. It therefore
+//! moves towards the *wanted* identity in *steps*. For example, when the CA is replaced:
+//!
+//! 1. The node finds the new files. In a *trial*, it connects to each member with the new certificate.
+//! 2. While a member refuses that certificate, the node keeps presenting the old one.
+//! 3. While a member presents a certificate from the old CA, the node keeps trusting that CA.
+//! 4. Once no member holds anything back, the wanted identity is in use.
+//!
+//! [`Identity::step_towards`] decides each step. If a part of the identity must wait, a task keeps trying, so that a
+//! rotation ends even in a program that reloads only once.
 
 use std::io;
 use std::panic::RefUnwindSafe;
@@ -29,21 +39,23 @@ use crate::wire::software::{AuthorityId, LoadedAuthorities};
 
 /// How often a member that follows its identity directory looks for new files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
-/// The pause between two steps towards an identity of which a part must wait.
+/// The pause between two steps, while a part of the wanted identity must wait.
 const STEP_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a member may take to accept or refuse a new certificate.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// For so many trials in a row, a connected member that stays silent counts as refusing: it may only be slow. After that it holds
-/// nothing back, because a trial may never reach a member behind a NAT.
+/// The number of consecutive trials in which a connected member that stays silent counts as refusing, since it may only
+/// be slow. After that the member holds nothing back, because a trial may never reach a member behind a NAT.
 const SILENT_TRIALS_MAX: u32 = 6;
-/// How often, and how many times, a step looks whether members have reconnected. The limit is for one that keeps reconnecting.
+/// How often a step checks whether the members that are reconnecting are back.
 const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The maximum number of checks for reconnecting members in one step. It ends the wait for a member that keeps
+/// reconnecting.
 const RECONNECT_POLLS_MAX: usize = 300;
 
-/// The identity that the node presents, and the directory from which it is reloaded.
+/// Holds the identity that the node presents, and reloads it from its directory.
 #[derive(Debug)]
 pub(in crate::node) struct IdentityReloader {
-    /// `None` for a development identity, which is made once.
+    /// The directory with the identity's files. `None` for a development identity, which is generated once.
     dir: Option<PathBuf>,
     /// Locked during a reload, so that the later of two concurrent reloads wins.
     progress: Mutex<ReloadProgress>,
@@ -53,25 +65,26 @@ pub(in crate::node) struct IdentityReloader {
     runtime: Handle,
 }
 
-// `Node` is `UnwindSafe`. A reload that a panic of its caller has ended is taken up by the next one.
+// `Node` must be `UnwindSafe`. If a caller's panic ends a reload halfway, the next reload takes up the work.
 impl RefUnwindSafe for IdentityReloader {}
 
+/// How far a rotation has come.
 #[derive(Debug)]
 struct ReloadProgress {
     /// The identity in the latest valid files.
     wanted: Identity,
-    /// `wanted`, or a step on the way to it.
+    /// The identity that the node uses: `wanted`, or a step on the way there.
     in_use: Identity,
-    /// No reload has yet told its caller that `wanted` is in use.
+    /// Whether `wanted` is new, in that no reload has yet reported it as in use.
     is_unreported: bool,
-    /// The trials of `wanted` in a row to which some member has given no answer.
+    /// The number of consecutive trials of `wanted` in which some member has stayed silent.
     silent_trials: u32,
-    /// A task is taking further steps.
+    /// Whether a background task is taking the remaining steps.
     has_task: bool,
 }
 
 impl IdentityReloader {
-    /// The reloader of a node that has started with `identity`. It runs its tasks on the current runtime.
+    /// Creates the reloader of a node that has started with `identity`. Its tasks run on the current runtime.
     pub(in crate::node) fn new(
         dir: Option<PathBuf>,
         identity: Identity,
@@ -89,7 +102,12 @@ impl IdentityReloader {
         Arc::new(Self { dir, progress: Mutex::new(progress), endpoint, shared, runtime: Handle::current() })
     }
 
-    /// Reloads the identity from the directory. Returns whether it has changed since the last call that succeeded.
+    /// Reloads the identity from the directory, and takes one step towards it. Returns whether the identity has changed
+    /// since the last successful call.
+    ///
+    /// # Errors
+    /// The files are unreadable or invalid, or a part of the identity cannot be used yet. In the last case, a
+    /// background task takes the remaining steps.
     pub(in crate::node) async fn reload(
         self: &Arc<Self>,
         peers: Weak<PeerTransport>,
@@ -97,7 +115,7 @@ impl IdentityReloader {
         let Some(dir) = &self.dir else { return Ok(false) };
         let mut progress = self.progress.lock().await;
 
-        // The directory may be on a slow or remote disk.
+        // Read on a blocking thread, because the directory may be on a slow or remote disk.
         let before = progress.wanted.clone();
         let place = dir.clone();
         let found = spawn_blocking(move || before.renewed(&place)).await;
@@ -108,6 +126,7 @@ impl IdentityReloader {
             progress.is_unreported = true;
             progress.silent_trials = 0;
         }
+
         if !progress.is_unreported {
             return Ok(false);
         }
@@ -116,6 +135,7 @@ impl IdentityReloader {
             if !std::mem::replace(&mut progress.has_task, true) {
                 self.runtime.spawn(self.clone().take_remaining_steps(peers));
             }
+
             let source = io::Error::other(why);
             return Err(IdentityError::Io {
                 action: "finish loading the identity in",
@@ -124,7 +144,7 @@ impl IdentityReloader {
             });
         }
 
-        // A node that has stopped meanwhile has taken no step.
+        // If the node has stopped meanwhile, the step did nothing, so no change is reported.
         progress.is_unreported = false;
         Ok(peers.strong_count() > 0)
     }
@@ -166,9 +186,10 @@ impl IdentityReloader {
         }
     }
 
-    /// Uses as much of the wanted identity as the members allow. The error names those for which the rest waits.
+    /// Switches to as much of the wanted identity as the members allow. The error names the members for which the rest
+    /// waits.
     ///
-    /// The transport is not held while members are asked, because it must release its port when the node stops.
+    /// The transport is not kept alive during a trial, because it must release its port when the node stops.
     async fn take_step(
         &self,
         progress: &mut ReloadProgress,
@@ -195,12 +216,13 @@ impl IdentityReloader {
         if let Some(identity) = step.identity {
             peers.renew(&identity)?;
             self.endpoint.renew(&identity)?;
-            // Or the other members would later report the old certificate as this node's, when they stop trusting it.
+            // Otherwise the other members would report the old certificate as this node's when they stop trusting it.
             self.endpoint.close_connections();
             progress.in_use = identity;
         }
 
-        // While a member refuses the new certificate, the others keep their old ones too, and are not to blame.
+        // Name the members that hold the rotation up. While one refuses the new certificate, the others keep their old
+        // certificates too, and are not to blame.
         let (waits_for, obstacle): (_, fn(_) -> _) = match refusing.is_empty() {
             true => (step.outdated_members, RenewError::Strangers),
             false => (refusing, RenewError::Refused),
@@ -243,12 +265,14 @@ impl IdentityReloader {
 /// The ids of the members that have not accepted a new certificate in a trial.
 #[derive(Debug, Default)]
 struct TrialOutcome {
+    /// The members that have rejected the certificate.
     refusing: Vec<u64>,
+    /// The members that have not answered within [`TRIAL_TIMEOUT`].
     silent: Vec<u64>,
 }
 
-/// The members' certificates, once those that are reconnecting are back or count as down. Otherwise a member that has just
-/// loaded its own files would be named as one that lacks them.
+/// Returns the members' certificates, after waiting for the members that are reconnecting. Otherwise a member that has
+/// just loaded its own new files would be reported as lacking them.
 async fn settled_member_certificates(peers: &Weak<PeerTransport>) -> Vec<MemberCertificate> {
     let certificates = || peers.upgrade().map(|peers| peers.member_certificates()).unwrap_or_default();
     for _ in 0..RECONNECT_POLLS_MAX {
@@ -260,7 +284,7 @@ async fn settled_member_certificates(peers: &Weak<PeerTransport>) -> Vec<MemberC
     certificates()
 }
 
-/// The listener of a connection that is closed right after its handshake.
+/// The listener of a trial's connection, which is closed right after its handshake.
 struct NoRequests;
 
 impl ConnectionListener for NoRequests {
@@ -269,6 +293,7 @@ impl ConnectionListener for NoRequests {
     fn on_closed(&self) {}
 }
 
+/// Describes the CAs of `identity` for the node's status. `waits_for` lists the members that hold up a rotation.
 fn loaded_authorities(identity: &Identity, waits_for: Vec<u64>) -> LoadedAuthorities {
     let id = |Fingerprint(key)| AuthorityId::of_key(key);
     LoadedAuthorities {

@@ -1,4 +1,7 @@
-//! The node's own runtime, for network and replica: blocking the application's runtime does not delay heartbeats.
+//! The node's own tokio runtime, which runs the network and the replica.
+//!
+//! The node does not use the application's runtime, so that an application that blocks its runtime does not delay
+//! heartbeats.
 
 use std::io;
 use std::sync::Arc;
@@ -7,29 +10,33 @@ use std::time::Duration;
 use raftmap_process::runtime::{IoDriver, Runtime, uses_tokio_io_driver};
 use tokio::runtime::{Builder, Handle};
 
-/// Maximum of worker threads. The replica runs on one at a time; more than a few would only pass work around.
+/// The maximum number of worker threads. The replica runs on one thread at a time, so more than a few threads would
+/// only pass work around.
 const RUNTIME_WORKER_THREADS_MAX: usize = 8;
 /// How long a stopping node waits for its last messages to be sent.
 pub(in crate::node) const SHUTDOWN_FLUSH_DELAY: Duration = Duration::from_millis(50);
 
-/// Shuts down when its last clone is dropped, without waiting for running tasks.
+/// A shared handle to the runtime. The runtime shuts down when the last clone is dropped, without waiting for running
+/// tasks.
 #[derive(Clone, Debug)]
 pub(in crate::node) struct NodeRuntime(Arc<Runtime>);
 
-/// Half of the processors: the log writer and other work have their own threads.
+/// Returns the number of worker threads for a node with a network. That is half of the processors, because the log
+/// writer and the background jobs have threads of their own.
 pub(in crate::node) fn worker_thread_count() -> usize {
     (raftmap_process::without_forks(std::thread::available_parallelism).map_or(1, usize::from) / 2)
         .clamp(1, RUNTIME_WORKER_THREADS_MAX)
 }
 
 impl NodeRuntime {
-    /// Without a network, one thread is enough.
+    /// Starts the runtime. A node without a network gets a single worker thread.
     ///
     /// # Errors
     /// The system is out of threads or file descriptors.
     pub(in crate::node) fn start(has_network: bool) -> io::Result<Self> {
-        // A program that starts a member from its own runtime depends on tokio's I/O driver already, so the member may use that
-        // faster one too. The blocking API must do without it, and so must a private map, which needs none from the program.
+        // Tokio's I/O driver is the faster one. A member may use it if the program's own runtime does, because the
+        // program then depends on that driver anyway. The blocking API and a node without a network must not add that
+        // dependency.
         let driver =
             if has_network && uses_tokio_io_driver() { IoDriver::Tokio } else { IoDriver::Inherited };
 

@@ -1,4 +1,11 @@
-//! The client side of the network: requests and responses, each client under the identity of its certificate.
+//! Serves the clients that connect over the network.
+//!
+//! 1. `ClientAcceptor` reads the client's *hello*, its first message, and answers with a *welcome* that describes
+//!    this node.
+//! 2. The connection gets a `RequestHandler`, which decodes each request and checks it against the permissions in the
+//!    client's certificate.
+//! 3. [`submit_request`] puts the request into the replica's inbox, or refuses it if the inbox is full.
+//! 4. The replica's response goes back through the connection's `RemoteSink`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -23,7 +30,8 @@ use crate::wire::client::{
 };
 use crate::wire::{WireError, pack};
 
-/// The session owner for a certificate. It depends on cluster and role only, so a renewed certificate keeps its sessions.
+/// Returns the identity that owns the client sessions which are opened with this certificate. It is a hash of the
+/// cluster name and the role alone, so a renewed certificate keeps its sessions.
 pub fn session_owner_for_certificate(name: &CertificateName) -> SessionOwner {
     let digest = blake3::hash(name.to_string().as_bytes());
     let mut owner = SessionOwner::default();
@@ -36,9 +44,13 @@ pub fn session_owner_for_certificate(name: &CertificateName) -> SessionOwner {
 /// Accepts client connections.
 pub(in crate::node) struct ClientAcceptor {
     pub(in crate::node) shared: Arc<SharedNodeState>,
+    /// This node's id.
     pub(in crate::node) node: NodeId,
+    /// The node's timing, which each client is told in the welcome.
     pub(in crate::node) timing: ServerTiming,
+    /// The node's current role, term and leader.
     pub(in crate::node) soft_state: watch::Receiver<SoftState>,
+    /// Checks the address of a node that asks to join.
     pub(in crate::node) prober: Arc<AddressProber>,
 }
 
@@ -51,6 +63,7 @@ impl ClientService for ClientAcceptor {
     ) -> Result<(Bytes, Box<dyn ClientSession>), String> {
         let hello = ClientHello::decode(&hello).map_err(|error| error.to_string())?;
         hello.check_protocol()?;
+
         let cluster = self.shared.cluster_id().into();
         let welcome = ServerWelcome {
             node: self.node,
@@ -60,6 +73,7 @@ impl ClientService for ClientAcceptor {
             is_since_0_5: true,
         };
         let response = welcome.encode(&hello).map_err(|error| error.to_string())?;
+
         let notifier = hello.supports_cluster_id().then(|| ClusterIdNotifier {
             shared: self.shared.clone(),
             node: self.node,
@@ -69,6 +83,7 @@ impl ClientService for ClientAcceptor {
         });
         let replies =
             Arc::new(RemoteSink { replies, hello, notifier, accepts_packs: AtomicBool::new(false) });
+
         let connection = RequestHandler {
             client: self.shared.clients.add(replies.clone()),
             owner: session_owner_for_certificate(&client.name),
@@ -83,8 +98,10 @@ impl ClientService for ClientAcceptor {
     }
 }
 
+/// Handles the requests on one client's connection. Dropping it disconnects the client.
 struct RequestHandler {
     client: ClientId,
+    /// The identity that owns the client's sessions.
     owner: SessionOwner,
     permissions: ClientPermissions,
     /// The fingerprint of the certificate's key.
@@ -96,12 +113,14 @@ struct RequestHandler {
 }
 
 impl RequestHandler {
-    /// Submits a join request after a probe of its address, by which the replica judges it.
+    /// Probes the address of a joining node, and then submits its request, which the replica judges by the probe's
+    /// result. `id` is the request's id, and `length` its size in bytes.
     fn probe_and_submit_join(&self, id: u64, joiner: JoinRequest, length: usize) {
         let shared = self.shared.clone();
         let replies = self.replies.clone();
         let client = self.client;
         let owner = self.owner;
+
         self.prober.probe(joiner.address.clone(), move || {
             let request = Request { id, body: RequestBody::AdminRequest(AdminRequest::Join(joiner)) };
             if let Err(refusal) = submit_request(&shared.inbox, client, owner, request, length) {
@@ -112,11 +131,14 @@ impl RequestHandler {
 }
 
 impl ClientSession for RequestHandler {
-    /// The inbox has its own bounds, so the flow-control credit is returned at once.
+    /// Serves a frame with one request, or with a *pack* of several. The inbox has its own bounds, so the flow-control
+    /// credit is returned at once.
     fn request(&mut self, payload: Bytes, _credit: ReceiveCredit) {
         let Some(messages) = pack::split_packed_client_frame(&payload) else {
             return self.decode_and_serve(Ok(&payload));
         };
+
+        // A client that sends packs can also read them.
         self.replies.accepts_packs.store(true, Ordering::Relaxed);
         for message in messages {
             self.decode_and_serve(message);
@@ -131,6 +153,7 @@ impl RequestHandler {
         match message.and_then(decode_request) {
             Ok(request) => self.authorize_and_submit(request, length),
             Err(error) => {
+                // The request's id is unknown, so the refusal gets id 0.
                 tracing::debug!(%error, "a request was refused");
                 let body = Err(Refusal::BadRequest { what: error.to_string() });
                 self.shared.clients.reply(self.client, Response { id: 0, body });
@@ -138,12 +161,14 @@ impl RequestHandler {
         }
     }
 
-    /// Queues or refuses a request that was `length` bytes long.
+    /// Checks the client's permissions, and then queues or refuses the request. `length` is the request's encoded size
+    /// in bytes.
     fn authorize_and_submit(&self, request: Request, length: usize) {
         let ids = request.response_ids();
         let is_removed = |id| self.shared.admission().is_some_and(|admission| admission.is_removed(id));
+
         let served = match (self.permissions.check(&request.body, is_removed), request.body) {
-            // Each write has its own outcome: the permitted ones go on.
+            // Each write of a batch has its own outcome, so split the batch and let the permitted writes go on.
             (Err(_), body @ RequestBody::WriteBatch(_)) => {
                 let batch = Request { id: request.id, body };
                 for single in batch.into_singles() {
@@ -169,6 +194,7 @@ impl RequestHandler {
                 submit_request(&self.shared.inbox, self.client, self.owner, request, length)
             }
         };
+
         if let Err(refusal) = served {
             self.shared.clients.refuse(self.client, ids, &refusal);
         }
@@ -181,7 +207,8 @@ impl Drop for RequestHandler {
     }
 }
 
-/// Queues a request in the inbox, or returns the refusal at once.
+/// Queues a request in the inbox, where it counts as `length` bytes. Returns the refusal if the inbox is full or
+/// closed.
 pub fn submit_request(
     inbox: &Inbox,
     client: ClientId,

@@ -1,4 +1,19 @@
-//! Reads and writes the small files beside the log. [`membership::files`](crate::node::core::membership::files) has their content.
+//! Reads and writes the *state files*, the small files beside the log.
+//!
+//! | file      | content                                                | written                       |
+//! |-----------|--------------------------------------------------------|-------------------------------|
+//! | `CLUSTER` | the cluster id, and that this node has heard of one    | durably                       |
+//! | `FENCED`  | why this node refuses to start                         | durably                       |
+//! | `LINEAGE` | what a restored cluster was restored from              | durably                       |
+//! | `COMMIT`  | the *commit mark*: an entry known to be committed      | in place; a failure is logged |
+//! | `SCRUB`   | how far the background check of the tables has come    | in place; a failure is logged |
+//! | `PEERS`   | each peer's data directory and its count of starts     | replaced; a failure is logged |
+//!
+//! A file is either *replaced*, by renaming a synced temporary file, or *overwritten* in place, which needs no disk
+//! space. All files but `PEERS` name the *disk id* of their data directory, and are ignored in any other directory.
+//!
+//! [`membership::files`](crate::node::core::membership::files) encodes the content. The modules `clock_file` and
+//! `private_files` add two files for maps without a network.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,26 +33,28 @@ use crate::node::core::tables::damage::ScrubResumeMark;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::cluster::CommittedEntryFingerprint;
 
-/// The files that are not rebuilt after their loss. None is overwritten in place.
+/// The files that cannot be rebuilt after their loss. The node *holds* them: it keeps their content in memory, and
+/// writes a file again if another program deletes it. None of them is overwritten in place.
 const HELD_FILES: [&str; 3] = [raftmap_storage::boots::FILE_NAME, CLUSTER, RESTORE_LINEAGE_FILE];
 
-/// The files of one open data directory. Every call blocks on the disk.
+/// Access to the state files of one open data directory. Every read and write blocks on the disk.
 #[derive(Clone)]
 pub struct StateFiles<F: Fs> {
     fs: F,
     dir: PathBuf,
+    /// The id of the data directory.
     disk: DiskId,
     /// Keeps the data directory locked while a file is written.
     guard: DirGuard<F>,
 }
 
 impl<F: Fs> StateFiles<F> {
-    /// The files in `dir`, whose id is `disk`.
+    /// Creates the access to the files in the data directory `dir`, whose id is `disk`.
     pub fn new(fs: F, dir: &Path, disk: DiskId, guard: DirGuard<F>) -> Self {
         Self { fs, dir: dir.into(), disk, guard }
     }
 
-    /// Has the files that a later start decides by written again if another program deletes them.
+    /// Starts to hold those of the [`HELD_FILES`] that exist, because a later start depends on them.
     pub(in crate::node) fn hold(&self) -> io::Result<()> {
         for name in HELD_FILES {
             if let Some(content) = read_state_file(&self.fs, &self.dir, name)? {
@@ -47,7 +64,8 @@ impl<F: Fs> StateFiles<F> {
         Ok(())
     }
 
-    /// The content of `CLUSTER`. A corrupt file still says that this node has heard of a cluster.
+    /// Reads `CLUSTER`. Returns `None` if the file is missing or belongs to another directory. A corrupt file yields an
+    /// empty record, because it still shows that this node has heard of a cluster.
     pub(in crate::node) fn read_cluster_record(&self) -> io::Result<Option<ClusterRecord>> {
         let Some(bytes) = read_state_file(&self.fs, &self.dir, CLUSTER)? else { return Ok(None) };
         let Some((disk, record)) = ClusterRecord::decode(&bytes) else {
@@ -57,14 +75,14 @@ impl<F: Fs> StateFiles<F> {
         Ok((disk == self.disk).then_some(record))
     }
 
-    /// The mark in `COMMIT`, which a power cut may have torn.
+    /// Reads `COMMIT`. Returns `None` if the file is missing, belongs to another directory, or was torn by a power cut.
     pub(in crate::node) fn read_commit_mark(&self) -> io::Result<Option<CommittedEntryFingerprint>> {
         let found =
             read_state_file(&self.fs, &self.dir, COMMIT)?.and_then(|bytes| files::decode_commit_file(&bytes));
         Ok(found.filter(|(disk, _)| *disk == self.disk).map(|(_, mark)| mark))
     }
 
-    /// The content of `PEERS`.
+    /// Reads `PEERS`. Returns no records if the file is missing or corrupt.
     pub(in crate::node) fn read_peer_start_records(&self) -> io::Result<PeerStartRecords> {
         let Some(bytes) = read_state_file(&self.fs, &self.dir, PEERS)? else {
             return Ok(PeerStartRecords::new());
@@ -75,7 +93,8 @@ impl<F: Fs> StateFiles<F> {
         }))
     }
 
-    /// The mark in `SCRUB`. Without one, a pass begins.
+    /// Reads `SCRUB`. If the file is unusable for any reason, returns the default mark, with which the check starts
+    /// over.
     pub(in crate::node) fn read_scrub_mark(&self) -> ScrubResumeMark {
         let found = read_state_file(&self.fs, &self.dir, SCRUB_PROGRESS_FILE)
             .ok()
@@ -84,10 +103,11 @@ impl<F: Fs> StateFiles<F> {
         found.filter(|(disk, _)| *disk == self.disk).map(|(_, mark)| mark).unwrap_or_default()
     }
 
-    /// Writes one file.
+    /// Writes one file, in the way that its kind requires.
     ///
     /// # Errors
-    /// See [`StateFileError`]. Nothing depends on `COMMIT`, `PEERS` and `SCRUB`: a failure there is only logged.
+    /// `CLUSTER`, `FENCED` or `LINEAGE` was not written: see [`StateFileError`]. The node can do without the other
+    /// files, so a failure to write them is only logged.
     pub fn store(&self, file: &StateFileWrite) -> Result<(), StateFileError> {
         let (name, written) = match file {
             StateFileWrite::Cluster(record) => {
@@ -110,19 +130,22 @@ impl<F: Fs> StateFiles<F> {
                     mark.suspect.is_some(),
                 ),
             ),
-            // No fsync of the directory: a failure is reported only once, and the log writer must be the one to see it.
+            // The directory is not synced. The system reports an I/O error only once, and the log writer must be the
+            // one to see it.
             StateFileWrite::Peers(peers) => (PEERS, self.replace(PEERS, &files::encode_peers_file(peers))),
         };
+
         self.warn_unless_written(name, written);
         Ok(())
     }
 
-    /// Writes another cluster name to `NODE`. `false`: there is no room for that now.
+    /// Writes a new cluster name to `NODE`. Returns `false` if disk space or file descriptors are short at the moment.
     pub(super) fn store_cluster_name(&self, name: ClusterId) -> Result<bool, String> {
         let stored = self.guard.set_cluster(name);
         stored.map_err(|error| format!("cannot write NODE in {}: {error}", self.dir.display()))
     }
 
+    /// Logs a failure to write the file `name`, unless the cause is a full disk.
     fn warn_unless_written(&self, name: &str, written: io::Result<()>) {
         if let Some(error) = written.err().filter(|error| !is_no_space(error)) {
             tracing::warn!(dir = %self.dir.display(), %error, "{name} was not written");
@@ -133,7 +156,10 @@ impl<F: Fs> StateFiles<F> {
         self.disk
     }
 
-    /// The content of a file that the node can do without, if it is intact and of this data directory.
+    /// Reads at most `bytes_max` bytes of a file that the node can do without. `decode` returns the disk id in the
+    /// file, and the content.
+    ///
+    /// Returns `None` if the file is missing, unreadable or corrupt, or belongs to another directory.
     pub(super) fn read_optional<T>(
         &self,
         name: &str,
@@ -141,6 +167,7 @@ impl<F: Fs> StateFiles<F> {
         decode: impl FnOnce(&[u8]) -> Option<(DiskId, T)>,
     ) -> Option<T> {
         let bytes = read_up_to(&self.fs, &self.dir, name, bytes_max).transpose()?;
+        // An interrupted read says nothing about the file, so it deserves no warning.
         if bytes.as_ref().is_err_and(Interruption::has_caused) {
             return None;
         }
@@ -152,16 +179,17 @@ impl<F: Fs> StateFiles<F> {
         (disk == self.disk).then_some(content)
     }
 
-    /// Replaces a file that the node can do without, and does not sync the directory.
+    /// Replaces a file that the node can do without, and only logs a failure. Does not sync the directory.
     pub(super) fn replace_or_warn(&self, name: &str, bytes: &[u8]) {
         self.warn_unless_written(name, self.replace(name, bytes));
     }
 
-    /// Writes a file of a fixed length. If it exists, that takes one sync and no space.
+    /// Durably writes a file of a fixed length. If the file exists, that takes one sync and no disk space.
     pub(super) fn overwrite_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileError> {
         let Ok(file) = self.fs.open(&self.dir.join(name), true) else {
             return self.replace_durably(name, bytes);
         };
+
         match self.guard.check().and_then(|()| write_all_at(&file, bytes, 0)).and_then(|()| file.sync_data())
         {
             Err(error) if is_no_space(&error) => Err(StateFileError::NoSpace),
@@ -173,25 +201,26 @@ impl<F: Fs> StateFiles<F> {
         StateFileError::Failed(format!("cannot write {}: {error}", self.dir.join(name).display()))
     }
 
-    /// Records why this data directory has lost state, so that the next start treats it as damaged.
+    /// Records why this data directory has lost state that peers remember, so that the next start treats it as damaged.
     pub fn record_stale_directory(&self, why: &str) {
         if let Err(error) = raftmap_storage::forgot::write_stale_marker(&self.fs, &self.dir, why) {
             tracing::warn!(dir = %self.dir.display(), %error, "cannot record the rollback, so the peers will have to report it again: {why}");
         }
     }
 
-    /// The free bytes on the directory's disk, if it tells them.
+    /// Returns the free bytes on the directory's disk, or `None` if they are unknown.
     pub fn free_bytes(&self) -> Option<u64> {
         self.fs.available_space(&self.dir).ok()
     }
 
-    /// Deletes the files in `damaged/`.
+    /// Deletes the files that were set aside in `damaged/` when this node was rebuilt.
     pub fn delete_quarantine(&self) {
         if let Err(error) = raftmap_storage::clear_aside(&self.fs, &self.dir) {
             tracing::warn!(dir = %self.dir.display(), error = chain(&error), "cannot delete the quarantined files");
         }
     }
 
+    /// Replaces a file, and syncs the directory so that the new content survives a crash.
     fn replace_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileError> {
         let failed = |error| self.write_error(name, &error);
         match self.replace(name, bytes) {
@@ -200,35 +229,41 @@ impl<F: Fs> StateFiles<F> {
         }
     }
 
+    /// Replaces a file atomically, by renaming a synced temporary file. Does not sync the directory.
     fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let temp = self.fs.temp(&self.dir)?;
         write_all_at(&temp, bytes, 0)?;
         temp.sync_data()?;
+
+        // Another program may have put a different data directory at this path.
         self.guard.check()?;
         let rename = || self.fs.persist(temp, &self.dir.join(name)).map(drop);
         if HELD_FILES.contains(&name) { self.guard.replace_small_file(name, bytes, rename) } else { rename() }
     }
 
-    /// Writes a file of a fixed length in place, once it exists.
+    /// Overwrites a file of a fixed length in place, and syncs it if `sync` is set. A missing file is created.
     fn overwrite(&self, name: &str, bytes: &[u8], sync: bool) -> io::Result<()> {
         let file = match self.fs.open(&self.dir.join(name), true) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return self.replace(name, bytes),
             file => file?,
         };
+
         self.guard.check()?;
         write_all_at(&file, bytes, 0)?;
         if sync { file.sync_data() } else { Ok(()) }
     }
 }
 
-/// The cluster id that `CLUSTER` records for the data directory `dir`, which may be damaged and need not be open.
+/// Returns the cluster id that `CLUSTER` records for the data directory `dir`, which may be damaged and need not be
+/// open. If the directory's own disk id is unreadable, the file is trusted.
 pub fn read_cluster_id(fs: &impl Fs, dir: &Path) -> Option<ClusterUuid> {
     let (disk, record) = ClusterRecord::decode(&read_state_file(fs, dir, CLUSTER).ok()??)?;
     let id = record.id?;
     disk_of(fs, dir).is_none_or(|own| own == disk).then_some(id)
 }
 
-/// The content of `LINEAGE` in the data directory `dir`, whose id is `disk`. Without it, a restored log counts as written to.
+/// Reads `LINEAGE` in the data directory `dir`, whose id is `disk`. Returns `None` if the file is missing, corrupt or
+/// of another directory. A restored log must then be assumed to have been written to since the restore.
 pub(in crate::node) fn read_restore_lineage(
     fs: &impl Fs,
     dir: &Path,
@@ -239,22 +274,26 @@ pub(in crate::node) fn read_restore_lineage(
     Ok(found.filter(|(named, _)| *named == disk).map(|(_, lineage)| lineage))
 }
 
-/// Why the node in `dir` was fenced, if it was.
+/// Returns why the node in `dir` was *fenced*, or `None` if it was not. A fenced node refuses to start, because its log
+/// conflicts with the cluster's.
 pub fn read_fence_reason(fs: &impl Fs, dir: &Path) -> io::Result<Option<String>> {
     let Some(disk) = disk_of(fs, dir) else { return Ok(None) };
     Ok(read_state_file(fs, dir, FENCED)?.and_then(|bytes| files::decode_fenced_file(&bytes, disk)))
 }
 
-/// The content of a file, if it exists. A file that is truncated at the size limit fails its checksum.
+/// Returns the content of a state file, or `None` if the file does not exist. An oversized file is cut off at the
+/// limit, and then fails its checksum.
 fn read_state_file(fs: &impl Fs, dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
     read_up_to(fs, dir, name, STATE_FILE_BYTES_MAX)
 }
 
+/// Returns at most the first `bytes_max` bytes of a file, or `None` if the file does not exist.
 fn read_up_to(fs: &impl Fs, dir: &Path, name: &str, bytes_max: usize) -> io::Result<Option<Vec<u8>>> {
     let file = match fs.open(&dir.join(name), false) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?,
     };
+
     let mut bytes = vec![0; file.len()?.min(bytes_max as u64) as usize];
     read_exact_at(&file, &mut bytes, 0)?;
     Ok(Some(bytes))

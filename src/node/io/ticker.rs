@@ -1,40 +1,50 @@
-//! Turns a host's clock into the replica's ticks.
+//! Turns the driver's clock into ticks, the unit in which the replica counts time.
+//!
+//! A tick is due every `RAFT_TICK`. Two cases need more than that:
+//!
+//! - An idle replica knows that its next ticks will only advance counters. Those ticks are *deferred*: the driver
+//!   sleeps through them, and delivers them together when it wakes up.
+//! - A busy or paused process misses ticks. A few *late* ticks are made up for, and the rest are skipped.
+//!
+//! All times are durations since the replica's start.
 
 use std::time::Duration;
 
 use crate::config::RAFT_TICK;
 use crate::node::core::replica::{IDLE_SLEEP_TICKS_MAX, Replica, ReplicaHost, ReplicaInput};
 
-/// Maximum of late ticks that are made up for, so that a busy leader still sends heartbeats. Less than the shortest election
-/// timeout, because no message is received between them.
+/// The maximum number of late ticks that are made up for, so that a busy leader still sends heartbeats. It must be less
+/// than the shortest election timeout, because no message is received between these ticks.
 pub const CATCH_UP_TICKS_MAX: u32 = 3;
 
-/// Turns a host's clock into ticks.
+/// Keeps track of which ticks are due, and delivers them to the replica.
 #[derive(Debug)]
 pub struct Ticker {
+    /// When the first tick that has not been delivered is due.
     next_tick_at: Duration,
-    /// This many ticks from `next` on are no-ops, and are deferred until the next wake-up.
+    /// The number of ticks, from `next_tick_at` on, that would do nothing and so can wait for the next wake-up.
     deferred_ticks: u32,
 }
 
 impl Ticker {
-    /// For a replica that starts `now`.
+    /// Creates the ticker for a replica that starts at `now`.
     pub fn new(now: Duration) -> Self {
         Self { next_tick_at: now + RAFT_TICK, deferred_ticks: 0 }
     }
 
-    /// When the task must wake up for the next tick.
+    /// Returns when the driver must wake up for the first tick that is not deferred.
     pub fn wake_at(&self) -> Duration {
         self.next_tick_at + RAFT_TICK * self.deferred_ticks
     }
 
-    /// For an idle replica: defers the ticks that would do nothing, and returns [`wake_at`](Self::wake_at).
+    /// Defers the ticks in which an idle replica would do nothing, and returns the new [`wake_at`](Self::wake_at).
     pub fn defer_idle_ticks(&mut self, replica: &Replica) -> Duration {
         self.deferred_ticks = replica.ticks_until_next_action().saturating_sub(1);
         self.wake_at()
     }
 
-    /// Gives the replica its inputs and the ticks that are due. Returns the number of ticks.
+    /// Gives the replica the deferred ticks whose time has passed, then `inputs`, and then the other ticks that are
+    /// due. Returns the number of ticks that were delivered.
     pub fn deliver_inputs_and_ticks(
         &mut self,
         now: Duration,
@@ -45,27 +55,34 @@ impl Ticker {
         let passed =
             now.checked_sub(self.next_tick_at).map_or(0, |late| late.as_nanos() / RAFT_TICK.as_nanos() + 1);
         let deferred = self.deferred_ticks.min(u32::try_from(passed).unwrap_or(u32::MAX));
-        // A replica that slept for longer had no timer that counts ticks.
+        // A replica sleeps for longer than this limit only if none of its timers counts ticks, so the further ticks can
+        // be left out.
         let put_off = deferred.min(IDLE_SLEEP_TICKS_MAX);
         for _ in 0..put_off {
             replica.step(now, ReplicaInput::Tick, host);
         }
         self.next_tick_at += RAFT_TICK * deferred;
-        // Inputs go before any tick that acts, so that after a pause the leader is heard before the election timeout fires.
+        // Inputs go before any tick that acts. After a pause, a follower then hears from its leader before its election
+        // timeout fires.
         for input in inputs {
             replica.step(now, input, host);
         }
+
         let (ticks, next_tick_at) = ticks_due(self.next_tick_at, now);
         for _ in 0..ticks {
             replica.step(now, ReplicaInput::Tick, host);
         }
+
         *self = Self { next_tick_at, deferred_ticks: 0 };
         put_off + ticks
     }
 }
 
-/// The number of ticks due at `now` if the next was due at `next`, and when the following tick is due. Ticks missed during a
-/// pause of the process are skipped: time in which no message could be received must not count towards a timeout.
+/// Returns the number of ticks that are due at `now` if the next tick was due at `next`, and the time of the tick after
+/// those.
+///
+/// Ticks beyond [`CATCH_UP_TICKS_MAX`] are skipped. They were missed while the process was paused, and time in which no
+/// message could be received must not count towards a timeout.
 pub fn ticks_due(next: Duration, now: Duration) -> (u32, Duration) {
     let Some(late) = now.checked_sub(next) else { return (0, next) };
     let ticks = late.as_nanos() / RAFT_TICK.as_nanos() + 1;

@@ -1,5 +1,11 @@
-//! A background thread that works through a queue in order. A member's threads are permanent. Those of a private map exist only
-//! while there is work, so that an idle map leaves none in its process.
+//! A *worker* processes a queue of items in order, on a background thread.
+//!
+//! [`start_worker`] takes the function to run for each item, and returns a [`WorkSender`] for the queue. A member of a
+//! cluster keeps its workers' threads for good. A private map (a map without a network) starts them on demand, so that
+//! an idle map leaves no such thread in its process.
+//!
+//! A worker has at most one thread at a time. An on-demand thread ends when the queue has been empty for a while, and
+//! leaves the function behind for the next thread.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,37 +18,44 @@ use crate::node::io::node_state::lock;
 /// How long a thread that is started on demand waits for more work.
 const WORKER_THREAD_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// When a worker has a thread.
+/// Decides when a worker has a thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ThreadStartPolicy {
-    /// From its start on, so that a process that runs out of threads later does not delay heartbeats.
+    /// The thread starts with the worker and stays, so that a process that later runs out of threads does not delay
+    /// heartbeats.
     Permanent,
-    /// While it has work. If no thread can be started then, the sender does the work.
+    /// The thread runs only while there is work. If no thread can be started, the sender does the work itself.
     OnDemand,
 }
 
-/// Queues work, and never waits while a thread can be had. Dropping it lets the thread end.
+/// Queues items for a worker. Dropping the sender lets the worker end once its queue is empty.
 pub struct WorkSender<T: Send + 'static>(Arc<Worker<T>>);
 
-/// Waits for the end of a worker.
+/// A handle that waits for the end of a worker.
 pub struct WorkerJoinHandle(Box<dyn FnOnce() -> bool + Send>);
 
+/// What a worker's sender, thread and join handle share.
 struct Worker<T> {
+    /// The name of the thread.
     name: &'static str,
     state: Mutex<WorkerState<T>>,
+    /// Signalled when an item is queued, the sender is dropped, or the thread ends.
     changed: Condvar,
 }
 
 struct WorkerState<T> {
     queue: VecDeque<T>,
-    /// `None` while a thread has it, and after it has panicked.
+    /// The function that processes an item. `None` while a thread has taken it, and after it has panicked.
     run: Option<Box<dyn FnMut(T) + Send>>,
+    /// Whether a thread is processing the queue or is about to. That may be the sender's own thread.
     has_thread: bool,
+    /// Whether the [`WorkSender`] still exists.
     has_sender: bool,
     has_panicked: bool,
 }
 
-/// Starts a worker that passes each item to `run`. If `run` panics, it is dropped, and gets no further item.
+/// Starts a worker that passes each item to `run`. If `run` panics, it is dropped, and the remaining items are
+/// discarded.
 ///
 /// # Errors
 /// A permanent thread could not be started.
@@ -60,6 +73,7 @@ pub fn start_worker<T: Send + 'static>(
         has_panicked: false,
     };
     let worker = Arc::new(Worker { name, state: Mutex::new(state), changed: Condvar::new() });
+
     if has_thread {
         worker.spawn_thread(Duration::MAX)?;
     }
@@ -67,25 +81,30 @@ pub fn start_worker<T: Send + 'static>(
 }
 
 impl<T: Send + 'static> WorkSender<T> {
-    /// Starts the thread if there is none. `false`: the process cannot have another, so a sender would do the work itself.
+    /// Starts the worker's thread if it has none. Returns `false` if no thread can be started, in which case
+    /// [`send`](Self::send) would do the work on the calling thread.
     pub fn ensure_thread(&self) -> bool {
         let mut state = lock(&self.0.state);
         state.has_thread = state.has_thread || self.0.spawn_thread(WORKER_THREAD_IDLE_TIMEOUT).is_ok();
         state.has_thread
     }
 
-    /// Queues an item. A worker that has panicked takes none; the node is stopping then.
+    /// Queues an item, and starts the thread if necessary. After a panic of the worker the item is dropped, because the
+    /// node is stopping.
     pub fn send(&self, item: T) {
         let mut state = lock(&self.0.state);
         if state.has_panicked {
             return;
         }
+
         state.queue.push_back(item);
         let had_thread = std::mem::replace(&mut state.has_thread, true);
         drop(state);
+
         if had_thread {
             self.0.changed.notify_all();
         } else if self.0.spawn_thread(WORKER_THREAD_IDLE_TIMEOUT).is_err() {
+            // No thread can be started, so do the work here.
             self.0.process_queue(Duration::ZERO);
         }
     }
@@ -99,23 +118,27 @@ impl<T: Send + 'static> Drop for WorkSender<T> {
 }
 
 impl WorkerJoinHandle {
-    /// An end for which `join` waits. It returns whether a thread has panicked.
+    /// Creates a handle from a function that waits for some threads, and returns whether any of them has panicked.
     pub fn new(join: impl FnOnce() -> bool + Send + 'static) -> Self {
         Self(Box::new(join))
     }
 
-    /// Waits until the sender is dropped and all work is done, then drops what the worker owns. Returns whether it panicked.
+    /// Waits until the sender is dropped and all work is done, and then drops the worker's function. Returns whether
+    /// the worker has panicked.
     pub fn join_and_report_panic(self) -> bool {
         (self.0)()
     }
 }
 
 impl<T: Send + 'static> Worker<T> {
+    /// Starts a thread that ends after it has been idle for `linger`.
     fn spawn_thread(self: &Arc<Self>, linger: Duration) -> io::Result<()> {
         let worker = self.clone();
         raftmap_process::threads::spawn(self.name, move || worker.process_queue(linger)).map(drop)
     }
 
+    /// Processes items until the queue has been empty for `linger`. Does not linger once the sender is gone or the
+    /// function has panicked.
     fn process_queue(&self, linger: Duration) {
         let mut run = lock(&self.state).run.take();
         loop {
@@ -124,12 +147,15 @@ impl<T: Send + 'static> Worker<T> {
             };
             let waited = self.changed.wait_timeout_while(lock(&self.state), linger, is_idle);
             let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+
             let Some(item) = state.queue.pop_front() else {
+                // Leave the function for the next thread, and wake a join that may be waiting.
                 state.run = run;
                 state.has_thread = false;
                 return self.changed.notify_all();
             };
             drop(state);
+
             if run.as_mut().is_some_and(|run| catch_unwind(AssertUnwindSafe(|| run(item))).is_err()) {
                 lock(&self.state).has_panicked = true;
                 run = None;
@@ -137,11 +163,14 @@ impl<T: Send + 'static> Worker<T> {
         }
     }
 
+    /// Implements [`WorkerJoinHandle::join_and_report_panic`].
     fn join_and_report_panic(&self) -> bool {
         let waited = self.changed.wait_while(lock(&self.state), |state| state.has_sender || state.has_thread);
         let mut state = waited.unwrap_or_else(PoisonError::into_inner);
         let run = state.run.take();
         let has_panicked = state.has_panicked;
+
+        // Drop the function, and all that it owns, outside the lock.
         drop(state);
         drop(run);
         has_panicked

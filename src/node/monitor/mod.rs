@@ -1,4 +1,8 @@
-//! Observing the node in this process: its report, its readiness, its metrics, and changes of the cluster.
+//! Lets an application observe its node: the node's report, its readiness, its metrics, and changes of the cluster.
+//!
+//! A [`Monitor`] gets most answers by sending ordinary requests to the node in its own process. A *shared map* is the
+//! exception. Several processes have it open, and only one of them, the *host*, runs the node, so its monitor sends the
+//! requests to the host.
 
 mod changes;
 #[cfg(feature = "metrics")]
@@ -21,11 +25,11 @@ use crate::wire::client::{NodeStatus, RequestBody, ResponseBody};
 use crate::wire::members::Address;
 use crate::wire::report::{NodeReport, Readiness};
 
-/// The time for a quorum to confirm the leader and for this node to catch up, in one readiness check.
+/// How long a readiness check waits for a quorum to confirm the leader, and for this node to catch up.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long this node may take to say why it is not ready, once a deadline has passed.
+/// How long this node may take to say why it is not ready, after a caller's deadline has already passed.
 const NOT_READY_REASON_QUERY_TIMEOUT: Duration = Duration::from_millis(200);
-/// Between two tries at a full queue.
+/// The pause before a request is repeated because the node's inbox was full.
 const MONITOR_BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Observes a [`Node`](crate::Node), for an application's own health checks and metrics. It is cheap to clone, and does not keep
@@ -41,15 +45,19 @@ const MONITOR_BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// ```
 #[derive(Clone, Debug)]
 pub struct Monitor {
+    /// The node's own client, which makes the read for a readiness check.
     pub(super) clerk: Clerk,
-    /// `None` for a shared map, whose client asks the host.
+    /// The direct path to the node. `None` for a shared map, whose requests go through `clerk` to the host.
     pub(super) clients: Option<LocalGateway>,
     pub(crate) shared: Arc<SharedNodeState>,
+    /// Becomes `true` when the node has stopped.
     pub(super) stopped: watch::Receiver<bool>,
+    /// The leader and the members, as the replica has last published them.
     pub(super) views: watch::Receiver<ClusterView>,
-    /// For asking other members under this node's identity. `None` for a private map.
+    /// The endpoint for asking other members under this node's identity. `None` for a map without a network.
     #[cfg_attr(not(feature = "http"), expect(dead_code))]
     pub(crate) endpoint: Option<raftmap_net::ClientEndpoint>,
+    /// The address on which the node listens.
     #[cfg_attr(not(feature = "http"), expect(dead_code))]
     pub(crate) listen: Address,
     /// Whether the node's options name another node.
@@ -58,6 +66,7 @@ pub struct Monitor {
 }
 
 impl Monitor {
+    /// Creates the monitor of a shared map.
     pub(super) fn of_shared_map(
         clerk: Clerk,
         shared: Arc<SharedNodeState>,
@@ -68,7 +77,7 @@ impl Monitor {
         Self { clerk, clients: None, shared, stopped, views, endpoint: None, listen, expects_peers: false }
     }
 
-    /// All that this node reports about itself.
+    /// Returns all that this node reports about itself.
     ///
     /// # Errors
     /// The node has stopped, or [`Error::Busy`]: too many requests are queued.
@@ -83,7 +92,8 @@ impl Monitor {
         Ok(report)
     }
 
-    /// Whether this node is ready. Costs one linearizable read, and takes about a second if the node is not.
+    /// Checks whether this node is ready to serve. The check costs one linearizable read, and takes about a second if
+    /// the node is not ready.
     ///
     /// # Errors
     /// As [`report`](Self::report).
@@ -91,8 +101,8 @@ impl Monitor {
         self.clerk.check_readiness(|| self.report(), READINESS_TIMEOUT).await
     }
 
-    /// This node's metrics in the Prometheus text format 0.0.4, which can be appended to an application's own. Needs the feature
-    /// `metrics`.
+    /// Returns this node's metrics in the Prometheus text format 0.0.4, which an application can append to its own
+    /// metrics. Needs the feature `metrics`.
     ///
     /// # Errors
     /// As [`report`](Self::report).
@@ -103,20 +113,21 @@ impl Monitor {
         text.map_err(|error| Error::Protocol(format!("the metrics cannot be encoded: {error}")))
     }
 
-    /// A stream of the leader and the members: as they are now, and after each change.
+    /// Returns a stream of the leader and the members: first as they are at present, and then after each change.
     pub fn changes(&self) -> ClusterChanges {
+        // A forked child has none of the node's threads, so no view would ever come.
         if self.clerk.is_forked() {
             return ClusterChanges::ended();
         }
         ClusterChanges::new(self.views.clone())
     }
 
-    /// Whether the node has stopped.
+    /// Returns whether the node has stopped. In a forked child, the parent's node counts as stopped.
     pub fn has_stopped(&self) -> bool {
         self.clerk.is_forked() || *self.stopped.borrow() || self.stopped.has_changed().is_err()
     }
 
-    /// Each member's id, and whether this node has a connection to it.
+    /// Returns each member's id, and whether this node has a connection to that member.
     #[cfg(feature = "http")]
     pub(crate) fn connections(&self) -> Vec<(u64, bool)> {
         let ids = Vec::from_iter(self.views.borrow().members.iter().map(|member| member.id));
@@ -124,18 +135,20 @@ impl Monitor {
         ids.into_iter().map(|id| (id, is_connected(id))).collect()
     }
 
-    /// As [`Node::stop_reason`](crate::Node::stop_reason).
+    /// Waits until the node has stopped, and returns why. See [`Node::stop_reason`](crate::Node::stop_reason).
     pub(crate) async fn stop_reason(&self) -> Option<StopReason> {
         if self.clerk.is_forked() {
             return Some(StopReason::Forked);
         }
+
         let mut ended = self.stopped.clone();
         // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
         let _gone = ended.wait_for(|ended| *ended).await;
         self.shared.fault()
     }
 
-    /// Why this node serves no read, if it can tell.
+    /// Returns why this node serves no reads: it is not a member, or knows no leader. Returns `None` if neither is the
+    /// case, or if the node does not report in time.
     pub(super) async fn not_ready_error(&self) -> Option<Error> {
         let report = tokio::time::timeout(NOT_READY_REASON_QUERY_TIMEOUT, self.report()).await.ok()?.ok()?;
         match report.readiness(None) {
@@ -151,11 +164,13 @@ impl Monitor {
         }
     }
 
+    /// Sends a request to the node, and waits for the response or for the node to stop.
     pub(super) async fn request(&self, body: RequestBody) -> Result<ResponseBody> {
         self.clerk.check_usable()?;
         self.await_unless_stopped(self.request_retrying_busy(body)).await
     }
 
+    /// Waits for `response`, or fails if the node stops first. If the node has failed, the error names the cause.
     pub(super) async fn await_unless_stopped(
         &self,
         response: impl Future<Output = Result<ResponseBody>>,
@@ -169,9 +184,11 @@ impl Monitor {
         response.map_err(|error| self.shared.failure.explain(error))
     }
 
-    /// A private map waits for room in a full queue, as its calls do.
+    /// Sends a request to the node. On a map without a network, the request is repeated while the inbox is full, like
+    /// the map's other calls.
     async fn request_retrying_busy(&self, body: RequestBody) -> Result<ResponseBody> {
         let Some(clients) = &self.clients else { return self.clerk.ask_host(body).await };
+
         loop {
             match clients.request(body.clone()).await {
                 Err(Error::Busy(_)) if self.clerk.is_private() => {

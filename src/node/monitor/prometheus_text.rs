@@ -1,4 +1,10 @@
-//! A node's metrics in the Prometheus text format. examples/deploy/monitoring/README.md lists them.
+//! Renders a node's metrics in the Prometheus text format.
+//!
+//! No registry is kept. Each scrape takes a fresh [`NodeReport`], and translates its fields and its named counters into
+//! metric families. In the report, the name of a gauge ends in `_now`. A metric for which the report has no value is
+//! left out.
+//!
+//! Each metric's help text says what it means, and `examples/deploy/monitoring/README.md` lists them all.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +18,8 @@ use crate::wire::footprint::TableStatus;
 use crate::wire::members::Members;
 use crate::wire::report::NodeReport;
 
+/// Returns the text for one scrape. `shared` supplies the connected peers and the latencies, and `expects_peers` is
+/// whether the node's options name another node.
 pub(super) fn encode_prometheus_text(
     report: &NodeReport,
     shared: &SharedNodeState,
@@ -44,9 +52,10 @@ pub(super) fn encode_prometheus_text(
         "1 if this node was started with another node's address.",
         u64::from(expects_peers),
     );
-    // In a restored directory, the count begins at `LOST`.
+    // The boot count starts over at `LOST` in a directory that has lost its counter, such as a restored one.
     let starts = count("node_boot").map(|boot| boot % raftmap_storage::boots::LOST);
     all.add_unlabelled("starts_total", "Starts from this data directory.", starts);
+
     all.add_unlabelled("has_leader", "1 if this node knows a leader.", u64::from(status.leader.is_some()));
     all.add_unlabelled(
         "is_leader",
@@ -65,6 +74,7 @@ pub(super) fn encode_prometheus_text(
         "Voters that may still fail; from the leader only.",
         members.tolerates.map(u64::from),
     );
+
     all.add_unlabelled("last_index", "The highest index in the log.", status.last.0);
     all.add_unlabelled("commit_index", "The highest log index known to be committed.", status.committed.0);
     all.add_unlabelled("applied_index", "The highest log index applied to the map.", status.applied.0);
@@ -76,6 +86,7 @@ pub(super) fn encode_prometheus_text(
         causes,
     );
     add_peer_metrics(&mut all, &members, status.last.0, shared);
+
     let right = members.members.iter().map(|member| (member.id, 0));
     let wrong = BTreeMap::from_iter(right.chain(report.wrong_addresses.iter().map(|wrong| (wrong.node, 1))));
     all.add_labelled(
@@ -92,6 +103,7 @@ pub(super) fn encode_prometheus_text(
         "The size at which writes that grow the map are refused.",
         count("map_quota_bytes_now"),
     );
+
     let memory = metrics.memory();
     all.add_unlabelled("memory_limit_bytes", "The memory that this node may use.", memory.limit_bytes);
     all.add_unlabelled(
@@ -102,6 +114,7 @@ pub(super) fn encode_prometheus_text(
     metrics.tables().inspect(|status| add_table_metrics(&mut all, status));
     all.add_unlabelled("sessions", "Client sessions.", status.sessions);
     all.add_unlabelled("watches", "Watch requests that wait for a change.", count("map_followers_now"));
+
     all.add_unlabelled("log_bytes", "The log since the last snapshot.", status.raft_state_bytes);
     all.add_unlabelled("disk_bytes", "All log segments, snapshots and tables.", status.disk_bytes);
     all.add_unlabelled(
@@ -114,9 +127,11 @@ pub(super) fn encode_prometheus_text(
         "That space, and what merges of tables give back by themselves.",
         metrics.disk_free_or_reclaimable_bytes(),
     );
+
     let log_growth = status.max_raft_state.unwrap_or(0).saturating_sub(status.raft_state_bytes);
     let copy = metrics.tables().map(|tables| tables.full_merge_bytes).or(count("map_used_bytes_now"));
-    // With tables the node's budget decides, so that the spare space falls below this figure when writes are refused.
+    // With tables, use the node's own disk budget, so that `disk_spare_bytes` falls below this figure just when writes
+    // are refused.
     let budgeted = metrics.tables().filter(|tables| tables.room_bytes > 0).map(|tables| {
         tables.room_needed_bytes.saturating_add(tables.superseded_file_bytes).saturating_sub(tables.bytes)
     });
@@ -127,6 +142,7 @@ pub(super) fn encode_prometheus_text(
         needed,
     );
     all.add_unlabelled("disk_full", "1 if the disk has no room for more log.", u64::from(status.no_space));
+
     let fill = count("node_filled_bytes_now").zip(count("node_fill_bytes_now").filter(|all| *all > 0));
     let fill = fill.map(|(here, all)| (Vec::new(), here as f64 / all as f64));
     all.add_samples("fill_ratio", "The received share of a snapshot, while one arrives.", fill);
@@ -138,6 +154,7 @@ pub(super) fn encode_prometheus_text(
         "reason",
         named("node_refused_"),
     );
+
     let snapshots = of(&[
         ("written", "node_snapshots_written"),
         ("sent", "net_snapshots_sent"),
@@ -155,6 +172,7 @@ pub(super) fn encode_prometheus_text(
         "The size of those.",
         count("node_snapshots_received_bytes"),
     );
+
     let refused = of(&[
         ("handshake", "net_refused"),
         ("too_many_handshakes", "net_handshakes_turned_away"),
@@ -171,9 +189,11 @@ pub(super) fn encode_prometheus_text(
     all.add_family("request_duration_seconds", help, MetricType::HISTOGRAM, requests);
     let syncs = vec![timed(LatencyKind::Sync, Vec::new())];
     all.add_family("fsync_duration_seconds", "Syncs of the write-ahead log.", MetricType::HISTOGRAM, syncs);
+
     TextEncoder::new().encode_to_string(&all.0)
 }
 
+/// Adds the metrics of a map that is larger than memory, and so keeps its pairs in *tables*, sorted files on disk.
 fn add_table_metrics(all: &mut MetricFamilies, tables: &TableStatus) {
     all.add_unlabelled("tables", "Table files of a map that is larger than memory.", tables.count);
     all.add_unlabelled("table_bytes", "The size of those files.", tables.bytes);
@@ -182,6 +202,7 @@ fn add_table_metrics(all: &mut MetricFamilies, tables: &TableStatus) {
         "Their overwritten and deleted pairs.",
         tables.superseded_bytes,
     );
+
     let parts = |tree: Option<u64>, cache, ttls| {
         tree.map(|bytes| ("tree", bytes)).into_iter().chain([("cache", cache), ("ttls", ttls)])
     };
@@ -190,6 +211,7 @@ fn add_table_metrics(all: &mut MetricFamilies, tables: &TableStatus) {
     let limits =
         parts(None, tables.cache_limit_bytes, tables.ttl_limit_bytes).filter(|(_, bytes)| *bytes > 0);
     all.add_labelled("table_memory_limit_bytes", "The most memory that the part may have.", "part", limits);
+
     let hits = [("data", tables.cache_hits), ("index", tables.index_hits)];
     all.add_labelled("cache_hits_total", "Blocks that were found in the block cache.", "block", hits);
     let misses = [("data", tables.cache_misses), ("index", tables.index_misses)];
@@ -199,12 +221,15 @@ fn add_table_metrics(all: &mut MetricFamilies, tables: &TableStatus) {
         "Queries that a reader thread has read from tables.",
         tables.cold_reads,
     );
+
     all.add_unlabelled("table_flushes_total", "Tables that snapshots have written.", tables.flushes);
     all.add_unlabelled("table_merges_running", "Merges of tables that are running.", tables.merges_running);
     all.add_unlabelled("table_merges_total", "Complete merges of tables.", tables.merges);
     all.add_unlabelled("table_merged_bytes_total", "The bytes that those have written.", tables.merged_bytes);
     let waited = [(Vec::new(), tables.writes_waited_ms as f64 / 1e3)];
     all.add_samples("merge_wait_seconds_total", "The time for which writes have waited for merges.", waited);
+
+    // The scrub reads all tables in the background, to find damage early.
     let scrubbed = [(Vec::new(), tables.scrub_done_bytes as f64 / tables.scrub_total_bytes.max(1) as f64)];
     all.add_samples(
         "scrub_ratio",
@@ -215,6 +240,7 @@ fn add_table_metrics(all: &mut MetricFamilies, tables: &TableStatus) {
     all.add_unlabelled("scrub_age_seconds", "The running time since a pass has ended.", tables.scrub_age_s);
     all.add_unlabelled("scrub_passes_total", "Complete passes of the scrub.", tables.scrub_passes);
     all.add_unlabelled("scrub_bytes_total", "The bytes that the scrub has read.", tables.scrubbed_bytes);
+
     all.add_unlabelled("table_damaged", "1 while a table is known to be damaged.", tables.damaged);
     all.add_unlabelled(
         "table_awaits_repair",
@@ -225,11 +251,14 @@ fn add_table_metrics(all: &mut MetricFamilies, tables: &TableStatus) {
     all.add_unlabelled("table_repairs_total", "How often damaged tables were replaced.", tables.repairs);
 }
 
+/// Adds whether each peer is connected and, on the leader, how far the peer lags behind `last`, the last index of the
+/// log.
 fn add_peer_metrics(all: &mut MetricFamilies, members: &Members, last: u64, shared: &SharedNodeState) {
     let peers = || members.members.iter().filter(|member| member.id != members.node);
     let is_connected = |id| u64::from(shared.connected_peer(raftmap_storage::types::NodeId(id)).is_some());
     let connected = peers().map(|peer| (peer.id, is_connected(peer.id)));
     all.add_labelled("peer_connected", "1 if this node has a connection to the member.", "peer", connected);
+
     let is_leader = members.leader == Some(members.node);
     let followers: Vec<_> = if is_leader { peers().collect() } else { Vec::new() };
     let lags = followers.into_iter().map(|peer| (peer.id, last.saturating_sub(peer.matched)));
@@ -241,15 +270,18 @@ fn add_peer_metrics(all: &mut MetricFamilies, members: &Members, last: u64, shar
     );
 }
 
-/// A name that ends in `_total` is a counter's, any other a gauge's. A family without a value is left out.
+/// The metric families of one scrape. A family whose name ends in `_total` is a counter, and any other is a gauge or a
+/// histogram. A family without a value is left out.
 #[derive(Default)]
 struct MetricFamilies(Vec<MetricFamily>);
 
 impl MetricFamilies {
+    /// Adds a family with a single value, unless that value is `None`.
     fn add_unlabelled(&mut self, name: &str, help: &str, value: impl Into<Option<u64>>) {
         self.add_samples(name, help, value.into().map(|value| (Vec::new(), value as f64)));
     }
 
+    /// Adds a family with one label, named `by`. Each of `values` is a text for that label, and its sample.
     fn add_labelled(
         &mut self,
         name: &str,
@@ -264,6 +296,7 @@ impl MetricFamilies {
         );
     }
 
+    /// Adds a counter or a gauge. Each of `values` is a set of labels, and its sample.
     fn add_samples(
         &mut self,
         name: &str,
@@ -271,7 +304,7 @@ impl MetricFamilies {
         values: impl IntoIterator<Item = (Vec<LabelPair>, f64)>,
     ) {
         let kind = if name.ends_with("_total") { MetricType::COUNTER } else { MetricType::GAUGE };
-        // The encoder reads the one that fits the kind.
+        // Set the value both as a counter and as a gauge. The encoder reads the one that matches the family's type.
         let metric = |(labels, value)| {
             let mut metric = Metric::from_label(labels);
             let mut counter = Counter::default();
@@ -285,6 +318,7 @@ impl MetricFamilies {
         self.add_family(name, help, kind, values.into_iter().map(metric).collect());
     }
 
+    /// Adds a family under the prefix `raftmap_`, unless it has no metrics.
     fn add_family(&mut self, name: &str, help: &str, kind: MetricType, metrics: Vec<Metric>) {
         if !metrics.is_empty() {
             let mut family = MetricFamily::default();
@@ -297,6 +331,7 @@ impl MetricFamilies {
     }
 }
 
+/// Returns a set of labels that has just this label.
 fn prometheus_label(name: &str, value: impl ToString) -> Vec<LabelPair> {
     let mut pair = LabelPair::default();
     pair.set_name(name.into());
@@ -304,6 +339,7 @@ fn prometheus_label(name: &str, value: impl ToString) -> Vec<LabelPair> {
     vec![pair]
 }
 
+/// Converts a histogram of latencies to its Prometheus form.
 fn histogram_metric(labels: Vec<LabelPair>, timed: &timings::Histogram) -> Metric {
     let mut histogram = Histogram::default();
     let mut buckets = Vec::new();
@@ -311,12 +347,14 @@ fn histogram_metric(labels: Vec<LabelPair>, timed: &timings::Histogram) -> Metri
         let mut bucket = Bucket::default();
         bucket.set_upper_bound(bound);
         bucket.set_cumulative_count(count);
-        // The encoder writes the infinite one itself, from the count.
+        // The encoder writes the bucket for infinity itself, from the sample count. That count is the last bucket's.
         buckets.extend(bound.is_finite().then_some(bucket));
         histogram.set_sample_count(count);
     }
+
     histogram.set_sample_sum(timed.sum_seconds());
     histogram.set_bucket(buckets);
+
     let mut metric = Metric::from_label(labels);
     metric.set_histogram(histogram);
     metric

@@ -1,15 +1,19 @@
-//! Histograms of a node's latencies. Recording is two additions to memory, so it is always on.
+//! Histograms of a node's latencies, for its metrics.
+//!
+//! The buckets are fixed, and each bound is twice the previous bound. Recording a latency takes only two additions
+//! in memory, so it is always on.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::node::core::effects::LatencyKind;
 
-/// The upper bound of the first bucket. Each further bound is twice the one before, up to 8.4 s.
+/// The upper bound of the first bucket, in microseconds. Each further bound is twice the previous bound.
 const FIRST_HISTOGRAM_BUCKET_MICROS: u64 = 64;
+/// The number of finite bounds, which makes the last of them 8.4 s.
 const HISTOGRAM_BOUND_COUNT: usize = 18;
 
-/// One histogram for each kind of [`LatencyKind`]. Only the thread that runs the replica records.
+/// One histogram for each [`LatencyKind`]. Only the thread that runs the replica may record, but any thread may read.
 #[derive(Debug, Default)]
 pub struct LatencyHistograms([Histogram; 3]);
 
@@ -19,19 +23,24 @@ impl LatencyHistograms {
     }
 }
 
+/// The distribution of one kind of latency.
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
-    /// The last one counts what exceeds every bound.
+    /// The number of latencies in each bucket, not cumulative. The last bucket counts those that exceed every bound.
     buckets: [AtomicU64; HISTOGRAM_BOUND_COUNT + 1],
+    /// The sum of all latencies, in microseconds.
     sum_micros: AtomicU64,
 }
 
 impl Histogram {
+    /// Counts a latency in the first bucket whose bound is not below it.
     pub(crate) fn record(&self, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+
+        // The bucket's index is the number of times that the first bound must be doubled to reach the latency.
         let doublings =
             u64::BITS - (micros.saturating_sub(1) / FIRST_HISTOGRAM_BUCKET_MICROS).leading_zeros();
-        // With one writer no read-modify-write instruction is needed.
+        // There is only one writer, so a load and a store suffice, which are cheaper than an atomic addition.
         let add =
             |to: &AtomicU64, more| to.store(to.load(Ordering::Relaxed).wrapping_add(more), Ordering::Relaxed);
         add(&self.buckets[HISTOGRAM_BOUND_COUNT.min(doublings as usize)], 1);
@@ -41,7 +50,7 @@ impl Histogram {
 
 #[cfg(any(feature = "metrics", test))]
 impl Histogram {
-    /// A copy, with `count` more latencies of zero.
+    /// Returns a copy that has `count` more latencies of zero.
     pub(crate) fn with_zero_latencies(&self, count: u64) -> Self {
         let copy = |counter: &AtomicU64| AtomicU64::new(counter.load(Ordering::Relaxed));
         let sum = Self { buckets: self.buckets.each_ref().map(copy), sum_micros: copy(&self.sum_micros) };
@@ -49,7 +58,7 @@ impl Histogram {
         sum
     }
 
-    /// Each bound in seconds, with the number of latencies up to it. The last bound is infinite.
+    /// Returns each bound in seconds, with the number of latencies up to that bound. The last bound is infinite.
     pub(crate) fn cumulative_buckets(&self) -> impl Iterator<Item = (f64, u64)> {
         let bounds = (0..HISTOGRAM_BOUND_COUNT)
             .map(|at| (FIRST_HISTOGRAM_BUCKET_MICROS << at) as f64 / 1e6)
@@ -60,7 +69,7 @@ impl Histogram {
         }))
     }
 
-    /// The sum of all latencies.
+    /// Returns the sum of all latencies in seconds.
     pub(crate) fn sum_seconds(&self) -> f64 {
         self.sum_micros.load(Ordering::Relaxed) as f64 / 1e6
     }

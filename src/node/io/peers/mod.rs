@@ -1,4 +1,15 @@
-//! The peer side of the network: Raft messages to and from the replica, and snapshots on separate streams.
+//! The node's side of its connections to other members.
+//!
+//! The transport (`raftmap_net`) moves opaque bytes, and calls [`InboundPeerHandler`] for everything that arrives:
+//!
+//! - **Handshakes.** Each side of a new connection sends a *hello* that describes it. The handler answers and checks
+//!   hellos without waiting for the replica, from the *admission*: the rules for accepting peers that the replica has
+//!   last published.
+//! - **Messages.** Raft messages and *notes*, which are messages outside of Raft, are decoded and put into the
+//!   replica's inbox.
+//! - **Snapshots.** Each arrives on a stream of its own, and goes to the [`SnapshotReceiver`].
+//!
+//! [`PeerSender`] handles the other direction.
 
 mod output;
 #[cfg(test)]
@@ -29,16 +40,17 @@ use crate::wire::{FRAME_KIND_GREETING, FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT};
 pub struct InboundPeerHandler<F: Fs> {
     /// The node's shared state, with the inbox.
     pub shared: Arc<SharedNodeState>,
-    /// The admission with which the node has started.
+    /// The admission that applies until the replica publishes its first.
     pub initial_admission: Arc<PeerAdmission>,
     /// The receiver of snapshots.
     pub snapshot_receiver: SnapshotReceiver<F>,
-    /// The directory's lock.
+    /// The lock on the data directory, which each incoming snapshot holds on to.
     pub guard: DirGuard<F>,
 }
 
 impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
-    // A handshake is far below its size limit. An empty one would be refused, and logged, by the peer.
+    // Encoding cannot fail, because a handshake is far below its size limit. If it did, the peer would refuse and log
+    // the empty hello.
     fn hello(&self, peer: u64) -> Bytes {
         self.admission().hello_for(NodeId(peer)).encode().unwrap_or_default()
     }
@@ -60,6 +72,8 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
     }
 
     fn on_discovery_address_answered(&self, address: &str) {
+        // A restored node may be waiting to hear who runs at its configured addresses, so that it does not serve beside
+        // another cluster from the same backup.
         if let Some(address) = address.parse().ok()
             && self.admission().sibling_wait() != SiblingWait::Nothing
         {
@@ -84,6 +98,7 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
     }
 
     fn check_hello(&self, peer: u64, hello: &[u8]) -> Result<(), String> {
+        // The transport has given no address, so a placeholder stands in for it.
         let nowhere = SocketAddr::from(([0; 4], 0));
         self.check_peer(peer, &PeerProcess::new(nowhere, Bytes::copy_from_slice(hello)), None)
     }
@@ -96,6 +111,8 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
             self.report_event(PeerEvent::Refused(contact, refusal));
             return Err(message);
         }
+
+        // The replica may need to know who has answered a dial, even if no connection comes of it.
         if contact.dialled_address.is_some() && admission.must_identify_peers() {
             self.report_event(PeerEvent::Dialled(contact));
         }
@@ -108,10 +125,11 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
     }
 
     fn connected(&self, peer: u64, address: SocketAddr, hello: Bytes) {
-        // The hello was already decoded successfully when it was checked.
+        // This cannot fail, because the hello was already decoded when it was checked.
         let Ok(contact) = self.decode_peer_handshake(peer, &PeerProcess::new(address, hello), None) else {
             return;
         };
+
         let theirs = contact.hello();
         tracing::debug!(peer, disk = %theirs.disk, boot = theirs.boot, "connected");
         lock(&self.shared.connected_peers)
@@ -134,7 +152,8 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
             TransportEvent::Frame { peer, kind: FRAME_KIND_PEER_NOTE, payload, .. } => {
                 let note = PeerNote::decode(&payload).map_err(|error| error.to_string())?;
                 let input = ReplicaInput::Connection(PeerEvent::Note(NodeId(peer), note));
-                // The error closes the connection. The next handshake repeats the content of all notes.
+                // A note must not be lost silently. The error closes the connection, and the next handshake repeats the
+                // content of all notes.
                 match self.shared.inbox.push(InboxLane::Urgent(payload.len()), input) {
                     Ok(()) | Err(InboxPushError::Closed) => {}
                     Err(InboxPushError::Full) => return Err("the inbox has no room for a note".into()),
@@ -149,6 +168,9 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
 
     fn snapshot(&self, offer: SnapshotOffer) -> Result<SnapshotAccept, String> {
         let from = NodeId(offer.peer);
+
+        // A sender that supports only protocol 1 knows members by node id alone, so it would take an empty directory
+        // for the voter that had this id before.
         let is_old = self
             .shared
             .connected_peer(from)
@@ -159,6 +181,8 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
                 "an empty data directory cannot become a voter until all members support protocol 2".into()
             );
         }
+
+        // The offset is above 0 if an interrupted transfer is resumed.
         let transfer = self.snapshot_receiver.accept(from, &offer.announcement, offer.length);
         let transfer =
             transfer.map_err(|refused| report_snapshot_receive_error(&self.shared.inbox, refused))?;
@@ -183,10 +207,13 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
 }
 
 impl<F: Fs> InboundPeerHandler<F> {
+    /// Returns the current rules for accepting peers.
     fn admission(&self) -> Arc<PeerAdmission> {
         self.shared.admission().unwrap_or_else(|| self.initial_admission.clone())
     }
 
+    /// Decodes the hello on `connection`. `dialled` is the address that this node has dialled, or `None` if the peer
+    /// has dialled.
     fn decode_peer_handshake(
         &self,
         peer: u64,
@@ -202,16 +229,22 @@ impl<F: Fs> InboundPeerHandler<F> {
         ))
     }
 
+    /// Tells the replica of an event on a connection.
     fn report_event(&self, event: PeerEvent) {
         let _stopping = self.shared.inbox.push(InboxLane::Internal, ReplicaInput::Connection(event));
     }
 
+    /// Decodes a Raft message, and puts it into the inbox. If the inbox is full, the message is dropped, which Raft
+    /// tolerates.
     fn enqueue_message(&self, peer: u64, payload: &Bytes) -> Result<(), String> {
         let message = peer::decode(payload).map_err(|error| error.to_string())?;
         let lane = InboxLane::for_message(&message, payload.len());
+
+        // A message does not name its sender's data directory, so take the disk id from the handshake.
         let id = NodeId(peer);
         let disk = self.shared.connected_peer(id).map_or(WILDCARD_DISK_ID, |connected| connected.disk);
         let from = Incarnation { id, disk };
+
         if self.shared.inbox.push(lane, ReplicaInput::Peer { from, message }).is_err() {
             tracing::debug!(peer, "the inbox is full: a message was dropped");
         }
@@ -219,6 +252,7 @@ impl<F: Fs> InboundPeerHandler<F> {
     }
 }
 
+/// Passes the bytes of one incoming snapshot to its transfer, and the finished snapshot to the replica.
 struct SnapshotSink<F: Fs> {
     transfer: IncomingSnapshot<F>,
     shared: Arc<SharedNodeState>,
@@ -241,12 +275,14 @@ impl<F: Fs> SnapshotWriter for SnapshotSink<F> {
         let Self { transfer, shared, _guard } = *self;
         let arrived =
             transfer.finish().map_err(|refused| report_snapshot_receive_error(&shared.inbox, refused))?;
+
         let input = ReplicaInput::SnapshotArrived(Box::new(arrived));
         shared.inbox.push(InboxLane::Internal, input).map_err(|_| "the node is stopping".into())
     }
 }
 
-/// Reports a failed or full disk to the replica. Returns the message for the sender.
+/// Tells the replica if a snapshot was refused because the disk has failed or is full. Returns the message for the
+/// sender.
 fn report_snapshot_receive_error(inbox: &Inbox, refused: SnapshotReceiveError) -> String {
     if let Some(input) = refused.input {
         let _stopping = inbox.push(InboxLane::Internal, *input);

@@ -1,4 +1,7 @@
-//! Outgoing messages.
+//! Encodes the replica's messages to other members, and hands them to the transport.
+//!
+//! Each message gets a *traffic class*, which selects its send queue, and a *frame kind*, which tells the receiver how
+//! to decode it.
 
 use std::sync::Arc;
 
@@ -9,15 +12,15 @@ use crate::raft::{Message, MessageBody, Outbound};
 use crate::wire::handshake::PeerNote;
 use crate::wire::{FRAME_KIND_GREETING, FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT, peer};
 
-/// Sends to members.
+/// Sends messages to other members, without blocking.
 #[derive(Clone)]
 pub struct PeerSender {
-    /// The network.
+    /// The connections to the members.
     pub peers: Arc<PeerTransport>,
 }
 
 impl PeerSender {
-    /// Sends a message, or drops it: Raft retries what matters.
+    /// Sends a Raft message. The message may be dropped, because Raft repeats whatever matters.
     pub fn send(&self, outbound: &Outbound) {
         match peer::encode_message_in_parts(&outbound.message) {
             Ok(Some(parts)) => {
@@ -28,13 +31,14 @@ impl PeerSender {
                     &parts,
                 );
             }
+            // The message has no encoding as a frame.
             Ok(None) => {}
             Err(error) => tracing::warn!(to = %outbound.to, %error, "a message could not be sent"),
         }
     }
 
-    /// Sends a note. If the send queue is full, closes the connection: the next handshake repeats everything that notes have
-    /// said.
+    /// Sends a note, a message outside of Raft that must not be lost silently. If the note cannot be queued, the
+    /// connection is closed, because the next handshake repeats everything that notes have said.
     pub fn send_peer_control_message(&self, to: NodeId, note: &PeerNote) {
         if !note
             .encode()
@@ -45,7 +49,8 @@ impl PeerSender {
     }
 }
 
-/// Entries and their acknowledgements are bulk traffic. The messages that maintain leadership must never queue after them.
+/// Returns the send queue for a message. Entries and their acknowledgements are bulk traffic, and the messages that
+/// maintain leadership must never wait behind them.
 fn traffic_class(message: &Message) -> TrafficClass {
     match message.body {
         MessageBody::Append(_) | MessageBody::AppendReply(_) => TrafficClass::Log,
@@ -62,7 +67,8 @@ fn traffic_class(message: &Message) -> TrafficClass {
     }
 }
 
-/// Messages that version 0.1.0 does not know use a frame kind that it ignores.
+/// Returns the frame kind for a message. The greetings of the startup check are unknown to release 0.1.0, so they use a
+/// kind that this release ignores.
 fn frame_kind(message: &Message) -> u8 {
     match message.body {
         MessageBody::GreetingRequest { .. } | MessageBody::Greeting(_) => FRAME_KIND_GREETING,

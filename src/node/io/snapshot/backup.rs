@@ -1,5 +1,14 @@
-//! Point-in-time images of the map for backups, served in parts. Each image has its own thread: a backup does not wait for the
-//! snapshot that is being written, nor the snapshot for a slow backup.
+//! Serves backups to clients.
+//!
+//! A backup is read from an *image*, a copy of the map at one log index that later writes do not change:
+//!
+//! 1. The client asks for an image. [`BackupImages::hold`] keeps the image, and responds with a number for it.
+//! 2. The client requests the image's content in *parts*, in order and by byte offset ([`BackupImages::send_part`]). It
+//!    may request the latest part again, in case the response was lost.
+//! 3. The image is released when the client disconnects or stops asking.
+//!
+//! Each image has its own thread, so a backup does not wait for a snapshot that is being written, and a snapshot does
+//! not wait for a slow backup.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,40 +29,47 @@ use crate::node::io::node_state::SharedNodeState;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::wire::client::{BACKUP_IMAGE_PART_BYTES, Refusal, Response, ResponseBody};
 
-/// Maximum of images held at once: each keeps in memory the pairs that the map overwrites meanwhile.
+/// The maximum number of images that are held at once. Each keeps in memory the pairs that the map overwrites in the
+/// meantime.
 const BACKUP_IMAGES_MAX: usize = 4;
-/// An image is released when its client has requested no part for this long.
+/// How long an image is kept while its client requests no part.
 const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout after the last part, which may have been lost and be requested again.
+/// How long an image is kept after its last part was sent. That part may have been lost, and be requested again.
 const BACKUP_LAST_PART_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The polling interval: an image is released this soon after its client disconnects.
+/// How often an image's thread checks whether its client has disconnected or timed out.
 const BACKUP_CLIENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The images that are being served.
 pub struct BackupImages {
     shared: Arc<SharedNodeState>,
     cluster: ClusterName,
+    /// The number for the next image.
     next_id: u64,
+    /// The images by their numbers. Entries of released images are removed when the next image is requested.
     held: BTreeMap<u64, HeldBackupImage>,
 }
 
+/// The handle to the thread that owns one image.
 struct HeldBackupImage {
+    /// The client that has asked for the image.
     client: ClientId,
+    /// Passes each request for a part to the thread, with the part's byte offset.
     part_requests: Sender<(Requester, u64)>,
     thread: JoinHandle<()>,
 }
 
 impl BackupImages {
-    /// An empty set, for a node of this cluster.
+    /// Creates an empty set of images for a node of this cluster.
     pub fn new(shared: Arc<SharedNodeState>, cluster: impl Into<ClusterName>) -> Self {
         Self { shared, cluster: cluster.into(), next_id: 1, held: BTreeMap::new() }
     }
 
-    /// Holds another image, and responds with its number.
+    /// Holds `image` for a backup, and responds with its number, or with `Busy` if too many images are held.
     pub fn hold(&mut self, requester: Requester, image: SnapshotImage, configuration: &Configuration) {
         let clients = &self.shared.clients;
         self.held.retain(|_, held| !held.thread.is_finished() && clients.is_connected(held.client));
+
         let body = match self.held.len() < image.copies_max(BACKUP_IMAGES_MAX) {
             true => self.spawn_image_thread(requester.client, image, configuration),
             false => Err(Refusal::Busy),
@@ -61,6 +77,7 @@ impl BackupImages {
         self.reply(requester, body);
     }
 
+    /// Starts the thread that serves `image`, and returns the response that describes the image to the client.
     fn spawn_image_thread(
         &mut self,
         client: ClientId,
@@ -70,6 +87,7 @@ impl BackupImages {
         let unfit = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
         let membership = configuration.membership();
         let configuration = encode_configuration(configuration).map_err(unfit)?;
+
         let number = self.next_id;
         let position = image.applied();
         let shared = self.shared.clone();
@@ -78,13 +96,16 @@ impl BackupImages {
             serve_image_parts(client, image, &wanted, &shared)
         })
         .map_err(|_| Refusal::Busy)?;
+
         self.next_id += 1;
         self.held.insert(number, HeldBackupImage { client, part_requests, thread });
+
         let cluster = self.cluster.settle();
         Ok(ResponseBody::Image { image: number, position, cluster, membership, configuration })
     }
 
-    /// Answers with the part at `offset`.
+    /// Asks the thread of the image with this number to respond with the part at the byte `offset`. Refuses the request
+    /// if the image has been released.
     pub fn send_part(&self, requester: Requester, image: u64, offset: u64) {
         let asked =
             self.held.get(&image).is_some_and(|held| held.part_requests.send((requester, offset)).is_ok());
@@ -99,7 +120,7 @@ impl BackupImages {
     }
 }
 
-/// Serves parts until the client disconnects or times out.
+/// Serves the parts of `image` until the client `holder` disconnects or stops asking, or the node stops.
 fn serve_image_parts(
     holder: ClientId,
     image: SnapshotImage,
@@ -108,6 +129,7 @@ fn serve_image_parts(
 ) {
     let mut parts = BackupImageParts::new(image.into_chunks());
     let mut asked = Instant::now();
+
     while shared.clients.is_connected(holder) && asked.elapsed() < parts.timeout() {
         match wanted.recv_timeout(BACKUP_CLIENT_POLL_INTERVAL) {
             Ok((Requester { client, id }, offset)) => {
@@ -123,7 +145,8 @@ fn serve_image_parts(
     }
 }
 
-/// After damage no retry of the part can succeed.
+/// Returns the refusal for a part whose table could not be read. Damage is reported to the replica and ends the backup,
+/// because no retry can succeed. After any other error the client may retry.
 fn refusal_for_table_error(error: &TableError, shared: &SharedNodeState) -> Refusal {
     match crate::node::io::jobs::report_if_damage(error, shared) {
         true => {
@@ -133,13 +156,16 @@ fn refusal_for_table_error(error: &TableError, shared: &SharedNodeState) -> Refu
     }
 }
 
-/// An image's content in order. The latest part can be requested again.
+/// Cuts an image's content into parts, and keeps the latest part so that it can be requested again.
 struct BackupImageParts {
+    /// The content that has not been read yet.
     chunks: SnapshotChunks,
+    /// The byte offset of `latest_part` in the content.
     offset: u64,
     latest_part: Bytes,
+    /// Whether `latest_part` is the last part.
     is_last: bool,
-    /// The start of the next part, if a table has failed within it.
+    /// The beginning of the next part. It is kept when reading a table fails, so that a retry continues from there.
     unfinished: Vec<u8>,
 }
 
@@ -148,15 +174,19 @@ impl BackupImageParts {
         Self { chunks, offset: 0, latest_part: Bytes::new(), is_last: false, unfinished: Vec::new() }
     }
 
+    /// Returns how long to wait for the client's next request.
     fn timeout(&self) -> Duration {
         if self.is_last { BACKUP_LAST_PART_TIMEOUT } else { BACKUP_IDLE_TIMEOUT }
     }
 
+    /// Returns the part at `offset`, which must be that of the latest part or of the next. The outer error is a failure
+    /// to read a table, and the inner error refuses any other offset.
     fn part_at(&mut self, offset: u64) -> ReadResult<Result<ResponseBody, Refusal>> {
         if offset == self.offset + self.latest_part.len() as u64 && !self.is_last {
             self.latest_part = self.next_part()?;
             self.offset = offset;
         }
+
         if offset != self.offset {
             let what = format!(
                 "parts must be requested in order: got offset {offset}, the current part is at {}",
@@ -164,9 +194,11 @@ impl BackupImageParts {
             );
             return Ok(Err(Refusal::BadRequest { what }));
         }
+
         Ok(Ok(ResponseBody::Part { bytes: self.latest_part.clone(), last: self.is_last }))
     }
 
+    /// Reads whole chunks until they fill a part or the content ends.
     fn next_part(&mut self) -> ReadResult<Bytes> {
         self.unfinished.reserve(BACKUP_IMAGE_PART_BYTES);
         while self.unfinished.len() < BACKUP_IMAGE_PART_BYTES && !self.is_last {

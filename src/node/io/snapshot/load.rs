@@ -1,5 +1,8 @@
-//! Reads a snapshot file into a map and a configuration. A large map is built on its own thread, so that I/O and decoding
-//! overlap.
+//! Reads a snapshot file into a map in memory, and reads the cluster's configuration from the file's header.
+//!
+//! A node does this when it starts, and when it receives a snapshot. A large map is built on a thread of its own, so
+//! that decoding overlaps with reading or receiving the file. For a map that does not fit in memory, see
+//! [`tables`](super::tables).
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -13,18 +16,22 @@ use crate::kv::{SnapshotDecodeError, SnapshotDecoder, StateMachine};
 use crate::node::core::tables::memory::MemoryShortage;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 
-/// The snapshot size from which a thread is worthwhile.
+/// The size of a snapshot in bytes from which a thread for decoding is worthwhile.
 const THREADED_SNAPSHOT_LOAD_BYTES_MIN: u64 = 4 << 20;
-/// Maximum of chunks queued for the thread: 8 MiB.
+/// The maximum number of chunks that wait for the thread. With 64 KiB in a chunk, that is 8 MiB.
 const MAP_BUILDER_QUEUED_CHUNKS_MAX: usize = 128;
 
-/// A map under construction. Dropping it early leaves nothing behind.
+/// Builds a map from the chunks of a snapshot's content. Dropping it unfinished leaves nothing behind.
 pub(in crate::node) enum SnapshotMapBuilder {
+    /// Decodes each chunk on the calling thread.
     Inline(Box<SnapshotDecoder>),
+    /// Sends each chunk to a thread, which returns the map once the channel is closed.
     OnThread(SyncSender<Vec<u8>>, JoinHandle<Result<StateMachine, SnapshotDecodeError>>),
 }
 
 impl SnapshotMapBuilder {
+    /// Creates a builder for a snapshot of `length` bytes. It decodes inline if the snapshot is small, or if no thread
+    /// can be started.
     pub(in crate::node) fn new(length: u64) -> Self {
         (length >= THREADED_SNAPSHOT_LOAD_BYTES_MIN)
             .then(Self::spawn_thread)
@@ -32,13 +39,14 @@ impl SnapshotMapBuilder {
             .unwrap_or_else(|| Self::Inline(Box::default()))
     }
 
+    /// Starts the decoding thread. Returns `None` if the system refuses another thread.
     fn spawn_thread() -> Option<Self> {
         let (sender, chunks) = sync_channel::<Vec<u8>>(MAP_BUILDER_QUEUED_CHUNKS_MAX);
         let thread = raftmap_process::threads::spawn("raftmap-load", move || {
             let mut restore = SnapshotDecoder::new();
             for chunk in chunks {
-                // glibc grows a thread's heap only by the requested size, which would cost a system call for each page of the
-                // map.
+                // Grow the thread's heap in one step. glibc grows it only by the requested size, which would otherwise
+                // cost a system call for each page of the map.
                 drop(black_box(Vec::<u8>::with_capacity(chunk.len() * 3 / 2)));
                 restore.feed(&chunk)?;
             }
@@ -47,7 +55,7 @@ impl SnapshotMapBuilder {
         Some(Self::OnThread(sender, thread.ok()?))
     }
 
-    /// Takes the next chunk. [`SnapshotMapBuilder::finish`] reports any error in it.
+    /// Takes the next chunk. Any error in it is reported by [`SnapshotMapBuilder::finish`].
     pub(in crate::node) fn feed(&mut self, content: &[u8]) {
         match self {
             Self::Inline(restore) => drop(restore.feed(content)),
@@ -55,6 +63,7 @@ impl SnapshotMapBuilder {
         }
     }
 
+    /// Waits until all chunks are decoded, and returns the map.
     pub(in crate::node) fn finish(self) -> Result<StateMachine, SnapshotDecodeError> {
         match self {
             Self::Inline(restore) => restore.finish(),
@@ -99,7 +108,7 @@ pub enum SnapshotLoadError {
     },
 }
 
-/// A snapshot's map.
+/// Loads the map of a snapshot file with all pairs into memory.
 ///
 /// # Errors
 /// See [`SnapshotLoadError`].
@@ -111,7 +120,8 @@ pub fn read_map_from_snapshot(reader: &SnapshotFileReader) -> Result<StateMachin
     complete_loaded_map(building.finish()?, reader)
 }
 
-/// The map at its snapshot's cluster version, if it ends where the snapshot's name says.
+/// Finishes a map that was decoded from `reader`: enables what the snapshot's cluster version allows, and checks that
+/// the map ends at the log position for which the file is named.
 pub(in crate::node) fn complete_loaded_map(
     mut map: StateMachine,
     reader: &SnapshotFileReader,
@@ -119,6 +129,7 @@ pub(in crate::node) fn complete_loaded_map(
     if read_snapshot_configuration(reader).is_ok_and(|it| it.cluster_version.allows_ttls_in_tables()) {
         map.allow_ttls_in_tables();
     }
+
     let name = reader.id().position;
     match map.applied() {
         found if found != name => Err(SnapshotLoadError::OtherPosition { name, found }),
@@ -126,11 +137,12 @@ pub(in crate::node) fn complete_loaded_map(
     }
 }
 
-/// The configuration at a snapshot's position.
+/// Returns the cluster's configuration at a snapshot's position.
 ///
 /// # Errors
 /// The file is intact, but this version cannot decode its configuration.
 pub fn read_snapshot_configuration(reader: &SnapshotFileReader) -> Result<Configuration, ConfigurationError> {
+    // A snapshot of cluster version 1 has no encoded configuration, only a list of voters.
     match reader.roster() {
         bytes if bytes.is_empty() => {
             Ok(Configuration::from_bootstrap_voters(&reader.header().membership.voters))
@@ -139,7 +151,7 @@ pub fn read_snapshot_configuration(reader: &SnapshotFileReader) -> Result<Config
     }
 }
 
-/// As [`read_snapshot_configuration`], if the snapshot is of this cluster.
+/// Checks that the snapshot belongs to `cluster`, and returns its [configuration](read_snapshot_configuration).
 pub(in crate::node) fn read_configuration_of_cluster(
     reader: &SnapshotFileReader,
     cluster: ClusterId,

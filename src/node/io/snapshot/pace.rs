@@ -1,18 +1,22 @@
-//! Paces a snapshot or a merge beside writes. At full speed it takes all of a disk's bandwidth, and each sync of the log waits behind it.
+//! Slows down a snapshot or a merge of tables while clients are writing.
+//!
+//! At full speed, such a job takes all of a disk's bandwidth, and each sync of the log waits behind it. So the job
+//! works in *steps* of a fixed size. After each step it pauses, if the replica has asked for a pause since the previous
+//! step.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Bytes between two pauses: what a snapshot file syncs at once.
+/// The size of a step in bytes, which is what a snapshot file syncs at once.
 const SNAPSHOT_BYTES_BETWEEN_PAUSES: usize = 2 << 20;
 /// A pause lasts this many times as long as the step before it.
 const SNAPSHOT_PAUSE_TO_WORK_RATIO: u32 = 3;
-/// The longest pause, and so the longest delay once the snapshot has become urgent.
+/// The longest pause, and so the longest delay after the snapshot has become urgent.
 const SNAPSHOT_PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// The replica's request for one pause. Without new requests a snapshot runs at full speed: on an idle node, near the log's
-/// bound, and during shutdown.
+/// The flag through which the replica asks for one pause. The job runs at full speed unless the request is renewed,
+/// which it is not on an idle node, when the log is nearly full, or during shutdown.
 #[derive(Clone, Debug, Default)]
 pub(in crate::node) struct SnapshotPauseRequest(Arc<AtomicBool>);
 
@@ -23,10 +27,11 @@ impl SnapshotPauseRequest {
     }
 }
 
-/// Divides the writing of one snapshot into steps.
+/// Divides one job's writing into steps, and computes the pauses between them.
 pub(in crate::node) struct SnapshotWriteThrottle<'a> {
     request: &'a SnapshotPauseRequest,
     step_started_at: Instant,
+    /// The bytes written in the current step.
     step_bytes: usize,
 }
 
@@ -35,17 +40,20 @@ impl<'a> SnapshotWriteThrottle<'a> {
         Self { request, step_started_at: now, step_bytes: 0 }
     }
 
-    /// Counts written bytes, and returns how long to pause.
+    /// Counts `bytes` as written, and returns how long the caller must sleep. That is zero within a step, and if no
+    /// pause was requested.
     pub(in crate::node) fn pause_after(&mut self, bytes: usize, now: Instant) -> Duration {
         self.step_bytes += bytes;
         if self.step_bytes < SNAPSHOT_BYTES_BETWEEN_PAUSES {
             return Duration::ZERO;
         }
+
         let pause = match self.request.0.swap(false, Ordering::Relaxed) {
             true => (now.saturating_duration_since(self.step_started_at) * SNAPSHOT_PAUSE_TO_WORK_RATIO)
                 .min(SNAPSHOT_PAUSE_MAX),
             false => Duration::ZERO,
         };
+
         self.step_started_at = now + pause;
         self.step_bytes = 0;
         pause

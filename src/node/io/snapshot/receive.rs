@@ -1,4 +1,21 @@
-//! Incoming snapshots, independent of the transport: resuming an interrupted transfer, storing its bytes, and handling failures.
+//! Receives snapshots from a leader. This module knows no transport, so the simulator runs it too.
+//!
+//! A *transfer* has one of two forms:
+//!
+//! - A *file* is a snapshot file with all pairs. The map is built from it in memory or, if it is too large, as a
+//!   *table*, a sorted file on disk.
+//! - A [*stream*](super::stream) is a snapshot file without pairs, followed by records that go into a table. The
+//!   records are the *whole* map, or only the *changes* after a log index up to which this node has tables.
+//!
+//! Both forms take the same steps:
+//!
+//! 1. [`SnapshotReceiver::accept`] decodes the leader's offer, and checks that the disk has enough free space.
+//! 2. [`IncomingSnapshot::write_chunk`] stores the bytes as they arrive, and builds the map at the same time.
+//! 3. [`IncomingSnapshot::finish`] verifies the snapshot, *publishes* its files under their final names, and returns
+//!    the map for the replica to install.
+//!
+//! If the connection breaks in step 2, the [`IncomingSnapshot`] is dropped, and leaves what has arrived with the
+//! receiver. An offer of the same bytes then resumes there, and any other offer discards it.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -25,38 +42,46 @@ use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
 
-/// Maximum size of a snapshot that a leader may send.
+/// The maximum size in bytes of a snapshot file that a leader may send.
 const SNAPSHOT_BYTES_MAX: u64 = 1 << 40;
 
-/// Receives a node's snapshots.
+/// Accepts the snapshots that are offered to one node. Clones share the interrupted transfer and the progress.
 pub struct SnapshotReceiver<F: Fs> {
     fs: F,
     dir: PathBuf,
     cluster: ClusterName,
+    /// The lock on the data directory. If set, files are published only while `dir` is still the locked directory.
     guard: Option<DirGuard<F>>,
-    /// Where the pairs of a snapshot go that has more than this many bytes.
+    /// The directory for tables, and the size in bytes above which a snapshot file is loaded into a table. `None` if
+    /// this node takes no tables.
     tables: Option<(Arc<TableDir<F>>, u64)>,
-    /// An interrupted transfer. A new transfer of the same content resumes it.
+    /// The transfer that was last interrupted, if it can be resumed.
     interrupted: Arc<Mutex<Option<Interrupted<F>>>>,
     progress: SnapshotProgressGauge,
 }
 
+/// What has arrived of an interrupted transfer, with the id that a new offer must match.
 type Interrupted<F> = (SnapshotTransferId, PartialSnapshotTransfer<F>);
 
-/// What identifies the bytes of a transfer.
+/// Identifies the bytes of a transfer. Two transfers with equal ids have the same bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct SnapshotTransferId {
+    /// The snapshot file.
     snapshot: SnapshotId,
+    /// For a stream, the log index after which its changes begin, or 0 for the whole map. `None` for a file.
     changes_after: Option<u64>,
+    /// The length of the transfer in bytes, including a stream's records.
     length: u64,
 }
 
 impl SnapshotTransferId {
+    /// Returns whether the transfer has the whole map, and not only changes.
     fn is_whole(&self) -> bool {
         self.changes_after.is_none_or(|after| after == 0)
     }
 
-    /// The bytes that are yet to be written once `offset` have arrived.
+    /// Returns the disk space that the rest of the transfer needs once `offset` bytes have arrived. A stream needs a
+    /// margin for its table's indexes.
     fn bytes_left(&self, offset: u64) -> u64 {
         let left = self.length.saturating_sub(offset);
         if self.changes_after.is_some() { with_margin(left) } else { left }
@@ -65,12 +90,15 @@ impl SnapshotTransferId {
 
 /// What has arrived of a transfer.
 enum PartialSnapshotTransfer<F: Fs> {
-    /// A snapshot file with all pairs, and its map so far.
+    /// A snapshot file with all pairs, and the map that is being built from it. The map is `None` until the file's
+    /// first chunk has been read back.
     File(Box<SnapshotFileReceiver<F>>, Option<IncomingMap<F>>),
+    /// A snapshot file without pairs, and the table that is being written.
     Stream(Box<IncomingSnapshotStream<F>>),
 }
 
 impl<F: Fs> PartialSnapshotTransfer<F> {
+    /// Returns the number of bytes that have arrived.
     fn offset(&self) -> u64 {
         match self {
             Self::File(receiver, _) => receiver.offset(),
@@ -84,7 +112,7 @@ impl<F: Fs> PartialSnapshotTransfer<F> {
 pub struct SnapshotProgressGauge(Arc<Mutex<Option<SnapshotReceiveProgress>>>);
 
 impl SnapshotProgressGauge {
-    /// The progress of the current transfer, if there is one.
+    /// Returns the progress of the current transfer, or `None` if no snapshot is arriving.
     pub fn read(&self) -> Option<SnapshotReceiveProgress> {
         *lock(&self.0)
     }
@@ -93,9 +121,9 @@ impl SnapshotProgressGauge {
 /// How much of a snapshot has been received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotReceiveProgress {
-    /// Bytes received.
+    /// The bytes that have arrived.
     pub received_bytes: u64,
-    /// Total bytes.
+    /// The length of the whole transfer in bytes.
     pub total_bytes: u64,
 }
 
@@ -104,7 +132,8 @@ pub struct SnapshotReceiveProgress {
 pub struct SnapshotReceiveError {
     /// The message for the sender.
     pub message: String,
-    /// What the replica must learn: that the disk has failed, or has no room.
+    /// The input that tells the replica that the disk has failed or lacks space. `None` if the replica need not know of
+    /// the refusal.
     pub input: Option<Box<ReplicaInput>>,
 }
 
@@ -151,7 +180,7 @@ impl<F: Fs> Clone for SnapshotReceiver<F> {
 }
 
 impl<F: Fs> SnapshotReceiver<F> {
-    /// Receives snapshots of `cluster` into `dir`.
+    /// Creates a receiver that stores snapshots of `cluster` in `dir`.
     pub fn new(fs: F, dir: PathBuf, cluster: impl Into<ClusterName>) -> Self {
         Self {
             fs,
@@ -164,30 +193,34 @@ impl<F: Fs> SnapshotReceiver<F> {
         }
     }
 
-    /// Publishes only in the directory that `guard` holds.
+    /// Makes the receiver publish files only in the directory that `guard` has locked.
     pub fn with_guard(self, guard: DirGuard<F>) -> Self {
         Self { guard: Some(guard), ..self }
     }
 
-    /// Builds a table instead of a map in memory from a snapshot of more than `bytes`, and from any once the directory has
-    /// tables, if the snapshot's cluster version allows that.
+    /// Lets the receiver write to `tables`, and so accept streams.
+    ///
+    /// A snapshot file is then also loaded into a table instead of memory, if it has more than `bytes` bytes or the
+    /// node already has tables. The snapshot's cluster version must allow tables for that.
     pub fn with_tables_above(self, tables: Arc<TableDir<F>>, bytes: u64) -> Self {
         Self { tables: Some((tables, bytes)), ..self }
     }
 
-    /// The gauge for all transfers to this receiver.
+    /// Returns a gauge that shows the progress of every transfer to this receiver.
     pub fn progress(&self) -> SnapshotProgressGauge {
         self.progress.clone()
     }
 
-    /// Frees the space of an interrupted transfer that has nothing beyond `index`, which this node has applied.
+    /// Deletes the interrupted transfer if its snapshot ends at or before `index`, which this node has applied.
     pub fn drop_obsolete_transfer(&self, index: Index) {
         let obsolete =
             lock(&self.interrupted).take_if(|(content, _)| content.snapshot.position.index <= index);
+        // The files are deleted here, after the lock has been released.
         drop(obsolete);
     }
 
-    /// Accepts an announced snapshot of `length` bytes, and resumes its last transfer if that was interrupted.
+    /// Accepts a transfer of `length` bytes, which the member `from` describes in the encoded `announcement`. The
+    /// sender must continue at [`IncomingSnapshot::offset`], which is above 0 if an interrupted transfer is resumed.
     ///
     /// # Errors
     /// The announcement is invalid, or the snapshot cannot be accepted.
@@ -205,16 +238,20 @@ impl<F: Fs> SnapshotReceiver<F> {
                 format!("the announcement says {} bytes, the stream {length}", snapshot.length).into()
             );
         }
+
+        // Resume the interrupted transfer if it has the same bytes, and discard it otherwise.
         let transfer_id = SnapshotTransferId { snapshot, changes_after, length };
         let kept = lock(&self.interrupted).take().filter(|(kept, _)| *kept == transfer_id);
         let kept = kept.map(|(_, partial)| partial);
-        // Check for space first: otherwise every retry would fill the disk for nothing.
+        // Check for space before taking any bytes. Otherwise every retry would fill the disk for nothing.
         let offset = kept.as_ref().map_or(0, PartialSnapshotTransfer::offset);
         self.check_free_space(transfer_id, transfer_id.bytes_left(offset))?;
+
         let partial = Some(kept.map_or_else(|| self.begin_transfer(transfer_id), Ok)?);
         Ok(IncomingSnapshot { receiver: self.clone(), from, announcement, transfer_id, partial })
     }
 
+    /// Creates the temporary files for a transfer that starts at its first byte.
     fn begin_transfer(
         &self,
         SnapshotTransferId { snapshot, changes_after, length }: SnapshotTransferId,
@@ -224,6 +261,7 @@ impl<F: Fs> SnapshotReceiver<F> {
         if let Some(guard) = &self.guard {
             receiver = receiver.guarded(guard.clone());
         }
+
         match (changes_after, &self.tables) {
             (None, _) => Ok(PartialSnapshotTransfer::File(receiver.into(), None)),
             (Some(after), Some((dir, _))) => Ok(PartialSnapshotTransfer::Stream(
@@ -233,12 +271,14 @@ impl<F: Fs> SnapshotReceiver<F> {
         }
     }
 
-    /// Passes the next chunk to the map, if it has arrived. Where the map is built is decided at the first.
+    /// Reads the next chunk of the partly received file back from the disk, and passes it to the map in `loading`.
+    /// Returns `false` if no further chunk has arrived.
     fn load_next_chunk(
         &self,
         receiver: &mut SnapshotFileReceiver<F>,
         loading: &mut Option<IncomingMap<F>>,
     ) -> Result<bool, SnapshotReceiveError> {
+        // The first chunk decides where the map is built. After that decision, the chunk is read again.
         if loading.is_none()
             && let Some(start) = receiver.read_back()?.map(|content| content.to_vec())
         {
@@ -267,6 +307,7 @@ impl<F: Fs> SnapshotReceiver<F> {
             );
             receiver.rewind();
         }
+
         match (loading, receiver.read_back()?) {
             (Some(IncomingMap::InMemory(building)), Some(content)) => building.feed(content),
             (Some(IncomingMap::OnDisk(spilling)), Some(content)) => spilling.feed(content),
@@ -275,7 +316,9 @@ impl<F: Fs> SnapshotReceiver<F> {
         Ok(true)
     }
 
-    /// Whether the disk has room for changes, for the merge of a map of `live_bytes` after them, and for the log meanwhile.
+    /// Checks that the disk has space for the changes that remain after `offset` bytes, for a later merge of a map of
+    /// `live_bytes`, and for the log in the meantime. Without that check, this node could take changes that it can
+    /// never merge.
     fn check_room_for_merge(
         &self,
         transfer: SnapshotTransferId,
@@ -286,7 +329,8 @@ impl<F: Fs> SnapshotReceiver<F> {
         self.check_free_space(transfer, DiskBudget::needed_for_changes(change_bytes, live_bytes))
     }
 
-    /// Whether the disk has `needed` free bytes for a transfer.
+    /// Checks that the disk has `needed` free bytes for a transfer. The error includes an input that tells the replica
+    /// how much is lacking.
     fn check_free_space(
         &self,
         transfer: SnapshotTransferId,
@@ -307,49 +351,58 @@ impl<F: Fs> SnapshotReceiver<F> {
                     input: Some(ReplicaInput::SnapshotRefused(refused).into()),
                 })
             }
-            // If the free space is unknown, the writes will find out, and a failing disk stops the node there.
+            // If the free space is unknown, go ahead. The writes will find a full disk, and a failing disk stops the
+            // node there.
             Ok(_) | Err(_) => Ok(()),
         }
     }
 }
 
-/// The map of an incoming snapshot.
+/// The map that is being built from a snapshot file with all pairs.
 enum IncomingMap<F: Fs> {
     InMemory(SnapshotMapBuilder),
+    /// The pairs go into a table.
     OnDisk(Box<TableConverter<F>>),
 }
 
-/// An incoming snapshot. Dropping it early interrupts the transfer: the received bytes are kept for the next transfer if the disk
-/// has room for the rest.
+/// A transfer in progress. Dropping it unfinished interrupts the transfer: the received bytes are kept for the next
+/// offer, if the disk has space for the rest.
 pub struct IncomingSnapshot<F: Fs> {
     receiver: SnapshotReceiver<F>,
+    /// The sender.
     from: NodeId,
+    /// What the sender has said about the snapshot: its id and members, and the sender's term.
     announcement: SnapshotAnnouncement,
     transfer_id: SnapshotTransferId,
-    /// `None` once it has ended, or failed: a receiver that failed once takes nothing more.
+    /// What has arrived so far. `None` once the transfer has finished or failed, so that a failed transfer takes no
+    /// more bytes and is never resumed.
     partial: Option<PartialSnapshotTransfer<F>>,
 }
 
 impl<F: Fs> IncomingSnapshot<F> {
-    /// The number of bytes received.
+    /// Returns the number of bytes that have arrived.
     pub fn offset(&self) -> u64 {
         self.partial.as_ref().map_or(0, PartialSnapshotTransfer::offset)
     }
 
-    /// Whether the sender reads the bytes from its tables, and so may fall silent while it passes unchanged ones.
+    /// Returns whether the transfer is a stream. The sender of a stream may fall silent for long, while it skips
+    /// unchanged records in its tables.
     pub fn is_stream(&self) -> bool {
         self.transfer_id.changes_after.is_some()
     }
 
-    /// Takes its next bytes.
+    /// Stores the next bytes of the transfer.
     ///
     /// # Errors
-    /// The transfer is over.
+    /// The bytes are invalid or cannot be stored, or the transfer has already ended. No further bytes are taken after
+    /// an error.
     pub fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), SnapshotReceiveError> {
         let mut work = self.take_partial()?;
         match &mut work {
             PartialSnapshotTransfer::Stream(incoming) => {
                 incoming.feed(bytes)?;
+
+                // The size of the leader's map is known as soon as the start of the stream has arrived.
                 if !self.transfer_id.is_whole()
                     && let Some(live_bytes) = incoming.take_live_bytes()
                 {
@@ -358,8 +411,8 @@ impl<F: Fs> IncomingSnapshot<F> {
             }
             PartialSnapshotTransfer::File(receiver, loading) => {
                 receiver.write(bytes)?;
-                // After a resume the map catches up at twice the transfer's pace. Catching up at once would make the sender time
-                // out.
+                // After a resume, the map is rebuilt from the start of the file. It catches up at twice the pace of the
+                // transfer, because catching up at once would make the sender time out.
                 for _ in 0..2 * bytes.len().div_ceil(CHUNK) {
                     if !self.receiver.load_next_chunk(receiver, loading)? {
                         break;
@@ -367,6 +420,7 @@ impl<F: Fs> IncomingSnapshot<F> {
                 }
             }
         }
+
         *lock(&self.receiver.progress.0) = Some(SnapshotReceiveProgress {
             received_bytes: work.offset(),
             total_bytes: self.transfer_id.length,
@@ -375,7 +429,7 @@ impl<F: Fs> IncomingSnapshot<F> {
         Ok(())
     }
 
-    /// Publishes the file and completes its map, so that the replica only has to swap maps.
+    /// Verifies and publishes the snapshot, and completes its map, so that the replica only has to swap maps.
     ///
     /// # Errors
     /// The snapshot does not match its announcement, or cannot be stored.
@@ -387,18 +441,23 @@ impl<F: Fs> IncomingSnapshot<F> {
                     self.checked_configuration(reader)
                 })?,
         };
+
+        // Older releases must be kept out of the directory before the log refers to this snapshot.
         format::require_format_for(self.receiver.guard.as_ref(), &configuration)?;
+
         let SnapshotAnnouncement { term, snapshot, .. } = self.announcement;
         let streamed_bytes = self.is_stream().then_some(self.transfer_id.length);
         Ok(ReceivedSnapshot { from: self.from, term, snapshot, configuration, map, streamed_bytes })
     }
 
+    /// Publishes a file with all pairs, and returns its configuration and its map.
     fn finish_file(
         &self,
         mut receiver: SnapshotFileReceiver<F>,
         mut loading: Option<IncomingMap<F>>,
     ) -> Result<(Arc<Configuration>, StateMachine), SnapshotReceiveError> {
         while self.receiver.load_next_chunk(&mut receiver, &mut loading)? {}
+
         receiver.publish()?;
         let reader = SnapshotFileReader::open_verified(
             &self.receiver.fs,
@@ -406,6 +465,7 @@ impl<F: Fs> IncomingSnapshot<F> {
             &self.transfer_id.snapshot,
         )?;
         let configuration = self.checked_configuration(&reader)?;
+
         let map = match loading.unwrap_or_else(|| IncomingMap::InMemory(SnapshotMapBuilder::new(0))) {
             IncomingMap::InMemory(building) => {
                 load::complete_loaded_map(building.finish().map_err(SnapshotLoadError::from)?, &reader)?
@@ -415,7 +475,8 @@ impl<F: Fs> IncomingSnapshot<F> {
         Ok((configuration, map))
     }
 
-    /// The configuration in the file, if that is of this cluster and as announced.
+    /// Returns the configuration in the snapshot file, after checking that the file belongs to this cluster and agrees
+    /// with the offer.
     fn checked_configuration(
         &self,
         reader: &SnapshotFileReader,
@@ -430,6 +491,7 @@ impl<F: Fs> IncomingSnapshot<F> {
         Ok(configuration)
     }
 
+    /// Takes out what has arrived. Unless the caller puts it back, the transfer has ended.
     fn take_partial(&mut self) -> Result<PartialSnapshotTransfer<F>, SnapshotReceiveError> {
         self.partial.take().ok_or_else(|| "the transfer has ended".to_owned().into())
     }
@@ -439,12 +501,12 @@ impl<F: Fs> Drop for IncomingSnapshot<F> {
     fn drop(&mut self) {
         *lock(&self.receiver.progress.0) = None;
         let Some(mut work) = self.partial.take() else { return };
-        // The partial map is not kept for a transfer that may never resume, so it is rebuilt from the file.
+        // A half-built map is too large to keep for a transfer that may never resume. It can be rebuilt from the file.
         if let PartialSnapshotTransfer::File(receiver, loading) = &mut work {
             receiver.rewind();
             *loading = None;
         }
-        // On a full disk the partial file would take space that the log needs.
+        // If the rest does not fit on the disk, delete the partial files, which take space that the log needs.
         if self
             .receiver
             .check_free_space(self.transfer_id, self.transfer_id.bytes_left(work.offset()))

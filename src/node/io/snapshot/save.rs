@@ -1,4 +1,12 @@
-//! Writes a snapshot file, after the table of a frozen tree if there is one, and publishes it.
+//! Writes this node's own snapshots.
+//!
+//! A snapshot is written from an *image*, a copy of the map at one log index. The file has a header with the cluster's
+//! configuration, and then the image's content in chunks. It is written under a temporary name, and *published* under
+//! its final name once it is durable.
+//!
+//! For a map in memory, the content includes all pairs. A map that is larger than memory keeps its pairs in
+//! [tables](super::tables) instead. Its latest changes, the *frozen tree*, are first written as a new table, and the
+//! file leaves the pairs out.
 
 use std::path::Path;
 
@@ -21,20 +29,22 @@ use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 
 /// Where a snapshot is written.
 pub struct SnapshotWriteDestination<'a, F: Fs> {
-    /// The disk.
+    /// The file system.
     pub fs: &'a F,
-    /// The directory.
+    /// The data directory.
     pub dir: &'a Path,
     /// The cluster that the snapshot belongs to.
     pub cluster: ClusterId,
-    /// If given, the snapshot is published only in the directory that it holds.
+    /// The lock on the data directory. If given, the snapshot is published only while `dir` is still the locked
+    /// directory.
     pub guard: Option<&'a DirGuard<F>>,
 }
 
-/// Writes and publishes a snapshot with all pairs of `image`. With a guard, only in the directory that the guard holds.
+/// Writes and publishes a snapshot with all pairs of `image`. The other parameters are as in
+/// [`SnapshotWriteDestination`].
 ///
 /// # Errors
-/// See [`SnapshotError`]; the snapshot does not count then.
+/// See [`SnapshotError`]. After an error, the snapshot must not be relied on.
 pub fn write_snapshot<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -51,7 +61,10 @@ pub fn write_snapshot<F: Fs>(
     )
 }
 
-/// Carries out [`BackgroundJob::WriteSnapshot`](crate::node::core::effects::BackgroundJob::WriteSnapshot), and passes its results to `report`. Calls `wrote` with the length of each chunk.
+/// Carries out [`BackgroundJob::WriteSnapshot`](crate::node::core::effects::BackgroundJob::WriteSnapshot).
+///
+/// `report` gets the inputs for the replica: first the new table, if one was written, and then the job's result.
+/// `wrote` is called with the length of each chunk of the file, and may sleep to slow the job down.
 pub fn run_snapshot_job<F: Fs>(
     target: SnapshotWriteDestination<'_, F>,
     tables: &TableDir<F>,
@@ -61,8 +74,11 @@ pub fn run_snapshot_job<F: Fs>(
 ) {
     let position = image.applied();
     let flushed = image.own_frozen_tree().map(|frozen| tables::flush_frozen_memtable(tables, frozen));
+
     let fs = target.fs;
     let dir = target.dir;
+
+    // Turning the image into chunks releases what the file does not need, before the replica hears of the table.
     let has_tables = image.has_tables();
     let chunks = if has_tables { image.into_chunks_without_pairs() } else { image.into_chunks() };
     match flushed {
@@ -70,8 +86,10 @@ pub fn run_snapshot_job<F: Fs>(
         Some(Ok(table)) => report(ReplicaInput::Tables(TableEvent::Flushed(table))),
         None => {}
     }
+
     let result = write_chunks(target, (position, configuration), chunks, wrote).and_then(|id| {
-        // A file at this position is kept. A leader's may have no pairs, and this map has no tables for it.
+        // If a file already exists at this position, publishing keeps it. That may be a leader's file without pairs,
+        // which is useless to a map without tables.
         match !has_tables && tables::snapshot_needs_tables(&SnapshotFileReader::open_verified(fs, dir, &id)?)?
         {
             true => Err(SnapshotError::Exists { path: dir.join(file_name(position)) }),
@@ -81,7 +99,8 @@ pub fn run_snapshot_job<F: Fs>(
     report(written_input(result));
 }
 
-/// As [`write_snapshot`], for any content at this position. Calls `wrote` with the length of each chunk.
+/// Writes and publishes a snapshot file whose content is `chunks`, which must be the map at `position`. Calls `wrote`
+/// with the length of each chunk.
 pub(crate) fn write_chunks<F: Fs>(
     SnapshotWriteDestination { fs, dir, cluster, guard }: SnapshotWriteDestination<'_, F>,
     (position, configuration): (Position, &Configuration),
@@ -93,11 +112,15 @@ pub(crate) fn write_chunks<F: Fs>(
         path: dir.join(file_name(position)),
         what: "a configuration that cannot be written",
     })?;
+
+    // Older releases must be kept out of the directory before it holds a snapshot that they could misread.
     format::require_format_for(guard, configuration)?;
+
     let mut writer = SnapshotFileWriter::with_roster(fs.clone(), dir, header, &bytes)?;
     if let Some(guard) = guard {
         writer = writer.guarded(guard.clone());
     }
+
     for chunk in chunks {
         let chunk = chunk.map_err(Into::into)?;
         writer.write(chunk.as_ref())?;
@@ -106,7 +129,8 @@ pub(crate) fn write_chunks<F: Fs>(
     writer.publish()
 }
 
-/// Encodes a configuration for a snapshot. Empty at cluster version 1, so that old versions can read the snapshot.
+/// Encodes a configuration for a snapshot's header. At cluster version 1 the result is empty: the header's list of
+/// voters says it all, and release 0.1.0 can then read the snapshot.
 ///
 /// # Errors
 /// The configuration cannot be encoded.
@@ -118,7 +142,8 @@ pub fn encode_configuration(configuration: &Configuration) -> Result<Bytes, Conf
     }
 }
 
-/// The replica's input for the result of writing a snapshot. After a disk failure its content is unknown, and the node must stop.
+/// Returns the input that tells the replica the result of writing a snapshot. A failure of the disk stops the node,
+/// because it is then unknown what the disk holds.
 pub fn written_input(result: Result<SnapshotId, SnapshotError>) -> ReplicaInput {
     match result {
         Err(error) if error.is_final() => ReplicaInput::Failed(StopReason::Storage(chain(&error))),

@@ -1,4 +1,16 @@
-//! Sends a snapshot to a member, as one file or as a [stream](super::stream), and reports the result to the inbox.
+//! Sends a snapshot to a member, and reports the result to the replica.
+//!
+//! The replica has already chosen the snapshot and its form. One attempt then goes like this:
+//!
+//! 1. Open the *body*, the bytes to send. That is a snapshot file with all pairs, or a [stream](super::stream) of
+//!    records from *tables*, the sorted files of a map that is larger than memory.
+//! 2. Hand the transport an *offer* that describes the body. The transport reads the body piece by piece, from the
+//!    offset that the member asks for.
+//! 3. Report `SnapshotSent` to the replica, with success or failure. After a failure, the replica starts a new attempt
+//!    later.
+//!
+//! An attempt may also find that this node's own snapshot file or tables are damaged. It reports that too, because
+//! every retry would otherwise fail in the same way.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,17 +39,23 @@ use crate::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
 /// One attempt to send a snapshot.
 pub(in crate::node) struct SnapshotSendAttempt<F: Fs> {
     pub(in crate::node) fs: F,
+    /// The data directory, which holds the snapshot file.
     pub(in crate::node) dir: PathBuf,
     pub(in crate::node) shared: Arc<SharedNodeState>,
+    /// Tells whether the node is stopping, so that a long read can give up.
     pub(in crate::node) threads: TableThreads,
+    /// The receiving member: its node id, and the disk id of its data directory.
     pub(in crate::node) peer: Incarnation,
-    /// Of this node's own snapshot file.
+    /// Describes this node's own snapshot file.
     pub(in crate::node) announcement: SnapshotAnnouncement,
 }
 
-/// What is read as it is sent.
+/// The bytes of a transfer, which are read as they are sent. Each variant holds the attempt, to which it reports a
+/// failed read.
 enum OutgoingSnapshotBody<F: Fs> {
+    /// A snapshot file with all pairs.
     File(Arc<SnapshotSendAttempt<F>>, SnapshotFileReader),
+    /// A stream, and its length in bytes.
     Stream(Arc<SnapshotSendAttempt<F>>, Arc<OutgoingSnapshotStream>, u64),
 }
 
@@ -62,7 +80,10 @@ impl<F: Fs> SnapshotBody for OutgoingSnapshotBody<F> {
 }
 
 impl<F: Fs> SnapshotSendAttempt<F> {
-    /// Starts the transfer. Reads from disk, so call it where blocking is allowed.
+    /// Starts the transfer, whose result goes to the replica's inbox. Sends `stream` if there is one, and otherwise a
+    /// file, which is built from `tables` if necessary.
+    ///
+    /// This reads from the disk, so call it only where blocking is allowed.
     pub(in crate::node) fn start(
         self,
         peers: &PeerTransport,
@@ -75,7 +96,8 @@ impl<F: Fs> SnapshotSendAttempt<F> {
             let is_file = stream.is_none();
             move |report: SnapshotReport| match report {
                 SnapshotReport::Progress { .. } => {}
-                // Only the receiver has checked the digest, so our file may be the corrupt one.
+                // Only the receiver checks the digest of the whole file, so a refusal may mean that this node's file is
+                // corrupt.
                 SnapshotReport::Ended(Err(refused @ raftmap_net::SnapshotSendError::Refused(_)))
                     if is_file =>
                 {
@@ -92,6 +114,8 @@ impl<F: Fs> SnapshotSendAttempt<F> {
                 SnapshotReport::Ended(result) => this.report_result(result.map_err(|error| chain(&error))),
             }
         });
+
+        // If the transfer does not begin, the transport reports nothing.
         let begun = this.open_body(tables, stream).and_then(|(offer, body)| {
             let offer = offer.encode().map_err(|error| chain(&error))?;
             peers
@@ -103,18 +127,21 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         }
     }
 
+    /// Opens the bytes to send, and returns them with the offer that describes them.
     fn open_body(
         self: &Arc<Self>,
         tables: Vec<Table>,
         stream: Option<Arc<OutgoingSnapshotStream>>,
     ) -> Result<(SnapshotTransferOffer, OutgoingSnapshotBody<F>), String> {
         let Self { fs, dir, shared, threads, peer, announcement } = &**self;
-        // Another incarnation of this node id is not a member yet. With a log it would be mistaken for a former member.
+        // A node that is connected with another data directory is not a member yet. If it got a log, it would be
+        // mistaken for a former member.
         if peer.disk != WILDCARD_DISK_ID
             && shared.connected_peer(peer.id).map(|connected| connected.disk) != Some(peer.disk)
         {
             return Err("the peer is not connected with the expected disk id".into());
         }
+
         let streamed = |stream: Arc<OutgoingSnapshotStream>, length| {
             let offer = SnapshotTransferOffer {
                 announcement: announcement.clone(),
@@ -122,9 +149,13 @@ impl<F: Fs> SnapshotSendAttempt<F> {
             };
             Ok((offer, OutgoingSnapshotBody::Stream(self.clone(), stream, length)))
         };
+
+        // An earlier attempt has already opened the stream.
         if let Some((stream, length)) = stream.clone().zip(stream.as_ref().and_then(|it| it.length())) {
             return streamed(stream, length);
         }
+
+        // If this node's file has all pairs, that file is sent even if a stream was planned.
         let own = SnapshotFileReader::open_verified(fs, dir, &announcement.snapshot)
             .map_err(|error| self.report_if_snapshot_damaged(&error))?;
         let stream = if OutgoingSnapshotStream::lacks_pairs(&own) { stream } else { None };
@@ -140,15 +171,18 @@ impl<F: Fs> SnapshotSendAttempt<F> {
                 OutgoingSnapshotBody::File(self.clone(), whole),
             ));
         };
+
         let length =
             stream.open(own, || threads.is_cancelled()).map_err(|error| self.report_read_failure(&error))?;
         streamed(stream, length)
     }
 
+    /// Tells the replica whether the snapshot was delivered.
     fn report_result(&self, result: Result<(), String>) {
         if let Err(error) = &result {
             tracing::info!(peer = %self.peer.id, error, "a snapshot was not delivered; trying again later");
         }
+
         let result = result.map(|()| self.announcement.snapshot).map_err(|_| ());
         let _stopping = self
             .shared
@@ -156,7 +190,8 @@ impl<F: Fs> SnapshotSendAttempt<F> {
             .push(InboxLane::Internal, ReplicaInput::SnapshotSent { peer: self.peer, result });
     }
 
-    /// The tables or the snapshot file beside them could not be read. Returns the error's text.
+    /// Handles a failure to read the tables or the snapshot file: tells the replica of damage or of a failed disk.
+    /// Returns the error's text.
     fn report_read_failure(&self, error: &StreamSendError) -> String {
         match error {
             StreamSendError::Load(SnapshotLoadError::File(error)) if is_snapshot_file_damage(error) => {
@@ -171,7 +206,8 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         chain(error)
     }
 
-    /// Reports a damaged or missing local snapshot to the replica, because every retry would fail alike. Returns the error's text.
+    /// Tells the replica if this node's snapshot file is damaged or missing, so that it writes another. Returns the
+    /// error's text.
     fn report_if_snapshot_damaged(&self, error: &SnapshotError) -> String {
         let is_damaged = matches!(error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. });
         if is_damaged {
@@ -180,17 +216,20 @@ impl<F: Fs> SnapshotSendAttempt<F> {
                 "the snapshot of this node is damaged; it writes another one"
             );
         }
+
         if is_damaged || matches!(error, SnapshotError::Missing { .. }) {
             let _stopping = self
                 .shared
                 .inbox
                 .push(InboxLane::Internal, ReplicaInput::SnapshotDamaged(self.announcement.snapshot));
         }
+
         chain(error)
     }
 }
 
-/// Whether the error is damage of a snapshot file, which can be written again, and not of a table.
+/// Returns whether `error` means that a snapshot file is damaged, as opposed to a table. A snapshot file can simply be
+/// written again.
 fn is_snapshot_file_damage(error: &SnapshotError) -> bool {
     let (SnapshotError::Damaged { path, .. } | SnapshotError::Unreadable { path, .. }) = error else {
         return false;

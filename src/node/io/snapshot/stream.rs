@@ -1,14 +1,34 @@
-//! The transfer of a snapshot whose pairs are in tables, from tables to a table. It needs no temporary copy on either side.
+//! Encodes and decodes a *stream*: the transfer of a snapshot whose pairs are in *tables*, the sorted files of a map
+//! that is larger than memory.
+//!
+//! The sender encodes records straight from its tables, and the receiver writes them straight into one new table, so
+//! neither side needs a temporary copy of the map.
 //!
 //! ```text
 //! stream := snapshot file, record*, CRC-32 of the records (4)
 //! record := version (8), key length (3), key space (1), value length (4), key, value
 //! ```
 //!
-//! Integers are little-endian. The key spaces follow each other, and in each the keys rise. A value length of 2^32 - 1 marks a
-//! tombstone. The snapshot file is the sender's own, and tells whether there are TTLs among the records. The records
-//! are the [`MergedTableView`] since the index that the [announcement](crate::wire::peer::SnapshotTransferOffer) names: all pairs
-//! if that is 0.
+//! The numbers are sizes in bytes, and integers are little-endian.
+//!
+//! - The *snapshot file* is the sender's own. It has no pairs, and tells whether there are TTLs among the records.
+//! - The *records* are the changes after the *base*, a log index that the
+//!   [offer](crate::wire::peer::SnapshotTransferOffer) names. With a base of 0 they are the whole map. The sender reads
+//!   them from a [`MergedTableView`].
+//! - A record's *version* is the log index at which its key was last changed.
+//! - A *key space* is a set of keys that are sorted together: the pairs, the TTLs by key, or the TTLs by expiry time.
+//!   The key spaces follow each other, and within each the keys rise.
+//! - A value length of 2^32 - 1 marks a *tombstone*, the record of a removed key.
+//!
+//! # Resuming
+//!
+//! The transport reads the stream by byte offset, but tables can only be searched by key. So the encoder notes
+//! *checkpoints*, each of which pairs an offset with the last key before it.
+//!
+//! Suppose that the connection breaks when the sender has encoded 10 MiB of records, of which the receiver has stored
+//! 7.5. The next attempt reads at 7.5 MiB. The encoder goes back to its last checkpoint before that, say at 7 MiB,
+//! continues after that checkpoint's key, and discards the first half mebibyte. Without such a checkpoint it starts
+//! over at the first record.
 
 #[cfg(test)]
 mod tests;
@@ -31,13 +51,18 @@ use crate::kv::{EXPIRY_TIME_BYTES, Limits, SnapshotDecoder, StateMachine, map_ke
 use crate::node::core::transfers::stream::{OutgoingSnapshotStream, SnapshotStreamEncoder};
 use crate::node::io::node_state::lock;
 
+/// The length of a record's fields before its key.
 const STREAM_RECORD_HEADER_BYTES: usize = 16;
+/// The length of the checksum that ends a stream.
 const STREAM_CRC_BYTES: u64 = 4;
+/// The value length that marks a tombstone.
 const TOMBSTONE_VALUE_LENGTH: u32 = u32::MAX;
+/// The key length and the key space share 32 bits, of which the length has this many low bits.
 const KEY_LENGTH_BITS: u32 = 24;
-/// The longest value that any limits allow.
+/// The length in bytes of the longest value that any map's limits allow.
 const VALUE_BYTES_MAX: usize = 1 << 20;
-/// The reads of a stream that can be repeated without beginning again. Fewer are ever on their way to the receiver's disk.
+/// The number of earlier checkpoints that an encoder keeps, and so the number of reads that can be repeated without
+/// starting over. Fewer reads than this are ever on their way to the receiver's disk.
 const STREAM_CHECKPOINTS_MAX: usize = 32;
 
 /// Why a stream cannot be sent.
@@ -46,22 +71,28 @@ pub enum StreamSendError {
     /// The snapshot file or a table cannot be read.
     #[error(transparent)]
     Load(#[from] SnapshotLoadError),
-    /// The node stops.
+    /// The node is stopping.
     #[error("the node stops")]
     Cancelled,
-    /// A defect: the tables do not have what their snapshot has counted.
+    /// The tables hold more or fewer records than were counted for the stream's length. This is a bug.
     #[error("the tables have other pairs than their snapshot has counted")]
     Miscounted,
 }
 
 impl OutgoingSnapshotStream {
-    /// Whether a stream can begin with this file. One with all pairs is kept if it stands where its node writes one without, and
-    /// is sent as it is.
+    /// Returns whether a snapshot file is without pairs, so that a stream can begin with it. An unreadable file counts
+    /// as such, and fails when the stream is opened.
+    ///
+    /// Even a node with tables may have a file with all pairs, because an existing file is kept when the node writes a
+    /// snapshot at the same position. That file is sent as it is.
     pub fn lacks_pairs(snapshot: &SnapshotFileReader) -> bool {
         snapshot_needs_tables(snapshot).unwrap_or(true)
     }
 
-    /// Takes the snapshot file, which has no pairs, and returns the length of the stream. Changes are read once to count them.
+    /// Opens the stream with its snapshot file, which must be without pairs, and returns the stream's length in bytes.
+    ///
+    /// For the whole map, the length follows from the counts in the snapshot file. Changes must be read once to count
+    /// them.
     ///
     /// # Errors
     /// See [`StreamSendError`].
@@ -75,6 +106,7 @@ impl OutgoingSnapshotStream {
             let map = load_map_with_tables(&snapshot, self.changes.tables().to_vec())?;
             bytes = map.data_bytes() + map.len() as u64 * STREAM_RECORD_HEADER_BYTES as u64;
             if map.allows_ttls_in_tables() {
+                // Each TTL has two records: one by key, and one by expiry time.
                 let record_bytes = (STREAM_RECORD_HEADER_BYTES + EXPIRY_TIME_BYTES) as u64;
                 bytes += 2 * (map.keys_with_ttl_bytes() + map.keys_with_ttl_count() as u64 * record_bytes);
             }
@@ -87,11 +119,13 @@ impl OutgoingSnapshotStream {
                 return Err(StreamSendError::Cancelled);
             }
         }
+
         let length = snapshot.id().length + bytes + STREAM_CRC_BYTES;
         Ok(self.opened.get_or_init(|| (snapshot, length)).1)
     }
 
-    /// Reads a range of the open stream. Blocks on the disk, for long where few records have changed.
+    /// Reads `length` bytes at `offset` of the open stream. This blocks on the disk, possibly for long if many
+    /// unchanged records must be skipped.
     ///
     /// # Errors
     /// See [`StreamSendError`].
@@ -105,29 +139,37 @@ impl OutgoingSnapshotStream {
         let file_end = snapshot.id().length;
         let end = offset + length as u64;
         let mut out = Vec::with_capacity(length);
+
+        // The range may cover a part of the snapshot file, a part of what follows the file, or both.
         if offset < file_end {
             let bytes = snapshot.read_checked(offset, (end.min(file_end) - offset) as usize);
             out.extend_from_slice(&bytes.map_err(SnapshotLoadError::File)?);
         }
+
         if end > file_end {
             let wanted = offset.saturating_sub(file_end)..end - file_end;
             let mut kept = lock(&self.encoder);
-            // After an error, no encoder is kept.
+            // The encoder is taken out and put back only on success, because it must not be used after an error.
             let mut encoder = SnapshotStreamEncoder::resume_at(kept.take(), &self.changes, wanted.start)?;
             encoder.read(wanted, total - file_end - STREAM_CRC_BYTES, &mut out, is_cancelled)?;
             *kept = Some(encoder);
         }
+
         self.furthest_offset.fetch_max(end, Ordering::Relaxed);
         Ok(out.into())
     }
 }
 
+/// Wraps a failure to read a table.
 fn to_stream_send_error(error: impl Into<SnapshotError>) -> StreamSendError {
     SnapshotLoadError::File(error.into()).into()
 }
 
+// The encoder's offsets count from the first record, and not from the start of the stream. `end` is the position up to
+// which it has encoded, and `buffer` holds the encoded bytes just before `end` that have not been read yet.
 impl SnapshotStreamEncoder {
-    /// An encoder that has not passed `offset`: `kept` itself, or one from its last checkpoint before that.
+    /// Returns an encoder that can produce the bytes from `offset` on. That is `kept` unless it has passed `offset`.
+    /// Otherwise it is a new encoder at the last checkpoint up to `offset`, or at the first record.
     fn resume_at(
         kept: Option<Self>,
         changes: &MergedTableView,
@@ -137,18 +179,20 @@ impl SnapshotStreamEncoder {
             Some(kept) if kept.buffer_offset() <= offset => return Ok(kept),
             kept => kept.map(|kept| kept.checkpoints).unwrap_or_default(),
         };
+
         checkpoints.retain(|checkpoint| checkpoint.offset <= offset);
         let end = checkpoints.back().cloned().unwrap_or_default();
         let records = changes.records_after(end.space, &end.key).map_err(to_stream_send_error)?;
         Ok(Self { records, end, buffer: Vec::new(), checkpoints })
     }
 
-    /// The offset of the buffer.
+    /// Returns the offset of the buffer's first byte.
     fn buffer_offset(&self) -> u64 {
         self.end.offset - self.buffer.len() as u64
     }
 
-    /// Appends `wanted` of the `total` bytes of records, and of the CRC after them.
+    /// Appends the bytes in the range `wanted` to `out`. The range refers to the records, which have `total` bytes, and
+    /// to the CRC that follows them.
     fn read(
         &mut self,
         wanted: std::ops::Range<u64>,
@@ -157,6 +201,7 @@ impl SnapshotStreamEncoder {
         is_cancelled: impl Fn() -> bool,
     ) -> Result<(), StreamSendError> {
         while self.end.offset < wanted.end.min(total) {
+            // Discard what lies entirely before the wanted range.
             if self.end.offset <= wanted.start {
                 self.buffer.clear();
             }
@@ -168,19 +213,25 @@ impl SnapshotStreamEncoder {
         if self.end.offset > total {
             return Err(StreamSendError::Miscounted);
         }
+
+        // Copy the wanted part of the records.
         let [from, to] = [wanted.start, wanted.end].map(|at| (at.min(total) - self.buffer_offset()) as usize);
         out.extend_from_slice(&self.buffer[from..to]);
         self.buffer.drain(..to);
+
+        // Copy the wanted part of the CRC, which is complete once all records have been encoded.
         let [from, to] =
             [wanted.start, wanted.end].map(|at| at.saturating_sub(total).min(STREAM_CRC_BYTES) as usize);
         out.extend_from_slice(&self.end.crc.to_le_bytes()[from..to]);
         Ok(())
     }
 
-    /// Encodes records until they reach `offset`, and notes a checkpoint there.
+    /// Encodes whole records into the buffer until they reach or pass `offset`, and notes a checkpoint after the last
+    /// of them.
     fn encode_until(&mut self, offset: u64, is_cancelled: impl Fn() -> bool) -> Result<(), StreamSendError> {
         let Self { records, end, buffer, checkpoints } = self;
         let before = buffer.len();
+
         while end.offset + ((buffer.len() - before) as u64) < offset {
             let put = |TableRecord { part, key, value, version }: TableRecord<'_>| {
                 buffer.put_u64_le(version);
@@ -196,6 +247,7 @@ impl SnapshotStreamEncoder {
                 key.clone_into(&mut end.key);
                 Ok(())
             };
+
             if is_cancelled() {
                 return Err(StreamSendError::Cancelled);
             }
@@ -203,43 +255,57 @@ impl SnapshotStreamEncoder {
                 return Err(StreamSendError::Miscounted);
             }
         }
+
         end.crc = extend_crc(end.crc, &buffer[before..]);
         end.offset += (buffer.len() - before) as u64;
+
         checkpoints.drain(..checkpoints.len().saturating_sub(STREAM_CHECKPOINTS_MAX));
         checkpoints.push_back(end.clone());
         Ok(())
     }
 }
 
+/// Returns the CRC-32 of some data followed by `bytes`, given the `crc` of that data.
 fn extend_crc(crc: u32, bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(crc);
     hasher.update(bytes);
     hasher.finalize()
 }
 
-/// The receiver's side. Dropped unfinished, it leaves nothing behind.
+/// The receiver's side of a stream, which checks each record and writes it to a table. Dropping it unfinished deletes
+/// its files.
 pub(super) struct IncomingSnapshotStream<F: Fs> {
+    /// Stores the snapshot file, with which the stream begins.
     snapshot: SnapshotFileReceiver<F>,
+    /// Stores the records.
     table: TableWriter<F>,
+    /// The log indexes that the table covers: those after the base, up to the snapshot's index.
     name: TableName,
+    /// The length of the whole stream in bytes.
     length: u64,
-    /// The bytes received.
+    /// The number of bytes that have arrived.
     offset: u64,
-    /// The start of a record that is incomplete; in the end, the CRC.
+    /// The received bytes that do not make a whole record yet. At the end of the stream, these are the CRC.
     pending: Vec<u8>,
+    /// The CRC-32 of the record bytes that have arrived.
     crc: u32,
+    /// The key space and the key of the previous record, for checking the order.
     last_key: (KeySpace, Vec<u8>),
     /// For each key space, the number of records and the bytes of their keys and values, without tombstones.
     totals: [(u64, u64); KeySpace::ALL.len()],
+    /// The length of the longest key so far, to be checked against the map's limits.
     longest_key: usize,
+    /// The length of the longest value so far, to be checked against the map's limits.
     longest_value: usize,
-    /// The start of the snapshot file has arrived.
+    /// Whether the first chunk of the snapshot file has arrived and been read.
     has_read_start: bool,
+    /// The size of the sender's map, from that first chunk, until [`Self::take_live_bytes`] takes it.
     live_bytes: Option<u64>,
 }
 
 impl<F: Fs> IncomingSnapshotStream<F> {
-    /// Begins a stream of `length` bytes with the changes after `after`.
+    /// Begins to receive a stream of `length` bytes with the changes after the log index `after`. Fails if this node's
+    /// tables do not reach that index.
     pub(super) fn new(
         snapshot: SnapshotFileReceiver<F>,
         dir: &TableDir<F>,
@@ -251,6 +317,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             after < name.through && length >= snapshot.id().length + STREAM_CRC_BYTES,
             "its announcement",
         )?;
+
         let table = dir.create_writer_for_received_table(name, dir.highest_index_covered_without_gap()?)?;
         Ok(Self {
             snapshot,
@@ -269,15 +336,19 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         })
     }
 
+    /// Returns the number of bytes that have arrived.
     pub(super) fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// The live bytes of the sender's map, once: as soon as the start of its snapshot file has arrived.
+    /// Returns the size that the sender's map would have after a merge of all its tables. Returns `Some` only once, at
+    /// the first call after the start of the snapshot file has arrived.
     pub(super) fn take_live_bytes(&mut self) -> Option<u64> {
         self.live_bytes.take()
     }
 
+    /// Reads the map's size and the table's format from the first chunk of the snapshot file, if that chunk has
+    /// arrived.
     fn read_start_of_snapshot(&mut self) -> Result<(), SnapshotReceiveError> {
         let Some(start) = self.snapshot.read_back()? else { return Ok(()) };
         self.has_read_start = true;
@@ -288,17 +359,22 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         Ok(())
     }
 
-    /// Takes the next bytes.
+    /// Takes the next bytes of the stream, which may begin and end anywhere.
     pub(super) fn feed(&mut self, bytes: &[u8]) -> Result<(), SnapshotReceiveError> {
         ensure_stream_is_valid(bytes.len() as u64 <= self.length - self.offset, "its length")?;
+
+        // Find where the snapshot file and the records end within `bytes`.
         let up_to = |end: u64| end.saturating_sub(self.offset).min(bytes.len() as u64) as usize;
         let file_end = up_to(self.snapshot.id().length);
         let records_end = up_to(self.length - STREAM_CRC_BYTES);
         self.offset += bytes.len() as u64;
+
         self.snapshot.write(&bytes[..file_end])?;
         if !self.has_read_start {
             self.read_start_of_snapshot()?;
         }
+
+        // The trailing CRC is shorter than a record's header, so it stays in `pending`.
         self.crc = extend_crc(self.crc, &bytes[file_end..records_end]);
         let mut pending = std::mem::take(&mut self.pending);
         pending.extend_from_slice(&bytes[file_end..]);
@@ -311,6 +387,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         Ok(())
     }
 
+    /// Checks a record, counts it, and adds it to the table.
     fn add_record(&mut self, record: TableRecord<'_>) -> Result<(), SnapshotReceiveError> {
         let TableRecord { part, key, value, version } = record;
         let space = part.space();
@@ -322,6 +399,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             "the version of a record",
         )?;
         ensure_stream_is_valid(!part.is_tombstones() || self.name.after > 0, "a tombstone in a whole map")?;
+
         self.last_key.0 = space;
         key.clone_into(&mut self.last_key.1);
         if !part.is_tombstones() {
@@ -333,11 +411,15 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         if space == KeySpace::Pairs {
             self.longest_value = self.longest_value.max(value.len());
         }
+
         Ok(self.table.add(record)?)
     }
 
-    /// Publishes the snapshot file, and the table if `admit` accepts that file. A map of changes has that table alone, and must be
-    /// [stacked](StateMachine::stack_on_tables_of) on the receiver's.
+    /// Checks the complete stream, and publishes the snapshot file and then the table. `admit` may refuse the file
+    /// before the table is published.
+    ///
+    /// Returns the result of `admit`, and the map. If the stream had only changes, the map has just the new table, and
+    /// must be [stacked](StateMachine::stack_on_tables_of) on the receiver's tables.
     pub(super) fn finish<T>(
         self,
         (fs, dir): (&F, &Path),
@@ -347,35 +429,44 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             self.offset == self.length && self.pending == self.crc.to_le_bytes(),
             "its checksum",
         )?;
+
         let id = *self.snapshot.id();
         self.snapshot.publish()?;
         let reader = SnapshotFileReader::open_verified(fs, dir, &id)?;
         let admitted = admit(&reader)?;
         ensure_stream_is_valid(snapshot_needs_tables(&reader)?, "its snapshot file")?;
+
         let mut restore = SnapshotDecoder::without_keeping_pairs();
         reader.content().try_for_each(|chunk| Ok::<_, SnapshotLoadError>(restore.feed(&chunk?)?))?;
         let (position, Limits { key_bytes, value_bytes, .. }, totals) =
             restore.summary().map_err(SnapshotLoadError::from)?;
+
+        // The records must agree with the snapshot file. Its counts are of the whole map, so they say nothing about
+        // changes.
         ensure_stream_is_valid(position == id.position, "its position")?;
         ensure_stream_is_valid(
             self.longest_key <= key_bytes as usize && self.longest_value <= value_bytes as usize,
             "its limits",
         )?;
         ensure_stream_is_valid(self.name.after > 0 || self.totals == totals, "the count of its pairs")?;
+
         let map = restore.finish_on_tables(vec![self.table.publish()?]).map_err(SnapshotLoadError::from)?;
         Ok((admitted, complete_loaded_map(map, &reader)?))
     }
 }
 
-/// The first record of `bytes`, which advance past it. `None`: it is incomplete.
+/// Decodes the first record of `bytes`, and advances `bytes` past it. Returns `None`, and leaves `bytes` alone, if the
+/// record is incomplete.
 fn take_stream_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<TableRecord<'a>>, SnapshotReceiveError> {
     let Some((header, rest)) = bytes.split_first_chunk::<STREAM_RECORD_HEADER_BYTES>() else {
         return Ok(None);
     };
+
     let header = u128::from_le_bytes(*header);
     let version = header as u64;
     let key_length = (header >> 64) as u32;
     let value_length = (header >> 96) as u32;
+
     let space = KeySpace::from_number((key_length >> KEY_LENGTH_BITS).into());
     ensure_stream_is_valid(space.is_some(), "the length of a record")?;
     let key_length = key_length % (1 << KEY_LENGTH_BITS);
@@ -387,6 +478,7 @@ fn take_stream_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<TableRecord<'a>
         key_length as usize <= TABLE_KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX,
         "the length of a record",
     )?;
+
     let Some((both, rest)) = rest.split_at_checked(key_length as usize + value_length) else {
         return Ok(None);
     };
@@ -395,6 +487,7 @@ fn take_stream_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<TableRecord<'a>
     Ok(Some(TableRecord { part, key, value, version }))
 }
 
+/// Refuses the stream unless the condition `holds`. `what` names the part that is invalid.
 fn ensure_stream_is_valid(holds: bool, what: &str) -> Result<(), SnapshotReceiveError> {
     if holds { Ok(()) } else { Err(format!("the stream of the snapshot is invalid: {what}").into()) }
 }

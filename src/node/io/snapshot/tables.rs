@@ -1,6 +1,16 @@
-//! The snapshots of a map with tables. Such a snapshot is a table of the frozen tree, and a small file with the sessions, and
-//! before cluster version 5 the TTLs. A member without tables is sent the whole map in the form that every release reads, and others a
-//! [stream](super::stream).
+//! Snapshots of a map that is larger than memory, and conversions between the two forms of a snapshot.
+//!
+//! Such a map keeps its pairs in *tables*, immutable sorted files that each cover a range of log indexes, and only its
+//! latest changes in a tree in memory. For a snapshot, that tree is *frozen* and then *flushed*: written as one more
+//! table. The snapshot file itself is then *without pairs*. It holds the client sessions and, before cluster version 5
+//! moved them into tables, the TTLs.
+//!
+//! A map in memory has a snapshot file *with all pairs* instead, which every release can read. This module converts in
+//! both directions:
+//!
+//! - `TableConverter` builds a table from a file with all pairs, for a map that does not fit in memory.
+//! - [`snapshot_with_all_pairs`] builds such a file from tables, for a member that is not sent a
+//!   [stream](super::stream).
 
 use std::path::Path;
 
@@ -15,7 +25,8 @@ use crate::kv::{FrozenTree, SnapshotDecoder, StateMachine, queue_key_of};
 use crate::node::core::tables::budget::with_margin;
 use crate::raft::Version;
 
-/// Writes a frozen tree, even an empty one: the tables must cover every index.
+/// Writes a frozen tree as a table, and publishes the table. An empty tree is written too, because the tables must
+/// cover every log index.
 pub(super) fn flush_frozen_memtable<F: Fs>(
     dir: &TableDir<F>,
     frozen: &FrozenTree,
@@ -27,8 +38,12 @@ pub(super) fn flush_frozen_memtable<F: Fs>(
     writer.publish()
 }
 
-/// The disk space that it takes to copy a snapshot of `length` bytes, whose content begins with `start`, to a table. A TTL has one
-/// record in the file, two in the table and one in the sort, for which its overhead in the quota stands.
+/// Returns the disk space needed to convert a snapshot file of `length` bytes to a table. `start` is the beginning of
+/// the file's content.
+///
+/// In the second table format, TTLs need extra space. A TTL has one record in the file, but two in the table and one
+/// more in a temporary sort. The overhead that the map's quota counts for TTLs serves as the estimate for those
+/// records.
 pub(in crate::node) fn room_to_convert_snapshot(start: &[u8], length: u64, format: TableFormat) -> u64 {
     let ttl_bytes = match format {
         TableFormat::First => 0,
@@ -37,20 +52,21 @@ pub(in crate::node) fn room_to_convert_snapshot(start: &[u8], length: u64, forma
     with_margin(length.saturating_add(ttl_bytes))
 }
 
-/// The format of a table that is built from a snapshot of this cluster version.
+/// Returns the format of a table that is built from a snapshot of this cluster version. Only the second format can hold
+/// TTLs.
 pub(in crate::node) fn table_format_at(version: Version) -> TableFormat {
     if version.allows_ttls_in_tables() { TableFormat::Second } else { TableFormat::First }
 }
 
-/// Whether a snapshot leaves its pairs to tables.
+/// Returns whether a snapshot file is without pairs, and so needs tables to make a map.
 ///
 /// # Errors
-/// Its first chunk cannot be read.
+/// The file's first chunk cannot be read.
 pub fn snapshot_needs_tables(reader: &SnapshotFileReader) -> Result<bool, SnapshotError> {
     Ok(reader.content().next().transpose()?.is_some_and(|start| SnapshotDecoder::needs_tables(&start)))
 }
 
-/// The map of a snapshot whose pairs are in `tables`, oldest first.
+/// Loads the map of a snapshot file whose pairs are in `tables`, which are ordered oldest first.
 ///
 /// # Errors
 /// See [`SnapshotLoadError`].
@@ -61,7 +77,8 @@ pub fn load_map_with_tables(
     complete_loaded_map(decode_without_pairs(reader)?.finish_on_tables(tables)?, reader)
 }
 
-/// The map of a snapshot whose tables were dropped. None of its pairs can be read.
+/// Loads the map of a snapshot file whose tables were deleted. A placeholder stands in for the tables, so that reading
+/// any pair fails.
 pub(in crate::node) fn load_map_without_tables<F: Fs>(
     reader: &SnapshotFileReader,
     dir: &TableDir<F>,
@@ -72,6 +89,7 @@ pub(in crate::node) fn load_map_without_tables<F: Fs>(
     complete_loaded_map(decoder.finish_on_tables(vec![placeholder])?, reader)
 }
 
+/// Decodes a snapshot file's whole content, and keeps everything but the pairs.
 fn decode_without_pairs(reader: &SnapshotFileReader) -> Result<SnapshotDecoder, SnapshotLoadError> {
     let mut decoder = SnapshotDecoder::without_keeping_pairs();
     for chunk in reader.content() {
@@ -80,23 +98,25 @@ fn decode_without_pairs(reader: &SnapshotFileReader) -> Result<SnapshotDecoder, 
     Ok(decoder)
 }
 
-/// Builds one table from a snapshot that holds all pairs, as its content is read.
+/// Builds one table from a snapshot file with all pairs, while the file's content is read.
 pub(crate) struct TableConverter<F: Fs> {
+    /// Decodes the content, and keeps what does not go into the table.
     restore: SnapshotDecoder,
-    /// The first error, once there is one.
+    /// The table that is being written, or the first error in writing it.
     writer: Result<TableWriter<F>, SnapshotError>,
-    /// A snapshot has its TTLs by key alone.
+    /// Sorts the TTLs by expiry time. The table needs them in that order too, but the snapshot has them only by key.
     expiry_queue: KeySorter<F>,
 }
 
 impl<F: Fs> TableConverter<F> {
-    /// A table of the second format also takes the TTLs.
+    /// Starts the table for a snapshot at the log index `index`. A table of the second format also takes the TTLs.
     pub(crate) fn new(dir: &TableDir<F>, index: u64, format: TableFormat) -> Self {
         sometimes!("a snapshot was loaded into a table");
         let mut writer = dir.create_writer_for_received_table(TableName { after: 0, through: index }, 0);
         for writer in writer.iter_mut() {
             writer.set_format(format);
         }
+
         let restore = match format {
             TableFormat::First => SnapshotDecoder::without_keeping_pairs(),
             TableFormat::Second => SnapshotDecoder::without_keeping_ttls(),
@@ -104,7 +124,7 @@ impl<F: Fs> TableConverter<F> {
         Self { restore, writer, expiry_queue: KeySorter::new(dir, index, TablePart::ExpiryQueue) }
     }
 
-    /// Takes the next chunk. [`TableConverter::finish`] reports any error.
+    /// Takes the next chunk of the content. Any error is reported by [`TableConverter::finish`].
     pub(crate) fn feed(&mut self, content: &[u8]) {
         let Self { restore, writer, expiry_queue } = self;
         let mut add = |writer: &mut TableWriter<F>, record: TableRecord<'_>| {
@@ -114,6 +134,7 @@ impl<F: Fs> TableConverter<F> {
             }
             writer.add(record)
         };
+
         let _reported_at_the_end = restore.feed_and_pass_pairs(content, |record| {
             if let Ok(Err(error)) = writer.as_mut().map(|writer| add(writer, record)) {
                 *writer = Err(error);
@@ -121,22 +142,27 @@ impl<F: Fs> TableConverter<F> {
         });
     }
 
-    /// Publishes the table, if the content is that of the whole map at `index`.
+    /// Checks that the content was complete and ends at the position of the snapshot in `reader`. Then publishes the
+    /// table, and returns the map.
     pub(crate) fn finish(self, reader: &SnapshotFileReader) -> Result<StateMachine, SnapshotLoadError> {
         let mut writer = self.writer?;
         let position = self.restore.check_complete_with_pairs()?;
         if position != reader.id().position {
             return Err(SnapshotLoadError::OtherPosition { name: reader.id().position, found: position });
         }
+
         self.expiry_queue.finish(&mut writer)?;
         Ok(self.restore.finish_on_tables(vec![writer.publish()?])?)
     }
 }
 
-/// The snapshot to send to a member: `reader` itself, or a temporary file with all pairs if those are in `tables`.
+/// Returns a snapshot file with all pairs, to send to a member. That is `reader` itself if it has the pairs, and
+/// otherwise a temporary file in `dir` that is built from `reader` and `tables`.
+///
+/// Returns `None` if `is_cancelled` becomes true first.
 ///
 /// # Errors
-/// See [`SnapshotLoadError`]. `None`: `is_cancelled` has become true.
+/// See [`SnapshotLoadError`].
 pub fn snapshot_with_all_pairs<F: Fs>(
     (fs, dir): (&F, &Path),
     reader: SnapshotFileReader,
@@ -146,9 +172,10 @@ pub fn snapshot_with_all_pairs<F: Fs>(
     if !snapshot_needs_tables(&reader)? {
         return Ok(Some(reader));
     }
+
     sometimes!("a snapshot for a member was written from tables");
     let map = load_map_with_tables(&reader, tables)?;
-    // A file that cannot fit would fill the disk for the log.
+    // Do not start a file that cannot fit. It would use up the space that the log needs.
     if fs.available_space(dir).is_ok_and(|free| free < map.table_record_bytes() + reader.id().length) {
         return Err(SnapshotError::NoSpace {
             path: dir.into(),
@@ -156,6 +183,7 @@ pub fn snapshot_with_all_pairs<F: Fs>(
         }
         .into());
     }
+
     let image = map.snapshot_image();
     let mut writer = SnapshotWriter::with_roster(fs.clone(), dir, reader.header().clone(), reader.roster())?;
     for chunk in image.into_chunks() {
@@ -164,5 +192,6 @@ pub fn snapshot_with_all_pairs<F: Fs>(
         }
         writer.write(&chunk.map_err(SnapshotError::from)?)?;
     }
+
     Ok(Some(writer.into_unpublished_reader()?))
 }
