@@ -59,9 +59,9 @@ fn refusal_counter_name(refusal: &Refusal) -> &'static str {
 
 impl ConnectedClients {
     /// Registers a client that has connected, and returns its new id.
-    pub fn add(&self, reply_to: Arc<dyn ResponseSink>) -> ClientId {
+    pub fn add(&self, sink: Arc<dyn ResponseSink>) -> ClientId {
         let id = ClientId(self.next_id.fetch_add(1, Ordering::Relaxed));
-        lock(&self.connected).insert(id, reply_to);
+        lock(&self.connected).insert(id, sink);
         id
     }
 
@@ -73,8 +73,8 @@ impl ConnectedClients {
     /// Tells every client that the replica has ended, and whether it has answered every request that reached its inbox.
     pub fn notify_node_stopped(&self, has_answered_all: bool) {
         let connected: Vec<_> = lock(&self.connected).values().cloned().collect();
-        for reply_to in connected.iter() {
-            reply_to.notify_node_stopped(has_answered_all);
+        for sink in connected.iter() {
+            sink.notify_node_stopped(has_answered_all);
         }
     }
 
@@ -87,8 +87,8 @@ impl ConnectedClients {
     pub fn reply(&self, id: ClientId, response: Response) {
         self.count_refusal(&response);
         let found = lock(&self.connected).get(&id).cloned();
-        if let Some(reply_to) = found {
-            reply_to.reply(response);
+        if let Some(sink) = found {
+            sink.reply(response);
         }
     }
 
@@ -107,8 +107,8 @@ impl ConnectedClients {
                 std::iter::from_fn(|| responses.next_if(|(to, _)| *to == id)).map(|(_, response)| response);
 
             let found = lock(&self.connected).get(&id).cloned();
-            if let Some(reply_to) = found {
-                reply_to.reply_all(&mut run);
+            if let Some(sink) = found {
+                sink.reply_all(&mut run);
             }
 
             // Skip what was not taken, which is the whole run if the client has disconnected.
@@ -125,13 +125,13 @@ impl ConnectedClients {
     /// Returns the number of refusals by the name of their metric. The kinds that alerts look for are listed even while
     /// their count is 0.
     pub fn refusal_counts_by_kind(&self) -> BTreeMap<&'static str, u64> {
-        let usual = [
+        let always_listed = [
             Refusal::Busy,
             Refusal::NoSpace,
             Refusal::QuotaExceeded { used: 0, quota: 0 },
             Refusal::NotAllowed,
         ];
-        usual
+        always_listed
             .iter()
             .map(|refusal| (refusal_counter_name(refusal), 0))
             .chain(lock(&self.refusal_counts).clone())

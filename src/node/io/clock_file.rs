@@ -60,12 +60,17 @@ impl ShortRecord {
     /// Returns the short record for `anchor`. If the anchor has never seen a plausible wall clock, the record gets term
     /// 0, which makes older releases ignore it.
     fn of(anchor: &WallClockAnchor) -> Self {
-        let wall_ms = anchor.latest_wall_ms();
-        Self {
-            term: wall_ms.map_or(Term(0), |_| anchor.term),
-            log_time: anchor.log_time,
-            wall_ms: wall_ms.unwrap_or(0),
+        let log_time = anchor.log_time;
+        match anchor.latest_wall_ms() {
+            Some(wall_ms) => Self { term: anchor.term, log_time, wall_ms },
+            None => Self { term: Term(0), log_time, wall_ms: 0 },
         }
+    }
+
+    /// Returns whether this record has the times of `anchor`, whatever its term.
+    fn has_times_of(self, anchor: &WallClockAnchor) -> bool {
+        let expected = Self::of(anchor);
+        self.log_time == expected.log_time && self.wall_ms == expected.wall_ms
     }
 }
 
@@ -130,14 +135,15 @@ fn encode_clock_file(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u8> {
 fn decode_clock_file(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
     let (short, full) = bytes.split_at_checked(SHORT_RECORD_BYTES)?;
     let (disk, short) = decode_short_record(short)?;
-    let full = decode_full_record(full).filter(|(own, _)| *own == disk).map(|(_, anchor)| anchor);
+    let full = match decode_full_record(full) {
+        Some((full_disk, anchor)) if full_disk == disk => Some(anchor),
+        _ => None,
+    };
 
     // An older release may have overwritten the short record. It raises the term at each open, but changes the times
     // only when it stops following this anchor. So the full record is valid if the times still agree.
-    let still_holds =
-        |anchor: &WallClockAnchor| ShortRecord { term: short.term, ..ShortRecord::of(anchor) } == short;
     let anchor = match full {
-        Some(anchor) if still_holds(&anchor) => {
+        Some(anchor) if short.has_times_of(&anchor) => {
             WallClockAnchor { term: anchor.term.max(short.term), ..anchor }
         }
         full => WallClockAnchor::from_one_setting(short.term, short.log_time, short.wall_ms, full.as_ref()),
@@ -182,19 +188,25 @@ fn decode_full_record(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
     let (numbers, slots) = rest.as_chunks::<8>().0.split_first_chunk::<4>()?;
     let [term, log_time, uptime_ms, count] = numbers.map(u64::from_le_bytes);
 
-    let decode_setting = |&[offset_ms, lasted_ms, gap_after]: &[[u8; 8]; 3]| ClockSetting {
-        offset_ms: i64::from_le_bytes(offset_ms),
-        lasted_ms: u64::from_le_bytes(lasted_ms),
-        gap_after: Some(Index(u64::from_le_bytes(gap_after))).filter(|index| *index != NO_GAP),
-    };
-    let settings =
-        slots.as_chunks().0.get(..usize::try_from(count).ok()?)?.iter().map(decode_setting).collect();
+    let used_slots = slots.as_chunks::<3>().0.get(..usize::try_from(count).ok()?)?;
+    let settings = used_slots.iter().map(decode_setting).collect();
 
     let boot = Some(BootId(*boot)).filter(|boot| *boot != NO_BOOT);
     Some((
         DiskId(*disk),
         WallClockAnchor { term: Term(term), log_time: LogTime(log_time), boot, uptime_ms, settings },
     ))
+}
+
+/// Decodes one slot of the full record.
+fn decode_setting(slot: &[[u8; 8]; 3]) -> ClockSetting {
+    let [offset_ms, lasted_ms, gap_after] = *slot;
+    let gap_after = Index(u64::from_le_bytes(gap_after));
+    ClockSetting {
+        offset_ms: i64::from_le_bytes(offset_ms),
+        lasted_ms: u64::from_le_bytes(lasted_ms),
+        gap_after: if gap_after == NO_GAP { None } else { Some(gap_after) },
+    }
 }
 
 #[cfg(test)]

@@ -48,11 +48,15 @@ impl ClusterName {
         store: impl FnOnce() -> Result<bool, E>,
     ) -> Result<bool, E> {
         let mut state = lock(&self.0);
-        if state.is_final || !store()? {
+        if state.is_final {
             return Ok(false);
         }
-        state.name = name;
-        Ok(true)
+
+        let is_stored = store()?;
+        if is_stored {
+            state.name = name;
+        }
+        Ok(is_stored)
     }
 }
 

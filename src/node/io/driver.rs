@@ -67,7 +67,7 @@ impl<H: ReplicaHost> ReplicaDriver<H> {
     pub fn new(replica: Replica, host: H, shared: Arc<SharedNodeState>) -> Self {
         let ticker = Ticker::new(Duration::ZERO);
         let started = Instant::now();
-        let engine = ReplicaDriverState {
+        let state = ReplicaDriverState {
             replica,
             host,
             ticker,
@@ -75,7 +75,7 @@ impl<H: ReplicaHost> ReplicaDriver<H> {
             wake_at: Duration::ZERO,
             next: ReplicaDriverAction::Sleep,
         };
-        Self { shared, state: Mutex::new(Some(engine)) }
+        Self { shared, state: Mutex::new(Some(state)) }
     }
 
     /// Runs the replica until the inbox is closed, the replica is ready to stop, a crash is requested, or the replica
@@ -86,34 +86,44 @@ impl<H: ReplicaHost> ReplicaDriver<H> {
     pub async fn run(&self) -> (Result<(), StopReason>, Option<H>) {
         let _links = LocalLinksGuard(&self.shared);
 
-        let mut wait = lock(&self.state).as_mut().and_then(ReplicaDriverState::next_wait);
-        while let Some(time) = wait {
-            self.shared.inbox.wait(time).await;
-            wait = lock(&self.state).as_mut().and_then(|engine| {
-                engine.run_iteration(&self.shared);
-                engine.next_wait()
-            });
+        let mut next_wait = lock(&self.state).as_mut().and_then(ReplicaDriverState::next_wait);
+        while let Some(timeout) = next_wait {
+            self.shared.inbox.wait(timeout).await;
+            next_wait = self.run_task_iteration();
         }
 
-        let engine = lock(&self.state).take();
-        engine.map_or((Ok(()), None), |engine| engine.finish(&self.shared))
+        let Some(state) = lock(&self.state).take() else { return (Ok(()), None) };
+        state.finish(&self.shared)
+    }
+
+    /// Runs one iteration on the task. Returns how long the task may then wait, or `None` if it must end.
+    #[inline]
+    fn run_task_iteration(&self) -> Option<Duration> {
+        let mut guard = lock(&self.state);
+        let state = guard.as_mut()?;
+        state.run_iteration(&self.shared);
+        state.next_wait()
     }
 
     /// Runs a few iterations on the calling thread. Returns `true` if the task may sleep on, and `false` if the task
     /// must be woken up.
     fn run_inline(&self) -> bool {
-        let Ok(mut engine) = self.state.try_lock() else { return false };
-        let Some(engine) = engine.as_mut() else { return false };
+        let Ok(mut guard) = self.state.try_lock() else { return false };
+        let Some(state) = guard.as_mut() else { return false };
 
         for _ in 0..INLINE_REPLICA_ITERATIONS_MAX {
             if self.shared.inbox.has_inputs() {
-                engine.run_iteration(&self.shared);
+                state.run_iteration(&self.shared);
             }
         }
 
+        if !matches!(state.next, ReplicaDriverAction::Sleep) {
+            return false;
+        }
+
         // The task's timer is already set, so it must not be later than the replica's next tick that acts.
-        matches!(engine.next, ReplicaDriverAction::Sleep)
-            && engine.ticker.defer_idle_ticks(&engine.replica) >= engine.wake_at
+        let next_tick_at = state.ticker.defer_idle_ticks(&state.replica);
+        next_tick_at >= state.wake_at
     }
 }
 
@@ -123,12 +133,12 @@ impl<H> RefUnwindSafe for ReplicaDriver<H> {}
 impl<H: ReplicaHost + Send> CallerThreadReplica for ReplicaDriver<H> {
     fn submit_and_serve(&self, submit: &mut dyn FnMut()) {
         // If the task is awake, it will find the request in the inbox by itself.
-        let Some(mut stand_in) = self.shared.inbox.try_claim_replica() else {
+        let Some(mut claim) = self.shared.inbox.try_claim_replica() else {
             return submit();
         };
 
         submit();
-        stand_in.is_done = self.run_inline();
+        claim.is_done = self.run_inline();
     }
 }
 
@@ -142,7 +152,11 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
         // A closed inbox ends the driver once it is empty. A crash ends the driver at once.
         let inputs = shared.inbox.drain();
         let inputs = if shared.crashed.load(Ordering::Acquire) { None } else { inputs };
-        let Some(inputs) = inputs else { return self.next = ReplicaDriverAction::End(Ok(())) };
+        let Some(inputs) = inputs else {
+            self.next = ReplicaDriverAction::End(Ok(()));
+            return;
+        };
+
         // This may be the application's thread, which a bug in the replica must not unwind.
         let advanced = catch_unwind(AssertUnwindSafe(|| {
             self.ticker.deliver_inputs_and_ticks(
@@ -163,7 +177,7 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
 
         // Record the failure before closing the inbox, so that each refused call can name the cause.
         if let ReplicaDriverAction::End(result) = &self.next {
-            if let Some(fault) = result.as_ref().err() {
+            if let Err(fault) = result {
                 shared.failure.set(fault);
             }
             shared.close();
@@ -186,6 +200,7 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
             ReplicaDriverAction::End(result) => result,
             ReplicaDriverAction::Sleep | ReplicaDriverAction::RunAgain => Ok(()),
         };
+
         // After a panic the replica's state is unknown, and after a crash no client may be told anything.
         let has_panicked = matches!(result, Err(StopReason::Thread(_)));
         if !shared.crashed.load(Ordering::Acquire) && !has_panicked {

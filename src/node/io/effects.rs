@@ -92,13 +92,15 @@ pub(in crate::node) struct ProductionReplicaHost<F: Fs> {
 impl<F: Fs> ProductionReplicaHost<F> {
     /// Returns the connections to other members, or `None` for a private map.
     fn network(&self) -> Option<&PeerTransport> {
-        self.peers.as_ref().map(|output| &*output.peers)
+        self.peers.as_ref().map(|sender| &*sender.peers)
     }
 }
 
 impl<F: Fs> ReplicaEffects for ProductionReplicaHost<F> {
     fn send(&mut self, outbound: Outbound) {
-        self.peers.as_ref().inspect(|peers| peers.send(&outbound));
+        if let Some(peers) = &self.peers {
+            peers.send(&outbound);
+        }
     }
 
     fn submit_batch(&mut self, number: BatchNumber, batch: Batch) {
@@ -143,7 +145,9 @@ impl<F: Fs> ReplicaEffects for ProductionReplicaHost<F> {
     }
 
     fn publish_configuration(&mut self, configuration: &Arc<Configuration>) {
-        self.network().inspect(|peers| peers.revoke(&configuration.revoked));
+        if let Some(peers) = self.network() {
+            peers.revoke(&configuration.revoked);
+        }
     }
 
     fn publish_cluster_view(&mut self, view: ClusterView) {
@@ -164,19 +168,27 @@ impl<F: Fs> ReplicaEffects for ProductionReplicaHost<F> {
 impl<F: Fs> MembershipEffects for ProductionReplicaHost<F> {
     fn publish_handshake_admission_state(&mut self, admission: &Arc<PeerAdmission>) {
         self.shared.set_admission(admission);
-        self.network().inspect(|peers| set_dial_addresses(peers, admission));
+        if let Some(peers) = self.network() {
+            set_dial_addresses(peers, admission);
+        }
     }
 
     fn send_peer_control_message(&mut self, to: NodeId, note: PeerNote) {
-        self.peers.as_ref().inspect(|peers| peers.send_peer_control_message(to, &note));
+        if let Some(peers) = &self.peers {
+            peers.send_peer_control_message(to, &note);
+        }
     }
 
     fn disconnect(&mut self, peer: NodeId, why: &str) {
-        self.network().inspect(|peers| peers.disconnect(peer.0, why));
+        if let Some(peers) = self.network() {
+            peers.disconnect(peer.0, why);
+        }
     }
 
     fn reconnect_peers(&mut self) {
-        self.network().inspect(|peers| peers.reconnect_all_peers());
+        if let Some(peers) = self.network() {
+            peers.reconnect_all_peers();
+        }
     }
 
     fn send_to_leader(&mut self, request: RequestToLeader) {
@@ -184,7 +196,9 @@ impl<F: Fs> MembershipEffects for ProductionReplicaHost<F> {
     }
 
     fn probe_address(&mut self, address: Address) {
-        self.reachability.as_ref().inspect(|reachability| reachability.probe(address, || {}));
+        if let Some(reachability) = &self.reachability {
+            reachability.probe(address, || {});
+        }
     }
 
     fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileError> {
@@ -253,13 +267,15 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
 
     fn usable_memory(&self) -> Option<u64> {
         // Only the first call finds the value from the start.
-        self.memory_at_start.take().or_else(|| {
-            let usable = memory::usable_memory(self.memory)?;
-            if self.memory.is_none() {
-                memory::warn_if_nearly_full(usable);
-            }
-            Some(usable)
-        })
+        if let Some(usable) = self.memory_at_start.take() {
+            return Some(usable);
+        }
+
+        let usable = memory::usable_memory(self.memory)?;
+        if self.memory.is_none() {
+            memory::warn_if_nearly_full(usable);
+        }
+        Some(usable)
     }
 
     fn report_usage(&self, usage: MapUsage) -> UsageResponse {
@@ -311,9 +327,16 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
             Some(free_space) => free_space.free_bytes(move || files.free_bytes()),
             None => files.free_bytes(),
         };
+
         // A file system without a limit reports `u64::MAX`, which is left out.
-        counters.extend(free.filter(|free| *free < u64::MAX).map(|free| (DISK_FREE_GAUGE, free)));
-        counters.extend(memory::resident_memory().map(|bytes| (RESIDENT_MEMORY_GAUGE, bytes)));
+        if let Some(free) = free
+            && free < u64::MAX
+        {
+            counters.push((DISK_FREE_GAUGE, free));
+        }
+        if let Some(bytes) = memory::resident_memory() {
+            counters.push((RESIDENT_MEMORY_GAUGE, bytes));
+        }
 
         counters
     }
@@ -329,5 +352,7 @@ fn build_version_as_number() -> u64 {
 /// Tells the network at which addresses to dial each member.
 pub(in crate::node) fn set_dial_addresses(peers: &PeerTransport, admission: &PeerAdmission) {
     let members = admission.addresses_to_dial().into_iter();
-    peers.set(members.map(|(id, all)| (id.0, all.iter().map(|one| one.as_str().into()).collect())).collect());
+    let addresses_by_id = members
+        .map(|(id, addresses)| (id.0, addresses.iter().map(|address| address.as_str().into()).collect()));
+    peers.set(addresses_by_id.collect());
 }

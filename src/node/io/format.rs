@@ -22,18 +22,18 @@ fn directory_format_for_version(version: Version) -> Option<DataDirFormat> {
         Some(DataDirFormat::Fifth)
     } else if version >= Version::V4 {
         Some(DataDirFormat::Fourth)
+    } else if version.has_multi_write_spans() {
+        Some(DataDirFormat::Spans)
     } else {
-        version.has_multi_write_spans().then_some(DataDirFormat::Spans)
+        None
     }
 }
 
 /// Returns the format that a log entry with this payload needs. That is the first format unless the entry is a
 /// configuration of cluster version 3 or later.
 pub(in crate::node) fn format_required_by_entry(payload: &[u8]) -> DataDirFormat {
-    Configuration::decode(payload)
-        .ok()
-        .and_then(|it| directory_format_for_version(it.cluster_version))
-        .unwrap_or(DataDirFormat::First)
+    let Ok(configuration) = Configuration::decode(payload) else { return DataDirFormat::First };
+    directory_format_for_version(configuration.cluster_version).unwrap_or(DataDirFormat::First)
 }
 
 /// Raises the format of `directory` to what `configuration` needs. Does nothing if `directory` is `None`.
@@ -41,9 +41,9 @@ pub(in crate::node) fn require_format_for<F: Fs>(
     directory: Option<&DirGuard<F>>,
     configuration: &Configuration,
 ) -> Result<(), SnapshotError> {
-    directory
-        .zip(directory_format_for_version(configuration.cluster_version))
-        .map_or(Ok(()), |(it, format)| it.upgrade_directory_format(format))
+    let Some(directory) = directory else { return Ok(()) };
+    let Some(format) = directory_format_for_version(configuration.cluster_version) else { return Ok(()) };
+    directory.upgrade_directory_format(format)
 }
 
 #[cfg(test)]

@@ -48,21 +48,27 @@ impl FreeSpaceCache {
     pub(super) fn free_bytes(&self, measure: impl FnOnce() -> Option<u64> + Send + 'static) -> Option<u64> {
         self.wait_for_running_measurement(Duration::ZERO);
 
+        let is_due = self.latest.get().at.elapsed() >= FREE_SPACE_MEASUREMENT_INTERVAL;
         match self.in_progress.take() {
-            None if self.latest.get().at.elapsed() >= FREE_SPACE_MEASUREMENT_INTERVAL => {
-                let (sender, receiver) = sync_channel(1);
-                // If no thread can be started, the channel closes, and the next call tries again.
-                let _detached = raftmap_process::threads::spawn("raftmap-statfs", move || {
-                    sender.send(FreeSpaceMeasurement::now(measure()))
-                });
-                self.in_progress.set(Some(receiver));
+            Some(running) => self.in_progress.set(Some(running)),
+            None if is_due => {
+                self.start_measurement(measure);
                 self.wait_for_running_measurement(FREE_SPACE_MEASUREMENT_TIMEOUT);
             }
-            under_way => self.in_progress.set(under_way),
+            None => {}
         }
 
         let FreeSpaceMeasurement { at, bytes } = self.latest.get();
         if at.elapsed() < REPORTED_FREE_SPACE_AGE_MAX { bytes } else { None }
+    }
+
+    /// Runs `measure` on a new thread. If no thread can be started, the channel closes, and a later call tries again.
+    fn start_measurement(&self, measure: impl FnOnce() -> Option<u64> + Send + 'static) {
+        let (sender, receiver) = sync_channel(1);
+        let _detached = raftmap_process::threads::spawn("raftmap-statfs", move || {
+            sender.send(FreeSpaceMeasurement::now(measure()))
+        });
+        self.in_progress.set(Some(receiver));
     }
 
     /// Waits at most `wait` for the running measurement, if there is any, and stores its result.

@@ -151,16 +151,17 @@ impl Inbox {
         if state.closed {
             return Err(InboxPushError::Closed);
         }
-        if !state.try_reserve_lane_capacity(lane, count) {
+        let fits = state.try_reserve_lane_capacity(lane, count);
+        if !fits {
             return Err(InboxPushError::Full);
         }
 
         state.inputs.push_back(input);
         state.arrival_time_sum += now * count as u32;
-        let wake = std::mem::take(&mut state.sleeping);
+        let was_sleeping = std::mem::take(&mut state.sleeping);
         drop(state);
 
-        if wake {
+        if was_sleeping {
             self.wakeup.notify_one();
         }
         Ok(())
@@ -174,7 +175,7 @@ impl Inbox {
             state.sleeping
         };
         if sleeps {
-            let _passed = tokio::time::timeout(timeout, self.wakeup.notified()).await;
+            let _timed_out = tokio::time::timeout(timeout, self.wakeup.notified()).await;
             self.lock().sleeping = false;
         }
 
@@ -185,7 +186,8 @@ impl Inbox {
     /// Lets the calling thread run the replica in place of its sleeping task. No input wakes the task until the guard
     /// is dropped. Returns `None` if the task is awake, or another thread has claimed the replica.
     pub fn try_claim_replica(&self) -> Option<InlineReplicaGuard<'_>> {
-        std::mem::take(&mut self.lock().sleeping).then(|| InlineReplicaGuard { inbox: self, is_done: false })
+        let was_sleeping = std::mem::take(&mut self.lock().sleeping);
+        if was_sleeping { Some(InlineReplicaGuard { inbox: self, is_done: false }) } else { None }
     }
 
     /// Returns whether any input is queued.
@@ -203,8 +205,8 @@ impl Inbox {
         // Each request has waited from its arrival until now, so all together have waited
         // `count * now - sum of arrivals`.
         if let Ok(clients @ 1..) = u32::try_from(state.clients) {
-            let waited = (self.started.elapsed() * clients)
-                .saturating_sub(std::mem::take(&mut state.arrival_time_sum));
+            let arrival_time_sum = std::mem::take(&mut state.arrival_time_sum);
+            let waited = (self.started.elapsed() * clients).saturating_sub(arrival_time_sum);
             state.drained_requests += u64::from(clients);
             state.drained_wait += waited;
         }
@@ -213,6 +215,7 @@ impl Inbox {
         state.peer_bytes = 0;
         state.clients = 0;
         state.client_bytes = 0;
+
         // The next batch is probably of a similar size, so allocate for it at once.
         let next = VecDeque::with_capacity(state.inputs.len().min(INBOX_PREALLOCATED_INPUTS_MAX));
         Some(std::mem::replace(&mut state.inputs, next))
@@ -271,13 +274,17 @@ impl InboxState {
             InboxLane::Internal => true,
             InboxLane::Urgent(bytes) => {
                 let fits = self.urgent_bytes + bytes <= self.limits.urgent_bytes;
-                self.urgent_bytes += if fits { bytes } else { 0 };
+                if fits {
+                    self.urgent_bytes += bytes;
+                }
                 fits
             }
             InboxLane::Peer(bytes) => {
                 // An empty lane takes an append of any size, or an oversized append could never be delivered.
                 let fits = self.peer_bytes + bytes <= self.limits.peer_bytes || self.peer_bytes == 0;
-                self.peer_bytes += if fits { bytes } else { 0 };
+                if fits {
+                    self.peer_bytes += bytes;
+                }
                 fits
             }
             InboxLane::Client(bytes) => {

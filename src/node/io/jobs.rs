@@ -24,6 +24,7 @@ use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::table::{TableDir, TableError};
 
+use crate::kv::SnapshotImage;
 use crate::node::core::log::evicted::SegmentJob;
 use crate::node::core::membership::files::StateFileWrite;
 use crate::node::core::replica::{BackgroundJob, ReplicaInput};
@@ -40,6 +41,7 @@ use crate::node::io::snapshot::send::SnapshotSendAttempt;
 use crate::node::io::state_files::StateFiles;
 use crate::node::io::table_threads::TableThreads;
 use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};
+use crate::raft::membership::configuration::Configuration;
 use crate::wire::client::{Refusal, Response, ResponseBody};
 use crate::wire::peer::SnapshotAnnouncement;
 
@@ -115,13 +117,11 @@ impl JobSender {
             BackgroundJob::ReadEvicted(read_job) => {
                 return self.file_tasks.send(FileWorkerTask::Segments(read_job));
             }
-            BackgroundJob::Digest { client, id, ref image }
-                if self.queued_digests.load(Ordering::Relaxed)
-                    >= image.copies_max(QUEUED_DIGEST_JOBS_MAX) =>
-            {
-                return self.shared.clients.reply(client, Response { id, body: Err(Refusal::Busy) });
-            }
-            BackgroundJob::Digest { .. } => {
+            BackgroundJob::Digest { client, id, ref image } => {
+                let queued = self.queued_digests.load(Ordering::Relaxed);
+                if queued >= image.copies_max(QUEUED_DIGEST_JOBS_MAX) {
+                    return self.shared.clients.reply(client, Response { id, body: Err(Refusal::Busy) });
+                }
                 self.queued_digests.fetch_add(1, Ordering::Relaxed);
             }
             BackgroundJob::WriteSnapshot { .. }
@@ -129,6 +129,7 @@ impl JobSender {
             | BackgroundJob::DropMap { .. }
             | BackgroundJob::Tables(_) => {}
         }
+
         // A job that reads all tables may take long. It gets a table thread, so that the next snapshot does not wait
         // behind it.
         let reads_tables = match &job {
@@ -136,7 +137,10 @@ impl JobSender {
             BackgroundJob::SendSnapshot { tables, stream, .. } => !tables.is_empty() || stream.is_some(),
             job => matches!(job, BackgroundJob::Tables(_)),
         };
-        if let Some(job) = if reads_tables { (self.start_on_table_thread)(job) } else { Some(job) } {
+        let unstarted = if reads_tables { (self.start_on_table_thread)(job) } else { Some(job) };
+
+        // Any other job goes to the snapshot worker, and so does a job for which no table thread was available.
+        if let Some(job) = unstarted {
             self.jobs.send(job);
         }
     }
@@ -176,43 +180,42 @@ impl<F: Fs> JobResources<F> {
     ) -> std::io::Result<(JobSender, [WorkerJoinHandle; 3])> {
         let shared = self.shared.clone();
         let unwritten = UnwrittenFiles::default();
-        let (file_tasks, reader) =
+        let (file_tasks, file_worker) =
             start_file_worker(&shared, self.files.clone(), unwritten.clone(), threading)?;
 
         let images = BackupImages::new(shared.clone(), self.cluster.clone());
         let queued_digests = Arc::<AtomicUsize>::default();
         let pause = SnapshotPauseRequest::default();
         let threads = TableThreads::new(shared.clone(), self.readers, pause.clone());
-        let running = Arc::new(JobRunner {
+        let runner = Arc::new(JobRunner {
             threads: threads.clone(),
             queued_digests: queued_digests.clone(),
             pause: pause.clone(),
             resources: self,
         });
+
         // The guard stops the node if the worker ends. The sender gets only a weak reference to the runner, because the
         // sender may outlive the node, and must not keep the data directory locked.
-        let close = NodeGuard(shared.clone());
-        let weak = Arc::downgrade(&running);
-        let (jobs, writer) = worker::start_worker("raftmap-snap", threading, move |job| {
-            let _owned = &close;
-            running.run(job);
+        let node_guard = NodeGuard(shared.clone());
+        let weak_runner = Arc::downgrade(&runner);
+        let (jobs, snapshot_worker) = worker::start_worker("raftmap-snap", threading, move |job| {
+            let _owned = &node_guard;
+            runner.run(job);
         })?;
-        let start_on_table_thread = Box::new(move |job| weak.upgrade()?.start_on_table_thread(job));
+        let start_on_table_thread = Box::new(move |job| weak_runner.upgrade()?.start_on_table_thread(job));
 
-        let ends = [WorkerJoinHandle::new(move || threads.join_all()), writer, reader];
-        Ok((
-            JobSender {
-                jobs,
-                file_tasks,
-                unwritten,
-                shared,
-                queued_digests,
-                images,
-                pause,
-                start_on_table_thread,
-            },
-            ends,
-        ))
+        let table_threads = WorkerJoinHandle::new(move || threads.join_all());
+        let sender = JobSender {
+            jobs,
+            file_tasks,
+            unwritten,
+            shared,
+            queued_digests,
+            images,
+            pause,
+            start_on_table_thread,
+        };
+        Ok((sender, [table_threads, snapshot_worker, file_worker]))
     }
 }
 
@@ -228,8 +231,8 @@ struct JobRunner<F: Fs> {
 impl<F: Fs> JobRunner<F> {
     /// Starts `job` on a table thread. Gives the job back if no thread is available.
     fn start_on_table_thread(self: Arc<Self>, job: BackgroundJob) -> Option<BackgroundJob> {
-        let of_tables = if let BackgroundJob::Tables(job) = &job { Some(job) } else { None };
-        let Some(thread) = self.threads.reserve(of_tables) else { return Some(job) };
+        let table_job = if let BackgroundJob::Tables(job) = &job { Some(job) } else { None };
+        let Some(thread) = self.threads.reserve(table_job) else { return Some(job) };
 
         thread.run(move || match job {
             BackgroundJob::Tables(job) => job.run(&self.resources.tables, &self.threads),
@@ -243,60 +246,68 @@ impl<F: Fs> JobRunner<F> {
 
     /// Runs `job` on the calling thread.
     fn run(&self, job: BackgroundJob) {
-        let JobResources { fs, dir, cluster, shared, guard, files, tables, .. } = &self.resources;
+        let JobResources { fs, dir, shared, tables, .. } = &self.resources;
         match job {
             BackgroundJob::WriteSnapshot { image, configuration } => {
-                // Free the space of a half-received snapshot that this node has overtaken.
-                self.resources.snapshot_receiver.drop_obsolete_transfer(image.applied().index);
-                files.store_leased_keys(&image);
-
-                let mut pace = SnapshotWriteThrottle::new(&self.pause, Instant::now());
-                let wrote = |bytes| std::thread::sleep(pace.pause_after(bytes, Instant::now()));
-                let report = |input| _ = shared.inbox.push(InboxLane::Internal, input);
-                run_snapshot_job(
-                    SnapshotWriteDestination { fs, dir, cluster: cluster.settle(), guard: Some(guard) },
-                    tables,
-                    (image, &configuration),
-                    wrote,
-                    report,
-                );
+                self.write_snapshot(image, &configuration)
             }
             BackgroundJob::SendSnapshot { peer, term, snapshot, tables, stream, configuration } => {
                 let Some(peers) = &self.resources.peers else { return };
                 let announcement =
                     SnapshotAnnouncement { term, snapshot, membership: configuration.membership() };
-                let fs = fs.clone();
-                let dir = dir.clone();
-                let shared = shared.clone();
-                let threads = self.threads.clone();
-                SnapshotSendAttempt { fs, dir, shared, threads, peer, announcement }
-                    .start(peers, tables, stream);
+                let attempt = SnapshotSendAttempt {
+                    fs: fs.clone(),
+                    dir: dir.clone(),
+                    shared: shared.clone(),
+                    threads: self.threads.clone(),
+                    peer,
+                    announcement,
+                };
+                attempt.start(peers, tables, stream);
             }
             BackgroundJob::DropMap { map } => drop(map),
             BackgroundJob::ReadEvicted(read_job) => run_segment_job(read_job, &shared.inbox),
             // This job comes here only if no table thread was available.
             BackgroundJob::Tables(job) => {
-                _ = TableJob::run(job, tables, &self.threads)
-                    .map(|it| shared.inbox.push(InboxLane::Internal, it))
+                if let Some(input) = TableJob::run(job, tables, &self.threads) {
+                    let _stopping = shared.inbox.push(InboxLane::Internal, input);
+                }
             }
             // The sender passes these jobs to the backup threads.
             BackgroundJob::HoldImage { .. } | BackgroundJob::SendImagePart { .. } => {}
             BackgroundJob::Digest { client, id, image } => {
-                let applied = image.applied().index;
-                let digest = image.digest_unless_cancelled(|| self.threads.is_cancelled());
-                let body = match digest {
-                    Ok(digest) => {
-                        digest.map(|digest| ResponseBody::Digest { applied, digest }).ok_or(Refusal::Stopping)
-                    }
-                    Err(error) => {
-                        report_if_damage(&error, shared);
-                        Err(Refusal::Busy)
-                    }
-                };
-
+                let body = self.compute_digest(&image);
                 drop(image);
                 self.queued_digests.fetch_sub(1, Ordering::Relaxed);
                 shared.clients.reply(client, Response { id, body });
+            }
+        }
+    }
+
+    /// Writes a snapshot of `image`, with the pauses that the replica asks for, and reports the results to the replica.
+    fn write_snapshot(&self, image: SnapshotImage, configuration: &Configuration) {
+        let JobResources { fs, dir, cluster, shared, guard, files, tables, .. } = &self.resources;
+
+        // Free the space of a half-received snapshot that this node has overtaken.
+        self.resources.snapshot_receiver.drop_obsolete_transfer(image.applied().index);
+        files.store_leased_keys(&image);
+
+        let mut pace = SnapshotWriteThrottle::new(&self.pause, Instant::now());
+        let pause_after_chunk = |bytes| std::thread::sleep(pace.pause_after(bytes, Instant::now()));
+        let report = |input| _ = shared.inbox.push(InboxLane::Internal, input);
+        let target = SnapshotWriteDestination { fs, dir, cluster: cluster.settle(), guard: Some(guard) };
+        run_snapshot_job(target, tables, (image, configuration), pause_after_chunk, report);
+    }
+
+    /// Hashes `image`, and returns the response for the client that has asked for the digest.
+    fn compute_digest(&self, image: &SnapshotImage) -> Result<ResponseBody, Refusal> {
+        let applied = image.applied().index;
+        match image.digest_unless_cancelled(|| self.threads.is_cancelled()) {
+            Ok(Some(digest)) => Ok(ResponseBody::Digest { applied, digest }),
+            Ok(None) => Err(Refusal::Stopping),
+            Err(error) => {
+                report_if_damage(&error, &self.resources.shared);
+                Err(Refusal::Busy)
             }
         }
     }
@@ -305,10 +316,10 @@ impl<F: Fs> JobRunner<F> {
 /// Tells the replica if `error`, which a digest or a backup has met, means that a table is damaged. Returns whether it
 /// does.
 pub(in crate::node) fn report_if_damage(error: &TableError, shared: &SharedNodeState) -> bool {
-    let report = |damage| {
-        shared.inbox.push(InboxLane::Internal, ReplicaInput::Tables(TableEvent::Damaged(damage, None)))
-    };
-    TableDamage::from_read_error(error).map(report).is_some()
+    let Some(damage) = TableDamage::from_read_error(error) else { return false };
+    let input = ReplicaInput::Tables(TableEvent::Damaged(damage, None));
+    let _stopping = shared.inbox.push(InboxLane::Internal, input);
+    true
 }
 
 /// Starts the file worker, which stops the node if it ends.
@@ -318,10 +329,10 @@ fn start_file_worker<F: Fs>(
     unwritten: UnwrittenFiles,
     threading: ThreadStartPolicy,
 ) -> std::io::Result<(WorkSender<FileWorkerTask>, WorkerJoinHandle)> {
-    let close = NodeGuard(shared.clone());
+    let node_guard = NodeGuard(shared.clone());
     let shared = shared.clone();
     worker::start_worker("raftmap-files", threading, move |task| {
-        let _owned = &close;
+        let _owned = &node_guard;
         match task {
             FileWorkerTask::Segments(read_job) => run_segment_job(read_job, &shared.inbox),
             FileWorkerTask::StoreStateFiles => {

@@ -54,8 +54,12 @@ async fn send_leader_request(
 
     match joiner {
         Some(joiner) => {
-            clerk.admin_request_once(AdminRequest::Join(joiner)).await.ok()?.map(LeaderResponse::Refused)
+            let refusal = clerk.admin_request_once(AdminRequest::Join(joiner)).await.ok()?;
+            refusal.map(LeaderResponse::Refused)
         }
-        None => clerk.members().await.ok().map(|members| LeaderResponse::Members(Box::new(members))),
+        None => {
+            let members = clerk.members().await.ok()?;
+            Some(LeaderResponse::Members(Box::new(members)))
+        }
     }
 }

@@ -167,6 +167,7 @@ impl LocalServer for LocalConnection {
     fn send(&self, request: Request) -> SendOutcome {
         let ids = request.response_ids();
         let length = request.approximate_len();
+
         // The request counts as sent even if the inbox is closed. The connection must stay open, because responses to
         // earlier requests may still come.
         if let Err(refusal) =

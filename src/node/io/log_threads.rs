@@ -64,19 +64,19 @@ impl<F: Fs> LogWriterHandle<F> {
     /// Writes and syncs a batch on the calling thread if the log is idle and its disk is fast. Otherwise queues the
     /// batch.
     pub fn submit_inline(&mut self, number: BatchNumber, batch: Batch) {
-        // The batch must not overtake a queued batch, so the writer must have taken all that were submitted.
+        // The lock is free only while the log thread sleeps.
         let writer = self.writer.upgrade();
-        let idle = writer.as_ref().and_then(|writer| writer.try_lock().ok());
-        let Some(mut writer) =
-            idle.filter(|writer| writer.last_taken == self.last_submitted && writer.log.can_sync_inline())
-        else {
-            return self.submit(number, batch);
-        };
+        let borrowed = writer.as_ref().and_then(|writer| writer.try_lock().ok());
+        let idle = borrowed.filter(|writer| writer.is_ready_for_inline_write(self.last_submitted));
+        let Some(mut writer) = idle else { return self.submit(number, batch) };
 
         self.last_submitted = Some(number);
         match writer.write_inline(number, batch) {
             Ok(LogWriterAction::Wait(_)) => {}
-            left => _ = self.messages.send(LogWriterMessage::Resume(left.map(drop))),
+            // The log thread must do the rest of the work, or end with the error.
+            unfinished => {
+                let _stopped = self.messages.send(LogWriterMessage::Resume(unfinished.map(drop)));
+            }
         }
     }
 }
@@ -109,19 +109,20 @@ pub fn start_log_writer<F: Fs>(
     threading: ThreadStartPolicy,
 ) -> std::io::Result<(LogWriterHandle<F>, LogWriterThreads<F>)> {
     let (messages, received) = channel();
-    let done = messages.clone();
+    let job_results = messages.clone();
+
     // Each thread owns a guard that stops the node when the thread ends, even by a panic. A leader that cannot write
     // its log must not stay leader.
-    let close = NodeGuard(shared.clone());
+    let node_guard = NodeGuard(shared.clone());
     let (maintenance, maintenance_thread) =
         worker::start_worker("raftmap-segment", threading, move |job: WalMaintenanceJob<F>| {
-            let _owned = &close;
+            let _owned = &node_guard;
             let _stopped =
-                done.send(LogWriterMessage::Command(LogWriterCommand::MaintenanceJobDone(job.run())));
+                job_results.send(LogWriterMessage::Command(LogWriterCommand::MaintenanceJobDone(job.run())));
         })?;
 
     let log = LogWriter::new(wal);
-    let close = NodeGuard(shared.clone());
+    let node_guard = NodeGuard(shared.clone());
     let writer = Arc::new(Mutex::new(LogWriterState {
         log,
         shared,
@@ -133,10 +134,10 @@ pub fn start_log_writer<F: Fs>(
         LogWriterHandle { messages: messages.clone(), writer: Arc::downgrade(&writer), last_submitted: None };
 
     let writer_thread = raftmap_process::threads::spawn("raftmap-log", move || {
-        let close = close;
+        let node_guard = node_guard;
         let error = run_log_thread(&writer, &received).err()?;
         let fault = StopReason::Storage(crate::node::core::stop::chain(&error));
-        close.0.failure.set(&fault);
+        node_guard.0.failure.set(&fault);
         Some(fault)
     })?;
 
@@ -147,15 +148,16 @@ pub fn start_log_writer<F: Fs>(
 /// Runs the log thread until the writer is stopped or fails, or the node crashes. Holds the writer's lock except while
 /// it sleeps.
 fn run_log_thread<F: Fs>(
-    shared: &Mutex<LogWriterState<F>>,
+    mutex: &Mutex<LogWriterState<F>>,
     messages: &Receiver<LogWriterMessage<F>>,
 ) -> Result<(), StoreError> {
-    let mut writer = lock(shared);
+    let mut writer = lock(mutex);
     loop {
         // Take all messages that arrived during the last disk operation, so that their batches share a sync.
         messages.try_iter().try_for_each(|message| writer.handle_message(message))?;
+
         // A poisoned lock means that an inline write has panicked halfway. Nothing more may be written then.
-        if writer.shared.crashed.load(Ordering::Acquire) || shared.is_poisoned() {
+        if writer.shared.crashed.load(Ordering::Acquire) || mutex.is_poisoned() {
             return Ok(());
         }
 
@@ -164,15 +166,16 @@ fn run_log_thread<F: Fs>(
             LogWriterAction::SyncWitness => writer.log.sync_last_durability_witness()?,
             LogWriterAction::End => return writer.log.close(),
             LogWriterAction::Wait(until) => {
-                let time = until.map_or(Duration::MAX, |until| until.saturating_sub(writer.now()));
+                let timeout = until.map_or(Duration::MAX, |until| until.saturating_sub(writer.now()));
                 // Release the writer while sleeping, so that the replica can write inline.
                 drop(writer);
-                let message = messages.recv_timeout(time).unwrap_or_else(|error| match error {
-                    RecvTimeoutError::Timeout => LogWriterMessage::Resume(Ok(())),
-                    RecvTimeoutError::Disconnected => LogWriterMessage::Command(LogWriterCommand::Stop),
-                });
+                let message = match messages.recv_timeout(timeout) {
+                    Ok(message) => message,
+                    Err(RecvTimeoutError::Timeout) => LogWriterMessage::Resume(Ok(())),
+                    Err(RecvTimeoutError::Disconnected) => LogWriterMessage::Command(LogWriterCommand::Stop),
+                };
 
-                writer = lock(shared);
+                writer = lock(mutex);
                 writer.handle_message(message)?;
             }
         }
@@ -216,6 +219,13 @@ impl<F: Fs> LogWriterState<F> {
         step
     }
 
+    /// Returns whether a batch may be written inline. The disk must be fast, and the batch must not overtake a queued
+    /// batch, so the writer must have taken everything up to `last_submitted`.
+    #[inline]
+    fn is_ready_for_inline_write(&self, last_submitted: Option<BatchNumber>) -> bool {
+        self.last_taken == last_submitted && self.log.can_sync_inline()
+    }
+
     /// Takes one batch, and syncs at most once. Returns the action that is left for the log thread.
     fn write_inline(&mut self, number: BatchNumber, batch: Batch) -> Result<LogWriterAction, StoreError> {
         self.handle_message(LogWriterMessage::Command(LogWriterCommand::Write(number, batch)))?;
@@ -228,8 +238,8 @@ impl<F: Fs> LogWriterState<F> {
     /// Writes and syncs the queued batches, and reports the result to the replica.
     fn sync(&mut self) -> Result<(), StoreError> {
         let synced = self.log.sync()?;
-        let reports = self.log.on_synced(synced, self.now());
-        if let Some(input) = reports {
+        let report = self.log.on_synced(synced, self.now());
+        if let Some(input) = report {
             self.report_to_replica(input);
         }
         Ok(())

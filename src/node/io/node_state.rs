@@ -65,8 +65,8 @@ pub struct ConnectedPeer {
 
 impl SharedNodeState {
     /// Creates the state of a node whose inbox has these limits.
-    pub fn new(bounds: InboxLimits) -> Self {
-        Self { inbox: Inbox::new(bounds), ..Self::default() }
+    pub fn new(limits: InboxLimits) -> Self {
+        Self { inbox: Inbox::new(limits), ..Self::default() }
     }
 
     /// Returns a copy of the histogram for one kind of latency. Reads of the lent map bypass the replica, and count
@@ -74,14 +74,11 @@ impl SharedNodeState {
     #[cfg(feature = "metrics")]
     pub(crate) fn latencies(
         &self,
-        timed: crate::node::core::effects::LatencyKind,
+        kind: crate::node::core::effects::LatencyKind,
     ) -> crate::node::monitor::timings::Histogram {
-        let is_read = matches!(timed, crate::node::core::effects::LatencyKind::Read);
-        self.latency_histograms.histogram_for(timed).with_zero_latencies(if is_read {
-            self.shelf.reads_served()
-        } else {
-            0
-        })
+        let is_read = matches!(kind, crate::node::core::effects::LatencyKind::Read);
+        let lent_map_reads = if is_read { self.shelf.reads_served() } else { 0 };
+        self.latency_histograms.histogram_for(kind).with_zero_latencies(lent_map_reads)
     }
 
     /// Returns the member that is connected under this node id, if any.

@@ -39,30 +39,34 @@ impl ClientPermissions {
     /// Returns the permissions of a guest: those of an operator if it `may_write` the map's files, and otherwise the
     /// right to read every key.
     pub(in crate::node) fn for_guest(may_write: bool) -> Self {
-        // The empty prefix covers all keys.
-        let rights = (!may_write).then(|| Rights::new(vec![Vec::new()], Vec::new()).unwrap_or_default());
+        let rights = if may_write {
+            None
+        } else {
+            // The empty prefix covers all keys.
+            let readable_prefixes = vec![Vec::new()];
+            Some(Rights::new(readable_prefixes, Vec::new()).unwrap_or_default())
+        };
         Self { role: CertificateRole::Client("operator".into()), rights }
     }
 
     /// Checks a guest's request. Unlike in [`check`](Self::check), every guest may take a backup, since it can read the
     /// files anyway. A guest that may write can also request a compaction.
     pub(in crate::node) fn check_guest(&self, request_body: &RequestBody) -> Result<(), Refusal> {
+        let is_read_only = self.rights.is_some();
         match request_body {
             RequestBody::Image { .. } | RequestBody::Part { .. } => Ok(()),
-            RequestBody::Compact if self.rights.is_none() => Ok(()),
+            RequestBody::Compact if !is_read_only => Ok(()),
             // Each of these requests appends to the log, which a read-only guest must not cause.
             RequestBody::Open
             | RequestBody::Close { .. }
             | RequestBody::Write(_)
             | RequestBody::WriteBatch(_)
             | RequestBody::Transact(_)
-                if self.rights.is_some() =>
+                if is_read_only =>
             {
                 Err(Refusal::NotAllowed)
             }
-            RequestBody::Turn(_) if self.rights.is_some() => {
-                Err(permission_denied(&[], true, KeyAccess::Write))
-            }
+            RequestBody::Turn(_) if is_read_only => Err(permission_denied(&[], true, KeyAccess::Write)),
             _ => self.check(request_body, |_| false),
         }
     }
@@ -74,8 +78,6 @@ impl ClientPermissions {
         request_body: &RequestBody,
         is_removed: impl Fn(NodeId) -> bool,
     ) -> Result<(), Refusal> {
-        let only_if = |may| if may { Ok(()) } else { Err(Refusal::NotAllowed) };
-        let limited = self.rights.as_ref().map(KeyPermissionChecker);
         match request_body {
             // A member that removes itself repeats the request until that is final.
             RequestBody::AdminRequest(AdminRequest::Remove(id))
@@ -94,40 +96,36 @@ impl ClientPermissions {
                 | AdminRequest::Lead(_)
                 | AdminRequest::Revoke(_)
                 | AdminRequest::Quota(_),
-            ) => only_if(self.is_operator(is_removed)),
+            ) => allow_only_if(self.is_operator(is_removed)),
             // A node may request a join only for itself.
             RequestBody::AdminRequest(AdminRequest::Join(joiner)) => {
-                only_if(self.role == CertificateRole::Node(joiner.incarnation.id.0))
+                allow_only_if(self.role == CertificateRole::Node(joiner.incarnation.id.0))
             }
             RequestBody::Write(write) => {
-                limited.map_or(Ok(()), |limited| limited.check_key(write.command.key(), KeyAccess::Write))
+                self.check_keys(|checker| checker.check_key(write.command.key(), KeyAccess::Write))
             }
-            RequestBody::WriteBatch(batch) => limited.map_or(Ok(()), |limited| {
+            RequestBody::WriteBatch(batch) => self.check_keys(|checker| {
                 batch.operations().try_for_each(|(_, operation)| match operation {
-                    WriteOperation::Command(change) => limited.check_key(change.key, KeyAccess::Write),
+                    WriteOperation::Command(change) => checker.check_key(change.key, KeyAccess::Write),
                     WriteOperation::Transaction(transaction) => {
-                        limited.check_transaction(&transaction.into())
+                        checker.check_transaction(&transaction.into())
                     }
                 })
             }),
             RequestBody::Transact(transact) => {
-                limited.map_or(Ok(()), |limited| limited.check_transaction(&transact.transaction))
+                self.check_keys(|checker| checker.check_transaction(&transact.transaction))
             }
-            RequestBody::Turn(request) => {
-                limited.map_or(Ok(()), |limited| limited.check_transaction_turn(request))
-            }
+            RequestBody::Turn(request) => self.check_keys(|checker| checker.check_transaction_turn(request)),
             RequestBody::Read(query)
             | RequestBody::Stale(query)
             | RequestBody::ReadAt { query, .. }
             | RequestBody::ReadAtLeader { query, .. }
-            | RequestBody::StampedRead { query, .. } => {
-                limited.map_or(Ok(()), |limited| limited.check_query(query))
-            }
+            | RequestBody::StampedRead { query, .. } => self.check_keys(|checker| checker.check_query(query)),
             RequestBody::Compact => Err(Refusal::NotAllowed),
             // A digest, which is a hash of the whole map, would let a restricted client confirm a guess of the other
             // keys.
             RequestBody::Digest => {
-                limited.map_or(Ok(()), |limited| limited.check_range(&Keys::prefix(""), KeyAccess::Read))
+                self.check_keys(|checker| checker.check_range(&Keys::prefix(""), KeyAccess::Read))
             }
             RequestBody::Open
             | RequestBody::Close { .. }
@@ -141,6 +139,18 @@ impl ClientPermissions {
         }
     }
 
+    /// Runs `check` on the keys of a request if the client is restricted. Any other client may use every key.
+    #[inline]
+    fn check_keys(
+        &self,
+        check: impl FnOnce(KeyPermissionChecker<'_>) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
+        match &self.rights {
+            Some(rights) => check(KeyPermissionChecker(rights)),
+            None => Ok(()),
+        }
+    }
+
     /// Returns whether the client may take backups and change the cluster.
     fn is_operator(&self, is_removed: impl Fn(NodeId) -> bool) -> bool {
         match &self.role {
@@ -150,6 +160,10 @@ impl ClientPermissions {
             }
         }
     }
+}
+
+fn allow_only_if(is_allowed: bool) -> Result<(), Refusal> {
+    if is_allowed { Ok(()) } else { Err(Refusal::NotAllowed) }
 }
 
 /// What a request does with a key.
@@ -172,14 +186,15 @@ impl KeyPermissionChecker<'_> {
             // Every client needs this query to get a read index, and the node's status shows the same number anyway.
             Query::Len => Ok(()),
             Query::Select(select) => {
-                self.check_conditions(&select.conditions).and_then(|()| match &select.wanted {
+                self.check_conditions(&select.conditions)?;
+                match &select.wanted {
                     SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
                         keys.iter().try_for_each(|key| self.check_key(&key.0, KeyAccess::Read))
                     }
                     SelectTarget::Page(scan) | SelectTarget::PageBack(scan) | SelectTarget::KeyPage(scan) => {
                         self.check_range(&scan.keys, KeyAccess::Read)
                     }
-                })
+                }
             }
             Query::WatchRequest(watch) | Query::Entry { watch, .. } => {
                 self.check_range(&watch.keys, KeyAccess::Read)
@@ -195,8 +210,8 @@ impl KeyPermissionChecker<'_> {
     /// Checks that the client may read the keys of all conditions, and write the keys of all steps.
     fn check_transaction(self, transaction: &Transaction) -> Result<(), Refusal> {
         let (conditions, steps) = transaction.parts();
-        self.check_conditions(conditions)
-            .and_then(|()| steps.iter().try_for_each(|step| self.check_step(step)))
+        self.check_conditions(conditions)?;
+        steps.iter().try_for_each(|step| self.check_step(step))
     }
 
     /// Checks a request about a *turn*, in which a transaction has some keys to itself. A turn delays other writers of
@@ -237,22 +252,26 @@ impl KeyPermissionChecker<'_> {
     }
 
     fn check_key(self, key: &[u8], access: KeyAccess) -> Result<(), Refusal> {
-        self.require_permitted_prefix(access, |prefix| key.starts_with(prefix))
-            .ok_or_else(|| permission_denied(key, false, access))
+        if self.has_permitted_prefix(access, |prefix| key.starts_with(prefix)) {
+            return Ok(());
+        }
+        Err(permission_denied(key, false, access))
     }
 
     /// Checks that all of `keys` lie within one permitted prefix. A range is refused as a whole and never filtered,
     /// because a partial result would pass for a complete one.
     fn check_range(self, keys: &Keys, access: KeyAccess) -> Result<(), Refusal> {
-        self.require_permitted_prefix(access, |prefix| keys.is_within_prefix(prefix))
-            .ok_or_else(|| permission_denied(keys.start_key(), true, access))
+        if self.has_permitted_prefix(access, |prefix| keys.is_within_prefix(prefix)) {
+            return Ok(());
+        }
+        Err(permission_denied(keys.start_key(), true, access))
     }
 
-    /// Returns `Some` if `covers` accepts any of the prefixes for which the client has this access.
-    fn require_permitted_prefix(self, access: KeyAccess, covers: impl Fn(&[u8]) -> bool) -> Option<()> {
+    /// Returns whether `covers` accepts any of the prefixes for which the client has this access.
+    fn has_permitted_prefix(self, access: KeyAccess, covers: impl Fn(&[u8]) -> bool) -> bool {
         match access {
-            KeyAccess::Read => self.0.readable().any(covers).then_some(()),
-            KeyAccess::Write => self.0.writable().any(covers).then_some(()),
+            KeyAccess::Read => self.0.readable().any(covers),
+            KeyAccess::Write => self.0.writable().any(covers),
         }
     }
 }

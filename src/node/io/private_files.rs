@@ -75,10 +75,13 @@ impl<F: Fs> StateFiles<F> {
         }
 
         let found = self.read_optional(LEASED_KEYS_FILE, LEASES_FILE_BYTES_MAX, decode_leases_file);
-        if let Some((_, leased)) = found.filter(|(index, _)| *index >= map.applied_index()) {
-            for key in leased.iter() {
-                map.restore_leased_key(key);
-            }
+        let Some((index, leased)) = found else { return };
+        if index < map.applied_index() {
+            return;
+        }
+
+        for key in leased.iter() {
+            map.restore_leased_key(key);
         }
     }
 }
@@ -87,8 +90,10 @@ impl<F: Fs> StateFiles<F> {
 /// a hash.
 fn encode_leases_file(disk: DiskId, index: Index, leased: impl Iterator<Item = LeasedKeyExpiry>) -> Vec<u8> {
     let mut bytes = [LEASES_FILE_MAGIC, &disk.0, &index.0.to_le_bytes()].concat();
-    for (key, end) in leased {
-        bytes.extend(end.0.to_le_bytes().into_iter().chain((key.len() as u32).to_le_bytes()).chain(key));
+    for (key, expiry) in leased {
+        bytes.extend_from_slice(&expiry.0.to_le_bytes());
+        bytes.extend_from_slice(&(key.len() as u32).to_le_bytes());
+        bytes.extend_from_slice(&key);
     }
     append_hash(bytes)
 }
@@ -100,10 +105,10 @@ fn decode_leases_file(bytes: &[u8]) -> Option<(DiskId, (Index, Vec<LeasedKeyExpi
 
     let mut leased = Vec::new();
     while !rest.is_empty() {
-        let (end, after) = rest.split_first_chunk()?;
+        let (expiry, after) = rest.split_first_chunk()?;
         let (length, after) = after.split_first_chunk()?;
         let (key, after) = after.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-        leased.push((Bytes::copy_from_slice(key), LogTime(u64::from_le_bytes(*end))));
+        leased.push((Bytes::copy_from_slice(key), LogTime(u64::from_le_bytes(*expiry))));
         rest = after;
     }
 

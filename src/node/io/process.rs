@@ -139,22 +139,23 @@ fn total_usage(maps: &[OpenMap]) -> ProcessUsage {
 /// map with the number `caller`.
 fn update_shares(maps: &mut [OpenMap], caller: u64) -> (ProcessUsage, Vec<Weak<SharedNodeState>>) {
     let total = total_usage(maps);
-    let limits = ProcessLimits {
-        open_files: maps
-            .iter()
-            .any(|map| map.usage.has_tables)
-            .then(|| getrlimit(Resource::Nofile).current)
-            .flatten(),
-        stack_bytes_per_map: memory::private_map_stack_bytes(),
-    };
+
+    // Only tables keep many files open, so the limit on descriptors matters only if a map has tables.
+    let has_tables = maps.iter().any(|map| map.usage.has_tables);
+    let open_files = if has_tables { getrlimit(Resource::Nofile).current } else { None };
+    let limits = ProcessLimits { open_files, stack_bytes_per_map: memory::private_map_stack_bytes() };
+
     // The maps that divide the process's memory all report the same size of it, or 0 before their first report.
     let shared = maps.iter().filter(|map| map.source == MemorySource::Shared);
-    let common = total.common_share(shared.map(|map| map.usage.memory_bytes).max().unwrap_or(0), limits);
+    let memory_bytes = shared.map(|map| map.usage.memory_bytes).max().unwrap_or(0);
+    let common = total.common_share(memory_bytes, limits);
 
     let mut changed = Vec::new();
     for map in maps {
         let share = map.usage.share(map.source, common);
-        if std::mem::replace(&mut map.share, share) != share && map.number != caller {
+        let has_changed = map.share != share;
+        map.share = share;
+        if has_changed && map.number != caller {
             changed.push(map.node.clone());
         }
     }

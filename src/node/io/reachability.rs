@@ -56,9 +56,7 @@ impl AddressProber {
     /// probe takes longer than a joining node waits for a response, so the node's repeated request is judged by the
     /// previous result.
     pub(in crate::node) fn probe(self: &Arc<Self>, address: Address, then: impl FnOnce() + Send + 'static) {
-        let mut running = lock(&self.running);
-        let is_started = running.len() < RUNNING_ADDRESS_PROBES_MAX && running.insert(address.clone());
-        drop(running);
+        let is_started = self.try_mark_running(&address);
         if !is_started {
             return then();
         }
@@ -75,6 +73,15 @@ impl AddressProber {
             then();
         });
     }
+
+    /// Marks `address` as being probed. Returns `false` if it already is, or if too many probes are running.
+    fn try_mark_running(&self, address: &Address) -> bool {
+        let mut running = lock(&self.running);
+        if running.len() >= RUNNING_ADDRESS_PROBES_MAX {
+            return false;
+        }
+        running.insert(address.clone())
+    }
 }
 
 /// Dials the socket addresses of a host name at once, and returns the first answer, or else the reason of the last
@@ -84,40 +91,39 @@ async fn probe_all_resolved_addresses(
     address: &Address,
 ) -> Result<AddressProbeResult, String> {
     let found = lookup_host(address.as_str()).await.map_err(|error| error.to_string())?;
-    let mut asking: JoinSet<_> = found
+    let mut probes: JoinSet<_> = found
         .take(PROBED_ADDRESSES_PER_HOST_MAX)
         .map(|socket| probe_socket(endpoint.clone(), socket))
         .collect();
 
-    let mut why = "the name has no address".to_owned();
-    while let Some(Ok(asked)) = asking.join_next().await {
-        why = match asked {
+    let mut last_failure = "the name has no address".to_owned();
+    while let Some(Ok(result)) = probes.join_next().await {
+        last_failure = match result {
             Ok(responder) => return Ok(responder),
             Err(Error::NoAnswer { .. }) => "no answer".into(),
             Err(error) => error.to_string(),
         };
     }
-    Err(why)
+    Err(last_failure)
 }
 
 /// Connects to `socket`, and asks the node there for its incarnation (its node id and disk id) and its cluster id.
 async fn probe_socket(endpoint: ClientEndpoint, socket: SocketAddr) -> Result<AddressProbeResult, Error> {
-    let mut conversation = AdminConnection::connect(socket, endpoint, ADDRESS_PROBE_TIMEOUT).await?;
+    let mut connection = AdminConnection::connect(socket, endpoint, ADDRESS_PROBE_TIMEOUT).await?;
     let unexpected = || Error::Protocol("the response is of another kind than the request".into());
-    let ResponseBody::Status(status) = conversation.request(RequestBody::Status).await? else {
+    let ResponseBody::Status(status) = connection.request(RequestBody::Status).await? else {
         return Err(unexpected());
     };
 
     // A node before release 0.3.0 can tell only its node id.
-    let (incarnation, cluster_id) = match conversation.server_supports_0_3() {
-        false => (Incarnation { id: status.id, disk: WILDCARD_DISK_ID }, None),
-        true => match conversation.request(RequestBody::ClusterInfo).await? {
-            ResponseBody::ClusterInfo(info) => {
-                (Incarnation { id: NodeId(info.node), disk: info.disk }, info.cluster_id)
-            }
-            _ => return Err(unexpected()),
-        },
-    };
+    if !connection.server_supports_0_3() {
+        let incarnation = Incarnation { id: status.id, disk: WILDCARD_DISK_ID };
+        return Ok(AddressProbeResult::Node { incarnation, cluster_id: None });
+    }
 
-    Ok(AddressProbeResult::Node { incarnation, cluster_id })
+    let ResponseBody::ClusterInfo(info) = connection.request(RequestBody::ClusterInfo).await? else {
+        return Err(unexpected());
+    };
+    let incarnation = Incarnation { id: NodeId(info.node), disk: info.disk };
+    Ok(AddressProbeResult::Node { incarnation, cluster_id: info.cluster_id })
 }

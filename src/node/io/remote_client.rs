@@ -22,6 +22,9 @@ use crate::wire::client::{
 };
 use crate::wire::pack;
 
+/// The initial capacity in bytes of the buffer in which each response is encoded for a pack.
+const PACKED_RESPONSE_BUFFER_BYTES: usize = 512;
+
 /// The destination of the responses to one remote client.
 pub(super) struct RemoteSink {
     pub(super) replies: ReplySender,
@@ -81,11 +84,11 @@ impl ResponseSink for RemoteSink {
     }
 
     fn reply_all(&self, responses: &mut dyn Iterator<Item = Response>) {
-        let takes_packs = self.accepts_packs.load(Ordering::Relaxed);
-        let mut packed = Vec::with_capacity(512);
+        let accepts_packs = self.accepts_packs.load(Ordering::Relaxed);
+        let mut packed = Vec::with_capacity(PACKED_RESPONSE_BUFFER_BYTES);
         for mut response in responses {
-            if let Some(notices) = &self.notifier {
-                notices.send_notice_if_changed(&response, &self.hello, &self.replies);
+            if let Some(notifier) = &self.notifier {
+                notifier.send_notice_if_changed(&response, &self.hello, &self.replies);
             }
 
             // An older client gets a refusal that it can decode.
@@ -94,10 +97,12 @@ impl ResponseSink for RemoteSink {
             }
 
             // A response that is not sent in a pack gets a frame of its own.
-            let is_packed = takes_packs
+            let is_packed = accepts_packs
                 && response.fits_in_packed_frame()
                 && pack::try_encode_packed(&response, &mut packed);
-            if !is_packed || self.replies.try_send_packed(pack::PACKED_FRAME_PREFIX, &packed).is_err() {
+            let is_sent =
+                is_packed && self.replies.try_send_packed(pack::PACKED_FRAME_PREFIX, &packed).is_ok();
+            if !is_sent {
                 self.send_single_response(response);
             }
         }
@@ -116,12 +121,16 @@ impl RemoteSink {
 
         if !is_response_to_read(&response) {
             self.replies.send(&[bytes]);
-        } else if self.replies.try_send(&[bytes]) == Err(SendError::Busy) {
-            // The send queue is full. A client that has requested much at once need not be a slow reader, so tell it to
-            // retry.
-            if let Ok(busy) = encode_response(&Response { id, body: Err(Refusal::Busy) }) {
-                self.replies.send(&[busy]);
-            }
+            return;
+        }
+
+        // A read's result may find the send queue full. A client that has requested much at once need not be a slow
+        // reader, so tell it to retry.
+        let sent = self.replies.try_send(&[bytes]);
+        if sent == Err(SendError::Busy)
+            && let Ok(busy) = encode_response(&Response { id, body: Err(Refusal::Busy) })
+        {
+            self.replies.send(&[busy]);
         }
     }
 }

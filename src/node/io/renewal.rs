@@ -116,12 +116,12 @@ impl IdentityReloader {
         let mut progress = self.progress.lock().await;
 
         // Read on a blocking thread, because the directory may be on a slow or remote disk.
-        let before = progress.wanted.clone();
-        let place = dir.clone();
-        let found = spawn_blocking(move || before.renewed(&place)).await;
-        let unread =
+        let previous = progress.wanted.clone();
+        let identity_dir = dir.clone();
+        let found = spawn_blocking(move || previous.renewed(&identity_dir)).await;
+        let read_error =
             |error| IdentityError::Io { action: "read", path: dir.clone(), source: io::Error::other(error) };
-        if let Some(identity) = found.map_err(unread)?? {
+        if let Some(identity) = found.map_err(read_error)?? {
             progress.wanted = identity;
             progress.is_unreported = true;
             progress.silent_trials = 0;
@@ -132,7 +132,8 @@ impl IdentityReloader {
         }
 
         if let Err(why) = self.take_step(&mut progress, &peers).await {
-            if !std::mem::replace(&mut progress.has_task, true) {
+            if !progress.has_task {
+                progress.has_task = true;
                 self.runtime.spawn(self.clone().take_remaining_steps(peers));
             }
 
@@ -179,7 +180,9 @@ impl IdentityReloader {
         loop {
             tokio::time::sleep(STEP_INTERVAL).await;
             let mut progress = self.progress.lock().await;
-            if self.shared.inbox.is_closed() || self.take_step(&mut progress, &peers).await.is_ok() {
+            let is_finished =
+                self.shared.inbox.is_closed() || self.take_step(&mut progress, &peers).await.is_ok();
+            if is_finished {
                 progress.has_task = false;
                 return;
             }
@@ -212,10 +215,12 @@ impl IdentityReloader {
         }
         refusing.sort_unstable();
 
-        let step = progress.in_use.step_towards(&progress.wanted, &members, !refusing.is_empty());
+        let is_refused = !refusing.is_empty();
+        let step = progress.in_use.step_towards(&progress.wanted, &members, is_refused);
         if let Some(identity) = step.identity {
             peers.renew(&identity)?;
             self.endpoint.renew(&identity)?;
+
             // Otherwise the other members would report the old certificate as this node's when they stop trusting it.
             self.endpoint.close_connections();
             progress.in_use = identity;
@@ -223,12 +228,16 @@ impl IdentityReloader {
 
         // Name the members that hold the rotation up. While one refuses the new certificate, the others keep their old
         // certificates too, and are not to blame.
-        let (waits_for, obstacle): (_, fn(_) -> _) = match refusing.is_empty() {
-            true => (step.outdated_members, RenewError::Strangers),
-            false => (refusing, RenewError::Refused),
-        };
+        let waits_for = if is_refused { refusing } else { step.outdated_members };
         *lock(&self.shared.authorities) = loaded_authorities(&progress.in_use, waits_for.clone());
-        if waits_for.is_empty() { Ok(()) } else { Err(obstacle(waits_for)) }
+
+        if waits_for.is_empty() {
+            Ok(())
+        } else if is_refused {
+            Err(RenewError::Refused(waits_for))
+        } else {
+            Err(RenewError::Strangers(waits_for))
+        }
     }
 
     /// Connects to each member as a client with the identity `trial`, to find out whether the member accepts its certificate.

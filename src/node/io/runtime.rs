@@ -24,8 +24,9 @@ pub(in crate::node) struct NodeRuntime(Arc<Runtime>);
 /// Returns the number of worker threads for a node with a network. That is half of the processors, because the log
 /// writer and the background jobs have threads of their own.
 pub(in crate::node) fn worker_thread_count() -> usize {
-    (raftmap_process::without_forks(std::thread::available_parallelism).map_or(1, usize::from) / 2)
-        .clamp(1, RUNTIME_WORKER_THREADS_MAX)
+    let processors =
+        raftmap_process::without_forks(std::thread::available_parallelism).map_or(1, usize::from);
+    (processors / 2).clamp(1, RUNTIME_WORKER_THREADS_MAX)
 }
 
 impl NodeRuntime {
@@ -40,10 +41,9 @@ impl NodeRuntime {
         let driver =
             if has_network && uses_tokio_io_driver() { IoDriver::Tokio } else { IoDriver::Inherited };
 
+        let worker_threads = if has_network { worker_thread_count() } else { 1 };
         let mut builder = Builder::new_multi_thread();
-        builder
-            .worker_threads(if has_network { worker_thread_count() } else { 1 })
-            .thread_name("raftmap-node");
+        builder.worker_threads(worker_threads).thread_name("raftmap-node");
         Ok(Self(Arc::new(Runtime::start(&mut builder, driver, || ())?)))
     }
 

@@ -77,9 +77,8 @@ impl<F: Fs> StateFiles<F> {
 
     /// Reads `COMMIT`. Returns `None` if the file is missing, belongs to another directory, or was torn by a power cut.
     pub(in crate::node) fn read_commit_mark(&self) -> io::Result<Option<CommittedEntryFingerprint>> {
-        let found =
-            read_state_file(&self.fs, &self.dir, COMMIT)?.and_then(|bytes| files::decode_commit_file(&bytes));
-        Ok(found.filter(|(disk, _)| *disk == self.disk).map(|(_, mark)| mark))
+        let Some(bytes) = read_state_file(&self.fs, &self.dir, COMMIT)? else { return Ok(None) };
+        Ok(content_if_of_disk(files::decode_commit_file(&bytes), self.disk))
     }
 
     /// Reads `PEERS`. Returns no records if the file is missing or corrupt.
@@ -96,11 +95,10 @@ impl<F: Fs> StateFiles<F> {
     /// Reads `SCRUB`. If the file is unusable for any reason, returns the default mark, with which the check starts
     /// over.
     pub(in crate::node) fn read_scrub_mark(&self) -> ScrubResumeMark {
-        let found = read_state_file(&self.fs, &self.dir, SCRUB_PROGRESS_FILE)
-            .ok()
-            .flatten()
-            .and_then(|it| files::decode_scrub_file(&it));
-        found.filter(|(disk, _)| *disk == self.disk).map(|(_, mark)| mark).unwrap_or_default()
+        let Ok(Some(bytes)) = read_state_file(&self.fs, &self.dir, SCRUB_PROGRESS_FILE) else {
+            return ScrubResumeMark::default();
+        };
+        content_if_of_disk(files::decode_scrub_file(&bytes), self.disk).unwrap_or_default()
     }
 
     /// Writes one file, in the way that its kind requires.
@@ -109,33 +107,31 @@ impl<F: Fs> StateFiles<F> {
     /// `CLUSTER`, `FENCED` or `LINEAGE` was not written: see [`StateFileError`]. The node can do without the other
     /// files, so a failure to write them is only logged.
     pub fn store(&self, file: &StateFileWrite) -> Result<(), StateFileError> {
-        let (name, written) = match file {
-            StateFileWrite::Cluster(record) => {
-                return self.replace_durably(CLUSTER, &record.encode(self.disk));
-            }
+        match file {
+            StateFileWrite::Cluster(record) => self.replace_durably(CLUSTER, &record.encode(self.disk))?,
             StateFileWrite::Fenced(why) => {
-                return self.replace_durably(FENCED, &files::encode_fenced_file(self.disk, why));
+                self.replace_durably(FENCED, &files::encode_fenced_file(self.disk, why))?
             }
             StateFileWrite::Lineage(lineage) => {
-                return self.replace_durably(RESTORE_LINEAGE_FILE, &lineage.encode(self.disk));
+                self.replace_durably(RESTORE_LINEAGE_FILE, &lineage.encode(self.disk))?
             }
             StateFileWrite::Commit { mark, sync } => {
-                (COMMIT, self.overwrite(COMMIT, &files::encode_commit_file(self.disk, *mark), *sync))
+                let bytes = files::encode_commit_file(self.disk, *mark);
+                self.warn_unless_written(COMMIT, self.overwrite(COMMIT, &bytes, *sync));
             }
-            StateFileWrite::Scrub(mark) => (
-                SCRUB_PROGRESS_FILE,
-                self.overwrite(
+            StateFileWrite::Scrub(mark) => {
+                // Lost progress only repeats some work, but a suspicion of damage must survive a crash.
+                let sync = mark.suspect.is_some();
+                let bytes = files::encode_scrub_file(self.disk, mark);
+                self.warn_unless_written(
                     SCRUB_PROGRESS_FILE,
-                    &files::encode_scrub_file(self.disk, mark),
-                    mark.suspect.is_some(),
-                ),
-            ),
+                    self.overwrite(SCRUB_PROGRESS_FILE, &bytes, sync),
+                );
+            }
             // The directory is not synced. The system reports an I/O error only once, and the log writer must be the
             // one to see it.
-            StateFileWrite::Peers(peers) => (PEERS, self.replace(PEERS, &files::encode_peers_file(peers))),
-        };
-
-        self.warn_unless_written(name, written);
+            StateFileWrite::Peers(peers) => self.replace_or_warn(PEERS, &files::encode_peers_file(peers)),
+        }
         Ok(())
     }
 
@@ -147,7 +143,9 @@ impl<F: Fs> StateFiles<F> {
 
     /// Logs a failure to write the file `name`, unless the cause is a full disk.
     fn warn_unless_written(&self, name: &str, written: io::Result<()>) {
-        if let Some(error) = written.err().filter(|error| !is_no_space(error)) {
+        if let Err(error) = written
+            && !is_no_space(&error)
+        {
             tracing::warn!(dir = %self.dir.display(), %error, "{name} was not written");
         }
     }
@@ -190,8 +188,9 @@ impl<F: Fs> StateFiles<F> {
             return self.replace_durably(name, bytes);
         };
 
-        match self.guard.check().and_then(|()| write_all_at(&file, bytes, 0)).and_then(|()| file.sync_data())
-        {
+        let written =
+            self.guard.check().and_then(|()| write_all_at(&file, bytes, 0)).and_then(|()| file.sync_data());
+        match written {
             Err(error) if is_no_space(&error) => Err(StateFileError::NoSpace),
             written => written.map_err(|error| self.write_error(name, &error)),
         }
@@ -257,9 +256,14 @@ impl<F: Fs> StateFiles<F> {
 /// Returns the cluster id that `CLUSTER` records for the data directory `dir`, which may be damaged and need not be
 /// open. If the directory's own disk id is unreadable, the file is trusted.
 pub fn read_cluster_id(fs: &impl Fs, dir: &Path) -> Option<ClusterUuid> {
-    let (disk, record) = ClusterRecord::decode(&read_state_file(fs, dir, CLUSTER).ok()??)?;
+    let Ok(Some(bytes)) = read_state_file(fs, dir, CLUSTER) else { return None };
+    let (named_disk, record) = ClusterRecord::decode(&bytes)?;
     let id = record.id?;
-    disk_of(fs, dir).is_none_or(|own| own == disk).then_some(id)
+
+    match disk_of(fs, dir) {
+        Some(own_disk) if own_disk != named_disk => None,
+        _ => Some(id),
+    }
 }
 
 /// Reads `LINEAGE` in the data directory `dir`, whose id is `disk`. Returns `None` if the file is missing, corrupt or
@@ -269,9 +273,8 @@ pub(in crate::node) fn read_restore_lineage(
     dir: &Path,
     disk: DiskId,
 ) -> io::Result<Option<RestoreLineage>> {
-    let found =
-        read_state_file(fs, dir, RESTORE_LINEAGE_FILE)?.and_then(|bytes| RestoreLineage::decode(&bytes));
-    Ok(found.filter(|(named, _)| *named == disk).map(|(_, lineage)| lineage))
+    let Some(bytes) = read_state_file(fs, dir, RESTORE_LINEAGE_FILE)? else { return Ok(None) };
+    Ok(content_if_of_disk(RestoreLineage::decode(&bytes), disk))
 }
 
 /// Returns why the node in `dir` was *fenced*, or `None` if it was not. A fenced node refuses to start, because its log
@@ -279,6 +282,12 @@ pub(in crate::node) fn read_restore_lineage(
 pub fn read_fence_reason(fs: &impl Fs, dir: &Path) -> io::Result<Option<String>> {
     let Some(disk) = disk_of(fs, dir) else { return Ok(None) };
     Ok(read_state_file(fs, dir, FENCED)?.and_then(|bytes| files::decode_fenced_file(&bytes, disk)))
+}
+
+/// Returns the content of a decoded file if the file names `disk`, and so belongs to that data directory.
+fn content_if_of_disk<T>(decoded: Option<(DiskId, T)>, disk: DiskId) -> Option<T> {
+    let (named_disk, content) = decoded?;
+    (named_disk == disk).then_some(content)
 }
 
 /// Returns the content of a state file, or `None` if the file does not exist. An oversized file is cut off at the

@@ -28,6 +28,11 @@ const PACE_STEP_RECORDS: usize = 256;
 /// The bytes that [`PACE_STEP_RECORDS`] records count as for pacing, whatever their real size.
 const PACE_STEP_BYTES: usize = 64 << 10;
 
+/// The pool for scans has one thread for this many readers.
+const READERS_PER_PAGE_READ_THREAD: usize = 4;
+/// The size to which the pool for scans may grow, however few the readers are.
+const PAGE_READ_THREADS_MIN: usize = 2;
+
 /// Work for a table thread. Its result, if there is any, goes to the replica's inbox.
 type Task = Box<dyn FnOnce() -> Option<ReplicaInput> + Send>;
 
@@ -77,6 +82,12 @@ struct TablePoolWorker {
     join_handle: WorkerJoinHandle,
 }
 
+impl TablePoolWorker {
+    fn task_count(&self) -> usize {
+        self.queued_tasks.load(Ordering::Acquire)
+    }
+}
+
 impl TableThreads {
     /// Creates the pools, without starting a thread. `readers` limits how many threads read ahead at once, including
     /// the job that needs the keys.
@@ -85,21 +96,14 @@ impl TableThreads {
         readers: usize,
         pause: SnapshotPauseRequest,
     ) -> Self {
-        let pool =
-            |name, threads_max| TableThreadPool { name, threads_max, workers: Mutex::new(Some(Vec::new())) };
-        let [apply, reads, long_jobs] =
-            ["raftmap-apply", "raftmap-read", "raftmap-tables"].map(|name| pool(name, usize::MAX));
-        let page_reads = pool("raftmap-read", (readers / 4).max(2));
-
-        let spare_readers = readers.saturating_sub(1).into();
-        let is_stopping = false.into();
+        let page_read_threads = (readers / READERS_PER_PAGE_READ_THREAD).max(PAGE_READ_THREADS_MIN);
         Self(Arc::new(TableThreadPools {
-            apply,
-            reads,
-            page_reads,
-            long_jobs,
-            spare_readers,
-            is_stopping,
+            apply: TableThreadPool::new("raftmap-apply", usize::MAX),
+            reads: TableThreadPool::new("raftmap-read", usize::MAX),
+            page_reads: TableThreadPool::new("raftmap-read", page_read_threads),
+            long_jobs: TableThreadPool::new("raftmap-tables", usize::MAX),
+            spare_readers: AtomicUsize::new(readers.saturating_sub(1)),
+            is_stopping: AtomicBool::new(false),
             pause,
             shared,
         }))
@@ -130,8 +134,14 @@ impl TableThreads {
             .map(|pool| lock(&pool.workers).take());
 
         // Dropping all senders before the first join lets the threads end together.
-        let ends: Vec<_> = workers.into_iter().flatten().flatten().map(|worker| worker.join_handle).collect();
-        ends.into_iter().fold(false, |has_panicked, end| end.join_and_report_panic() | has_panicked)
+        let join_handles: Vec<_> =
+            workers.into_iter().flatten().flatten().map(|worker| worker.join_handle).collect();
+
+        let mut has_panicked = false;
+        for join_handle in join_handles {
+            has_panicked |= join_handle.join_and_report_panic();
+        }
+        has_panicked
     }
 }
 
@@ -145,7 +155,9 @@ impl TableJobContext for TableThreads {
         let records = Cell::new(0_usize);
 
         move || {
-            if records.replace(records.get().wrapping_add(1)).is_multiple_of(PACE_STEP_RECORDS) {
+            let count = records.get();
+            records.set(count.wrapping_add(1));
+            if count.is_multiple_of(PACE_STEP_RECORDS) {
                 std::thread::sleep(pace.borrow_mut().pause_after(PACE_STEP_BYTES, Instant::now()));
             }
             self.is_cancelled()
@@ -160,38 +172,59 @@ impl TableJobContext for TableThreads {
             return;
         }
 
-        let work = Arc::new((map.without_sessions(), keys, AtomicUsize::new(0)));
-        let read = |(map, keys, next): &(StateMachine, Vec<bytes::Bytes>, AtomicUsize)| {
-            while let Some(some) =
-                keys.chunks(READ_AHEAD_CHUNK_KEYS).nth(next.fetch_add(1, Ordering::Relaxed))
-            {
-                for key in some.iter() {
-                    map.warm_block_cache(key);
-                }
-            }
-        };
-
-        let take = |spare: usize| spare.checked_sub(1);
+        let work = Arc::new(ReadAhead { map: map.without_sessions(), keys, next_chunk: AtomicUsize::new(0) });
         for _ in 0..helpers {
-            if self.0.spare_readers.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
-                break;
-            }
-            let Some(thread) = self.0.reads.reserve(&self.0.shared) else {
-                self.0.spare_readers.fetch_add(1, Ordering::Relaxed);
-                break;
-            };
-
+            let Some(thread) = self.0.reserve_spare_reader() else { break };
             let work = work.clone();
             let pools = self.0.clone();
-            let help = move || {
-                read(&work);
-                pools.spare_readers.fetch_add(1, Ordering::Relaxed);
+            thread.run(move || {
+                work.read_remaining_chunks();
+                pools.release_spare_reader();
                 None
-            };
-            thread.run(help);
+            });
         }
 
-        read(&work);
+        work.read_remaining_chunks();
+    }
+}
+
+impl TableThreadPools {
+    /// Reserves a thread that helps to read ahead. Returns `None` if all helpers are busy, or no thread is available.
+    fn reserve_spare_reader(&self) -> Option<ReservedTableThread> {
+        self.spare_readers
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |spare| spare.checked_sub(1))
+            .ok()?;
+
+        let thread = self.reads.reserve(&self.shared);
+        if thread.is_none() {
+            self.release_spare_reader();
+        }
+        thread
+    }
+
+    fn release_spare_reader(&self) {
+        self.spare_readers.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// The keys whose blocks several threads read into the cache together, before a job looks the keys up.
+struct ReadAhead {
+    map: StateMachine,
+    keys: Vec<bytes::Bytes>,
+    /// The number of the first chunk of `keys` that no thread has taken.
+    next_chunk: AtomicUsize,
+}
+
+impl ReadAhead {
+    /// Takes and reads one chunk of keys after another, until none is left.
+    fn read_remaining_chunks(&self) {
+        loop {
+            let number = self.next_chunk.fetch_add(1, Ordering::Relaxed);
+            let Some(chunk) = self.keys.chunks(READ_AHEAD_CHUNK_KEYS).nth(number) else { return };
+            for key in chunk {
+                self.map.warm_block_cache(key);
+            }
+        }
     }
 }
 
@@ -203,18 +236,26 @@ impl ReservedTableThread {
 }
 
 impl TableThreadPool {
+    fn new(name: &'static str, threads_max: usize) -> Self {
+        Self { name, threads_max, workers: Mutex::new(Some(Vec::new())) }
+    }
+
     /// Reserves the worker with the fewest tasks, after adding a worker if all are busy. Returns `None` if no thread
     /// can be started, or if the node has stopped.
     fn reserve(&self, shared: &Arc<SharedNodeState>) -> Option<ReservedTableThread> {
         let mut workers = lock(&self.workers);
         let workers = workers.as_mut()?;
 
-        let load = |worker: &&TablePoolWorker| worker.queued_tasks.load(Ordering::Acquire);
-        if workers.len() < self.threads_max && workers.iter().all(|worker| load(&worker) > 0) {
+        if workers.len() < self.threads_max && workers.iter().all(|worker| worker.task_count() > 0) {
             workers.push(self.new_worker(shared.clone())?);
         }
 
-        let worker = workers.iter().min_by_key(load).filter(|worker| worker.tasks.ensure_thread())?;
+        let worker = workers.iter().min_by_key(|worker| worker.task_count())?;
+        let has_thread = worker.tasks.ensure_thread();
+        if !has_thread {
+            return None;
+        }
+
         worker.queued_tasks.fetch_add(1, Ordering::Relaxed);
         Some(ReservedTableThread(worker.tasks.clone()))
     }
@@ -224,11 +265,16 @@ impl TableThreadPool {
         let queued_tasks = Arc::<AtomicUsize>::default();
         let count = queued_tasks.clone();
         let run = move |task: Task| {
-            let panicked = |_| Some(ReplicaInput::Failed(StopReason::Thread("a job on the tables".into())));
-            let input = std::panic::catch_unwind(std::panic::AssertUnwindSafe(task)).unwrap_or_else(panicked);
+            let input = match std::panic::catch_unwind(std::panic::AssertUnwindSafe(task)) {
+                Ok(input) => input,
+                Err(_) => Some(ReplicaInput::Failed(StopReason::Thread("a job on the tables".into()))),
+            };
+
             // Become idle before reporting, so that a job which follows from the result can reuse this thread.
             count.fetch_sub(1, Ordering::Release);
-            let _stopping = input.map(|input| shared.inbox.push(InboxLane::Internal, input));
+            if let Some(input) = input {
+                let _stopping = shared.inbox.push(InboxLane::Internal, input);
+            }
         };
 
         let (tasks, join_handle) = worker::start_worker(self.name, ThreadStartPolicy::OnDemand, run).ok()?;

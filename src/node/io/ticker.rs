@@ -52,16 +52,20 @@ impl Ticker {
         replica: &mut Replica,
         host: &mut impl ReplicaHost,
     ) -> u32 {
-        let passed =
-            now.checked_sub(self.next_tick_at).map_or(0, |late| late.as_nanos() / RAFT_TICK.as_nanos() + 1);
-        let deferred = self.deferred_ticks.min(u32::try_from(passed).unwrap_or(u32::MAX));
+        let elapsed_ticks = match now.checked_sub(self.next_tick_at) {
+            Some(late) => late.as_nanos() / RAFT_TICK.as_nanos() + 1,
+            None => 0,
+        };
+        let deferred = self.deferred_ticks.min(u32::try_from(elapsed_ticks).unwrap_or(u32::MAX));
+
         // A replica sleeps for longer than this limit only if none of its timers counts ticks, so the further ticks can
         // be left out.
-        let put_off = deferred.min(IDLE_SLEEP_TICKS_MAX);
-        for _ in 0..put_off {
+        let deferred_to_deliver = deferred.min(IDLE_SLEEP_TICKS_MAX);
+        for _ in 0..deferred_to_deliver {
             replica.step(now, ReplicaInput::Tick, host);
         }
         self.next_tick_at += RAFT_TICK * deferred;
+
         // Inputs go before any tick that acts. After a pause, a follower then hears from its leader before its election
         // timeout fires.
         for input in inputs {
@@ -74,7 +78,7 @@ impl Ticker {
         }
 
         *self = Self { next_tick_at, deferred_ticks: 0 };
-        put_off + ticks
+        deferred_to_deliver + ticks
     }
 }
 

@@ -54,6 +54,13 @@ struct WorkerState<T> {
     has_panicked: bool,
 }
 
+impl<T> WorkerState<T> {
+    /// Returns whether the queue is empty, but may still get more items.
+    fn should_wait_for_work(&self) -> bool {
+        self.queue.is_empty() && self.has_sender && !self.has_panicked
+    }
+}
+
 /// Starts a worker that passes each item to `run`. If `run` panics, it is dropped, and the remaining items are
 /// discarded.
 ///
@@ -85,7 +92,9 @@ impl<T: Send + 'static> WorkSender<T> {
     /// [`send`](Self::send) would do the work on the calling thread.
     pub fn ensure_thread(&self) -> bool {
         let mut state = lock(&self.0.state);
-        state.has_thread = state.has_thread || self.0.spawn_thread(WORKER_THREAD_IDLE_TIMEOUT).is_ok();
+        if !state.has_thread {
+            state.has_thread = self.0.spawn_thread(WORKER_THREAD_IDLE_TIMEOUT).is_ok();
+        }
         state.has_thread
     }
 
@@ -103,7 +112,11 @@ impl<T: Send + 'static> WorkSender<T> {
 
         if had_thread {
             self.0.changed.notify_all();
-        } else if self.0.spawn_thread(WORKER_THREAD_IDLE_TIMEOUT).is_err() {
+            return;
+        }
+
+        let spawned = self.0.spawn_thread(WORKER_THREAD_IDLE_TIMEOUT);
+        if spawned.is_err() {
             // No thread can be started, so do the work here.
             self.0.process_queue(Duration::ZERO);
         }
@@ -142,21 +155,24 @@ impl<T: Send + 'static> Worker<T> {
     fn process_queue(&self, linger: Duration) {
         let mut run = lock(&self.state).run.take();
         loop {
-            let is_idle = |state: &mut WorkerState<T>| {
-                state.queue.is_empty() && state.has_sender && !state.has_panicked
-            };
-            let waited = self.changed.wait_timeout_while(lock(&self.state), linger, is_idle);
+            let waited = self
+                .changed
+                .wait_timeout_while(lock(&self.state), linger, |state| state.should_wait_for_work());
             let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
 
             let Some(item) = state.queue.pop_front() else {
                 // Leave the function for the next thread, and wake a join that may be waiting.
                 state.run = run;
                 state.has_thread = false;
-                return self.changed.notify_all();
+                self.changed.notify_all();
+                return;
             };
             drop(state);
 
-            if run.as_mut().is_some_and(|run| catch_unwind(AssertUnwindSafe(|| run(item))).is_err()) {
+            // After a panic there is no function, and the remaining items are dropped.
+            let Some(function) = run.as_mut() else { continue };
+            let has_panicked = catch_unwind(AssertUnwindSafe(|| function(item))).is_err();
+            if has_panicked {
                 lock(&self.state).has_panicked = true;
                 run = None;
             }

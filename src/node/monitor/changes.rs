@@ -54,9 +54,16 @@ impl Stream for ClusterChanges {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<ClusterView>> {
         let Some(next) = &mut self.0 else { return Poll::Ready(None) };
-        let (view, views) = ready!(next.as_mut().poll(context)).unzip();
-        self.0 = views.map(next_view);
-        Poll::Ready(view)
+        match ready!(next.as_mut().poll(context)) {
+            Some((view, views)) => {
+                self.0 = Some(next_view(views));
+                Poll::Ready(Some(view))
+            }
+            None => {
+                self.0 = None;
+                Poll::Ready(None)
+            }
+        }
     }
 }
 

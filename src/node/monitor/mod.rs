@@ -141,9 +141,9 @@ impl Monitor {
             return Some(StopReason::Forked);
         }
 
-        let mut ended = self.stopped.clone();
+        let mut stopped = self.stopped.clone();
         // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
-        let _gone = ended.wait_for(|ended| *ended).await;
+        let _gone = stopped.wait_for(|has_stopped| *has_stopped).await;
         self.shared.fault()
     }
 
@@ -153,7 +153,8 @@ impl Monitor {
         let report = tokio::time::timeout(NOT_READY_REASON_QUERY_TIMEOUT, self.report()).await.ok()?.ok()?;
         match report.readiness(None) {
             verdict @ Readiness::NotAMember { .. } => Some(Error::NotReady { why: verdict.to_string() }),
-            _ => report.status.leader.is_none().then_some(Error::NoLeader),
+            _ if report.status.leader.is_none() => Some(Error::NoLeader),
+            _ => None,
         }
     }
 
@@ -175,11 +176,11 @@ impl Monitor {
         &self,
         response: impl Future<Output = Result<ResponseBody>>,
     ) -> Result<ResponseBody> {
-        let mut ended = self.stopped.clone();
+        let mut stopped = self.stopped.clone();
         let response = tokio::select! {
             response = response => response,
             // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
-            _ = ended.wait_for(|ended| *ended) => Err(Error::Stopped),
+            _ = stopped.wait_for(|has_stopped| *has_stopped) => Err(Error::Stopped),
         };
         response.map_err(|error| self.shared.failure.explain(error))
     }
@@ -187,10 +188,10 @@ impl Monitor {
     /// Sends a request to the node. On a map without a network, the request is repeated while the inbox is full, like
     /// the map's other calls.
     async fn request_retrying_busy(&self, body: RequestBody) -> Result<ResponseBody> {
-        let Some(clients) = &self.clients else { return self.clerk.ask_host(body).await };
+        let Some(gateway) = &self.clients else { return self.clerk.ask_host(body).await };
 
         loop {
-            match clients.request(body.clone()).await {
+            match gateway.request(body.clone()).await {
                 Err(Error::Busy(_)) if self.clerk.is_private() => {
                     tokio::time::sleep(MONITOR_BUSY_RETRY_DELAY).await
                 }

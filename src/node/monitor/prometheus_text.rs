@@ -14,6 +14,7 @@ use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, Me
 use super::timings;
 use crate::node::core::effects::LatencyKind;
 use crate::node::io::node_state::SharedNodeState;
+use crate::wire::client::{Metrics, NodeStatus};
 use crate::wire::footprint::TableStatus;
 use crate::wire::members::Members;
 use crate::wire::report::NodeReport;
@@ -25,19 +26,31 @@ pub(super) fn encode_prometheus_text(
     shared: &SharedNodeState,
     expects_peers: bool,
 ) -> prometheus::Result<String> {
-    let mut all = MetricFamilies::default();
     let status = &report.status;
     let metrics = report.metrics.clone().unwrap_or_default();
     let members = report.members.clone().unwrap_or_default();
-    let counters = &metrics.counters;
-    let count = |name: &str| counters.get(name).copied();
-    let named = |prefix: &'static str| {
-        counters.iter().filter_map(move |(name, count)| Some((name.strip_prefix(prefix)?, *count)))
-    };
-    let of = |names: &[(&'static str, &str)]| {
-        Vec::from_iter(names.iter().filter_map(|(label, name)| Some((*label, count(name)?))))
-    };
 
+    let mut all = MetricFamilies::default();
+    add_identity_metrics(&mut all, report, &metrics, &members, expects_peers);
+    add_raft_metrics(&mut all, status, &metrics, &members);
+    add_peer_metrics(&mut all, &members, status.last.0, shared);
+    add_address_metrics(&mut all, report, &members);
+    add_map_metrics(&mut all, status, &metrics);
+    add_disk_metrics(&mut all, status, &metrics);
+    add_traffic_metrics(&mut all, &metrics);
+    add_latency_metrics(&mut all, shared);
+
+    TextEncoder::new().encode_to_string(&all.0)
+}
+
+/// Adds what identifies the node's build, its cluster and its run.
+fn add_identity_metrics(
+    all: &mut MetricFamilies,
+    report: &NodeReport,
+    metrics: &Metrics,
+    members: &Members,
+    expects_peers: bool,
+) {
     all.add_labelled(
         "build_info",
         "Always 1; the label has the version.",
@@ -52,10 +65,14 @@ pub(super) fn encode_prometheus_text(
         "1 if this node was started with another node's address.",
         u64::from(expects_peers),
     );
-    // The boot count starts over at `LOST` in a directory that has lost its counter, such as a restored one.
-    let starts = count("node_boot").map(|boot| boot % raftmap_storage::boots::LOST);
-    all.add_unlabelled("starts_total", "Starts from this data directory.", starts);
 
+    // The boot count starts over at `LOST` in a directory that has lost its counter, such as a restored one.
+    let starts = counter(metrics, "node_boot").map(|boot| boot % raftmap_storage::boots::LOST);
+    all.add_unlabelled("starts_total", "Starts from this data directory.", starts);
+}
+
+/// Adds the node's view of the leader, the voters and the log.
+fn add_raft_metrics(all: &mut MetricFamilies, status: &NodeStatus, metrics: &Metrics, members: &Members) {
     all.add_unlabelled("has_leader", "1 if this node knows a leader.", u64::from(status.leader.is_some()));
     all.add_unlabelled(
         "is_leader",
@@ -65,7 +82,7 @@ pub(super) fn encode_prometheus_text(
     all.add_unlabelled(
         "leader_changes_total",
         "Leaders that this node has learned of.",
-        count("raft_leader_changes"),
+        counter(metrics, "raft_leader_changes"),
     );
     all.add_unlabelled("term", "The current Raft term.", status.term.0);
     all.add_unlabelled("voters", "Voters in the newest configuration.", members.voters() as u64);
@@ -78,30 +95,40 @@ pub(super) fn encode_prometheus_text(
     all.add_unlabelled("last_index", "The highest index in the log.", status.last.0);
     all.add_unlabelled("commit_index", "The highest log index known to be committed.", status.committed.0);
     all.add_unlabelled("applied_index", "The highest log index applied to the map.", status.applied.0);
-    let causes = named("node_stalled_by_").map(|(cause, holds)| (cause.trim_end_matches("_now"), holds));
+    let causes = counters_with_prefix(metrics, "node_stalled_by_")
+        .map(|(cause, holds)| (cause.trim_end_matches("_now"), holds));
     all.add_labelled(
         "apply_stalled",
         "1 while this node cannot apply entries for this cause.",
         "cause",
         causes,
     );
-    add_peer_metrics(&mut all, &members, status.last.0, shared);
+}
 
-    let right = members.members.iter().map(|member| (member.id, 0));
-    let wrong = BTreeMap::from_iter(right.chain(report.wrong_addresses.iter().map(|wrong| (wrong.node, 1))));
+/// Adds, for each member, whether this node fails to find the member at its address.
+fn add_address_metrics(all: &mut MetricFamilies, report: &NodeReport, members: &Members) {
+    let mut wrong = BTreeMap::from_iter(members.members.iter().map(|member| (member.id, 0)));
+    wrong.extend(report.wrong_addresses.iter().map(|address| (address.node, 1)));
     all.add_labelled(
         "wrong_address",
         "1 if this node does not find the member at its address.",
         "member",
         wrong,
     );
+}
 
+/// Adds the size of the map, and the memory and the clients that go with it.
+fn add_map_metrics(all: &mut MetricFamilies, status: &NodeStatus, metrics: &Metrics) {
     all.add_unlabelled("map_pairs", "Pairs in the map.", status.pairs);
-    all.add_unlabelled("map_bytes", "The map's size, as its quota counts it.", count("map_used_bytes_now"));
+    all.add_unlabelled(
+        "map_bytes",
+        "The map's size, as its quota counts it.",
+        counter(metrics, "map_used_bytes_now"),
+    );
     all.add_unlabelled(
         "map_quota_bytes",
         "The size at which writes that grow the map are refused.",
-        count("map_quota_bytes_now"),
+        counter(metrics, "map_quota_bytes_now"),
     );
 
     let memory = metrics.memory();
@@ -111,16 +138,27 @@ pub(super) fn encode_prometheus_text(
         "The resident memory of the whole process, without mapped files.",
         memory.resident_bytes,
     );
-    metrics.tables().inspect(|status| add_table_metrics(&mut all, status));
-    all.add_unlabelled("sessions", "Client sessions.", status.sessions);
-    all.add_unlabelled("watches", "Watch requests that wait for a change.", count("map_followers_now"));
 
+    if let Some(tables) = metrics.tables() {
+        add_table_metrics(all, &tables);
+    }
+
+    all.add_unlabelled("sessions", "Client sessions.", status.sessions);
+    all.add_unlabelled(
+        "watches",
+        "Watch requests that wait for a change.",
+        counter(metrics, "map_followers_now"),
+    );
+}
+
+/// Adds the disk space that is used, free and needed, and the progress of an incoming snapshot.
+fn add_disk_metrics(all: &mut MetricFamilies, status: &NodeStatus, metrics: &Metrics) {
     all.add_unlabelled("log_bytes", "The log since the last snapshot.", status.raft_state_bytes);
     all.add_unlabelled("disk_bytes", "All log segments, snapshots and tables.", status.disk_bytes);
     all.add_unlabelled(
         "disk_free_bytes",
         "The space that the data directory can still take.",
-        count("node_disk_free_bytes_now"),
+        counter(metrics, "node_disk_free_bytes_now"),
     );
     all.add_unlabelled(
         "disk_spare_bytes",
@@ -128,14 +166,7 @@ pub(super) fn encode_prometheus_text(
         metrics.disk_free_or_reclaimable_bytes(),
     );
 
-    let log_growth = status.max_raft_state.unwrap_or(0).saturating_sub(status.raft_state_bytes);
-    let copy = metrics.tables().map(|tables| tables.full_merge_bytes).or(count("map_used_bytes_now"));
-    // With tables, use the node's own disk budget, so that `disk_spare_bytes` falls below this figure just when writes
-    // are refused.
-    let budgeted = metrics.tables().filter(|tables| tables.room_bytes > 0).map(|tables| {
-        tables.room_needed_bytes.saturating_add(tables.superseded_file_bytes).saturating_sub(tables.bytes)
-    });
-    let needed = budgeted.or(copy.map(|copy| copy.saturating_add(log_growth)));
+    let needed = disk_needed_bytes(status, metrics);
     all.add_unlabelled(
         "disk_needed_bytes",
         "The space for the next snapshot or a merge of all tables, and for the log until then.",
@@ -143,54 +174,98 @@ pub(super) fn encode_prometheus_text(
     );
     all.add_unlabelled("disk_full", "1 if the disk has no room for more log.", u64::from(status.no_space));
 
-    let fill = count("node_filled_bytes_now").zip(count("node_fill_bytes_now").filter(|all| *all > 0));
-    let fill = fill.map(|(here, all)| (Vec::new(), here as f64 / all as f64));
-    all.add_samples("fill_ratio", "The received share of a snapshot, while one arrives.", fill);
+    if let Some(received) = counter(metrics, "node_filled_bytes_now")
+        && let Some(total) = counter(metrics, "node_fill_bytes_now")
+        && total > 0
+    {
+        let fill = [(Vec::new(), received as f64 / total as f64)];
+        all.add_samples("fill_ratio", "The received share of a snapshot, while one arrives.", fill);
+    }
+}
 
-    all.add_labelled("requests_total", "Requests that reached the replica.", "op", named("node_asked_"));
+/// Returns the free disk space that the node needs to keep taking writes, or `None` if the map's size is unknown.
+fn disk_needed_bytes(status: &NodeStatus, metrics: &Metrics) -> Option<u64> {
+    // The node must be able to write a copy of its map, while the log grows to its bound.
+    let copy_bytes = match metrics.tables() {
+        // If the node has a budget for its disk, use that, so that `disk_spare_bytes` falls below this figure just when
+        // writes are refused.
+        Some(tables) if tables.room_bytes > 0 => {
+            let budgeted = tables.room_needed_bytes.saturating_add(tables.superseded_file_bytes);
+            return Some(budgeted.saturating_sub(tables.bytes));
+        }
+        Some(tables) => tables.full_merge_bytes,
+        None => counter(metrics, "map_used_bytes_now")?,
+    };
+
+    let log_growth = status.max_raft_state.unwrap_or(0).saturating_sub(status.raft_state_bytes);
+    Some(copy_bytes.saturating_add(log_growth))
+}
+
+/// Adds the counts of requests, snapshots and refused connections.
+fn add_traffic_metrics(all: &mut MetricFamilies, metrics: &Metrics) {
+    all.add_labelled(
+        "requests_total",
+        "Requests that reached the replica.",
+        "op",
+        counters_with_prefix(metrics, "node_asked_"),
+    );
     all.add_labelled(
         "requests_refused_total",
         "Requests that were refused or redirected.",
         "reason",
-        named("node_refused_"),
+        counters_with_prefix(metrics, "node_refused_"),
     );
 
-    let snapshots = of(&[
-        ("written", "node_snapshots_written"),
-        ("sent", "net_snapshots_sent"),
-        ("received", "net_snapshots_received"),
-    ]);
+    let snapshots = labelled_counters(
+        metrics,
+        &[
+            ("written", "node_snapshots_written"),
+            ("sent", "net_snapshots_sent"),
+            ("received", "net_snapshots_received"),
+        ],
+    );
     all.add_labelled("snapshots_total", "Complete snapshots.", "direction", snapshots);
     let help =
         "Snapshots that a member has taken from this node: the whole map, or the changes that it lacked.";
-    all.add_labelled("transfers_sent_total", help, "content", named("node_snapshots_sent_"));
-    let received =
-        of(&[("whole", "node_snapshots_received_whole"), ("changes", "node_snapshots_received_changes")]);
+    all.add_labelled(
+        "transfers_sent_total",
+        help,
+        "content",
+        counters_with_prefix(metrics, "node_snapshots_sent_"),
+    );
+    let received = labelled_counters(
+        metrics,
+        &[("whole", "node_snapshots_received_whole"), ("changes", "node_snapshots_received_changes")],
+    );
     all.add_labelled("transfers_received_total", "The same, from a leader.", "content", received);
     all.add_unlabelled(
         "transfer_received_bytes_total",
         "The size of those.",
-        count("node_snapshots_received_bytes"),
+        counter(metrics, "node_snapshots_received_bytes"),
     );
 
-    let refused = of(&[
-        ("handshake", "net_refused"),
-        ("too_many_handshakes", "net_handshakes_turned_away"),
-        ("too_many_clients", "net_clients_turned_away"),
-    ]);
+    let refused = labelled_counters(
+        metrics,
+        &[
+            ("handshake", "net_refused"),
+            ("too_many_handshakes", "net_handshakes_turned_away"),
+            ("too_many_clients", "net_clients_turned_away"),
+        ],
+    );
     all.add_labelled("connections_refused_total", "QUIC connections that were refused.", "reason", refused);
+}
 
-    let timed = |timed, labels| histogram_metric(labels, &shared.latencies(timed));
+/// Adds the histograms of the latencies of requests and of syncs.
+fn add_latency_metrics(all: &mut MetricFamilies, shared: &SharedNodeState) {
     let requests = vec![
-        timed(LatencyKind::Write, prometheus_label("op", "write")),
-        timed(LatencyKind::Read, prometheus_label("op", "read")),
+        histogram_metric(prometheus_label("op", "write"), &shared.latencies(LatencyKind::Write)),
+        histogram_metric(prometheus_label("op", "read"), &shared.latencies(LatencyKind::Read)),
     ];
     let help = "From a request's arrival at the replica to its result; without watches, refusals and readiness checks.";
     all.add_family("request_duration_seconds", help, MetricType::HISTOGRAM, requests);
-    let syncs = vec![timed(LatencyKind::Sync, Vec::new())];
-    all.add_family("fsync_duration_seconds", "Syncs of the write-ahead log.", MetricType::HISTOGRAM, syncs);
 
-    TextEncoder::new().encode_to_string(&all.0)
+    let syncs = vec![histogram_metric(Vec::new(), &shared.latencies(LatencyKind::Sync))];
+    all.add_family("fsync_duration_seconds", "Syncs of the write-ahead log.", MetricType::HISTOGRAM, syncs);
 }
 
 /// Adds the metrics of a map that is larger than memory, and so keeps its pairs in *tables*, sorted files on disk.
@@ -203,13 +278,10 @@ fn add_table_metrics(all: &mut MetricFamilies, tables: &TableStatus) {
         tables.superseded_bytes,
     );
 
-    let parts = |tree: Option<u64>, cache, ttls| {
-        tree.map(|bytes| ("tree", bytes)).into_iter().chain([("cache", cache), ("ttls", ttls)])
-    };
-    let used = parts(Some(tables.tree_bytes), tables.cache_bytes, tables.ttl_bytes);
+    let used = [("tree", tables.tree_bytes), ("cache", tables.cache_bytes), ("ttls", tables.ttl_bytes)];
     all.add_labelled("table_memory_bytes", "The memory of a map with tables.", "part", used);
-    let limits =
-        parts(None, tables.cache_limit_bytes, tables.ttl_limit_bytes).filter(|(_, bytes)| *bytes > 0);
+    let limits = [("cache", tables.cache_limit_bytes), ("ttls", tables.ttl_limit_bytes)];
+    let limits = limits.into_iter().filter(|(_, bytes)| *bytes > 0);
     all.add_labelled("table_memory_limit_bytes", "The most memory that the part may have.", "part", limits);
 
     let hits = [("data", tables.cache_hits), ("index", tables.index_hits)];
@@ -268,6 +340,24 @@ fn add_peer_metrics(all: &mut MetricFamilies, members: &Members, last: u64, shar
         "peer",
         lags,
     );
+}
+
+/// Returns the value of the report's counter `name`, if the report has it.
+fn counter(metrics: &Metrics, name: &str) -> Option<u64> {
+    metrics.counters.get(name).copied()
+}
+
+/// Returns each counter whose name begins with `prefix`. The rest of its name serves as its label.
+fn counters_with_prefix<'a>(
+    metrics: &'a Metrics,
+    prefix: &'static str,
+) -> impl Iterator<Item = (&'a str, u64)> {
+    metrics.counters.iter().filter_map(move |(name, count)| Some((name.strip_prefix(prefix)?, *count)))
+}
+
+/// Takes pairs of a label and a counter's name, and returns each label with its counter's value, if there is one.
+fn labelled_counters(metrics: &Metrics, names: &[(&'static str, &str)]) -> Vec<(&'static str, u64)> {
+    names.iter().filter_map(|(label, name)| Some((*label, counter(metrics, name)?))).collect()
 }
 
 /// The metric families of one scrape. A family whose name ends in `_total` is a counter, and any other is a gauge or a
@@ -340,19 +430,22 @@ fn prometheus_label(name: &str, value: impl ToString) -> Vec<LabelPair> {
 }
 
 /// Converts a histogram of latencies to its Prometheus form.
-fn histogram_metric(labels: Vec<LabelPair>, timed: &timings::Histogram) -> Metric {
+fn histogram_metric(labels: Vec<LabelPair>, latencies: &timings::Histogram) -> Metric {
     let mut histogram = Histogram::default();
     let mut buckets = Vec::new();
-    for (bound, count) in timed.cumulative_buckets() {
+    for (bound, count) in latencies.cumulative_buckets() {
         let mut bucket = Bucket::default();
         bucket.set_upper_bound(bound);
         bucket.set_cumulative_count(count);
+
         // The encoder writes the bucket for infinity itself, from the sample count. That count is the last bucket's.
-        buckets.extend(bound.is_finite().then_some(bucket));
+        if bound.is_finite() {
+            buckets.push(bucket);
+        }
         histogram.set_sample_count(count);
     }
 
-    histogram.set_sample_sum(timed.sum_seconds());
+    histogram.set_sample_sum(latencies.sum_seconds());
     histogram.set_bucket(buckets);
 
     let mut metric = Metric::from_label(labels);

@@ -18,8 +18,8 @@ const HISTOGRAM_BOUND_COUNT: usize = 18;
 pub struct LatencyHistograms([Histogram; 3]);
 
 impl LatencyHistograms {
-    pub(crate) fn histogram_for(&self, timed: LatencyKind) -> &Histogram {
-        &self.0[timed as usize]
+    pub(crate) fn histogram_for(&self, kind: LatencyKind) -> &Histogram {
+        &self.0[kind as usize]
     }
 }
 
@@ -40,12 +40,15 @@ impl Histogram {
         // The bucket's index is the number of times that the first bound must be doubled to reach the latency.
         let doublings =
             u64::BITS - (micros.saturating_sub(1) / FIRST_HISTOGRAM_BUCKET_MICROS).leading_zeros();
-        // There is only one writer, so a load and a store suffice, which are cheaper than an atomic addition.
-        let add =
-            |to: &AtomicU64, more| to.store(to.load(Ordering::Relaxed).wrapping_add(more), Ordering::Relaxed);
-        add(&self.buckets[HISTOGRAM_BOUND_COUNT.min(doublings as usize)], 1);
-        add(&self.sum_micros, micros);
+        add_as_sole_writer(&self.buckets[HISTOGRAM_BOUND_COUNT.min(doublings as usize)], 1);
+        add_as_sole_writer(&self.sum_micros, micros);
     }
+}
+
+/// Adds to a counter that only the calling thread writes. A load and a store are cheaper than an atomic addition.
+#[inline]
+fn add_as_sole_writer(counter: &AtomicU64, amount: u64) {
+    counter.store(counter.load(Ordering::Relaxed).wrapping_add(amount), Ordering::Relaxed);
 }
 
 #[cfg(any(feature = "metrics", test))]
@@ -63,10 +66,11 @@ impl Histogram {
         let bounds = (0..HISTOGRAM_BOUND_COUNT)
             .map(|at| (FIRST_HISTOGRAM_BUCKET_MICROS << at) as f64 / 1e6)
             .chain([f64::INFINITY]);
-        bounds.zip(self.buckets.iter().scan(0, |sum, bucket| {
+        let cumulative_counts = self.buckets.iter().scan(0, |sum, bucket| {
             *sum += bucket.load(Ordering::Relaxed);
             Some(*sum)
-        }))
+        });
+        bounds.zip(cumulative_counts)
     }
 
     /// Returns the sum of all latencies in seconds.

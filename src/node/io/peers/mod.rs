@@ -104,37 +104,37 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
     }
 
     fn check_peer(&self, peer: u64, connection: &PeerProcess, dialled: Option<&str>) -> Result<(), String> {
-        let contact = self.decode_peer_handshake(peer, connection, dialled)?;
+        let handshake = self.decode_peer_handshake(peer, connection, dialled)?;
         let admission = self.admission();
-        if let Err(refusal) = admission.check_new_connection(&contact) {
+        if let Err(refusal) = admission.check_new_connection(&handshake) {
             let message = refusal.message.clone();
-            self.report_event(PeerEvent::Refused(contact, refusal));
+            self.report_event(PeerEvent::Refused(handshake, refusal));
             return Err(message);
         }
 
         // The replica may need to know who has answered a dial, even if no connection comes of it.
-        if contact.dialled_address.is_some() && admission.must_identify_peers() {
-            self.report_event(PeerEvent::Dialled(contact));
+        if handshake.dialled_address.is_some() && admission.must_identify_peers() {
+            self.report_event(PeerEvent::Dialled(handshake));
         }
         Ok(())
     }
 
-    fn is_another(&self, peer: u64, own_role: &PeerProcess, newer: &PeerProcess) -> Result<bool, String> {
-        let contact = |connection| self.decode_peer_handshake(peer, connection, None);
-        self.admission().replaces_connection(&contact(own_role)?, &contact(newer)?)
+    fn is_another(&self, peer: u64, current: &PeerProcess, newer: &PeerProcess) -> Result<bool, String> {
+        let decode = |connection| self.decode_peer_handshake(peer, connection, None);
+        self.admission().replaces_connection(&decode(current)?, &decode(newer)?)
     }
 
     fn connected(&self, peer: u64, address: SocketAddr, hello: Bytes) {
         // This cannot fail, because the hello was already decoded when it was checked.
-        let Ok(contact) = self.decode_peer_handshake(peer, &PeerProcess::new(address, hello), None) else {
+        let Ok(handshake) = self.decode_peer_handshake(peer, &PeerProcess::new(address, hello), None) else {
             return;
         };
 
-        let theirs = contact.hello();
+        let theirs = handshake.hello();
         tracing::debug!(peer, disk = %theirs.disk, boot = theirs.boot, "connected");
         lock(&self.shared.connected_peers)
-            .insert(contact.id, ConnectedPeer { disk: theirs.disk, max_protocol: theirs.protocol_max });
-        self.report_event(PeerEvent::Connected(contact));
+            .insert(handshake.id, ConnectedPeer { disk: theirs.disk, max_protocol: theirs.protocol_max });
+        self.report_event(PeerEvent::Connected(handshake));
     }
 
     fn event(&self, event: TransportEvent) -> Result<(), String> {
@@ -152,6 +152,7 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
             TransportEvent::Frame { peer, kind: FRAME_KIND_PEER_NOTE, payload, .. } => {
                 let note = PeerNote::decode(&payload).map_err(|error| error.to_string())?;
                 let input = ReplicaInput::Connection(PeerEvent::Note(NodeId(peer), note));
+
                 // A note must not be lost silently. The error closes the connection, and the next handshake repeats the
                 // content of all notes.
                 match self.shared.inbox.push(InboxLane::Urgent(payload.len()), input) {
@@ -171,12 +172,12 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
 
         // A sender that supports only protocol 1 knows members by node id alone, so it would take an empty directory
         // for the voter that had this id before.
-        let is_old = self
+        let sender_has_static_membership = self
             .shared
             .connected_peer(from)
             .is_some_and(|connected| connected.max_protocol.has_static_membership());
-        let is_empty = self.admission().restore_epoch().is_none();
-        if is_old && is_empty {
+        let has_empty_log = self.admission().restore_epoch().is_none();
+        if sender_has_static_membership && has_empty_log {
             return Err(
                 "an empty data directory cannot become a voter until all members support protocol 2".into()
             );

@@ -40,10 +40,11 @@ impl PeerSender {
     /// Sends a note, a message outside of Raft that must not be lost silently. If the note cannot be queued, the
     /// connection is closed, because the next handshake repeats everything that notes have said.
     pub fn send_peer_control_message(&self, to: NodeId, note: &PeerNote) {
-        if !note
-            .encode()
-            .is_ok_and(|bytes| self.peers.send(to.0, TrafficClass::Urgent, FRAME_KIND_PEER_NOTE, &[bytes]))
-        {
+        let is_queued = match note.encode() {
+            Ok(bytes) => self.peers.send(to.0, TrafficClass::Urgent, FRAME_KIND_PEER_NOTE, &[bytes]),
+            Err(_) => false,
+        };
+        if !is_queued {
             self.peers.disconnect(to.0, "a note could not be sent");
         }
     }

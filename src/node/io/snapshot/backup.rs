@@ -70,9 +70,10 @@ impl BackupImages {
         let clients = &self.shared.clients;
         self.held.retain(|_, held| !held.thread.is_finished() && clients.is_connected(held.client));
 
-        let body = match self.held.len() < image.copies_max(BACKUP_IMAGES_MAX) {
-            true => self.spawn_image_thread(requester.client, image, configuration),
-            false => Err(Refusal::Busy),
+        let body = if self.held.len() < image.copies_max(BACKUP_IMAGES_MAX) {
+            self.spawn_image_thread(requester.client, image, configuration)
+        } else {
+            Err(Refusal::Busy)
         };
         self.reply(requester, body);
     }
@@ -84,16 +85,16 @@ impl BackupImages {
         image: SnapshotImage,
         configuration: &Configuration,
     ) -> Result<ResponseBody, Refusal> {
-        let unfit = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
+        let bad_request = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
         let membership = configuration.membership();
-        let configuration = encode_configuration(configuration).map_err(unfit)?;
+        let configuration = encode_configuration(configuration).map_err(bad_request)?;
 
         let number = self.next_id;
         let position = image.applied();
         let shared = self.shared.clone();
-        let (part_requests, wanted) = channel();
+        let (part_requests, requests) = channel();
         let thread = raftmap_process::threads::spawn("raftmap-backup", move || {
-            serve_image_parts(client, image, &wanted, &shared)
+            serve_image_parts(client, image, &requests, &shared)
         })
         .map_err(|_| Refusal::Busy)?;
 
@@ -107,9 +108,11 @@ impl BackupImages {
     /// Asks the thread of the image with this number to respond with the part at the byte `offset`. Refuses the request
     /// if the image has been released.
     pub fn send_part(&self, requester: Requester, image: u64, offset: u64) {
-        let asked =
-            self.held.get(&image).is_some_and(|held| held.part_requests.send((requester, offset)).is_ok());
-        if !asked {
+        let is_forwarded = match self.held.get(&image) {
+            Some(held) => held.part_requests.send((requester, offset)).is_ok(),
+            None => false,
+        };
+        if !is_forwarded {
             let what = format!("image {image} is not held any more: begin the backup again");
             self.reply(requester, Err(Refusal::BadRequest { what }));
         }
@@ -124,20 +127,18 @@ impl BackupImages {
 fn serve_image_parts(
     holder: ClientId,
     image: SnapshotImage,
-    wanted: &Receiver<(Requester, u64)>,
+    requests: &Receiver<(Requester, u64)>,
     shared: &SharedNodeState,
 ) {
     let mut parts = BackupImageParts::new(image.into_chunks());
-    let mut asked = Instant::now();
+    let mut last_request_at = Instant::now();
 
-    while shared.clients.is_connected(holder) && asked.elapsed() < parts.timeout() {
-        match wanted.recv_timeout(BACKUP_CLIENT_POLL_INTERVAL) {
+    while shared.clients.is_connected(holder) && last_request_at.elapsed() < parts.timeout() {
+        match requests.recv_timeout(BACKUP_CLIENT_POLL_INTERVAL) {
             Ok((Requester { client, id }, offset)) => {
-                let body = parts
-                    .part_at(offset)
-                    .unwrap_or_else(|error| Err(refusal_for_table_error(&error, shared)));
+                let body = parts.part_at(offset, shared);
                 shared.clients.reply(client, Response { id, body });
-                asked = Instant::now();
+                last_request_at = Instant::now();
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
@@ -148,11 +149,11 @@ fn serve_image_parts(
 /// Returns the refusal for a part whose table could not be read. Damage is reported to the replica and ends the backup,
 /// because no retry can succeed. After any other error the client may retry.
 fn refusal_for_table_error(error: &TableError, shared: &SharedNodeState) -> Refusal {
-    match crate::node::io::jobs::report_if_damage(error, shared) {
-        true => {
-            Refusal::BadRequest { what: format!("this copy of the map cannot be read: {}", chain(error)) }
-        }
-        false => Refusal::Busy,
+    let is_damage = crate::node::io::jobs::report_if_damage(error, shared);
+    if is_damage {
+        Refusal::BadRequest { what: format!("this copy of the map cannot be read: {}", chain(error)) }
+    } else {
+        Refusal::Busy
     }
 }
 
@@ -179,11 +180,11 @@ impl BackupImageParts {
         if self.is_last { BACKUP_LAST_PART_TIMEOUT } else { BACKUP_IDLE_TIMEOUT }
     }
 
-    /// Returns the part at `offset`, which must be that of the latest part or of the next. The outer error is a failure
-    /// to read a table, and the inner error refuses any other offset.
-    fn part_at(&mut self, offset: u64) -> ReadResult<Result<ResponseBody, Refusal>> {
-        if offset == self.offset + self.latest_part.len() as u64 && !self.is_last {
-            self.latest_part = self.next_part()?;
+    /// Returns the part at `offset`, which must be the offset of the latest part or of the next part.
+    fn part_at(&mut self, offset: u64, shared: &SharedNodeState) -> Result<ResponseBody, Refusal> {
+        let next_offset = self.offset + self.latest_part.len() as u64;
+        if offset == next_offset && !self.is_last {
+            self.latest_part = self.next_part().map_err(|error| refusal_for_table_error(&error, shared))?;
             self.offset = offset;
         }
 
@@ -192,10 +193,10 @@ impl BackupImageParts {
                 "parts must be requested in order: got offset {offset}, the current part is at {}",
                 self.offset
             );
-            return Ok(Err(Refusal::BadRequest { what }));
+            return Err(Refusal::BadRequest { what });
         }
 
-        Ok(Ok(ResponseBody::Part { bytes: self.latest_part.clone(), last: self.is_last }))
+        Ok(ResponseBody::Part { bytes: self.latest_part.clone(), last: self.is_last })
     }
 
     /// Reads whole chunks until they fill a part or the content ends.
@@ -244,18 +245,19 @@ mod tests {
     fn the_parts_of_a_backup_add_up_to_the_image_and_the_latest_part_can_be_retried() {
         let image = sample_map().snapshot_image();
         let mut parts = BackupImageParts::new(image.chunks());
+        let shared = SharedNodeState::default();
         let mut content = Vec::new();
         loop {
             let offset = content.len() as u64;
-            let part = parts.part_at(offset).unwrap();
-            assert_eq!(parts.part_at(offset).unwrap(), part, "a retry gets the same part");
+            let part = parts.part_at(offset, &shared);
+            assert_eq!(parts.part_at(offset, &shared), part, "a retry gets the same part");
             let Ok(ResponseBody::Part { bytes, last }) = part else { panic!("{part:?}") };
             assert!(bytes.len() < 2 * BACKUP_IMAGE_PART_BYTES + 100_000);
             content.extend_from_slice(&bytes);
             if last {
                 break;
             }
-            assert!(parts.part_at(offset + 1).unwrap().is_err(), "{offset}");
+            assert!(parts.part_at(offset + 1, &shared).is_err(), "{offset}");
         }
         assert_eq!(content, image.chunks().flat_map(Result::unwrap).collect::<Vec<_>>());
         assert!(content.len() > 3 * BACKUP_IMAGE_PART_BYTES);

@@ -33,24 +33,26 @@ impl SnapshotMapBuilder {
     /// Creates a builder for a snapshot of `length` bytes. It decodes inline if the snapshot is small, or if no thread
     /// can be started.
     pub(in crate::node) fn new(length: u64) -> Self {
-        (length >= THREADED_SNAPSHOT_LOAD_BYTES_MIN)
-            .then(Self::spawn_thread)
-            .flatten()
-            .unwrap_or_else(|| Self::Inline(Box::default()))
+        if length >= THREADED_SNAPSHOT_LOAD_BYTES_MIN
+            && let Some(builder) = Self::spawn_thread()
+        {
+            return builder;
+        }
+        Self::Inline(Box::default())
     }
 
     /// Starts the decoding thread. Returns `None` if the system refuses another thread.
     fn spawn_thread() -> Option<Self> {
         let (sender, chunks) = sync_channel::<Vec<u8>>(MAP_BUILDER_QUEUED_CHUNKS_MAX);
         let thread = raftmap_process::threads::spawn("raftmap-load", move || {
-            let mut restore = SnapshotDecoder::new();
+            let mut decoder = SnapshotDecoder::new();
             for chunk in chunks {
                 // Grow the thread's heap in one step. glibc grows it only by the requested size, which would otherwise
                 // cost a system call for each page of the map.
                 drop(black_box(Vec::<u8>::with_capacity(chunk.len() * 3 / 2)));
-                restore.feed(&chunk)?;
+                decoder.feed(&chunk)?;
             }
-            restore.finish()
+            decoder.finish()
         });
         Some(Self::OnThread(sender, thread.ok()?))
     }
@@ -58,7 +60,7 @@ impl SnapshotMapBuilder {
     /// Takes the next chunk. Any error in it is reported by [`SnapshotMapBuilder::finish`].
     pub(in crate::node) fn feed(&mut self, content: &[u8]) {
         match self {
-            Self::Inline(restore) => drop(restore.feed(content)),
+            Self::Inline(decoder) => drop(decoder.feed(content)),
             Self::OnThread(chunks, _) => drop(chunks.send(content.to_vec())),
         }
     }
@@ -66,7 +68,7 @@ impl SnapshotMapBuilder {
     /// Waits until all chunks are decoded, and returns the map.
     pub(in crate::node) fn finish(self) -> Result<StateMachine, SnapshotDecodeError> {
         match self {
-            Self::Inline(restore) => restore.finish(),
+            Self::Inline(decoder) => decoder.finish(),
             Self::OnThread(chunks, thread) => {
                 drop(chunks);
                 thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -113,11 +115,11 @@ pub enum SnapshotLoadError {
 /// # Errors
 /// See [`SnapshotLoadError`].
 pub fn read_map_from_snapshot(reader: &SnapshotFileReader) -> Result<StateMachine, SnapshotLoadError> {
-    let mut building = SnapshotMapBuilder::new(reader.id().length);
-    for slice in reader.content() {
-        building.feed(&slice?);
+    let mut builder = SnapshotMapBuilder::new(reader.id().length);
+    for chunk in reader.content() {
+        builder.feed(&chunk?);
     }
-    complete_loaded_map(building.finish()?, reader)
+    complete_loaded_map(builder.finish()?, reader)
 }
 
 /// Finishes a map that was decoded from `reader`: enables what the snapshot's cluster version allows, and checks that
@@ -126,15 +128,18 @@ pub(in crate::node) fn complete_loaded_map(
     mut map: StateMachine,
     reader: &SnapshotFileReader,
 ) -> Result<StateMachine, SnapshotLoadError> {
-    if read_snapshot_configuration(reader).is_ok_and(|it| it.cluster_version.allows_ttls_in_tables()) {
+    if let Ok(configuration) = read_snapshot_configuration(reader)
+        && configuration.cluster_version.allows_ttls_in_tables()
+    {
         map.allow_ttls_in_tables();
     }
 
     let name = reader.id().position;
-    match map.applied() {
-        found if found != name => Err(SnapshotLoadError::OtherPosition { name, found }),
-        _ => Ok(map),
+    let found = map.applied();
+    if found != name {
+        return Err(SnapshotLoadError::OtherPosition { name, found });
     }
+    Ok(map)
 }
 
 /// Returns the cluster's configuration at a snapshot's position.
@@ -143,12 +148,11 @@ pub(in crate::node) fn complete_loaded_map(
 /// The file is intact, but this version cannot decode its configuration.
 pub fn read_snapshot_configuration(reader: &SnapshotFileReader) -> Result<Configuration, ConfigurationError> {
     // A snapshot of cluster version 1 has no encoded configuration, only a list of voters.
-    match reader.roster() {
-        bytes if bytes.is_empty() => {
-            Ok(Configuration::from_bootstrap_voters(&reader.header().membership.voters))
-        }
-        bytes => Configuration::decode(bytes),
+    let encoded = reader.roster();
+    if encoded.is_empty() {
+        return Ok(Configuration::from_bootstrap_voters(&reader.header().membership.voters));
     }
+    Configuration::decode(encoded)
 }
 
 /// Checks that the snapshot belongs to `cluster`, and returns its [configuration](read_snapshot_configuration).
@@ -173,11 +177,11 @@ mod tests {
         let map = StateMachine::new(Limits::default());
         let whole: Vec<u8> = map.snapshot_image().chunks().flat_map(Result::unwrap).collect();
         let build = |length, content: &[u8]| {
-            let mut building = SnapshotMapBuilder::new(length);
+            let mut builder = SnapshotMapBuilder::new(length);
             for byte in content.chunks(1) {
-                building.feed(byte);
+                builder.feed(byte);
             }
-            building.finish().map(|map| map.digest().unwrap())
+            builder.finish().map(|map| map.digest().unwrap())
         };
         assert_eq!(build(THREADED_SNAPSHOT_LOAD_BYTES_MIN, &whole), Ok(map.digest().unwrap()));
         for wrong in [&whole[..9], &[0xff; 2 * MAP_BUILDER_QUEUED_CHUNKS_MAX]] {

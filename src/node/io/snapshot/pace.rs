@@ -48,10 +48,12 @@ impl<'a> SnapshotWriteThrottle<'a> {
             return Duration::ZERO;
         }
 
-        let pause = match self.request.0.swap(false, Ordering::Relaxed) {
-            true => (now.saturating_duration_since(self.step_started_at) * SNAPSHOT_PAUSE_TO_WORK_RATIO)
-                .min(SNAPSHOT_PAUSE_MAX),
-            false => Duration::ZERO,
+        let is_requested = self.request.0.swap(false, Ordering::Relaxed);
+        let pause = if is_requested {
+            let step_duration = now.saturating_duration_since(self.step_started_at);
+            (step_duration * SNAPSHOT_PAUSE_TO_WORK_RATIO).min(SNAPSHOT_PAUSE_MAX)
+        } else {
+            Duration::ZERO
         };
 
         self.step_started_at = now + pause;

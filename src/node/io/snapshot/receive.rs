@@ -45,6 +45,9 @@ use crate::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
 /// The maximum size in bytes of a snapshot file that a leader may send.
 const SNAPSHOT_BYTES_MAX: u64 = 1 << 40;
 
+/// The maximum number of chunks that are loaded into the map for each chunk that arrives.
+const LOADED_CHUNKS_PER_RECEIVED_CHUNK: usize = 2;
+
 /// Accepts the snapshots that are offered to one node. Clones share the interrupted transfer and the progress.
 pub struct SnapshotReceiver<F: Fs> {
     fs: F,
@@ -52,16 +55,35 @@ pub struct SnapshotReceiver<F: Fs> {
     cluster: ClusterName,
     /// The lock on the data directory. If set, files are published only while `dir` is still the locked directory.
     guard: Option<DirGuard<F>>,
-    /// The directory for tables, and the size in bytes above which a snapshot file is loaded into a table. `None` if
-    /// this node takes no tables.
-    tables: Option<(Arc<TableDir<F>>, u64)>,
+    /// `None` if this node takes no tables.
+    tables: Option<TableDestination<F>>,
     /// The transfer that was last interrupted, if it can be resumed.
-    interrupted: Arc<Mutex<Option<Interrupted<F>>>>,
+    interrupted: Arc<Mutex<Option<InterruptedTransfer<F>>>>,
     progress: SnapshotProgressGauge,
 }
 
-/// What has arrived of an interrupted transfer, with the id that a new offer must match.
-type Interrupted<F> = (SnapshotTransferId, PartialSnapshotTransfer<F>);
+/// Where a receiver writes tables, and for which snapshot files.
+#[derive(Clone)]
+struct TableDestination<F: Fs> {
+    dir: Arc<TableDir<F>>,
+    /// The size in bytes of the largest snapshot file that is loaded into memory.
+    in_memory_bytes_max: u64,
+}
+
+impl<F: Fs> TableDestination<F> {
+    /// Returns whether a snapshot file of `length` bytes belongs in a table: it is too large for memory, or this node
+    /// already keeps its map in tables.
+    fn takes_file(&self, length: u64) -> bool {
+        length > self.in_memory_bytes_max
+            || self.dir.highest_index_covered_without_gap().is_ok_and(|through| through > 0)
+    }
+}
+
+/// A transfer that has ended early, and can be resumed by an offer with the same id.
+struct InterruptedTransfer<F: Fs> {
+    id: SnapshotTransferId,
+    partial: PartialSnapshotTransfer<F>,
+}
 
 /// Identifies the bytes of a transfer. Two transfers with equal ids have the same bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -101,7 +123,7 @@ impl<F: Fs> PartialSnapshotTransfer<F> {
     /// Returns the number of bytes that have arrived.
     fn offset(&self) -> u64 {
         match self {
-            Self::File(receiver, _) => receiver.offset(),
+            Self::File(file, _) => file.offset(),
             Self::Stream(incoming) => incoming.offset(),
         }
     }
@@ -146,8 +168,11 @@ impl From<String> for SnapshotReceiveError {
 impl From<SnapshotError> for SnapshotReceiveError {
     fn from(error: SnapshotError) -> Self {
         let message = chain(&error);
-        let input =
-            error.is_final().then(|| ReplicaInput::Failed(StopReason::Storage(message.clone())).into());
+        let input = if error.is_final() {
+            Some(Box::new(ReplicaInput::Failed(StopReason::Storage(message.clone()))))
+        } else {
+            None
+        };
         Self { message, input }
     }
 }
@@ -203,7 +228,7 @@ impl<F: Fs> SnapshotReceiver<F> {
     /// A snapshot file is then also loaded into a table instead of memory, if it has more than `bytes` bytes or the
     /// node already has tables. The snapshot's cluster version must allow tables for that.
     pub fn with_tables_above(self, tables: Arc<TableDir<F>>, bytes: u64) -> Self {
-        Self { tables: Some((tables, bytes)), ..self }
+        Self { tables: Some(TableDestination { dir: tables, in_memory_bytes_max: bytes }), ..self }
     }
 
     /// Returns a gauge that shows the progress of every transfer to this receiver.
@@ -214,7 +239,8 @@ impl<F: Fs> SnapshotReceiver<F> {
     /// Deletes the interrupted transfer if its snapshot ends at or before `index`, which this node has applied.
     pub fn drop_obsolete_transfer(&self, index: Index) {
         let obsolete =
-            lock(&self.interrupted).take_if(|(content, _)| content.snapshot.position.index <= index);
+            lock(&self.interrupted).take_if(|transfer| transfer.id.snapshot.position.index <= index);
+
         // The files are deleted here, after the lock has been released.
         drop(obsolete);
     }
@@ -241,14 +267,24 @@ impl<F: Fs> SnapshotReceiver<F> {
 
         // Resume the interrupted transfer if it has the same bytes, and discard it otherwise.
         let transfer_id = SnapshotTransferId { snapshot, changes_after, length };
-        let kept = lock(&self.interrupted).take().filter(|(kept, _)| *kept == transfer_id);
-        let kept = kept.map(|(_, partial)| partial);
+        let interrupted = lock(&self.interrupted).take().filter(|transfer| transfer.id == transfer_id);
+        let resumed = interrupted.map(|transfer| transfer.partial);
+
         // Check for space before taking any bytes. Otherwise every retry would fill the disk for nothing.
-        let offset = kept.as_ref().map_or(0, PartialSnapshotTransfer::offset);
+        let offset = resumed.as_ref().map_or(0, PartialSnapshotTransfer::offset);
         self.check_free_space(transfer_id, transfer_id.bytes_left(offset))?;
 
-        let partial = Some(kept.map_or_else(|| self.begin_transfer(transfer_id), Ok)?);
-        Ok(IncomingSnapshot { receiver: self.clone(), from, announcement, transfer_id, partial })
+        let partial = match resumed {
+            Some(partial) => partial,
+            None => self.begin_transfer(transfer_id)?,
+        };
+        Ok(IncomingSnapshot {
+            receiver: self.clone(),
+            from,
+            announcement,
+            transfer_id,
+            partial: Some(partial),
+        })
     }
 
     /// Creates the temporary files for a transfer that starts at its first byte.
@@ -256,64 +292,71 @@ impl<F: Fs> SnapshotReceiver<F> {
         &self,
         SnapshotTransferId { snapshot, changes_after, length }: SnapshotTransferId,
     ) -> Result<PartialSnapshotTransfer<F>, SnapshotReceiveError> {
-        let mut receiver =
+        let mut file =
             SnapshotFileReceiver::create(self.fs.clone(), &self.dir, snapshot, SNAPSHOT_BYTES_MAX)?;
         if let Some(guard) = &self.guard {
-            receiver = receiver.guarded(guard.clone());
+            file = file.guarded(guard.clone());
         }
 
-        match (changes_after, &self.tables) {
-            (None, _) => Ok(PartialSnapshotTransfer::File(receiver.into(), None)),
-            (Some(after), Some((dir, _))) => Ok(PartialSnapshotTransfer::Stream(
-                IncomingSnapshotStream::new(receiver, dir, after, length)?.into(),
-            )),
-            (Some(_), None) => Err("this node takes no tables".to_owned().into()),
-        }
+        let Some(after) = changes_after else {
+            return Ok(PartialSnapshotTransfer::File(Box::new(file), None));
+        };
+        let Some(tables) = &self.tables else {
+            return Err("this node takes no tables".to_owned().into());
+        };
+        let stream = IncomingSnapshotStream::new(file, &tables.dir, after, length)?;
+        Ok(PartialSnapshotTransfer::Stream(Box::new(stream)))
     }
 
-    /// Reads the next chunk of the partly received file back from the disk, and passes it to the map in `loading`.
+    /// Reads the next chunk of the partly received file back from the disk, and passes it to the map in `incoming_map`.
     /// Returns `false` if no further chunk has arrived.
     fn load_next_chunk(
         &self,
-        receiver: &mut SnapshotFileReceiver<F>,
-        loading: &mut Option<IncomingMap<F>>,
+        file: &mut SnapshotFileReceiver<F>,
+        incoming_map: &mut Option<IncomingMap<F>>,
     ) -> Result<bool, SnapshotReceiveError> {
         // The first chunk decides where the map is built. After that decision, the chunk is read again.
-        if loading.is_none()
-            && let Some(start) = receiver.read_back()?.map(|content| content.to_vec())
+        if incoming_map.is_none()
+            && let Some(start) = file.read_back()?.map(|content| content.to_vec())
         {
-            let SnapshotId { position, length, .. } = *receiver.id();
-            let configuration = Configuration::decode(receiver.roster());
-            let version = configuration.map_or(Version::V1, |it| it.cluster_version);
-            let is_for_tables = |(dir, bytes): &(Arc<TableDir<F>>, u64)| {
-                length > *bytes || dir.highest_index_covered_without_gap().is_ok_and(|through| through > 0)
-            };
-            *loading = Some(
-                match self.tables.as_ref().filter(|tables| version.allows_tables() && is_for_tables(tables)) {
-                    Some((tables, _)) => {
-                        let transfer =
-                            SnapshotTransferId { snapshot: *receiver.id(), changes_after: None, length };
-                        self.check_free_space(
-                            transfer,
-                            length - receiver.offset()
-                                + room_to_convert_snapshot(&start, length, table_format_at(version)),
-                        )?;
-                        IncomingMap::OnDisk(
-                            TableConverter::new(tables, position.index.0, table_format_at(version)).into(),
-                        )
-                    }
-                    None => IncomingMap::InMemory(SnapshotMapBuilder::new(length)),
-                },
-            );
-            receiver.rewind();
+            *incoming_map = Some(self.begin_map(file, &start)?);
+            file.rewind();
         }
 
-        match (loading, receiver.read_back()?) {
-            (Some(IncomingMap::InMemory(building)), Some(content)) => building.feed(content),
-            (Some(IncomingMap::OnDisk(spilling)), Some(content)) => spilling.feed(content),
+        match (incoming_map, file.read_back()?) {
+            (Some(IncomingMap::InMemory(builder)), Some(content)) => builder.feed(content),
+            (Some(IncomingMap::OnDisk(converter)), Some(content)) => converter.feed(content),
             (None, _) | (_, None) => return Ok(false),
         }
         Ok(true)
+    }
+
+    /// Starts the map for a snapshot file whose content begins with `start`, either in memory or as a table.
+    fn begin_map(
+        &self,
+        file: &SnapshotFileReceiver<F>,
+        start: &[u8],
+    ) -> Result<IncomingMap<F>, SnapshotReceiveError> {
+        let snapshot = *file.id();
+        let SnapshotId { position, length, .. } = snapshot;
+
+        // A snapshot of cluster version 1 has no encoded configuration.
+        let version = match Configuration::decode(file.roster()) {
+            Ok(configuration) => configuration.cluster_version,
+            Err(_) => Version::V1,
+        };
+        let tables = match &self.tables {
+            Some(tables) if version.allows_tables() && tables.takes_file(length) => tables,
+            _ => return Ok(IncomingMap::InMemory(SnapshotMapBuilder::new(length))),
+        };
+
+        // The disk must hold the rest of the file, and the table beside it.
+        let format = table_format_at(version);
+        let needed = length - file.offset() + room_to_convert_snapshot(start, length, format);
+        self.check_free_space(SnapshotTransferId { snapshot, changes_after: None, length }, needed)?;
+
+        let converter = TableConverter::new(&tables.dir, position.index.0, format);
+        Ok(IncomingMap::OnDisk(Box::new(converter)))
     }
 
     /// Checks that the disk has space for the changes that remain after `offset` bytes, for a later merge of a map of
@@ -397,8 +440,8 @@ impl<F: Fs> IncomingSnapshot<F> {
     /// The bytes are invalid or cannot be stored, or the transfer has already ended. No further bytes are taken after
     /// an error.
     pub fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), SnapshotReceiveError> {
-        let mut work = self.take_partial()?;
-        match &mut work {
+        let mut partial = self.take_partial()?;
+        match &mut partial {
             PartialSnapshotTransfer::Stream(incoming) => {
                 incoming.feed(bytes)?;
 
@@ -409,12 +452,13 @@ impl<F: Fs> IncomingSnapshot<F> {
                     self.receiver.check_room_for_merge(self.transfer_id, incoming.offset(), live_bytes)?;
                 }
             }
-            PartialSnapshotTransfer::File(receiver, loading) => {
-                receiver.write(bytes)?;
+            PartialSnapshotTransfer::File(file, incoming_map) => {
+                file.write(bytes)?;
                 // After a resume, the map is rebuilt from the start of the file. It catches up at twice the pace of the
                 // transfer, because catching up at once would make the sender time out.
-                for _ in 0..2 * bytes.len().div_ceil(CHUNK) {
-                    if !self.receiver.load_next_chunk(receiver, loading)? {
+                for _ in 0..LOADED_CHUNKS_PER_RECEIVED_CHUNK * bytes.len().div_ceil(CHUNK) {
+                    let has_loaded = self.receiver.load_next_chunk(file, incoming_map)?;
+                    if !has_loaded {
                         break;
                     }
                 }
@@ -422,10 +466,10 @@ impl<F: Fs> IncomingSnapshot<F> {
         }
 
         *lock(&self.receiver.progress.0) = Some(SnapshotReceiveProgress {
-            received_bytes: work.offset(),
+            received_bytes: partial.offset(),
             total_bytes: self.transfer_id.length,
         });
-        self.partial = Some(work);
+        self.partial = Some(partial);
         Ok(())
     }
 
@@ -435,11 +479,12 @@ impl<F: Fs> IncomingSnapshot<F> {
     /// The snapshot does not match its announcement, or cannot be stored.
     pub fn finish(mut self) -> Result<ReceivedSnapshot, SnapshotReceiveError> {
         let (configuration, map) = match self.take_partial()? {
-            PartialSnapshotTransfer::File(receiver, loading) => self.finish_file(*receiver, loading)?,
-            PartialSnapshotTransfer::Stream(incoming) => incoming
-                .finish((&self.receiver.fs, &self.receiver.dir), |reader| {
+            PartialSnapshotTransfer::File(file, incoming_map) => self.finish_file(*file, incoming_map)?,
+            PartialSnapshotTransfer::Stream(incoming) => {
+                incoming.finish(&self.receiver.fs, &self.receiver.dir, |reader| {
                     self.checked_configuration(reader)
-                })?,
+                })?
+            }
         };
 
         // Older releases must be kept out of the directory before the log refers to this snapshot.
@@ -453,12 +498,12 @@ impl<F: Fs> IncomingSnapshot<F> {
     /// Publishes a file with all pairs, and returns its configuration and its map.
     fn finish_file(
         &self,
-        mut receiver: SnapshotFileReceiver<F>,
-        mut loading: Option<IncomingMap<F>>,
+        mut file: SnapshotFileReceiver<F>,
+        mut incoming_map: Option<IncomingMap<F>>,
     ) -> Result<(Arc<Configuration>, StateMachine), SnapshotReceiveError> {
-        while self.receiver.load_next_chunk(&mut receiver, &mut loading)? {}
+        while self.receiver.load_next_chunk(&mut file, &mut incoming_map)? {}
 
-        receiver.publish()?;
+        file.publish()?;
         let reader = SnapshotFileReader::open_verified(
             &self.receiver.fs,
             &self.receiver.dir,
@@ -466,11 +511,11 @@ impl<F: Fs> IncomingSnapshot<F> {
         )?;
         let configuration = self.checked_configuration(&reader)?;
 
-        let map = match loading.unwrap_or_else(|| IncomingMap::InMemory(SnapshotMapBuilder::new(0))) {
-            IncomingMap::InMemory(building) => {
-                load::complete_loaded_map(building.finish().map_err(SnapshotLoadError::from)?, &reader)?
+        let map = match incoming_map.unwrap_or_else(|| IncomingMap::InMemory(SnapshotMapBuilder::new(0))) {
+            IncomingMap::InMemory(builder) => {
+                load::complete_loaded_map(builder.finish().map_err(SnapshotLoadError::from)?, &reader)?
             }
-            IncomingMap::OnDisk(spilling) => spilling.finish(&reader)?,
+            IncomingMap::OnDisk(converter) => converter.finish(&reader)?,
         };
         Ok((configuration, map))
     }
@@ -500,19 +545,18 @@ impl<F: Fs> IncomingSnapshot<F> {
 impl<F: Fs> Drop for IncomingSnapshot<F> {
     fn drop(&mut self) {
         *lock(&self.receiver.progress.0) = None;
-        let Some(mut work) = self.partial.take() else { return };
+        let Some(mut partial) = self.partial.take() else { return };
+
         // A half-built map is too large to keep for a transfer that may never resume. It can be rebuilt from the file.
-        if let PartialSnapshotTransfer::File(receiver, loading) = &mut work {
-            receiver.rewind();
-            *loading = None;
+        if let PartialSnapshotTransfer::File(file, incoming_map) = &mut partial {
+            file.rewind();
+            *incoming_map = None;
         }
+
         // If the rest does not fit on the disk, delete the partial files, which take space that the log needs.
-        if self
-            .receiver
-            .check_free_space(self.transfer_id, self.transfer_id.bytes_left(work.offset()))
-            .is_ok()
-        {
-            *lock(&self.receiver.interrupted) = Some((self.transfer_id, work));
+        let needed = self.transfer_id.bytes_left(partial.offset());
+        if self.receiver.check_free_space(self.transfer_id, needed).is_ok() {
+            *lock(&self.receiver.interrupted) = Some(InterruptedTransfer { id: self.transfer_id, partial });
         }
     }
 }

@@ -87,16 +87,23 @@ pub fn run_snapshot_job<F: Fs>(
         None => {}
     }
 
-    let result = write_chunks(target, (position, configuration), chunks, wrote).and_then(|id| {
-        // If a file already exists at this position, publishing keeps it. That may be a leader's file without pairs,
-        // which is useless to a map without tables.
-        match !has_tables && tables::snapshot_needs_tables(&SnapshotFileReader::open_verified(fs, dir, &id)?)?
-        {
-            true => Err(SnapshotError::Exists { path: dir.join(file_name(position)) }),
-            false => Ok(id),
-        }
-    });
+    let mut result = write_chunks(target, (position, configuration), chunks, wrote);
+    if !has_tables {
+        result = result.and_then(|id| check_file_has_pairs(fs, dir, id));
+    }
     report(written_input(result));
+}
+
+/// Returns `id` if that snapshot file has all pairs, as a map without tables needs.
+///
+/// If a file already exists at a snapshot's position, publishing keeps that file. It may be a leader's file without
+/// pairs.
+fn check_file_has_pairs<F: Fs>(fs: &F, dir: &Path, id: SnapshotId) -> Result<SnapshotId, SnapshotError> {
+    let reader = SnapshotFileReader::open_verified(fs, dir, &id)?;
+    if tables::snapshot_needs_tables(&reader)? {
+        return Err(SnapshotError::Exists { path: dir.join(file_name(id.position)) });
+    }
+    Ok(id)
 }
 
 /// Writes and publishes a snapshot file whose content is `chunks`, which must be the map at `position`. Calls `wrote`

@@ -69,12 +69,12 @@ impl<F: Fs> SnapshotBody for OutgoingSnapshotBody<F> {
 
     fn read(&self, offset: u64, length: usize) -> Result<Bytes, String> {
         match self {
-            Self::File(sending, reader) => reader
+            Self::File(attempt, reader) => reader
                 .read_checked(offset, length)
-                .map_err(|error| sending.report_if_snapshot_damaged(&error)),
-            Self::Stream(sending, stream, _) => stream
-                .read(offset, length, || sending.threads.is_cancelled())
-                .map_err(|error| sending.report_read_failure(&error)),
+                .map_err(|error| attempt.report_if_snapshot_damaged(&error)),
+            Self::Stream(attempt, stream, _) => stream
+                .read(offset, length, || attempt.threads.is_cancelled())
+                .map_err(|error| attempt.report_read_failure(&error)),
         }
     }
 }
@@ -91,29 +91,9 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         stream: Option<Arc<OutgoingSnapshotStream>>,
     ) {
         let this = Arc::new(self);
-        let report = Box::new({
-            let this = this.clone();
-            let is_file = stream.is_none();
-            move |report: SnapshotReport| match report {
-                SnapshotReport::Progress { .. } => {}
-                // Only the receiver checks the digest of the whole file, so a refusal may mean that this node's file is
-                // corrupt.
-                SnapshotReport::Ended(Err(refused @ raftmap_net::SnapshotSendError::Refused(_)))
-                    if is_file =>
-                {
-                    let this = this.clone();
-                    spawn_blocking(move || {
-                        let verified = verify(&this.fs, &this.dir, &this.announcement.snapshot);
-                        this.report_result(
-                            verified
-                                .map_err(|error| this.report_if_snapshot_damaged(&error))
-                                .and(Err(chain(&refused))),
-                        );
-                    });
-                }
-                SnapshotReport::Ended(result) => this.report_result(result.map_err(|error| chain(&error))),
-            }
-        });
+        let is_file = stream.is_none();
+        let attempt = this.clone();
+        let report = Box::new(move |report: SnapshotReport| attempt.on_transport_report(report, is_file));
 
         // If the transfer does not begin, the transport reports nothing.
         let begun = this.open_body(tables, stream).and_then(|(offer, body)| {
@@ -124,6 +104,26 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         });
         if begun.is_err() {
             this.report_result(begun);
+        }
+    }
+
+    /// Passes the end of the transfer on to the replica. `is_file` is whether the attempt was started without a stream.
+    fn on_transport_report(self: &Arc<Self>, report: SnapshotReport, is_file: bool) {
+        match report {
+            SnapshotReport::Progress { .. } => {}
+            // Only the receiver checks the digest of the whole file, so a refusal may mean that this node's file is
+            // corrupt.
+            SnapshotReport::Ended(Err(refused @ raftmap_net::SnapshotSendError::Refused(_))) if is_file => {
+                let this = self.clone();
+                spawn_blocking(move || {
+                    let why = match verify(&this.fs, &this.dir, &this.announcement.snapshot) {
+                        Ok(_) => chain(&refused),
+                        Err(error) => this.report_if_snapshot_damaged(&error),
+                    };
+                    this.report_result(Err(why));
+                });
+            }
+            SnapshotReport::Ended(result) => self.report_result(result.map_err(|error| chain(&error))),
         }
     }
 
@@ -142,39 +142,54 @@ impl<F: Fs> SnapshotSendAttempt<F> {
             return Err("the peer is not connected with the expected disk id".into());
         }
 
-        let streamed = |stream: Arc<OutgoingSnapshotStream>, length| {
-            let offer = SnapshotTransferOffer {
-                announcement: announcement.clone(),
-                changes_after: Some(stream.base_index()),
-            };
-            Ok((offer, OutgoingSnapshotBody::Stream(self.clone(), stream, length)))
-        };
-
-        // An earlier attempt has already opened the stream.
-        if let Some((stream, length)) = stream.clone().zip(stream.as_ref().and_then(|it| it.length())) {
-            return streamed(stream, length);
+        // An earlier attempt may already have opened the stream.
+        if let Some(stream) = &stream
+            && let Some(length) = stream.length()
+        {
+            return Ok(self.stream_body(stream.clone(), length));
         }
 
-        // If this node's file has all pairs, that file is sent even if a stream was planned.
-        let own = SnapshotFileReader::open_verified(fs, dir, &announcement.snapshot)
+        let own_file = SnapshotFileReader::open_verified(fs, dir, &announcement.snapshot)
             .map_err(|error| self.report_if_snapshot_damaged(&error))?;
-        let stream = if OutgoingSnapshotStream::lacks_pairs(&own) { stream } else { None };
-        let Some(stream) = stream else {
-            let whole = snapshot_with_all_pairs((fs, dir), own, tables, || threads.is_cancelled());
-            let whole = whole
-                .map_err(StreamSendError::from)
-                .and_then(|whole| whole.ok_or(StreamSendError::Cancelled));
-            let whole = whole.map_err(|error| self.report_read_failure(&error))?;
-            let announcement = SnapshotAnnouncement { snapshot: *whole.id(), ..announcement.clone() };
-            return Ok((
-                SnapshotTransferOffer { announcement, changes_after: None },
-                OutgoingSnapshotBody::File(self.clone(), whole),
-            ));
-        };
 
-        let length =
-            stream.open(own, || threads.is_cancelled()).map_err(|error| self.report_read_failure(&error))?;
-        streamed(stream, length)
+        // If this node's file has all pairs, that file is sent even if a stream was planned.
+        let stream = if OutgoingSnapshotStream::lacks_pairs(&own_file) { stream } else { None };
+        let opened = match stream {
+            Some(stream) => stream
+                .open(own_file, || threads.is_cancelled())
+                .map(|length| self.stream_body(stream, length)),
+            None => self.open_file_body(own_file, tables),
+        };
+        opened.map_err(|error| self.report_read_failure(&error))
+    }
+
+    /// Returns the offer and the body for an open stream of `length` bytes.
+    fn stream_body(
+        self: &Arc<Self>,
+        stream: Arc<OutgoingSnapshotStream>,
+        length: u64,
+    ) -> (SnapshotTransferOffer, OutgoingSnapshotBody<F>) {
+        let offer = SnapshotTransferOffer {
+            announcement: self.announcement.clone(),
+            changes_after: Some(stream.base_index()),
+        };
+        (offer, OutgoingSnapshotBody::Stream(self.clone(), stream, length))
+    }
+
+    /// Returns the offer and the body for a file with all pairs: `own_file`, or a temporary file built from `tables`.
+    fn open_file_body(
+        self: &Arc<Self>,
+        own_file: SnapshotFileReader,
+        tables: Vec<Table>,
+    ) -> Result<(SnapshotTransferOffer, OutgoingSnapshotBody<F>), StreamSendError> {
+        let Self { fs, dir, threads, announcement, .. } = &**self;
+        let file = snapshot_with_all_pairs((fs, dir), own_file, tables, || threads.is_cancelled())?;
+        let Some(file) = file else { return Err(StreamSendError::Cancelled) };
+
+        // A temporary file has another id than this node's own file.
+        let announcement = SnapshotAnnouncement { snapshot: *file.id(), ..announcement.clone() };
+        let offer = SnapshotTransferOffer { announcement, changes_after: None };
+        Ok((offer, OutgoingSnapshotBody::File(self.clone(), file)))
     }
 
     /// Tells the replica whether the snapshot was delivered.
@@ -184,10 +199,11 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         }
 
         let result = result.map(|()| self.announcement.snapshot).map_err(|_| ());
-        let _stopping = self
-            .shared
-            .inbox
-            .push(InboxLane::Internal, ReplicaInput::SnapshotSent { peer: self.peer, result });
+        self.tell_replica(ReplicaInput::SnapshotSent { peer: self.peer, result });
+    }
+
+    fn tell_replica(&self, input: ReplicaInput) {
+        let _stopping = self.shared.inbox.push(InboxLane::Internal, input);
     }
 
     /// Handles a failure to read the tables or the snapshot file: tells the replica of damage or of a failed disk.
@@ -198,8 +214,9 @@ impl<F: Fs> SnapshotSendAttempt<F> {
                 return self.report_if_snapshot_damaged(error);
             }
             StreamSendError::Load(SnapshotLoadError::File(error)) => {
-                let _stopping = input_for_read_error(error)
-                    .map(|input| self.shared.inbox.push(InboxLane::Internal, input));
+                if let Some(input) = input_for_read_error(error) {
+                    self.tell_replica(input);
+                }
             }
             StreamSendError::Load(_) | StreamSendError::Cancelled | StreamSendError::Miscounted => {}
         }
@@ -218,10 +235,7 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         }
 
         if is_damaged || matches!(error, SnapshotError::Missing { .. }) {
-            let _stopping = self
-                .shared
-                .inbox
-                .push(InboxLane::Internal, ReplicaInput::SnapshotDamaged(self.announcement.snapshot));
+            self.tell_replica(ReplicaInput::SnapshotDamaged(self.announcement.snapshot));
         }
 
         chain(error)

@@ -33,6 +33,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
@@ -61,6 +62,10 @@ const TOMBSTONE_VALUE_LENGTH: u32 = u32::MAX;
 const KEY_LENGTH_BITS: u32 = 24;
 /// The length in bytes of the longest value that any map's limits allow.
 const VALUE_BYTES_MAX: usize = 1 << 20;
+/// A TTL has one record that is sorted by key, and one that is sorted by expiry time.
+const RECORDS_PER_TTL: u64 = 2;
+/// The bytes of records after which an encoder notes a checkpoint, even within one read.
+const CHECKPOINT_INTERVAL_BYTES: u64 = VALUE_BYTES_MAX as u64;
 /// The number of earlier checkpoints that an encoder keeps, and so the number of reads that can be repeated without
 /// starting over. Fewer reads than this are ever on their way to the receiver's disk.
 const STREAM_CHECKPOINTS_MAX: usize = 32;
@@ -101,27 +106,40 @@ impl OutgoingSnapshotStream {
         snapshot: SnapshotFileReader,
         is_cancelled: impl Fn() -> bool,
     ) -> Result<u64, StreamSendError> {
-        let mut bytes = 0;
-        if self.base_index() == 0 {
-            let map = load_map_with_tables(&snapshot, self.changes.tables().to_vec())?;
-            bytes = map.data_bytes() + map.len() as u64 * STREAM_RECORD_HEADER_BYTES as u64;
-            if map.allows_ttls_in_tables() {
-                // Each TTL has two records: one by key, and one by expiry time.
-                let record_bytes = (STREAM_RECORD_HEADER_BYTES + EXPIRY_TIME_BYTES) as u64;
-                bytes += 2 * (map.keys_with_ttl_bytes() + map.keys_with_ttl_count() as u64 * record_bytes);
-            }
+        let record_bytes = if self.base_index() == 0 {
+            self.whole_map_record_bytes(&snapshot)?
         } else {
-            let count = |record: TableRecord<'_>| {
-                bytes += (STREAM_RECORD_HEADER_BYTES + record.key.len() + record.value.len()) as u64;
-                Ok(())
-            };
-            if !self.changes.for_each(is_cancelled, count).map_err(to_stream_send_error)? {
-                return Err(StreamSendError::Cancelled);
-            }
+            self.count_changed_record_bytes(is_cancelled)?
+        };
+
+        let length = snapshot.id().length + record_bytes + STREAM_CRC_BYTES;
+        let (_, length) = self.opened.get_or_init(|| (snapshot, length));
+        Ok(*length)
+    }
+
+    /// Returns the encoded size of all records of the map, from the counts in its snapshot file.
+    fn whole_map_record_bytes(&self, snapshot: &SnapshotFileReader) -> Result<u64, StreamSendError> {
+        let map = load_map_with_tables(snapshot, self.changes.tables().to_vec())?;
+        let pair_bytes = map.data_bytes() + map.len() as u64 * STREAM_RECORD_HEADER_BYTES as u64;
+        if !map.allows_ttls_in_tables() {
+            return Ok(pair_bytes);
         }
 
-        let length = snapshot.id().length + bytes + STREAM_CRC_BYTES;
-        Ok(self.opened.get_or_init(|| (snapshot, length)).1)
+        let bytes_beside_key = (STREAM_RECORD_HEADER_BYTES + EXPIRY_TIME_BYTES) as u64;
+        let ttl_bytes = map.keys_with_ttl_bytes() + map.keys_with_ttl_count() as u64 * bytes_beside_key;
+        Ok(pair_bytes + RECORDS_PER_TTL * ttl_bytes)
+    }
+
+    /// Reads all changed records, and returns their encoded size.
+    fn count_changed_record_bytes(&self, is_cancelled: impl Fn() -> bool) -> Result<u64, StreamSendError> {
+        let mut bytes = 0;
+        let count = |record: TableRecord<'_>| {
+            bytes += (STREAM_RECORD_HEADER_BYTES + record.key.len() + record.value.len()) as u64;
+            Ok(())
+        };
+
+        let is_complete = self.changes.for_each(is_cancelled, count).map_err(to_stream_send_error)?;
+        if is_complete { Ok(bytes) } else { Err(StreamSendError::Cancelled) }
     }
 
     /// Reads `length` bytes at `offset` of the open stream. This blocks on the disk, possibly for long if many
@@ -135,7 +153,7 @@ impl OutgoingSnapshotStream {
         length: usize,
         is_cancelled: impl Fn() -> bool,
     ) -> Result<Bytes, StreamSendError> {
-        let (snapshot, total) = self.opened.get().ok_or(StreamSendError::Cancelled)?;
+        let (snapshot, stream_length) = self.opened.get().ok_or(StreamSendError::Cancelled)?;
         let file_end = snapshot.id().length;
         let end = offset + length as u64;
         let mut out = Vec::with_capacity(length);
@@ -149,9 +167,11 @@ impl OutgoingSnapshotStream {
         if end > file_end {
             let wanted = offset.saturating_sub(file_end)..end - file_end;
             let mut kept = lock(&self.encoder);
+
             // The encoder is taken out and put back only on success, because it must not be used after an error.
             let mut encoder = SnapshotStreamEncoder::resume_at(kept.take(), &self.changes, wanted.start)?;
-            encoder.read(wanted, total - file_end - STREAM_CRC_BYTES, &mut out, is_cancelled)?;
+            let records_length = stream_length - file_end - STREAM_CRC_BYTES;
+            encoder.read(wanted, records_length, &mut out, is_cancelled)?;
             *kept = Some(encoder);
         }
 
@@ -177,7 +197,8 @@ impl SnapshotStreamEncoder {
     ) -> Result<Self, StreamSendError> {
         let mut checkpoints = match kept {
             Some(kept) if kept.buffer_offset() <= offset => return Ok(kept),
-            kept => kept.map(|kept| kept.checkpoints).unwrap_or_default(),
+            Some(kept) => kept.checkpoints,
+            None => VecDeque::new(),
         };
 
         checkpoints.retain(|checkpoint| checkpoint.offset <= offset);
@@ -191,38 +212,38 @@ impl SnapshotStreamEncoder {
         self.end.offset - self.buffer.len() as u64
     }
 
-    /// Appends the bytes in the range `wanted` to `out`. The range refers to the records, which have `total` bytes, and
-    /// to the CRC that follows them.
+    /// Appends the bytes in the range `wanted` to `out`. The range refers to the records, which have `records_length`
+    /// bytes, and to the CRC that follows them.
     fn read(
         &mut self,
         wanted: std::ops::Range<u64>,
-        total: u64,
+        records_length: u64,
         out: &mut Vec<u8>,
         is_cancelled: impl Fn() -> bool,
     ) -> Result<(), StreamSendError> {
-        while self.end.offset < wanted.end.min(total) {
+        let encode_to = wanted.end.min(records_length);
+        while self.end.offset < encode_to {
             // Discard what lies entirely before the wanted range.
             if self.end.offset <= wanted.start {
                 self.buffer.clear();
             }
-            self.encode_until(
-                wanted.end.min(total).min(self.end.offset + VALUE_BYTES_MAX as u64),
-                &is_cancelled,
-            )?;
+            let next_checkpoint = encode_to.min(self.end.offset + CHECKPOINT_INTERVAL_BYTES);
+            self.encode_until(next_checkpoint, &is_cancelled)?;
         }
-        if self.end.offset > total {
+        if self.end.offset > records_length {
             return Err(StreamSendError::Miscounted);
         }
 
         // Copy the wanted part of the records.
-        let [from, to] = [wanted.start, wanted.end].map(|at| (at.min(total) - self.buffer_offset()) as usize);
+        let from = (wanted.start.min(records_length) - self.buffer_offset()) as usize;
+        let to = (encode_to - self.buffer_offset()) as usize;
         out.extend_from_slice(&self.buffer[from..to]);
         self.buffer.drain(..to);
 
         // Copy the wanted part of the CRC, which is complete once all records have been encoded.
-        let [from, to] =
-            [wanted.start, wanted.end].map(|at| at.saturating_sub(total).min(STREAM_CRC_BYTES) as usize);
-        out.extend_from_slice(&self.end.crc.to_le_bytes()[from..to]);
+        let crc_from = wanted.start.saturating_sub(records_length).min(STREAM_CRC_BYTES) as usize;
+        let crc_to = wanted.end.saturating_sub(records_length).min(STREAM_CRC_BYTES) as usize;
+        out.extend_from_slice(&self.end.crc.to_le_bytes()[crc_from..crc_to]);
         Ok(())
     }
 
@@ -230,34 +251,27 @@ impl SnapshotStreamEncoder {
     /// of them.
     fn encode_until(&mut self, offset: u64, is_cancelled: impl Fn() -> bool) -> Result<(), StreamSendError> {
         let Self { records, end, buffer, checkpoints } = self;
-        let before = buffer.len();
+        let old_length = buffer.len();
 
-        while end.offset + ((buffer.len() - before) as u64) < offset {
-            let put = |TableRecord { part, key, value, version }: TableRecord<'_>| {
-                buffer.put_u64_le(version);
-                buffer.put_u32_le(key.len() as u32 | (part.space() as u32) << KEY_LENGTH_BITS);
-                buffer.put_u32_le(if part.is_tombstones() {
-                    TOMBSTONE_VALUE_LENGTH
-                } else {
-                    value.len() as u32
-                });
-                buffer.put_slice(key);
-                buffer.put_slice(value);
-                end.space = part.space();
-                key.clone_into(&mut end.key);
-                Ok(())
-            };
-
+        while end.offset + ((buffer.len() - old_length) as u64) < offset {
             if is_cancelled() {
                 return Err(StreamSendError::Cancelled);
             }
-            if !records.step(put).map_err(to_stream_send_error)? {
+
+            let encode = |record: TableRecord<'_>| {
+                put_stream_record(buffer, record);
+                end.space = record.part.space();
+                record.key.clone_into(&mut end.key);
+                Ok(())
+            };
+            let has_advanced = records.step(encode).map_err(to_stream_send_error)?;
+            if !has_advanced {
                 return Err(StreamSendError::Miscounted);
             }
         }
 
-        end.crc = extend_crc(end.crc, &buffer[before..]);
-        end.offset += (buffer.len() - before) as u64;
+        end.crc = extend_crc(end.crc, &buffer[old_length..]);
+        end.offset += (buffer.len() - old_length) as u64;
 
         checkpoints.drain(..checkpoints.len().saturating_sub(STREAM_CHECKPOINTS_MAX));
         checkpoints.push_back(end.clone());
@@ -341,6 +355,11 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         self.offset
     }
 
+    /// Returns whether the stream has the whole map, and not only changes.
+    fn is_whole_map(&self) -> bool {
+        self.name.after == 0
+    }
+
     /// Returns the size that the sender's map would have after a merge of all its tables. Returns `Some` only once, at
     /// the first call after the start of the snapshot file has arrived.
     pub(super) fn take_live_bytes(&mut self) -> Option<u64> {
@@ -392,13 +411,16 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         let TableRecord { part, key, value, version } = record;
         let space = part.space();
         ensure_stream_is_valid((space, key) > (self.last_key.0, &self.last_key.1), "the order of its keys")?;
-        let key_length = map_key_length(record);
-        ensure_stream_is_valid(key_length.is_some(), "the form of a record")?;
+        let Some(key_length) = map_key_length(record) else {
+            return Err(invalid_stream("the form of a record"));
+        };
         ensure_stream_is_valid(
             self.name.after < version && version <= self.name.through,
             "the version of a record",
         )?;
-        ensure_stream_is_valid(!part.is_tombstones() || self.name.after > 0, "a tombstone in a whole map")?;
+        if part.is_tombstones() && self.is_whole_map() {
+            return Err(invalid_stream("a tombstone in a whole map"));
+        }
 
         self.last_key.0 = space;
         key.clone_into(&mut self.last_key.1);
@@ -407,7 +429,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             *records += 1;
             *bytes += (key.len() + value.len()) as u64;
         }
-        self.longest_key = self.longest_key.max(key_length.unwrap_or(0));
+        self.longest_key = self.longest_key.max(key_length);
         if space == KeySpace::Pairs {
             self.longest_value = self.longest_value.max(value.len());
         }
@@ -422,7 +444,8 @@ impl<F: Fs> IncomingSnapshotStream<F> {
     /// must be [stacked](StateMachine::stack_on_tables_of) on the receiver's tables.
     pub(super) fn finish<T>(
         self,
-        (fs, dir): (&F, &Path),
+        fs: &F,
+        dir: &Path,
         admit: impl FnOnce(&SnapshotFileReader) -> Result<T, SnapshotReceiveError>,
     ) -> Result<(T, StateMachine), SnapshotReceiveError> {
         ensure_stream_is_valid(
@@ -430,16 +453,19 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             "its checksum",
         )?;
 
+        let is_whole_map = self.is_whole_map();
         let id = *self.snapshot.id();
         self.snapshot.publish()?;
         let reader = SnapshotFileReader::open_verified(fs, dir, &id)?;
         let admitted = admit(&reader)?;
         ensure_stream_is_valid(snapshot_needs_tables(&reader)?, "its snapshot file")?;
 
-        let mut restore = SnapshotDecoder::without_keeping_pairs();
-        reader.content().try_for_each(|chunk| Ok::<_, SnapshotLoadError>(restore.feed(&chunk?)?))?;
+        let mut decoder = SnapshotDecoder::without_keeping_pairs();
+        for chunk in reader.content() {
+            decoder.feed(&chunk?).map_err(SnapshotLoadError::from)?;
+        }
         let (position, Limits { key_bytes, value_bytes, .. }, totals) =
-            restore.summary().map_err(SnapshotLoadError::from)?;
+            decoder.summary().map_err(SnapshotLoadError::from)?;
 
         // The records must agree with the snapshot file. Its counts are of the whole map, so they say nothing about
         // changes.
@@ -448,11 +474,25 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             self.longest_key <= key_bytes as usize && self.longest_value <= value_bytes as usize,
             "its limits",
         )?;
-        ensure_stream_is_valid(self.name.after > 0 || self.totals == totals, "the count of its pairs")?;
+        if is_whole_map {
+            ensure_stream_is_valid(self.totals == totals, "the count of its pairs")?;
+        }
 
-        let map = restore.finish_on_tables(vec![self.table.publish()?]).map_err(SnapshotLoadError::from)?;
+        let map = decoder.finish_on_tables(vec![self.table.publish()?]).map_err(SnapshotLoadError::from)?;
         Ok((admitted, complete_loaded_map(map, &reader)?))
     }
+}
+
+/// Appends the encoding of a record to `buffer`.
+fn put_stream_record(buffer: &mut Vec<u8>, record: TableRecord<'_>) {
+    let TableRecord { part, key, value, version } = record;
+    let value_length = if part.is_tombstones() { TOMBSTONE_VALUE_LENGTH } else { value.len() as u32 };
+
+    buffer.put_u64_le(version);
+    buffer.put_u32_le(key.len() as u32 | (part.space() as u32) << KEY_LENGTH_BITS);
+    buffer.put_u32_le(value_length);
+    buffer.put_slice(key);
+    buffer.put_slice(value);
 }
 
 /// Decodes the first record of `bytes`, and advances `bytes` past it. Returns `None`, and leaves `bytes` alone, if the
@@ -464,30 +504,35 @@ fn take_stream_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<TableRecord<'a>
 
     let header = u128::from_le_bytes(*header);
     let version = header as u64;
-    let key_length = (header >> 64) as u32;
+    let key_length_and_space = (header >> 64) as u32;
     let value_length = (header >> 96) as u32;
 
-    let space = KeySpace::from_number((key_length >> KEY_LENGTH_BITS).into());
-    ensure_stream_is_valid(space.is_some(), "the length of a record")?;
-    let key_length = key_length % (1 << KEY_LENGTH_BITS);
+    let Some(space) = KeySpace::from_number((key_length_and_space >> KEY_LENGTH_BITS).into()) else {
+        return Err(invalid_stream("the length of a record"));
+    };
+    let key_length = (key_length_and_space % (1 << KEY_LENGTH_BITS)) as usize;
     let (part, value_length) = match value_length {
-        TOMBSTONE_VALUE_LENGTH => (space.unwrap_or_default().tombstones(), 0),
-        length => (space.unwrap_or_default().records(), length as usize),
+        TOMBSTONE_VALUE_LENGTH => (space.tombstones(), 0),
+        length => (space.records(), length as usize),
     };
     ensure_stream_is_valid(
-        key_length as usize <= TABLE_KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX,
+        key_length <= TABLE_KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX,
         "the length of a record",
     )?;
 
-    let Some((both, rest)) = rest.split_at_checked(key_length as usize + value_length) else {
+    let Some((key_and_value, rest)) = rest.split_at_checked(key_length + value_length) else {
         return Ok(None);
     };
-    let (key, value) = both.split_at(key_length as usize);
+    let (key, value) = key_and_value.split_at(key_length);
     *bytes = rest;
     Ok(Some(TableRecord { part, key, value, version }))
 }
 
 /// Refuses the stream unless the condition `holds`. `what` names the part that is invalid.
 fn ensure_stream_is_valid(holds: bool, what: &str) -> Result<(), SnapshotReceiveError> {
-    if holds { Ok(()) } else { Err(format!("the stream of the snapshot is invalid: {what}").into()) }
+    if holds { Ok(()) } else { Err(invalid_stream(what)) }
+}
+
+fn invalid_stream(what: &str) -> SnapshotReceiveError {
+    format!("the stream of the snapshot is invalid: {what}").into()
 }

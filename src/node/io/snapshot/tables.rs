@@ -63,7 +63,8 @@ pub(in crate::node) fn table_format_at(version: Version) -> TableFormat {
 /// # Errors
 /// The file's first chunk cannot be read.
 pub fn snapshot_needs_tables(reader: &SnapshotFileReader) -> Result<bool, SnapshotError> {
-    Ok(reader.content().next().transpose()?.is_some_and(|start| SnapshotDecoder::needs_tables(&start)))
+    let Some(first_chunk) = reader.content().next() else { return Ok(false) };
+    Ok(SnapshotDecoder::needs_tables(&first_chunk?))
 }
 
 /// Loads the map of a snapshot file whose pairs are in `tables`, which are ordered oldest first.
@@ -101,7 +102,7 @@ fn decode_without_pairs(reader: &SnapshotFileReader) -> Result<SnapshotDecoder, 
 /// Builds one table from a snapshot file with all pairs, while the file's content is read.
 pub(crate) struct TableConverter<F: Fs> {
     /// Decodes the content, and keeps what does not go into the table.
-    restore: SnapshotDecoder,
+    decoder: SnapshotDecoder,
     /// The table that is being written, or the first error in writing it.
     writer: Result<TableWriter<F>, SnapshotError>,
     /// Sorts the TTLs by expiry time. The table needs them in that order too, but the snapshot has them only by key.
@@ -113,46 +114,53 @@ impl<F: Fs> TableConverter<F> {
     pub(crate) fn new(dir: &TableDir<F>, index: u64, format: TableFormat) -> Self {
         sometimes!("a snapshot was loaded into a table");
         let mut writer = dir.create_writer_for_received_table(TableName { after: 0, through: index }, 0);
-        for writer in writer.iter_mut() {
+        if let Ok(writer) = &mut writer {
             writer.set_format(format);
         }
 
-        let restore = match format {
+        let decoder = match format {
             TableFormat::First => SnapshotDecoder::without_keeping_pairs(),
             TableFormat::Second => SnapshotDecoder::without_keeping_ttls(),
         };
-        Self { restore, writer, expiry_queue: KeySorter::new(dir, index, TablePart::ExpiryQueue) }
+        Self { decoder, writer, expiry_queue: KeySorter::new(dir, index, TablePart::ExpiryQueue) }
     }
 
     /// Takes the next chunk of the content. Any error is reported by [`TableConverter::finish`].
     pub(crate) fn feed(&mut self, content: &[u8]) {
-        let Self { restore, writer, expiry_queue } = self;
-        let mut add = |writer: &mut TableWriter<F>, record: TableRecord<'_>| {
-            if record.part == TablePart::Expiries {
-                sometimes!("a TTL of a snapshot was loaded into a table");
-                expiry_queue.add(queue_key_of(record))?;
-            }
-            writer.add(record)
-        };
-
-        let _reported_at_the_end = restore.feed_and_pass_pairs(content, |record| {
-            if let Ok(Err(error)) = writer.as_mut().map(|writer| add(writer, record)) {
+        let Self { decoder, writer, expiry_queue } = self;
+        let _reported_at_the_end = decoder.feed_and_pass_pairs(content, |record| {
+            // After an error in writing, the remaining records are skipped.
+            let Ok(table) = writer.as_mut() else { return };
+            if let Err(error) = Self::add_record(table, expiry_queue, record) {
                 *writer = Err(error);
             }
         });
+    }
+
+    /// Adds a record to the table. The record of a TTL also goes to the sort by expiry time.
+    fn add_record(
+        table: &mut TableWriter<F>,
+        expiry_queue: &mut KeySorter<F>,
+        record: TableRecord<'_>,
+    ) -> Result<(), SnapshotError> {
+        if record.part == TablePart::Expiries {
+            sometimes!("a TTL of a snapshot was loaded into a table");
+            expiry_queue.add(queue_key_of(record))?;
+        }
+        table.add(record)
     }
 
     /// Checks that the content was complete and ends at the position of the snapshot in `reader`. Then publishes the
     /// table, and returns the map.
     pub(crate) fn finish(self, reader: &SnapshotFileReader) -> Result<StateMachine, SnapshotLoadError> {
         let mut writer = self.writer?;
-        let position = self.restore.check_complete_with_pairs()?;
+        let position = self.decoder.check_complete_with_pairs()?;
         if position != reader.id().position {
             return Err(SnapshotLoadError::OtherPosition { name: reader.id().position, found: position });
         }
 
         self.expiry_queue.finish(&mut writer)?;
-        Ok(self.restore.finish_on_tables(vec![writer.publish()?])?)
+        Ok(self.decoder.finish_on_tables(vec![writer.publish()?])?)
     }
 }
 
@@ -175,8 +183,11 @@ pub fn snapshot_with_all_pairs<F: Fs>(
 
     sometimes!("a snapshot for a member was written from tables");
     let map = load_map_with_tables(&reader, tables)?;
+
     // Do not start a file that cannot fit. It would use up the space that the log needs.
-    if fs.available_space(dir).is_ok_and(|free| free < map.table_record_bytes() + reader.id().length) {
+    if let Ok(free) = fs.available_space(dir)
+        && free < map.table_record_bytes() + reader.id().length
+    {
         return Err(SnapshotError::NoSpace {
             path: dir.into(),
             source: std::io::ErrorKind::StorageFull.into(),
