@@ -1,4 +1,8 @@
-//! What one node knows of addresses: its own, and those at which it has not found the member that they stand for.
+//! A node's report about addresses: its own, and the addresses of members that have turned out to be wrong.
+//!
+//! Each member *advertises* an address, to which other nodes connect and clients are redirected. Nodes probe these
+//! addresses, and remember those that do not lead to the expected member. `raftmap status` shows the wrong addresses,
+//! and `raftmap init` checks a node's own address before it bootstraps a cluster.
 
 use std::fmt;
 
@@ -7,20 +11,21 @@ use serde::{Deserialize, Serialize};
 use crate::codec::deserialize_at_most;
 use crate::raft::membership::configuration::{Address, MEMBERS_MAX};
 
-/// The metric that counts [`NodeAddresses::wrong`]. A node that lacks it cannot read the request for its addresses.
+/// The gauge with the length of [`NodeAddresses::wrong`]. A node without this gauge is too old to understand the
+/// request for its addresses.
 pub const WRONG_ADDRESSES_GAUGE: &str = "node_wrong_addresses_now";
 
 /// A node's addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAddresses {
-    /// The address that it advertises.
+    /// The address that the node advertises.
     pub advertised: Address,
-    /// It has found itself there.
+    /// Whether the node has reached itself at the advertised address.
     pub is_confirmed: bool,
-    /// The addresses after `--join`.
+    /// The addresses that the node was given with `--join`.
     #[serde(deserialize_with = "deserialize_at_most::<MEMBERS_MAX, _, _>")]
     pub join: Vec<Address>,
-    /// The addresses that it gives to no client.
+    /// The addresses that the node has found to be wrong, and gives to no client.
     #[serde(deserialize_with = "deserialize_at_most::<MEMBERS_MAX, _, _>")]
     pub wrong: Vec<WrongAddress>,
 }
@@ -29,13 +34,14 @@ pub struct NodeAddresses {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct WrongAddress {
-    /// The node that the address stands for.
+    /// The id of the node that should be at the address.
     pub node: u64,
     /// The address.
     pub address: Address,
-    /// The node advertises it. Otherwise it is from the cluster configuration, or from the list of peers.
+    /// Whether the node itself advertises the address. Otherwise the address comes from the cluster configuration or
+    /// from the list of peers.
     pub is_advertised: bool,
-    /// What is wrong with it.
+    /// What is wrong with the address.
     pub fault: AddressFault,
 }
 
@@ -43,13 +49,13 @@ pub struct WrongAddress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AddressFault {
-    /// The node with this id answers there.
+    /// A different node, which has this id, answers there.
     OtherNode(u64),
-    /// A node with the same id answers there, which has another data directory or belongs to another cluster.
+    /// A node with the expected id answers there, but it has another data directory or belongs to another cluster.
     SameId,
-    /// No node answers there, although the node runs.
+    /// Nothing answers there, although the node is running.
     NoAnswer,
-    /// It is a loopback address, and other members are on other machines.
+    /// The address is a loopback address, but some members are on other machines.
     Loopback,
 }
 
@@ -67,7 +73,8 @@ impl fmt::Display for AddressFault {
 impl fmt::Display for WrongAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { node, address, fault, .. } = self;
-        // No option is named: the status page shows this too.
+
+        // The advice names no command-line option, because the status page shows this text too.
         match self.is_advertised {
             true => write!(
                 f,

@@ -1,6 +1,23 @@
-//! The client protocol. Each request or response is one frame, or a part of a [pack](super::pack). Many can be in flight at
-//! once, matched by `id`. A response never claims more than the node knows: `Refusal::Lost` is the only refusal after which the
-//! request may still take effect.
+//! The client protocol: the requests that a client sends to a node, and the node's responses.
+//!
+//! After the [`ClientHello`] and the [`ServerWelcome`], the client sends [`Request`]s. Each request or response is one
+//! frame, or part of a [pack](super::pack) of several small messages. Many requests can be in flight at once, and a
+//! [`Response`] is matched to its request by `id`.
+//!
+//! A response holds either a [`ResponseBody`] or a [`Refusal`]. It never claims more than the node knows: if a write
+//! may still take effect, the refusal is [`Refusal::Lost`].
+//!
+//! # Terms
+//!
+//! - A *session* is the cluster's record of a client's writes. Each write carries the session's id and a sequence
+//!   number, so that a retry is recognized and the write is executed only once.
+//! - A *batch* is one request with several writes. A batch with the id 7 and three writes stands for the *single*
+//!   requests 7, 8 and 9, each of which gets its own result.
+//! - An *image* is a point-in-time copy of the map, which a backup downloads in parts.
+//! - "Thesis" refers to Diego Ongaro's dissertation on Raft.
+//!
+//! Variants are encoded by their position, so they appear in the order in which releases added them. A client must not
+//! send a variant to a node that is too old for it: see [`RequestBody::needs_release_0_3`] and its siblings.
 
 use std::net::SocketAddr;
 
@@ -26,12 +43,12 @@ use crate::kv::{
 pub use crate::raft::ReadStamp;
 use crate::raft::membership::request::{AdminError, AdminRequest};
 
-/// Maximum size of a request in bytes: the largest key and value that any limits allow, plus overhead.
+/// The maximum size of a request in bytes: the largest key and value that any limits allow, plus overhead.
 pub const REQUEST_BYTES_MAX: usize = 2 << 20;
-/// Maximum size of a response in bytes: a page of a scan with one pair of the largest size.
+/// The maximum size of a response in bytes. It allows for a page of a scan with one pair of the largest size.
 pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
-/// A part of an image ends with the record that fills it to this many bytes.
+/// The target size in bytes of a part of an image. A part ends with the record that reaches this size.
 pub const BACKUP_IMAGE_PART_BYTES: usize = 1 << 20;
 
 /// The name of [`RequestBody`] in the releases up to 0.3.0.
@@ -44,26 +61,28 @@ pub type Answer = ResponseBody;
 /// A client's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// Chosen by the client; comes back with the response.
+    /// An id that the client chooses, and that the response repeats.
     pub id: u64,
     /// The operation.
     pub body: RequestBody,
 }
 
 impl Request {
-    /// The number of single requests that it stands for.
+    /// Returns the number of single requests that this request stands for, which is 1 unless it is a batch.
     pub fn single_request_count(&self) -> usize {
         if let RequestBody::WriteBatch(batch) = &self.body { batch.count() } else { 1 }
     }
 
-    /// The ids that get a response: its own, and the following ones for the further writes of a batch.
+    /// Returns the ids that get a response: the request's own id, and the following ids for the further writes of a
+    /// batch.
     pub fn response_ids(&self) -> impl Iterator<Item = u64> + use<> {
         (self.id..=u64::MAX).take(self.single_request_count())
     }
 
-    /// The single requests that this one stands for: itself, unless it is an [`RequestBody::WriteBatch`].
+    /// Splits a [`RequestBody::WriteBatch`] into one request for each write. Any other request is returned as it is.
     pub fn into_singles(self) -> Vec<Self> {
         let RequestBody::WriteBatch(batch) = &self.body else { return vec![self] };
+
         let bodies = batch.operations().map(|(id, operation)| match operation {
             WriteOperation::Command(change) => RequestBody::Write(Write { id, command: change.into() }),
             WriteOperation::Transaction(transaction) => {
@@ -73,7 +92,7 @@ impl Request {
         self.response_ids().zip(bodies).map(|(id, body)| Self { id, body }).collect()
     }
 
-    /// Its approximate size in memory, in bytes.
+    /// Returns the request's approximate size in memory, in bytes.
     pub fn approximate_len(&self) -> usize {
         64 + match &self.body {
             RequestBody::Write(Write { command, .. }) => command.key().len() + command.value_len(),
@@ -120,72 +139,76 @@ pub enum RequestBody {
     Read(Query),
     /// A read of the state that this node has applied.
     Stale(Query),
-    /// This node's status.
+    /// Asks for the node's status.
     Status,
-    /// BLAKE3 of this node's map and sessions at its applied index.
+    /// Asks for a BLAKE3 hash of the node's map and sessions at its applied index.
     Digest,
-    /// This node's metrics. Nodes of 0.1.0 reject this and all later variants as not understood.
+    /// Asks for the node's metrics. Nodes of release 0.1.0 reject this and all later variants as not understood.
     Metrics,
     /// Takes a point-in-time image of the map, for a backup.
     Image {
         /// The image must include all entries up to this index.
         at_least: Index,
     },
-    /// The next part of an image.
+    /// Asks for the next part of an image.
     Part {
         /// The image, as the node numbered it.
         image: u64,
         /// The number of bytes already received.
         offset: u64,
     },
-    /// The membership, as this node knows it.
+    /// Asks for the membership, as the node knows it.
     Members,
     /// An admin request. Only the leader handles it, and it is idempotent.
     AdminRequest(AdminRequest),
     /// A transaction, executed once however often it is retried.
     Transact(Transact),
-    /// A read at any member that has applied `at_least`. A member that has not treats it as [`RequestBody::Read`].
+    /// A read at any member that has applied the index `at_least`. A member that is further behind treats the request
+    /// as a [`RequestBody::Read`].
     ReadAt {
         /// The state that is read must include all entries up to this index.
         at_least: Index,
         /// The query.
         query: Query,
     },
-    /// This node's [`NodeInfo`].
+    /// Asks for the node's [`NodeInfo`].
     NodeInfo,
-    /// Which cluster this node belongs to. Nodes of 0.2.0 reject this and all later variants as not understood.
+    /// Asks which cluster the node belongs to. Nodes of release 0.2.0 reject this and all later variants as not
+    /// understood.
     ClusterInfo,
-    /// Bootstrap a cluster on this node.
+    /// Bootstraps a cluster on the node.
     Init(ClusterInitRequest),
-    /// The quota of the map, and its use.
+    /// Asks for the map's quota and its current size.
     Quota,
-    /// The same as one [`RequestBody::Write`] or [`RequestBody::Transact`] for each write of the batch, with consecutive ids from this request's id
-    /// on. Only a server of client protocol 4 reads a batch with a transaction.
+    /// The same as one [`RequestBody::Write`] or [`RequestBody::Transact`] for each write of the batch, with
+    /// consecutive ids that start at this request's id. Transactions in a batch need client protocol 4 (release 0.4.0).
     WriteBatch(WriteBatch),
-    /// This node's [`NodeAddresses`]. Only for a node whose metrics have [`WRONG_ADDRESSES_GAUGE`](super::addresses::WRONG_ADDRESSES_GAUGE).
+    /// Asks for the node's [`NodeAddresses`]. Only a node whose metrics include
+    /// [`WRONG_ADDRESSES_GAUGE`](super::addresses::WRONG_ADDRESSES_GAUGE) understands this request.
     Addresses,
     /// A read of the leader's applied state, which no quorum confirms: a deposed leader may answer it.
     ReadAtLeader {
-        /// A leader that has not applied this index treats it as [`RequestBody::Read`].
+        /// A leader that has not applied this index treats the request as a [`RequestBody::Read`].
         at_least: Index,
         /// The query.
         query: Query,
     },
-    /// Takes or ends a turn on some keys.
+    /// Takes or ends a [turn](super::turn), during which a transaction has some keys to itself.
     Turn(Box<TransactionTurnRequest>),
-    /// A [`RequestBody::Read`] from a follower's own client. Only a server of client protocol 5 reads it.
+    /// A [`RequestBody::Read`] from a client in a follower's process. Its *stamp* is that follower's statement that it
+    /// follows the leader, which can save the leader a round of heartbeats. Needs client protocol 5 (release 0.5.0).
     StampedRead {
         /// The follower's stamp at a moment after the call began.
         stamp: ReadStamp,
         /// The query.
         query: Query,
     },
-    /// Compacts the directory. Only from a guest of a shared map that may write.
+    /// Compacts the data directory. Sent only by a guest of a [shared map](super::sharing) that has write access.
     Compact,
 }
 
 impl RequestBody {
-    /// What it reads, if it is a read of the map.
+    /// Returns the query, if the request is a read of the map.
     pub fn query(&self) -> Option<&Query> {
         match self {
             Self::Read(query)
@@ -197,7 +220,8 @@ impl RequestBody {
         }
     }
 
-    /// The session and the sequence number of its first write, if it is a write or a batch of them.
+    /// Returns the session and the sequence number of the request's first write, or `None` if the request is not a
+    /// write, a transaction or a batch.
     pub(crate) fn first_write_id(&self) -> Option<kv::RequestId> {
         match self {
             Self::Write(write) => Some(write.id),
@@ -207,7 +231,7 @@ impl RequestBody {
         }
     }
 
-    /// Whether servers of version 0.4.0 and earlier cannot read it.
+    /// Returns whether the request uses a feature of release 0.5.0, which earlier servers cannot decode.
     pub fn needs_release_0_5(&self) -> bool {
         match self {
             Self::Transact(transact) => transact.transaction.is_wide(),
@@ -222,16 +246,17 @@ impl RequestBody {
         }
     }
 
-    /// Whether servers of version 0.3.0 and earlier cannot read it.
+    /// Returns whether the request uses a feature of release 0.4.0, which earlier servers cannot decode.
     pub fn needs_release_0_4(&self) -> bool {
         matches!(self, Self::ReadAtLeader { .. } | Self::Turn(_))
     }
 
-    /// Whether servers of version 0.2.0 and earlier cannot read it.
+    /// Returns whether the request uses a feature of release 0.3.0, which earlier servers cannot decode.
     pub fn needs_release_0_3(&self) -> bool {
         if let Self::Read(query) | Self::Stale(query) | Self::ReadAt { query, .. } = self {
             return matches!(query, Query::Entry { .. } | Query::Snapshot(_));
         }
+
         matches!(
             self,
             Self::ClusterInfo
@@ -255,20 +280,21 @@ pub enum Query {
     },
     /// Pairs in key order.
     Scan(Scan),
-    /// How many pairs there are.
+    /// The number of pairs in the map.
     Len,
     /// Several keys, or a page, read atomically and under conditions.
     Select(ConditionalSelect),
-    /// What has changed since an index.
+    /// The changes to some keys since a log index.
     WatchRequest(Box<WatchRequest>),
-    /// The changes of the next entry that has any, if they do not fit into one response.
+    /// A part of the changes of a single log entry, the next that the watch has to report. This is needed if those
+    /// changes do not fit into one response.
     Entry {
-        /// Which keys, and since which index.
+        /// The watched keys, and the index after which to look for changes.
         watch: Box<WatchRequest>,
-        /// How many of its changes the client already has.
+        /// How many of the entry's changes the client already has.
         skip: u32,
     },
-    /// Opens, reads or closes a read snapshot.
+    /// Opens, reads or closes a read snapshot, a past state of the map that the node keeps for this client.
     Snapshot(Box<ReadSnapshotRequest>),
 }
 
@@ -286,7 +312,7 @@ impl PrefixableKeys for Query {
 }
 
 impl Query {
-    /// Bytes of the longest key it names.
+    /// Returns the length in bytes of the longest key that the query names.
     pub fn longest_key_len(&self) -> usize {
         match self {
             Self::Get { key } => key.len(),
@@ -298,11 +324,11 @@ impl Query {
         }
     }
 
-    /// Its approximate size in memory, in bytes.
+    /// Returns the query's approximate size in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
         match self {
             Self::Get { key } => key.len(),
-            // Each has three keys at most.
+            // Each of these queries names at most three keys.
             Self::Scan(_) | Self::WatchRequest(_) | Self::Entry { .. } | Self::Len => {
                 3 * self.longest_key_len()
             }
@@ -322,21 +348,24 @@ pub struct Response {
 }
 
 impl Response {
-    /// The single responses that this one stands for: itself, unless it is an [`ResponseBody::WrittenBatch`] or an
-    /// [`ResponseBody::TransactedBatch`].
+    /// Splits a [`ResponseBody::WrittenBatch`] or a [`ResponseBody::TransactedBatch`] into one response for each write.
+    /// Any other response is returned as it is.
     pub fn into_singles(self) -> impl Iterator<Item = Self> {
+        // Only one of the three parts is filled. Chaining them gives every case the same type of iterator.
         let (written, transacted, single) = match self.body {
             Ok(ResponseBody::WrittenBatch(batch)) => (batch, Vec::new(), None),
             Ok(ResponseBody::TransactedBatch(batch)) => (Vec::new(), batch, None),
             body => (Vec::new(), Vec::new(), Some(body)),
         };
+
         let written = written.into_iter().map(|(index, reply)| Ok(ResponseBody::Written { index, reply }));
         let transacted =
             transacted.into_iter().map(|(index, result)| Ok(ResponseBody::Transacted { index, result }));
         (self.id..=u64::MAX).zip(written.chain(transacted).chain(single)).map(|(id, body)| Self { id, body })
     }
 
-    /// Whether this is the result of a write or of a read of some keys, and short enough for a pack. Other responses are rare or long.
+    /// Returns whether the response should go into a pack: it is the result of a write, or a short result of reading
+    /// some keys. Other responses are rare or long.
     pub fn fits_in_packed_frame(&self) -> bool {
         match &self.body {
             Ok(ResponseBody::Got { found: Some(found), .. }) => {
@@ -350,8 +379,8 @@ impl Response {
         }
     }
 
-    /// Whether this responds to a write in the client's session. Only the cluster that opened the session can do so, so the
-    /// client need not check the cluster id again.
+    /// Returns whether the response answers a write in the client's session. Only the cluster that opened the session
+    /// can answer such a write, so the client need not check the cluster id again.
     pub fn answers_write(&self) -> bool {
         matches!(
             self.body,
@@ -363,28 +392,28 @@ impl Response {
     }
 }
 
-/// The result of an [`RequestBody`]. The variants are in the same order.
+/// The result of a [`RequestBody`] that has succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ResponseBody {
     /// A new session.
     Opened {
-        /// Its id.
+        /// The session's id.
         session: SessionId,
     },
-    /// The session is gone.
+    /// The session is closed.
     Closed,
     /// The write was executed, by this attempt or an earlier one.
     Written {
-        /// Its log index.
+        /// The write's log index.
         index: Index,
-        /// Its result.
+        /// The write's result.
         reply: Reply,
     },
-    /// The value, if the key is there.
+    /// The result of a [`Query::Get`].
     Got {
         /// The applied index of the state that was read.
         index: Index,
-        /// The value and its version.
+        /// The value and its version, or `None` if the key is absent.
         found: Option<Versioned>,
     },
     /// A page of pairs.
@@ -398,51 +427,53 @@ pub enum ResponseBody {
     Len {
         /// The applied index of the state that was read.
         index: Index,
-        /// Pairs in the map.
+        /// The number of pairs in the map.
         pairs: u64,
     },
     /// The node's status.
     Status(Box<NodeStatus>),
-    /// Equal on any two nodes that have applied the same entries.
+    /// A hash of the node's state, which is equal on any two nodes that have applied the same entries.
     Digest {
         /// The applied index.
         applied: Index,
-        /// BLAKE3 of map and sessions.
+        /// The BLAKE3 hash of the map and the sessions.
         digest: [u8; 32],
     },
     /// The node's metrics.
     Metrics(Metrics),
     /// A point-in-time image of the map was taken.
     Image {
-        /// Its number on this node.
+        /// The number by which [`RequestBody::Part`] refers to the image.
         image: u64,
-        /// The last entry whose effect it contains.
+        /// The last log entry whose effect the image contains.
         position: Position,
         /// The cluster that the map belongs to.
         cluster: ClusterId,
         /// The voters at that point of the log.
         membership: StaticMembership,
-        /// The cluster configuration, encoded as in snapshots; empty at cluster version 1.
+        /// The cluster configuration, encoded as in snapshots. It is empty at cluster version 1, whose membership is
+        /// fixed.
         #[serde(with = "octets")]
         configuration: Bytes,
     },
     /// A part of an image.
     Part {
-        /// About [`BACKUP_IMAGE_PART_BYTES`].
+        /// The part's content, of about [`BACKUP_IMAGE_PART_BYTES`].
         #[serde(with = "octets")]
         bytes: Bytes,
-        /// This is the last part.
+        /// Whether this is the last part.
         last: bool,
     },
     /// The membership.
     Members(Box<Members>),
-    /// The admin request's desired state is reached and committed.
+    /// A request without any other result has succeeded. For an admin request, the desired state is reached and
+    /// committed.
     Granted,
     /// The result of a transaction, executed by this attempt or an earlier one.
     Transacted {
-        /// Its log index.
+        /// The transaction's log index.
         index: Index,
-        /// Its result, or why it was aborted.
+        /// The transaction's result, or why it was aborted.
         result: Result<Transacted, Aborted>,
     },
     /// The result of a [`Query::Select`].
@@ -452,16 +483,17 @@ pub enum ResponseBody {
         /// What was found.
         selected: SelectResult,
     },
-    /// What has changed.
+    /// The changes that a watch has asked for.
     WatchResponse(Box<WatchResponse>),
     /// The node's [`NodeInfo`].
     NodeInfo(Box<NodeInfo>),
     /// Which cluster the node belongs to.
     ClusterInfo(ClusterInfo),
-    /// The quota of the map, and its use.
+    /// The map's quota and its current size.
     Quota(Quota),
-    /// The same as one [`ResponseBody::Written`] for each element, with consecutive ids from this response's id on. Only writes that
-    /// came in a batch are answered so, but the responses need not be grouped as the requests were.
+    /// The same as one [`ResponseBody::Written`] for each element, with consecutive ids that start at this response's
+    /// id. Only writes that came in a batch are answered this way, but the responses need not be grouped as the
+    /// requests were.
     WrittenBatch(
         #[serde(deserialize_with = "codec::deserialize_at_most::<WRITES_PER_BATCH_MAX, _, _>")]
         Vec<(Index, Reply)>,
@@ -475,17 +507,17 @@ pub enum ResponseBody {
     },
     /// The node's [`NodeAddresses`].
     Addresses(Box<NodeAddresses>),
-    /// As [`ResponseBody::WrittenBatch`], with one [`ResponseBody::Transacted`] for each element.
+    /// Like [`ResponseBody::WrittenBatch`], but each element stands for a [`ResponseBody::Transacted`].
     TransactedBatch(
         #[serde(deserialize_with = "codec::deserialize_at_most::<WRITES_PER_BATCH_MAX, _, _>")]
         Vec<(Index, Result<Transacted, Aborted>)>,
     ),
-    /// The turn has not begun yet: ask again.
+    /// The requested turn has not begun yet, and the client should ask again.
     Queued,
 }
 
 impl ResponseBody {
-    /// The log index of the state that this result reflects, if there is one.
+    /// Returns the log index of the state that this result reflects, if there is one.
     pub fn index(&self) -> Option<Index> {
         match self {
             Self::Written { index, .. }
@@ -516,17 +548,18 @@ impl ResponseBody {
     }
 }
 
-/// Why a request was refused. All variants but `Lost` mean that this attempt had no effect and never will.
+/// Why a request was refused. A refusal means that this attempt had no effect and never will, except for
+/// [`Lost`](Self::Lost) and for an admin request that is still under way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// Ask the leader.
+    /// The node is not the leader, and only the leader can handle the request.
     NotLeader {
         /// The leader and its address, if known.
         leader: Option<(NodeId, SocketAddr)>,
     },
-    /// At a limit; try again a little later.
+    /// The node has reached a temporary limit. The client should retry a little later.
     Busy,
-    /// The leader's disk has no room for more log.
+    /// The leader's disk has no free space for more log entries.
     NoSpace,
     /// The key or value is over its limit.
     TooLarge {
@@ -534,10 +567,11 @@ pub enum Refusal {
         #[serde(with = "text")]
         what: String,
     },
-    /// This client has no such session: it expired, was closed, or belongs to another client, as after a cluster was bootstrapped
-    /// again. Nodes of 0.1.0 respond with `BadRequest` in the last case.
+    /// The client's session is unknown. It has expired or was closed, or its id belongs to another client, as can
+    /// happen after a cluster was bootstrapped again. Nodes of release 0.1.0 respond with `BadRequest` in the last
+    /// case.
     SessionExpired,
-    /// The session table is full.
+    /// The cluster has as many sessions as it allows.
     SessionTableFull,
     /// The request cannot be understood.
     BadRequest {
@@ -545,7 +579,7 @@ pub enum Refusal {
         #[serde(with = "text")]
         what: String,
     },
-    /// The request reached the log but this node cannot say whether it stays there.
+    /// The request reached the log, but the node cannot tell whether it will be committed.
     Lost,
     /// The node is stopping.
     Stopping,
@@ -553,35 +587,39 @@ pub enum Refusal {
     AdminRequest(AdminError),
     /// The request needs the identity of a member, or of a client named `operator`.
     NotAllowed,
-    /// [`AtQuota`](Self::AtQuota), from a node or for a client of version 0.3.0.
+    /// The older form of [`AtQuota`](Self::AtQuota), which is used if the node or the client is of release 0.3.0.
     QuotaExceeded {
         /// The map's size in bytes.
         used: u64,
-        /// Its quota.
+        /// The map's quota in bytes.
         quota: u64,
     },
-    /// The client's certificate does not cover a key of the request. Clients of 0.2.0 and earlier cannot load such a certificate.
+    /// The client's certificate does not permit access to a key of the request. Clients of release 0.2.0 and earlier
+    /// never get this refusal, because they cannot load a certificate that restricts keys.
     PermissionDenied {
         /// The key, or where the range starts.
         #[serde(with = "octets")]
         key: Bytes,
         /// Whether a range was requested.
         is_range: bool,
-        /// Whether it was to be written.
+        /// Whether the access was a write.
         is_write: bool,
     },
-    /// The write would grow the map beyond its quota. Clients of 0.3.0 are told `QuotaExceeded`, and earlier ones `NoSpace`.
+    /// The write would grow the map beyond its quota. Clients of release 0.3.0 get `QuotaExceeded` instead, and earlier
+    /// clients get `NoSpace`.
     AtQuota {
         /// The map's size in bytes.
         used: u64,
-        /// Its quota.
+        /// The map's quota in bytes.
         quota: u64,
         /// What determines the quota.
         set_by: QuotaSource,
     },
-    /// The node has long had no file descriptor for its log or its tables. Clients of 0.4.0 and earlier are told `Busy`.
+    /// The node has been out of file descriptors for its log or its tables for a long time. Clients of release 0.4.0
+    /// and earlier get `Busy` instead.
     NoDescriptors,
-    /// [`NotLeader`](Self::NotLeader), from a node that serves nothing for now. Clients of 0.4.0 and earlier are told that.
+    /// Like [`NotLeader`](Self::NotLeader), but from a node that currently serves no requests. Clients of release 0.4.0
+    /// and earlier get `NotLeader` instead.
     NotServing {
         /// The leader and its address, if known.
         leader: Option<(NodeId, SocketAddr)>,
@@ -591,7 +629,7 @@ pub enum Refusal {
     },
 }
 
-/// Converts the state machine's outcome into the response for the client.
+/// Converts the outcome of applying a log entry into the response for the client.
 pub fn response_for_outcome(outcome: ApplyOutcome) -> Result<ResponseBody, Refusal> {
     match outcome {
         ApplyOutcome::Opened { session } => Ok(ResponseBody::Opened { session }),
@@ -601,8 +639,8 @@ pub fn response_for_outcome(outcome: ApplyOutcome) -> Result<ResponseBody, Refus
             Ok(ResponseBody::Written { index: at, reply })
         }
         ApplyOutcome::Transacted { at, result } => Ok(ResponseBody::Transacted { index: at, result }),
-        // A session's own client never sends a sequence number that is refused, so this client does not have the session (any
-        // more).
+        // A session's own client never sends a sequence number that is refused. So each of these reasons means that the
+        // session is not, or is no longer, this client's.
         ApplyOutcome::Refused {
             reason:
                 kv::SessionError::SessionExpired
@@ -627,11 +665,13 @@ pub fn decode_request(bytes: &[u8]) -> Result<Request, WireError> {
 
 /// Encodes a response.
 pub fn encode_response(response: &Response) -> Result<Bytes, WireError> {
+    // Size the buffer for the value of a get, so that encoding does not reallocate.
     let value = if let Ok(ResponseBody::Got { found: Some(found), .. }) = &response.body {
         found.value.len()
     } else {
         0
     };
+
     super::encode_into(Vec::with_capacity(64 + value), "response", response, RESPONSE_BYTES_MAX)
 }
 

@@ -1,4 +1,8 @@
-//! Which cluster a node belongs to, and the request by which `raftmap init` bootstraps one.
+//! The messages about a node's cluster: which cluster it belongs to, and the request to bootstrap one.
+//!
+//! To *bootstrap* a cluster is to write the first entry of its log. Nodes that were started with `--join` never do that
+//! on their own. `raftmap init` asks each of them for its [`ClusterInfo`], checks that their logs are empty, and then
+//! sends a [`ClusterInitRequest`].
 
 use raftmap_storage::types::{DiskId, Position};
 use serde::{Deserialize, Serialize};
@@ -15,16 +19,17 @@ pub use crate::raft::membership::configuration::ClusterUuid;
 pub struct ClusterInfo {
     /// The node's id.
     pub node: u64,
-    /// The id of its data directory.
+    /// The random id of the node's data directory.
     pub disk: DiskId,
-    /// The cluster id, once the node knows that it is committed.
+    /// The cluster id, which is drawn at random at each bootstrap and restore. `None` until the node knows that the id
+    /// is committed.
     pub cluster_id: Option<ClusterUuid>,
     /// How far the node is on its way into a cluster.
     pub state: BootstrapState,
-    /// The node has members on other hosts, and its command line would bootstrap a second cluster if the data
-    /// directories were lost. `--join` rules that out.
+    /// Whether the node should be started with `--join`. That is the case if its cluster has members on other machines,
+    /// and its current command line would bootstrap a second cluster if the data directories were lost.
     pub advises_join: bool,
-    /// The node was started with `--learner`, and asks for no vote.
+    /// Whether the node was started with `--learner`, and so does not ask to become a voter.
     pub is_learner: bool,
 }
 
@@ -32,11 +37,12 @@ pub struct ClusterInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum BootstrapState {
-    /// The log is empty, the node was started with `--join`, and it has heard of no cluster.
+    /// The log is empty, the node was started with `--join`, and it has heard of no cluster. It waits for `init` or for
+    /// a leader.
     AwaitsInit,
-    /// The log is empty, and the node was started without `--join`: it bootstraps a cluster with its peers.
+    /// The log is empty, and the node was started without `--join`. It will bootstrap a cluster with its peers.
     AwaitsPeers,
-    /// The log is empty, and the node has heard of a cluster: it never bootstraps one.
+    /// The log is empty, and the node has heard of a cluster. It waits for that cluster's leader, and never bootstraps.
     AwaitsLeader,
     /// `init` has bootstrapped a cluster on this node. The cluster serves once all initial members vote.
     Initializing,
@@ -47,25 +53,28 @@ pub enum BootstrapState {
 /// One initial member of a cluster that `init` bootstraps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitialMember {
-    /// The node, and the data directory that `init` found empty.
+    /// The node's id, and the id of the data directory that `init` found empty.
     pub incarnation: Incarnation,
-    /// Where `init` reached it.
+    /// The address at which `init` reached the node.
     pub address: Address,
 }
 
 /// Asks a node to bootstrap a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterInitRequest {
-    /// All initial members, the receiver among them: the request counts for that one data directory.
+    /// All initial members, including the receiver. The request is valid only for the receiver's data directory that is
+    /// named here.
     #[serde(deserialize_with = "deserialize_at_most::<MEMBERS_MAX, _, _>")]
     pub members: Vec<InitialMember>,
 }
 
-/// Identifies an entry that a node knew to be committed.
+/// Identifies a log entry that a node knew to be committed, so that another member can check whether its log has the
+/// same entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommittedEntryFingerprint {
     /// The entry's index and term.
     pub position: Position,
-    /// Its checksum: a term may have been used twice where a data directory was rolled back.
+    /// The checksum of the entry's payload. The position alone is not enough, because a term may have been used twice
+    /// if a data directory was rolled back.
     pub checksum: u32,
 }

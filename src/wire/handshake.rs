@@ -1,5 +1,13 @@
-//! The handshake between members: the [`MemberHello`] that every version reads, and an extension for members that announce
-//! `raftmap-peer/2` in their TLS handshake. Such members also send each other [`PeerNote`]s.
+//! The handshake between members, and the notes that follow it.
+//!
+//! When two members connect, each sends a [`Handshake`]. From it the receiver decides whether the sender belongs to the
+//! same cluster, and whether either side runs on a wrong or copied data directory. A handshake has two parts:
+//!
+//! 1. The [`MemberHello`], which every release reads, and whose fields are therefore fixed.
+//! 2. The [`HandshakeExtension`], added in release 0.3.0. It is sent only to members that announce `raftmap-peer/2` in
+//!    their TLS handshake, because older releases refuse any bytes after the hello.
+//!
+//! Members that have exchanged extensions also send each other [`PeerNote`]s for as long as they are connected.
 
 use bytes::Bytes;
 use raftmap_storage::types::{DiskId, Position, Term};
@@ -15,88 +23,97 @@ use crate::raft::membership::configuration::Address;
 /// A member's first message on a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handshake {
-    /// What every version reads.
+    /// The part that every release reads.
     pub hello: MemberHello,
-    /// `None` from a member of version 0.2.0 or earlier, or of protocol 1.
+    /// `None` from a member of release 0.2.0 or earlier, or from one that is limited to protocol version 1.
     pub extension: Option<HandshakeExtension>,
 }
 
-/// What members of version 0.3.0 add to their hello.
+/// The facts that members add to their hello since release 0.3.0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandshakeExtension {
     /// The sender's process.
     pub process: NodeProcess,
-    /// The cluster id, once the sender knows that it is committed.
+    /// The cluster id and where the sender's log stores it, once the sender knows that the id is committed. The id is
+    /// drawn at random at each bootstrap and restore.
     pub cluster_id: Option<(ClusterUuid, ClusterIdLocation)>,
-    /// The id of the cluster from which the sender's was restored.
+    /// The id of the cluster from which the sender's cluster was restored, if any.
     pub parent_id: Option<ClusterUuid>,
-    /// The sender's log holds a client's command.
+    /// Whether the sender's log holds a command from a client.
     pub has_writes: bool,
-    /// The sender's log is empty, and the sender has heard of a cluster.
+    /// Whether the sender's log is empty although it has heard of a cluster. It then waits for that cluster's leader,
+    /// and never bootstraps a cluster itself.
     pub awaits_leader: bool,
-    /// The position of the sender's newest committed configuration, if that has more than one voter.
+    /// The log position of the sender's newest committed configuration. `None` unless that configuration has more than
+    /// one voter.
     pub multi_voter_configuration: Option<Position>,
     /// What the sender knows of the receiver.
     pub receiver: HandshakeReceiverInfo,
-    /// Bytes of memory that the sender may use, if it knows of a limit.
+    /// The bytes of memory that the sender may use, if it knows of a limit.
     pub memory: Option<u64>,
 }
 
-/// One run of a node.
+/// Identifies one run of a node, from its start to its stop.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeProcess {
-    /// Drawn at random at each start: a copy of a data directory has the same id and boot counter as its original.
+    /// A number drawn at random at each start. It tells apart two nodes that run on a data directory and on its copy,
+    /// which have the same disk id and boot counter.
     pub id: u64,
-    /// The address that it advertises.
+    /// The address that the node advertises.
     pub address: Address,
 }
 
 /// Where a log stores the cluster id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterIdLocation {
-    /// In an entry, at cluster version 1.
+    /// In an ordinary log entry. This is the place at cluster version 1, whose configuration has no id.
     Entry,
-    /// In the configuration.
+    /// In the configuration, from cluster version 2 on.
     Configuration,
-    /// In a configuration whose leader drew a new id, unaware of the id from cluster version 1.
+    /// In a configuration whose leader drew a new id, unaware of the id in an entry from cluster version 1. A leader of
+    /// release 0.2.0 does that.
     Replacement,
 }
 
-/// What the sender of a handshake knows of its receiver's node id.
+/// What the sender of a handshake knows about the receiver's node id. The receiver compares this with its own state,
+/// and so learns whether it has been replaced or duplicated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandshakeReceiverInfo {
-    /// The sender's command line lists it among the peers.
+    /// Whether the sender's command line lists the receiver among the peers.
     pub is_in_command_line: bool,
-    /// The receiver's data directory in the sender's newest configuration, if that names the receiver.
+    /// The id of the receiver's data directory in the sender's newest configuration, if that names the receiver.
     pub disk: Option<DiskId>,
     /// The receiver's address in the sender's newest configuration.
     pub address: Option<Address>,
-    /// The process that is connected to the sender under this node id from another socket address, and its data directory.
+    /// A process that is already connected to the sender under the receiver's node id, but from another socket address,
+    /// and the id of its data directory.
     pub connected: Option<(NodeProcess, DiskId)>,
 }
 
-/// What members tell each other outside of Raft, once they are connected.
+/// A message between connected members that is not part of Raft.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerNote {
-    /// The sender's current handshake: its cluster id may have changed.
+    /// The sender's current handshake, sent again because its content, such as the cluster id, may have changed.
     Handshake(Box<Handshake>),
-    /// Does the receiver's log have this entry, which the sender knows to be committed?
+    /// Asks whether the receiver's log has the *mark*, an entry that the sender knows to be committed. A leader that
+    /// lacks the mark has lost committed entries, and the sender does not follow it.
     CompareMark(CommittedEntryFingerprint),
     /// The response to [`PeerNote::CompareMark`].
     MarkCompared {
-        /// The entry.
+        /// The entry in question.
         mark: CommittedEntryFingerprint,
-        /// The sender's log lacks it. False also where a snapshot has replaced it.
+        /// Whether the sender's log lacks the entry. This is `false` if a snapshot has replaced that part of the log.
         is_absent: bool,
         /// The term in which the sender leads, if it does.
         leader_term: Option<Term>,
     },
-    /// Only between members of protocol 4.
+    /// The state of the sender's tables and disk. Sent only between members that support protocol version 4, which
+    /// introduced tables.
     Tables(MemberTableReport),
 }
 
 impl Handshake {
-    /// Encodes the hello, followed by the extension.
+    /// Encodes the hello, followed by the extension if there is one.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         match &self.extension {
             Some(extension) => super::encode("handshake", &(&self.hello, extension), MEMBER_HELLO_BYTES_MAX),
@@ -104,7 +121,7 @@ impl Handshake {
         }
     }
 
-    /// Decodes the message.
+    /// Decodes a handshake, with or without an extension.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         match codec::decode(bytes, MEMBER_HELLO_BYTES_MAX) {
             Ok((hello, extension)) => Ok(Self { hello, extension: Some(extension) }),
@@ -112,19 +129,19 @@ impl Handshake {
         }
     }
 
-    /// The sender's cluster id, if it has one and tells it.
+    /// Returns the sender's cluster id, or `None` if it has no id or sent no extension.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
         self.extension.as_ref()?.cluster_id.map(|(id, _)| id)
     }
 }
 
 impl PeerNote {
-    /// Encodes the message.
+    /// Encodes the note.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         super::encode("note", self, MEMBER_HELLO_BYTES_MAX)
     }
 
-    /// Decodes the message.
+    /// Decodes a note.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         codec::decode(bytes, MEMBER_HELLO_BYTES_MAX)
             .map_err(|_| WireError::Malformed { what: "note", length: bytes.len() })

@@ -1,5 +1,31 @@
-//! The first message on every connection between members: the sender's identity, its protocol versions, its cluster, and the disk
-//! id that it knows for the receiver.
+//! The hello: the first message on every connection between members.
+//!
+//! It says who the sender is, which protocol versions it supports, and which cluster its log belongs to. The receiver
+//! uses it to refuse an incompatible peer, or a peer that runs on the wrong data directory.
+//!
+//! # Terms
+//!
+//! - A *disk id* is the random id of a data directory.
+//! - A node supports a range of *protocol versions*. The *cluster version* is the one that all members have agreed on,
+//!   and is recorded in the log. Version 1 (release 0.1.0) has a fixed membership, version 2 adds membership changes,
+//!   and version 4 lets transactions share a log entry and maps outgrow memory.
+//! - The *cluster id* is drawn at random at each bootstrap and restore. A configuration stores it from cluster version
+//!   2 on.
+//!
+//! # Later additions
+//!
+//! Every release must be able to decode the hello, so it cannot gain fields. Later releases have instead put their
+//! additions where older ones do not look. The first place is [`MemberHello::features`]:
+//!
+//! | bits | content |
+//! |---|---|
+//! | 0 | whether the sender's log has an entry |
+//! | 1 to 19 | a fingerprint of the cluster id, or 0 for none |
+//! | 20 to 31 | a nonce, drawn at random for each run of the sender |
+//! | 32 to 63 | the [`DiskIdPrefix`] that the sender knows for the receiver, or 0 for none |
+//!
+//! With all bits taken, further flags are suffixes of [`MemberHello::settings_text`], which older releases only print.
+//! The methods of [`MemberHello`] hide both encodings.
 
 use std::fmt;
 
@@ -15,16 +41,18 @@ use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
 /// The bit in [`MemberHello::features`] that is set if the sender's log is not empty.
 const HELLO_HAS_LOG_BIT: u64 = 1;
-/// The bits in [`MemberHello::features`] that tell origins apart; 0: none.
+/// The bits in [`MemberHello::features`] that hold a fingerprint of the cluster id. All are 0 if there is no id.
 const HELLO_CLUSTER_ID_FINGERPRINT_MASK: u64 = 0x000F_FFFE;
-/// The bits in [`MemberHello::features`] that distinguish two runs with the same boot counter.
+/// The bits in [`MemberHello::features`] that hold the run's nonce, which distinguishes two runs with the same boot
+/// counter.
 const HELLO_RUN_NONCE_MASK: u64 = 0xFFF0_0000;
-/// Part of [`MemberHello::settings_text`] if the sender does not keep leadership. No bit of `features` is free, and releases up to 0.3.0
-/// refuse a longer handshake, but only print this text.
+/// Appended to [`MemberHello::settings_text`] if the sender gives up leadership whenever it is elected. The flag is
+/// text because no bit of `features` is free, and releases up to 0.3.0 refuse a longer handshake.
 const NO_LEAD_SETTINGS_SUFFIX: &str = "; keeps no leadership";
-/// The end of [`MemberHello::settings_text`] if the sender supports protocol 4. Release 0.3.0 claims any cluster version that it finds in its log.
+/// Appended last to [`MemberHello::settings_text`] if the sender supports protocol version 4. `protocol_max` does not
+/// prove that, because release 0.3.0 claims any cluster version that it finds in its log.
 const READS_VERSION_4_SUFFIX: &str = "; reads version 4";
-/// Maximum size of a hello in bytes.
+/// The maximum size in bytes of a hello, a whole handshake, or a note between members.
 pub(super) const MEMBER_HELLO_BYTES_MAX: usize = 64 * 1024;
 
 /// The message with which a member introduces itself.
@@ -34,25 +62,26 @@ pub struct MemberHello {
     pub protocol_min: Version,
     /// The newest protocol version that the sender supports.
     pub protocol_max: Version,
-    /// Bit 0: the sender's log is not empty. In protocol 2, bits 1 to 19: a part of its configuration's origin, or 0; bits 20 to
-    /// 31: random for each run. The upper half: the [`DiskIdPrefix`] that the sender knows for the receiver, or 0. Version 0.1.0 sets
-    /// no bits.
+    /// Bit fields, which the module's documentation lists. Release 0.1.0 sets no bits, and bits 1 to 31 are used only
+    /// from protocol version 2 on.
     pub features: u64,
-    /// Its log's cluster.
+    /// The name of the sender's cluster, which is the id of its first certificate authority. This is not the random
+    /// cluster id.
     pub cluster: ClusterId,
-    /// Its node id, which must match its certificate.
+    /// The sender's node id, which must match its certificate.
     pub node: NodeId,
-    /// The id of its data directory.
+    /// The id of the sender's data directory.
     pub disk: DiskId,
-    /// The boot counter: how many times it has been started from that directory.
+    /// The boot counter: how many times the sender has been started from that directory.
     pub boot: u64,
-    /// The Raft group; 0, the only one so far.
+    /// The Raft group. This is always 0, because a cluster has a single group.
     pub group: u64,
-    /// BLAKE3 of the bootstrap entry: equal on all members, or their logs differ from the first byte. A restored log has
-    /// none, and puts its [`restored_info`](Self::restored_info) here.
+    /// The BLAKE3 hash of the log's first entry, the bootstrap entry. Members whose hashes differ have unrelated logs.
+    /// A restored log has no bootstrap entry, and puts its [`restored_info`](Self::restored_info) here.
     pub bootstrap: [u8; 32],
-    /// The bootstrap settings (members and limits) as text, to print both sides of a mismatch. See also
-    /// [`with_no_lead`](Self::with_no_lead).
+    /// The bootstrap settings (members and limits) as text, so that an error can show both sides of a mismatch.
+    /// Suffixes carry two flags: see [`declines_leadership`](Self::declines_leadership) and
+    /// [`supports_version_4`](Self::supports_version_4).
     #[serde(with = "text")]
     pub settings_text: String,
 }
@@ -62,7 +91,7 @@ pub struct MemberHello {
 pub struct DiskIdPrefix(u32);
 
 impl DiskIdPrefix {
-    /// The mark of a disk id.
+    /// Returns the first four bytes of `disk`.
     pub fn of(disk: DiskId) -> Self {
         let [first, second, third, fourth, ..] = disk.0;
         Self(u32::from_be_bytes([first, second, third, fourth]))
@@ -76,22 +105,27 @@ impl fmt::Display for DiskIdPrefix {
 }
 
 impl MemberHello {
-    /// Sets the disk id that the sender knows for the receiver.
+    /// Sets the disk id that the sender knows for the receiver. From it, a receiver can tell that its data directory
+    /// has been replaced.
     pub fn with_receiver_disk(self, disk: Option<DiskId>) -> Self {
         let mark = disk.map_or(0, |disk| u64::from(DiskIdPrefix::of(disk).0));
         Self { features: self.features & u64::from(u32::MAX) | mark << 32, ..self }
     }
 
-    /// The mark of the disk id that the sender knows for the receiver, if they have met.
+    /// Returns the prefix of the disk id that the sender knows for the receiver, or `None` if it knows none.
     pub fn receiver_disk(&self) -> Option<DiskIdPrefix> {
         Some(DiskIdPrefix((self.features >> 32) as u32)).filter(|mark| mark.0 != 0)
     }
 
-    /// Sets the fields that describe the log, from its `newest` configuration and its `settled` one, which cannot be rolled back.
+    /// Sets the fields that describe the sender's log. `newest` is the log's newest configuration, and `settled` is the
+    /// newest one that can no longer be rolled back.
     pub fn with_log_state(self, newest: &Configuration, settled: &Configuration) -> Self {
         let cluster_version = settled.cluster_version;
+        // The configuration of an empty log has no members.
         let begun = if newest.members.is_empty() { 0 } else { HELLO_HAS_LOG_BIT };
         let origin = settled.cluster_id().map_or(0, fingerprint_of_cluster_id);
+
+        // No peer below the log's cluster version may connect, so raise the supported range to that version.
         let protocol_max = self.protocol_max.max(cluster_version);
         Self {
             settings_text: [
@@ -108,7 +142,8 @@ impl MemberHello {
         }
     }
 
-    /// Sets the random mark of this run. Protocol 1 has none.
+    /// Sets the nonce of this run, of which the low 12 bits are kept. A node limited to protocol version 1 sends no
+    /// nonce.
     pub fn with_run_nonce(self, mark: u16) -> Self {
         let mark = if self.protocol_max.has_static_membership() {
             0
@@ -126,76 +161,85 @@ impl MemberHello {
         }
     }
 
-    /// Whether the sender has announced that it does not keep leadership. Releases up to 0.3.0 never do.
+    /// Returns whether the sender has announced that it gives up leadership. Releases up to 0.3.0 never announce that.
     pub fn declines_leadership(&self) -> bool {
         self.readable_settings().ends_with(NO_LEAD_SETTINGS_SUFFIX)
     }
 
-    /// Whether the sender can read a log of cluster version 4, whatever its `protocol_max` claims.
+    /// Returns whether the sender can read a log of cluster version 4, regardless of what its `protocol_max` claims.
     pub fn supports_version_4(&self) -> bool {
         self.settings_text.ends_with(READS_VERSION_4_SUFFIX)
     }
 
-    /// The part of [`settings_text`](Self::settings_text) that is for people.
+    /// Returns [`settings_text`](Self::settings_text) for display, without the suffix that announces version 4.
     pub fn readable_settings(&self) -> &str {
         self.settings_text.strip_suffix(READS_VERSION_4_SUFFIX).unwrap_or(&self.settings_text)
     }
 
-    /// Whether both hellos come from the same process: same disk id, boot counter and mark.
+    /// Returns whether both hellos come from the same process, that is, have the same disk id, boot counter and nonce.
     pub fn is_from_same_process(&self, other: &Self) -> bool {
         (self.disk, self.boot, self.features & HELLO_RUN_NONCE_MASK)
             == (other.disk, other.boot, other.features & HELLO_RUN_NONCE_MASK)
     }
 
-    /// Whether the sender's log has an entry. A node limited to protocol 1 writes its first entry before it connects.
+    /// Returns whether the sender's log has an entry. A node limited to protocol version 1 always has one, because it
+    /// writes its first entry before it connects.
     pub fn has_log(&self) -> bool {
         self.protocol_max.has_static_membership() || self.features & HELLO_HAS_LOG_BIT != 0
     }
 
-    /// Whether the sender would report having met the receiver. Version 0.1.0 does not remember its peers.
+    /// Returns whether the sender remembers its peers' disk ids, and so would report having met the receiver.
+    ///
+    /// Every release but 0.1.0 does. A later release that is limited to protocol version 1 is recognized by the bit for
+    /// its log, which 0.1.0 never sets.
     pub fn remembers_peer_disk_ids(&self) -> bool {
         self.protocol_max.has_dynamic_membership() || self.features & HELLO_HAS_LOG_BIT != 0
     }
 
-    /// The bits that represent the origin of the sender's log, if it has one.
+    /// Returns the fingerprint of the sender's cluster id, or `None` if its configuration has no id.
     pub fn cluster_id_fingerprint(&self) -> Option<u64> {
         Some(self.features & HELLO_CLUSTER_ID_FINGERPRINT_MASK)
             .filter(|origin| self.protocol_max.has_dynamic_membership() && *origin != 0)
     }
 
-    /// Whether the sender's origin bits match this cluster id.
+    /// Returns whether the sender's fingerprint matches the cluster id `id`.
     pub fn matches_cluster_id(&self, id: ClusterUuid) -> bool {
         self.cluster_id_fingerprint() == Some(fingerprint_of_cluster_id(id))
     }
 
-    /// Encodes the message.
+    /// Encodes the hello.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         super::encode("hello", self, MEMBER_HELLO_BYTES_MAX)
     }
 
-    /// Decodes the message.
+    /// Decodes a hello.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         codec::decode(bytes, MEMBER_HELLO_BYTES_MAX)
             .map_err(|_| WireError::Malformed { what: "hello", length: bytes.len() })
     }
 
-    /// Checks that `theirs` is of the same CA and shares a protocol version with ours. The error names what differs, ours first.
+    /// Checks a peer's hello, `theirs`, against this node's. The peer must be the node `authenticated` that its
+    /// certificate names, share a protocol version with this node, and have the same cluster name and group. The error
+    /// describes the difference, with this node's value first.
     pub fn check_compatible(&self, theirs: &Self, authenticated: NodeId) -> Result<(), String> {
         if theirs.node != authenticated {
             return Err(format!("certificate of node {authenticated}, hello of node {}", theirs.node));
         }
+
         if theirs.protocol_min > self.protocol_max || theirs.protocol_max < self.protocol_min {
             return Err(format!(
                 "this node supports protocols {} to {}, node {} supports {} to {}: upgrade the older one, or raise its `NodeOptions::max_protocol`",
                 self.protocol_min, self.protocol_max, theirs.node, theirs.protocol_min, theirs.protocol_max
             ));
         }
+
         if theirs.cluster != self.cluster {
             return Err(format!(
                 "we are cluster {}, node {} is of {}",
                 self.cluster, theirs.node, theirs.cluster
             ));
         }
+
         if theirs.group != self.group {
             return Err(format!("we are group {}, node {} is of {}", self.group, theirs.node, theirs.group));
         }
@@ -203,7 +247,8 @@ impl MemberHello {
     }
 }
 
-/// The bits that represent a configuration's origin. Never 0, which means no origin.
+/// Returns 19 bits of the cluster id, in their position within [`MemberHello::features`]. The result is never 0, which
+/// would mean that there is no id.
 fn fingerprint_of_cluster_id(id: ClusterUuid) -> u64 {
     let [first, second, third, fourth, ..] = id.to_bytes();
     (u64::from(u32::from_be_bytes([first, second, third, fourth])) & HELLO_CLUSTER_ID_FINGERPRINT_MASK)

@@ -1,4 +1,11 @@
 //! The membership of a cluster and the health of its members, as one member reports them.
+//!
+//! [`Members`] and [`NodeInfo`] are the responses to the client requests of the same names. They are also part of the
+//! public API.
+//!
+//! The *cluster version* is the set of features that all members have agreed on. At version 1 a member is just a node
+//! id. From version 2 on, it is a node id together with one data directory, so a node whose directory was lost must be
+//! added again.
 
 use raftmap_storage::types::DiskId;
 use serde::{Deserialize, Serialize};
@@ -16,20 +23,22 @@ pub use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Members {
-    /// The member that reports this.
+    /// The node id of the reporting member.
     pub node: u64,
-    /// The leader, as far as that member knows.
+    /// The leader's node id, as far as the reporting member knows.
     pub leader: Option<u64>,
-    /// What the cluster offers to clients. At 1 the membership is fixed and there are no transactions: upgrade the members first.
-    /// It is 2 at cluster version 2 and later; the counter `raft_cluster_version` tells those apart.
+    /// The features that the cluster offers to clients. At level 1 the membership is fixed and there are no
+    /// transactions, until the members are upgraded. The level is 2 at cluster version 2 and all later versions, which
+    /// the counter `raft_cluster_version` tells apart.
     #[doc(alias("cluster_version"))]
     pub level: u16,
     /// The restore epoch: how many times the cluster was restored from a copy.
     #[doc(alias("epoch"))]
     pub era: u32,
-    /// The history id, drawn at random on reaching cluster version 2; zeros before. Logs with different origins are unrelated.
+    /// The identity of the log's history: the cluster id, followed by the id of the cluster from which it was restored,
+    /// if any. It is all zeros before cluster version 2. Logs with different origins are unrelated.
     pub origin: [u8; 32],
-    /// The log index of this configuration.
+    /// The log index of the configuration that this report describes.
     pub index: u64,
     /// How many more voters may fail now while writes go on. `None` from a member that does not lead.
     ///
@@ -39,7 +48,7 @@ pub struct Members {
     /// The members, ordered by id.
     #[serde(deserialize_with = "deserialize_at_most::<MEMBERS_MAX, _, _>")]
     pub members: Vec<MemberStatus>,
-    /// What the membership change in progress is waiting for, as text; `None`: no change is in progress.
+    /// What the membership change in progress is waiting for, as text. `None` if no change is in progress.
     #[serde(deserialize_with = "deserialize_optional_text")]
     pub waits_for: Option<String>,
 }
@@ -51,35 +60,36 @@ pub struct NodeInfo {
     /// What the node is waiting for before it can take part as a member or apply entries, as in its log messages.
     #[serde(deserialize_with = "deserialize_optional_text")]
     pub waits_for: Option<String>,
-    /// Why this run quarantined its data directory, to be rebuilt from the leader.
+    /// Why the node has set its data directory aside as corrupt or stale since it started, in order to be rebuilt from
+    /// the leader. `None` if it has not.
     #[serde(deserialize_with = "deserialize_optional_text")]
     pub forgot: Option<String>,
-    /// Nodes that an operator removed. They cannot rejoin until an operator allows it.
+    /// The ids of the nodes that an operator has removed. They cannot rejoin until an operator allows it.
     #[serde(deserialize_with = "deserialize_at_most::<BAN_LIST_MAX, _, _>")]
     pub removed: Vec<u64>,
-    /// Fingerprints of the revoked keys.
+    /// The fingerprints of the certificate keys that have been revoked.
     #[serde(deserialize_with = "deserialize_at_most::<BAN_LIST_MAX, _, _>")]
     pub revoked: Vec<[u8; 32]>,
-    /// The cluster's limits, once it has a log.
+    /// The cluster's limits. `None` until the node has a log.
     pub limits: Option<Limits>,
     /// The id of the node's own data directory, even if the configuration records another one for its node id.
     pub disk: DiskId,
 }
 
-/// One member.
+/// The state of one member, as part of [`Members`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MemberStatus {
-    /// Its id.
+    /// The member's node id.
     pub id: u64,
     /// The id of the member's data directory. `None` at cluster version 1, where any directory with this node id is accepted.
     pub disk: Option<DiskId>,
-    /// Its role.
+    /// The member's role.
     pub role: MemberRole,
-    /// Its address.
+    /// The member's address, if it is known.
     pub address: Option<Address>,
-    /// Milliseconds since the leader heard it; 0 for the leader itself. `None`: never in this term, or not reported by the
-    /// leader.
+    /// The milliseconds since the leader last heard from this member, or 0 for the leader itself. `None` if the leader
+    /// has not heard from the member in this term, or if the report is not the leader's.
     pub heard_ms: Option<u64>,
     /// The highest log index that is durable on this member, as far as the leader knows.
     pub matched: u64,
@@ -94,29 +104,32 @@ pub enum MemberRole {
     Voter,
     /// Replicates the log, and has no vote.
     Learner,
-    /// Is promoted to voter once it has caught up. It keeps this role until that change is complete.
+    /// A learner that is promoted to voter once it has caught up. It keeps this role until the promotion is complete.
     Joining,
-    /// Votes until the membership change in progress completes.
+    /// A voter that loses its vote when the membership change in progress completes.
     Leaving,
 }
 
 impl Members {
+    /// Returns `level` as a version. The result is 2 for every cluster version from 2 on.
     pub(crate) fn cluster_version(&self) -> crate::raft::Version {
         crate::raft::Version(self.level.into())
     }
 
-    /// The member with this id.
+    /// Returns the member with the node id `id`.
     pub fn get(&self, id: u64) -> Option<&MemberStatus> {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// The number of voters. During a membership change, that counts only those who vote both before and after it.
+    /// Returns the number of voters. During a membership change, only the members that vote both before and after the
+    /// change count.
     pub fn voters(&self) -> usize {
         self.members.iter().filter(|member| member.role == MemberRole::Voter).count()
     }
 }
 
-/// Borrows the string, then copies it, so that a forged length cannot cause an allocation.
+/// Deserializes an optional string by borrowing it from the input and then copying it. Deserializing a `String`
+/// directly would let a forged length cause a large allocation.
 fn deserialize_optional_text<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<String>, D::Error> {

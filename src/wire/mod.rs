@@ -1,7 +1,19 @@
-//! The wire formats: messages between members, client requests, and the hello that opens a connection between members.
-//! `raftmap_net` provides the frames (magic, version, length, checksum); this module defines their payloads.
+//! The wire formats: the messages that nodes, clients and the processes of a shared map send each other.
 //!
-//! Golden bytes in `golden.rs` pin every format, so that a change to a type cannot change the encoding unnoticed.
+//! `raftmap_net` carries frames, each with a magic number, a version, a length and a checksum. This module defines the
+//! payloads of those frames, and does no I/O. Most payloads are serde types, which `codec` encodes with bincode.
+//!
+//! | between | modules |
+//! |---|---|
+//! | members | [`hello`], [`handshake`] and [`restored`] open a connection; [`peer`] and [`table_report`] follow |
+//! | a client and a node | `welcome` opens a connection; [`client`], [`pack`] and [`turn`] follow |
+//! | the processes that share a map | [`sharing`] |
+//!
+//! The remaining modules define what a node reports about itself and its cluster.
+//!
+//! Different releases must understand each other during a rolling upgrade. Bincode identifies fields and variants by
+//! their position, so their order is part of the protocol, and a new variant goes at the end. The tests in `golden.rs`
+//! pin the bytes of every format, so that a change to a type cannot alter its encoding unnoticed.
 
 pub mod addresses;
 pub mod client;
@@ -30,14 +42,16 @@ use serde::Serialize;
 
 use crate::codec::{self, CodecError};
 
-/// Frame kind of a message between members ([`peer`]).
+/// The frame kind of a Raft message between members ([`peer`]).
 pub const FRAME_KIND_RAFT: u8 = 16;
-/// Frame kind of a call or a greeting, which have the same format: version 0.1.0 ignores it.
+/// The frame kind of a greeting and of the request for one, by which a starting member checks that its data directory
+/// is not stale. They are encoded like other Raft messages, but have their own kind because release 0.1.0 cannot decode
+/// them, and ignores this kind.
 pub const FRAME_KIND_GREETING: u8 = 17;
-/// Frame kind of a [`handshake::PeerNote`]. It goes only to members whose handshake had an extension.
+/// The frame kind of a [`handshake::PeerNote`]. Notes go only to members whose handshake had an extension.
 pub const FRAME_KIND_PEER_NOTE: u8 = 18;
 
-/// Why bytes from the network were refused. The connection they came on is closed.
+/// Why a message could not be encoded or decoded. If received bytes are refused, their connection is closed.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum WireError {
     /// The bytes are not in a format that this version knows.
@@ -61,17 +75,17 @@ pub enum WireError {
     /// An entry's payload does not match the checksum that its leader computed.
     #[error("entry {index} arrived damaged: its checksum does not match")]
     DamagedEntry {
-        /// Its log index.
+        /// The entry's log index.
         index: u64,
     },
 }
 
-/// Encodes `value` in at most `limit` bytes.
+/// Encodes `value` in at most `limit` bytes. `kind` names the message in an error.
 fn encode<T: Serialize>(kind: &'static str, value: &T, limit: usize) -> Result<Bytes, WireError> {
     codec::encode(value, limit).map(Bytes::from).map_err(|error| WireError::Unencodable { what: kind, error })
 }
 
-/// Like `encode`, into a buffer that the caller has preallocated.
+/// Like [`encode`], but uses a buffer that the caller has preallocated.
 fn encode_into<T: Serialize>(
     mut room: Vec<u8>,
     kind: &'static str,

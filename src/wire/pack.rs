@@ -1,10 +1,15 @@
-//! Packs: several small requests, or several small responses, in one frame. Each keeps its own id and its own outcome.
+//! Packs: several small requests, or several small responses, in one frame.
+//!
+//! A pack saves the cost of a frame for each message. It has no meaning beyond that: each message keeps its own id and
+//! its own outcome. The layout is:
 //!
 //! ```text
 //! 0, 250, 1   no request or response starts with the first two bytes; the third is the version
 //! then for each message: its length (u16 LE), and its bytes as if it had a frame of its own
 //! ```
-//! A client sends packs to servers of client protocol 3. A server sends packs to clients that have sent one.
+//!
+//! A client sends packs to servers that support client protocol 3 (release 0.3.0). A server sends packs only to clients
+//! that have sent one.
 
 use serde::Serialize;
 
@@ -13,35 +18,42 @@ use crate::codec;
 
 /// The first bytes of a pack.
 pub const PACKED_FRAME_PREFIX: &[u8] = &[0, 250, 1];
-/// A longer pack is refused, so that one frame cannot hold a great many messages.
+/// The maximum size of a pack in bytes. A longer pack is refused, so that one frame cannot hold a great many messages.
 pub const PACKED_FRAME_BYTES_MAX: usize = 64 << 10;
-/// A longer message gets a frame of its own, which saves copying it.
+/// The maximum size in bytes of a message in a pack. A longer message gets a frame of its own, which saves copying it.
 pub const PACKED_MESSAGE_BYTES_MAX: usize = 4_096;
 
-/// Replaces the content of `out` with `message` as a pack holds it. Returns `false` if it is too long for a pack.
+/// Replaces the content of `out` with the length and the encoding of `message`, ready to be appended to a pack. Returns
+/// `false` if the message is too long for a pack, in which case `out` must not be used.
 pub fn try_encode_packed(message: &impl Serialize, out: &mut Vec<u8>) -> bool {
+    // Write the message after a placeholder for its length, and then fill in the length.
     out.clear();
     out.extend_from_slice(&[0, 0]);
     let fits = codec::encode_into(message, out, PACKED_MESSAGE_BYTES_MAX).is_ok();
+
     let length = (out.len() - 2) as u16;
     out[..2].copy_from_slice(&length.to_le_bytes());
     fits
 }
 
-/// The encoded messages of a frame. `None`: the frame is not a pack. An error ends the list.
+/// Returns an iterator over the encoded messages in `frame`, or `None` if the frame is not a pack. If the pack is
+/// truncated or too long, the iterator's last item is an error.
 pub fn split_packed_client_frame(frame: &[u8]) -> Option<impl Iterator<Item = Result<&[u8], WireError>>> {
     let mut rest = frame.strip_prefix(PACKED_FRAME_PREFIX)?;
     Some(std::iter::from_fn(move || {
+        // `rest` stays empty unless a message is split off, so the iterator ends after an error.
         let unread = std::mem::take(&mut rest);
         if unread.is_empty() {
             return None;
         }
+
         let split = if frame.len() <= PACKED_FRAME_BYTES_MAX { unread.split_first_chunk() } else { None };
         let split =
             split.and_then(|(length, after)| after.split_at_checked(u16::from_le_bytes(*length).into()));
         let Some((message, after)) = split else {
             return Some(Err(WireError::Malformed { what: "pack", length: frame.len() }));
         };
+
         rest = after;
         Some(Ok(message))
     }))

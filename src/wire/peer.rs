@@ -1,11 +1,16 @@
-//! Messages between members.
+//! The encoding of Raft messages between members, and of the announcement that opens a snapshot transfer.
+//!
+//! A Raft message consists of a *head*, which has everything but the payloads of its log entries, and then those
+//! payloads:
 //!
 //! ```text
 //! u32 LE  length of the head
 //! head    bincode of `RaftMessageHead`: term and body; entries as (term, checksum, length) alone
 //! rest    the entries' payloads, one after another
 //! ```
-//! Payloads stay outside the head so that decoding slices them from the received buffer without copying.
+//!
+//! Keeping the payloads outside the head avoids copies. The sender passes a large payload to the network as it is, and
+//! the receiver slices each payload from the received buffer.
 
 use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
@@ -20,28 +25,36 @@ use crate::raft::{
     entry,
 };
 
-/// Maximum size of a head in bytes. A head with [`ENTRIES_PER_MESSAGE_MAX`] entries takes less than a tenth of it.
+/// The maximum size of a head in bytes. A head with [`ENTRIES_PER_MESSAGE_MAX`] entries takes less than a tenth of it.
 const MESSAGE_HEAD_BYTES_MAX: usize = 1 << 20;
-/// Typical size of a head with its length prefix, without entries. Kept small: a message may live as long as its entries.
+/// The typical size in bytes of a head without entries, including its length prefix. This sizes the buffer, and is kept
+/// small because a message may live as long as its entries.
 const MESSAGE_HEAD_BYTES_TYPICAL: usize = 32;
-/// Typical size of an entry's term, checksum and length.
+/// The typical size in bytes of an encoded [`EntryHead`].
 const ENTRY_HEAD_BYTES: usize = 12;
-/// Payloads up to this length are copied: that costs less than a part of their own.
+/// Payloads of up to this many bytes are copied into the message's buffer, which costs less than sending them as
+/// separate parts.
 const COPIED_PAYLOAD_BYTES_MAX: usize = 4 * 1024;
-/// Maximum entries in one message: an empty entry takes 3 bytes on the wire, and about 70 in memory.
+/// The most entries in one message. This bounds the memory for decoding: an empty entry takes 3 bytes on the wire, but
+/// about 70 in memory.
 pub const ENTRIES_PER_MESSAGE_MAX: usize = 4096;
-/// Maximum voters in a greeting: the incoming and the outgoing voters of a configuration.
+/// The most voters in a greeting: the incoming and the outgoing voters of a joint configuration.
 const STARTUP_CHECK_GREETING_VOTERS_MAX: usize = 2 * MEMBERS_MAX;
-/// Maximum size of an announcement in bytes. One with as many members as a snapshot's header holds takes about half.
+/// The maximum size of an announcement in bytes. An announcement with as many members as a snapshot's header can hold
+/// takes about half.
 const SNAPSHOT_ANNOUNCEMENT_BYTES_MAX: usize = 8 * 1024;
 
+/// A Raft message without the payloads of its entries.
 #[derive(Serialize, Deserialize)]
 struct RaftMessageHead {
     term: Term,
     body: WireBody,
 }
 
-/// The wire form of a [`MessageBody`] in every version: a flat list of variants, with only the head of each entry.
+/// The wire form of a [`MessageBody`], which documents the variants and their fields.
+///
+/// This separate type keeps the encoding stable when the Raft core's types change. It is a flat list of variants, and
+/// has only the head of each entry.
 #[derive(Serialize, Deserialize)]
 enum WireBody {
     PreVote {
@@ -95,9 +108,11 @@ enum WireBody {
     },
 }
 
+/// A log entry without its payload. The index is not sent, because it follows from the preceding entry's index.
 #[derive(Serialize, Deserialize)]
 struct EntryHead {
     term: Term,
+    /// The checksum that the leader computed when it created the entry.
     payload_crc: u32,
     payload_len: u32,
 }
@@ -107,41 +122,46 @@ struct EntryHead {
 pub struct SnapshotAnnouncement {
     /// The sending leader's term.
     pub term: Term,
-    /// The file that follows, byte for byte.
+    /// The snapshot whose file follows, byte for byte.
     pub snapshot: SnapshotId,
-    /// The voters at that point of the log.
+    /// The voters at the snapshot's position in the log.
     pub membership: StaticMembership,
 }
 
 impl SnapshotAnnouncement {
-    /// Encodes the message.
+    /// Encodes the announcement.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         super::encode("snapshot announcement", self, SNAPSHOT_ANNOUNCEMENT_BYTES_MAX)
     }
 
-    /// Decodes the message.
+    /// Decodes an announcement.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         codec::decode(bytes, SNAPSHOT_ANNOUNCEMENT_BYTES_MAX)
             .map_err(|_| WireError::Malformed { what: "snapshot announcement", length: bytes.len() })
     }
 }
 
-/// An announcement, and what follows the file that it names.
+/// An announcement, together with the form in which the snapshot's data follows.
+///
+/// Normally the snapshot file holds the whole map. A member that keeps its map in on-disk tables can instead be sent a
+/// file without key-value pairs, followed by just the changes that it lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotTransferOffer {
-    /// What every release sends.
+    /// The part that every release sends.
     pub announcement: SnapshotAnnouncement,
-    /// Only to a member that has reported tables: the file has no pairs, and the records of the changes after this index follow it.
+    /// The log index after which the changes start, or `None` if the file holds the whole map. Changes are offered only
+    /// to a member that has reported tables.
     pub changes_after: Option<u64>,
 }
 
-/// The version of the stream that follows an [`SnapshotTransferOffer`] of changes.
+/// The version of the stream of changes that follows a [`SnapshotTransferOffer`].
 const SNAPSHOT_STREAM_VERSION: u8 = 1;
 
 impl SnapshotTransferOffer {
-    /// Encodes the message.
+    /// Encodes the offer. An offer of the whole map is a bare announcement, which every release can decode.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         let Some(after) = self.changes_after else { return self.announcement.encode() };
+
         super::encode(
             "snapshot announcement",
             &(&self.announcement, SNAPSHOT_STREAM_VERSION, after),
@@ -149,7 +169,7 @@ impl SnapshotTransferOffer {
         )
     }
 
-    /// Decodes the message.
+    /// Decodes an offer of changes, or a bare announcement.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         match codec::decode(bytes, SNAPSHOT_ANNOUNCEMENT_BYTES_MAX) {
             Ok((announcement, SNAPSHOT_STREAM_VERSION, after)) => {
@@ -161,25 +181,30 @@ impl SnapshotTransferOffer {
     }
 }
 
-/// Encodes a message into one buffer. `None` for messages that are never sent between members.
+/// Encodes a message into one buffer. Returns `None` for a message that is never sent between members.
 pub fn encode(message: &Message) -> Result<Option<Bytes>, WireError> {
     let parts = encode_message_in_parts(message)?;
     Ok(parts.map(|parts| if let [whole] = &parts[..] { whole.clone() } else { parts.concat().into() }))
 }
 
-/// Like [`encode`], but in consecutive parts, so that large payloads are not copied for each recipient.
+/// Like [`encode`], but returns consecutive parts, so that large payloads are not copied for each recipient.
 pub fn encode_message_in_parts(message: &Message) -> Result<Option<Vec<Bytes>>, WireError> {
     let Some((body, entries)) = to_wire_body(&message.body) else { return Ok(None) };
+
     let copied =
         entries.iter().map(|entry| entry.payload.len()).filter(|length| *length <= COPIED_PAYLOAD_BYTES_MAX);
     let mut bytes = Vec::with_capacity(
         MESSAGE_HEAD_BYTES_TYPICAL + entries.len() * ENTRY_HEAD_BYTES + copied.sum::<usize>(),
     );
+    // Write the head after a placeholder for its length, and then fill in the length.
+
     bytes.put_u32_le(0);
     codec::encode_into(&RaftMessageHead { term: message.term, body }, &mut bytes, MESSAGE_HEAD_BYTES_MAX)
         .map_err(|error| WireError::Unencodable { what: "message", error })?;
     let head_len = (bytes.len() - 4) as u32;
     bytes[..4].copy_from_slice(&head_len.to_le_bytes());
+
+    // A large payload ends the current buffer, and becomes a part of its own.
     let mut parts = Vec::with_capacity(1);
     for Entry { payload, .. } in entries {
         if payload.len() <= COPIED_PAYLOAD_BYTES_MAX {
@@ -191,10 +216,12 @@ pub fn encode_message_in_parts(message: &Message) -> Result<Option<Vec<Bytes>>, 
     if !bytes.is_empty() {
         parts.push(bytes.into());
     }
+
     Ok(Some(parts))
 }
 
-/// Splits a body into its head and the entries whose payloads follow. `None` for messages that are never sent.
+/// Splits a body into its wire form and the entries whose payloads follow the head. Returns `None` for
+/// `InstallSnapshot`, which a node only passes to itself.
 fn to_wire_body(body: &MessageBody) -> Option<(WireBody, &[Entry])> {
     let mut following = &[][..];
     let body = match *body {
@@ -225,8 +252,9 @@ fn to_wire_body(body: &MessageBody) -> Option<(WireBody, &[Entry])> {
     Some((body, following))
 }
 
+/// Returns the head that describes `entry` on the wire.
 fn entry_head(entry: &Entry) -> EntryHead {
-    // The log refuses a payload over its limit, far below 4 GiB, before it gets here.
+    // The length always fits, because the log's limit on a payload is far below 4 GiB.
     let payload_len = u32::try_from(entry.payload.len()).unwrap_or(u32::MAX);
     EntryHead { term: entry.position.term, payload_crc: entry.payload_crc, payload_len }
 }
@@ -234,11 +262,13 @@ fn entry_head(entry: &Entry) -> EntryHead {
 /// Decodes a message. Entries are slices of `bytes`, each verified against the checksum that its leader computed.
 pub fn decode(bytes: &Bytes) -> Result<Message, WireError> {
     let malformed = || WireError::Malformed { what: "message", length: bytes.len() };
+
     let (prefix, rest) = bytes.split_first_chunk::<4>().ok_or_else(malformed)?;
     let head_len = u32::from_le_bytes(*prefix) as usize;
     let head = rest.get(..head_len).ok_or_else(malformed)?;
     let head: RaftMessageHead = codec::decode(head, MESSAGE_HEAD_BYTES_MAX).map_err(|_| malformed())?;
     let mut payloads = bytes.slice(4 + head_len..);
+
     let body = match head.body {
         WireBody::PreVote { last } => MessageBody::PreVote { last },
         WireBody::PreVoteReply { granted } => MessageBody::PreVoteReply { granted },
@@ -264,12 +294,16 @@ pub fn decode(bytes: &Bytes) -> Result<Message, WireError> {
             MessageBody::Greeting(Box::new(Greeting { to, last, voters, known }))
         }
     };
+
+    // Every byte after the head must belong to an entry.
     if !payloads.is_empty() {
         return Err(malformed());
     }
     Ok(Message { term: head.term, body })
 }
 
+/// Rebuilds the entries that follow the index `prev`, taking each one's payload off the front of `payloads`. `length`
+/// is the size of the whole message, for use in an error.
 fn decode_entries(
     prev: Index,
     heads: Vec<EntryHead>,
@@ -278,12 +312,15 @@ fn decode_entries(
 ) -> Result<Vec<Entry>, WireError> {
     let mut index = prev;
     let mut entries = Vec::with_capacity(heads.len());
+
     for head in heads {
         let payload_len = head.payload_len as usize;
         if payload_len > payloads.len() {
             return Err(WireError::Malformed { what: "message", length });
         }
         let payload = payloads.split_to(payload_len);
+
+        // An entry with several writes occupies one index for each, and its position is the last of them.
         index = Index(index.0.saturating_add(entry::log_indexes_spanned(&payload)));
         let entry =
             Entry { position: Position { index, term: head.term }, payload, payload_crc: head.payload_crc };

@@ -1,4 +1,11 @@
-//! The quota of the map, as a node reports it.
+//! The map's quota, as a node reports it.
+//!
+//! The *quota* limits the size of the map: a write that would grow the map beyond it is refused. An operator can set
+//! the quota. Otherwise it is derived from the memory and the disks of the voters. A [`QuotaSource`] names the deciding
+//! factor, so that an error can tell the user what to enlarge.
+//!
+//! The encoding of [`Quota`] is fixed, and predates the source. The source therefore travels separately, as gauges
+//! among the node's metrics.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,14 +18,15 @@ use serde::{Deserialize, Serialize};
 pub struct Quota {
     /// The map's size.
     pub used: u64,
-    /// The quota in force: the one that is set, or else the automatic one. `None`: there is neither.
+    /// The quota in force: `set` if there is one, or else `automatic`. `None` if there is neither.
     pub limit: Option<u64>,
-    /// The quota that an operator has set.
+    /// The quota that an operator has set, if any.
     pub set: Option<u64>,
-    /// The default quota: from the smallest disk of a voter, or its memory where that allows more or the map cannot outgrow it.
-    /// `None`: no voter's memory is known.
+    /// The default quota. It is derived from the smallest disk of a voter, or from the smallest memory if that allows
+    /// more or if the map must stay in memory. `None` if no voter's memory is known.
     pub automatic: Option<u64>,
-    /// What determines `limit`. `None`: there is no quota, or the leader is of version 0.3.0 and does not say. Not serialized.
+    /// What determines `limit`. `None` if there is no quota, or if the leader is of release 0.3.0, which does not
+    /// report the source. This field is not serialized.
     #[serde(skip)]
     pub set_by: Option<QuotaSource>,
 }
@@ -29,51 +37,54 @@ pub struct Quota {
 pub enum QuotaSource {
     /// A call of [`Clerk::set_quota`](crate::Clerk::set_quota).
     Setting,
-    /// The voter with the least memory. It counts while it is down too, until it is removed.
+    /// The voter with the least memory. A voter counts even while it is down, until it is removed.
     #[non_exhaustive]
     Member {
-        /// Its node id.
+        /// The voter's node id.
         id: u64,
-        /// The bytes of memory that it may use.
+        /// The bytes of memory that the voter may use.
         memory: u64,
     },
-    /// The memory of a private map whose disk allows no more.
+    /// The memory of the process that runs a private map (one without a network), if its disk allows no larger map.
     #[non_exhaustive]
     Process {
-        /// The bytes of memory that it may use.
+        /// The bytes of memory that the map may use.
         memory: u64,
     },
-    /// The smallest disk of a voter, for a map that may be larger than memory. It counts while it is down too, until it is removed.
+    /// The smallest disk of a voter, for a map that may be larger than memory. A voter counts even while it is down,
+    /// until it is removed.
     #[non_exhaustive]
     Disk {
-        /// Its node id. `None`: the node is alone.
+        /// The voter's node id, or `None` if it is the only member.
         id: Option<u64>,
-        /// The bytes that are free there, and those that the map's tables take.
+        /// The disk's capacity for the map: the free bytes, plus the bytes that the map's tables occupy.
         space: u64,
     },
-    /// The memory for the TTLs of a map that is larger than memory. Only in an error, whose sizes are then those of the TTLs.
+    /// The memory for the TTLs of a map that is larger than memory. This source appears only in an error, whose sizes
+    /// then refer to the TTLs.
     Ttls,
-    /// The room that a member's disk must keep for a merge of all tables. Only in an error, whose sizes are then these two.
+    /// The disk space that a member must keep free to merge all its tables. This source appears only in an error, whose
+    /// sizes then refer to that disk.
     #[non_exhaustive]
     Merge {
-        /// Its node id. `None`: the node is alone.
+        /// The member's node id, or `None` if it is the only member.
         id: Option<u64>,
-        /// The bytes that are free there, and those that the map's tables take.
+        /// The disk's capacity for the map: the free bytes, plus the bytes that the map's tables occupy.
         space: u64,
         /// The bytes that the tables, their merge and the log need.
         needed: u64,
     },
 }
 
-/// The gauge with the id of the member that determines the quota; 0 if none does.
+/// The gauge with the id of the member that determines the quota, or 0 if no member does.
 const QUOTA_MEMBER_GAUGE: &str = "map_quota_member_now";
-/// The gauge with the memory that determines the quota; 0 if none does.
+/// The gauge with the bytes of memory that determine the quota, or 0 if memory does not.
 const QUOTA_MEMORY_GAUGE: &str = "map_quota_memory_bytes_now";
-/// The gauge with the disk space that determines the quota; 0 if none does.
+/// The gauge with the bytes of disk space that determine the quota, or 0 if the disk does not.
 const QUOTA_DISK_GAUGE: &str = "map_quota_disk_bytes_now";
 
 impl QuotaSource {
-    /// The source as three gauges among a node's counters.
+    /// Encodes the source as three gauges for a node's metrics, each as a name and a value.
     pub(crate) fn counters(self) -> [(&'static str, u64); 3] {
         let (id, memory, space) = match self {
             Self::Setting | Self::Ttls | Self::Merge { .. } => (0, 0, 0),
@@ -84,7 +95,7 @@ impl QuotaSource {
         [(QUOTA_MEMBER_GAUGE, id), (QUOTA_MEMORY_GAUGE, memory), (QUOTA_DISK_GAUGE, space)]
     }
 
-    /// The source that a node's counters report.
+    /// Decodes the source from a node's metrics. Returns `None` if the node does not report the gauges.
     #[doc(hidden)]
     pub fn from_counters(counters: &BTreeMap<String, u64>) -> Option<Self> {
         Some(match (*counters.get(QUOTA_MEMBER_GAUGE)?, *counters.get(QUOTA_MEMORY_GAUGE)?) {
@@ -98,7 +109,7 @@ impl QuotaSource {
     }
 }
 
-/// Completes the words "set by".
+/// Describes the source as a phrase that completes "the quota is set by".
 impl fmt::Display for QuotaSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,4 +1,12 @@
-//! What one node reports about itself, and whether that makes it ready.
+//! Everything that one node reports about itself, and whether the node is ready.
+//!
+//! A [`NodeReport`] is not a message of its own. A client assembles it from several responses:
+//!
+//! 1. The node's status, which every release provides, starts the report.
+//! 2. The responses to the *optional requests* add the parts that the node's release knows.
+//! 3. If the metrics show wrong addresses, one more request fetches them.
+//!
+//! From the report and a commit index that a quorum has confirmed follows the node's [`Readiness`].
 
 use std::fmt;
 
@@ -7,7 +15,8 @@ use super::client::{Metrics, NodeStatus, RequestBody, ResponseBody};
 use super::cluster::{BootstrapState, ClusterInfo};
 use super::members::{MemberRole, Members, NodeInfo};
 
-/// All that one node reports about itself. A part is `None` if the node's version lacks it, or if it did not arrive in time.
+/// Everything that one node reports about itself. A part is `None` if the node's release lacks it, or if it did not
+/// arrive in time.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct NodeReport {
@@ -21,22 +30,23 @@ pub struct NodeReport {
     pub node_info: Option<NodeInfo>,
     /// See [`admin::members`](crate::admin::members).
     pub members: Option<Members>,
-    /// The addresses at which the node has not found their members, and which it gives to no client.
+    /// The addresses at which the node did not find the expected member. The node sends no client there.
     pub wrong_addresses: Vec<WrongAddress>,
 }
 
-/// Whether a node can be relied on now: for requests, and to stand in while another member restarts.
+/// Whether a node can be relied on at this moment, both to serve requests and to keep a quorum while another member
+/// restarts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Readiness {
     /// The node is a voter or a learner, a quorum has just confirmed the leader, and the node has applied every write that was
     /// acknowledged before the check.
     Ready,
-    /// The node is not a voter or a learner yet, or no longer, or it cannot apply entries, or it reaches no quorum and its
-    /// handshakes with other nodes fail.
+    /// The node does not work as a member, for one of three reasons. It is not yet, or no longer, a voter or a learner.
+    /// Or it cannot apply entries. Or it reaches no quorum because its handshakes with other nodes fail.
     #[non_exhaustive]
     NotAMember {
-        /// What it waits for, if it can tell.
+        /// What the node waits for, if it can tell.
         waits_for: Option<String>,
     },
     /// The node knows no leader, or no quorum confirmed one in time.
@@ -44,13 +54,13 @@ pub enum Readiness {
     /// The node lacks acknowledged writes.
     #[non_exhaustive]
     CatchingUp {
-        /// The number of log entries that it has yet to apply.
+        /// The number of log entries that the node has yet to apply.
         behind: u64,
     },
 }
 
 impl Readiness {
-    /// Whether this is [`Ready`](Self::Ready).
+    /// Returns whether the node is [`Ready`](Self::Ready).
     pub fn is_ready(&self) -> bool {
         *self == Self::Ready
     }
@@ -71,11 +81,12 @@ impl fmt::Display for Readiness {
 }
 
 impl NodeReport {
-    /// The requests for the optional parts, oldest first: an earlier release may close the connection after one that it cannot
-    /// decode.
+    /// The requests for the optional parts, in the order in which releases added them. An older node may close the
+    /// connection at the first request that it cannot decode, and has by then received all that it knows.
     pub(crate) const OPTIONAL_REQUESTS: [RequestBody; 4] =
         [RequestBody::Metrics, RequestBody::Members, RequestBody::NodeInfo, RequestBody::ClusterInfo];
 
+    /// Starts a report that has only the status.
     pub(crate) fn new(status: NodeStatus) -> Self {
         Self {
             status,
@@ -87,12 +98,13 @@ impl NodeReport {
         }
     }
 
-    /// The request that follows [`Self::OPTIONAL_REQUESTS`], if they show that there is more to ask.
+    /// Returns the request to send after [`Self::OPTIONAL_REQUESTS`], if the metrics show that the node knows of wrong
+    /// addresses.
     pub(crate) fn follow_up_request(&self) -> Option<RequestBody> {
         (*self.metrics.as_ref()?.counters.get(WRONG_ADDRESSES_GAUGE)? > 0).then_some(RequestBody::Addresses)
     }
 
-    /// Stores the response to one of [`Self::OPTIONAL_REQUESTS`].
+    /// Stores the response to an optional request or to the follow-up request. Any other response is ignored.
     pub(crate) fn add_response(&mut self, response: ResponseBody) {
         match response {
             ResponseBody::Metrics(metrics) => self.metrics = Some(metrics),
@@ -104,10 +116,12 @@ impl NodeReport {
         }
     }
 
-    /// The verdict, given the commit index that a quorum confirmed before this report was taken.
+    /// Returns whether the node is ready, and if not, why. `committed` is a commit index that a quorum confirmed before
+    /// this report was taken, or `None` if no quorum answered.
     pub(crate) fn readiness(&self, committed: Option<u64>) -> Readiness {
         let waits_for = self.node_info.as_ref().and_then(|info| info.waits_for.clone());
-        // Version 0.1.0 lists no members, and has only voters.
+
+        // A node of release 0.1.0 lists no members. It counts as a member, because that release has only voters.
         if waits_for.is_some()
             || self.members.as_ref().is_some_and(|members| !self.is_voter_or_learner(members))
         {
@@ -115,6 +129,7 @@ impl NodeReport {
                 waits_for: waits_for.or_else(|| self.reason_for_empty_log().map(str::to_owned)),
             };
         }
+
         match committed.filter(|_| self.status.leader.is_some()) {
             None => Readiness::NoLeader,
             Some(committed) if committed <= self.status.applied.0 => Readiness::Ready,
@@ -122,7 +137,7 @@ impl NodeReport {
         }
     }
 
-    /// Why the node has no log yet.
+    /// Returns the reason why the node has no log yet, or `None` if it has a log or does not say.
     fn reason_for_empty_log(&self) -> Option<&'static str> {
         match self.cluster_info.as_ref()?.state {
             BootstrapState::AwaitsInit => {
@@ -134,9 +149,11 @@ impl NodeReport {
         }
     }
 
+    /// Returns whether `members` lists this node as a full member, as opposed to one that is still joining.
     fn is_voter_or_learner(&self, members: &Members) -> bool {
         let disk = self.node_info.as_ref().map(|info| info.disk);
         members.members.iter().any(|member| {
+            // The node id may be listed with another data directory. Compare the ids only if both are known.
             let is_this_disk = member.disk.zip(disk).is_none_or(|(listed, own)| listed == own);
             member.id == self.status.id.0 && is_this_disk && member.role != MemberRole::Joining
         })

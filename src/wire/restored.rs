@@ -1,16 +1,21 @@
-//! What a member of a restored cluster tells of that cluster in its hello, so that two clusters that were restored side by side can
-//! agree on the one that goes on.
+//! The part of a hello that describes a restored cluster.
 //!
-//! A restored log has no bootstrap entry, and no release reads [`MemberHello::bootstrap`] of a log with a cluster id in its configuration.
-//! Those 32 bytes hold this instead:
+//! A restore turns a backup, or the directories of lost members, into a new cluster with one member. An operator who
+//! restores on every machine thus creates several clusters from the same original, called *siblings*. Only one of them
+//! may go on. Their members exchange a [`RestoredClusterInfo`], by which they rank the siblings and agree on the
+//! survivor.
+//!
+//! The hello cannot gain fields, but [`MemberHello::bootstrap`] is unused here: a restored log has no bootstrap entry,
+//! and no release reads that field if the configuration has a cluster id. Its 32 bytes hold the information instead,
+//! with numbers in little-endian order:
 //!
 //! | offset | bytes | field                                                  |
 //! |--------|-------|--------------------------------------------------------|
 //! | 0      | 8     | `RESTORE`, and the format version: 1                   |
 //! | 8      | 4     | the restore epoch                                      |
-//! | 12     | 1     | the progress: 0 to 3                                   |
+//! | 12     | 1     | the stage: 0 to 3                                      |
 //! | 13     | 1     | 1 if the node has served, otherwise 0                  |
-//! | 14     | 1     | 1 if the node speaks for its cluster, otherwise 0      |
+//! | 14     | 1     | 1 if the node represents its cluster, otherwise 0      |
 //! | 15     | 1     | 0                                                      |
 //! | 16     | 8     | the index of the base; 0 if the node does not know it  |
 //! | 24     | 8     | the term of the base                                   |
@@ -19,43 +24,50 @@ use raftmap_storage::types::Position;
 
 use super::hello::MemberHello;
 
+/// The bytes that distinguish this format from a hash. The last byte is the format's version.
 const RESTORED_CLUSTER_INFO_MAGIC: &[u8; 8] = b"RESTORE\x01";
 
-/// What has become of a restored cluster. It never goes back while the cluster has one voter.
+/// How far a restored cluster has developed. A sibling at a later stage ranks higher. The stage never decreases while
+/// the cluster has one voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RestoredClusterStage {
-    /// It has one member, and only what the restore gave it.
+    /// The cluster has one member, and only the data that the restore gave it.
     Untouched,
     /// Another member is being added.
     Joined,
-    /// It has, or may have, a write of its own.
+    /// The cluster has, or may have, accepted a write since the restore.
     Written,
-    /// It has several voters.
+    /// The cluster has several voters.
     Grown,
 }
 
-/// A member's account of its restored cluster.
+/// What a member reports about its restored cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestoredClusterInfo {
-    /// The restore epoch.
+    /// The restore epoch, a number that rises with each restore.
     pub era: u32,
-    /// What has become of the cluster.
+    /// How far the cluster has developed since the restore.
     pub stage: RestoredClusterStage,
-    /// The index at which the restored log starts, and the term of the last entry that the sources had. Of two restores from one
-    /// cluster, the one with the later term, or else index, has every committed entry that the other has.
+    /// The index at which the restored log starts, and the term of the last entry in the data that was restored. `None`
+    /// if the node does not know them.
+    ///
+    /// Of two siblings, the one with the later term, or else the later index, has every committed entry that the other
+    /// has.
     pub base: Option<Position>,
-    /// The node's wait for siblings has ended once.
+    /// Whether the node has ever ended its wait for siblings at startup, and begun to serve clients.
     pub has_served: bool,
-    /// The node knows a leader, and is the only voter or one member of a grown cluster.
+    /// Whether the node can speak for a working cluster: it knows a leader, and is either the only voter or a member of
+    /// a cluster with several voters.
     pub represents_cluster: bool,
 }
 
 impl MemberHello {
-    /// Sets the account of a restored cluster.
+    /// Stores the information about a restored cluster in place of the bootstrap entry's hash.
     pub fn with_restored_info(self, account: RestoredClusterInfo) -> Self {
         let RestoredClusterInfo { era, stage, base, has_served, represents_cluster } = account;
         let flags = [stage as u8, has_served.into(), represents_cluster.into(), 0];
         let base = base.unwrap_or_default();
+
         let mut bootstrap = [0; 32];
         bootstrap[..8].copy_from_slice(RESTORED_CLUSTER_INFO_MAGIC);
         bootstrap[8..12].copy_from_slice(&era.to_le_bytes());
@@ -65,12 +77,14 @@ impl MemberHello {
         Self { bootstrap, ..self }
     }
 
-    /// The sender's account. `None`: its cluster was not restored, or it runs version 0.3.0 or earlier.
+    /// Returns the information about the sender's restored cluster. Returns `None` if its cluster was not restored, or
+    /// if it runs release 0.3.0 or earlier.
     pub fn restored_info(&self) -> Option<RestoredClusterInfo> {
         let (era, rest) = self.bootstrap.strip_prefix(RESTORED_CLUSTER_INFO_MAGIC)?.split_first_chunk()?;
         let (&[progress, has_served, speaks_for_cluster, _], rest) = rest.split_first_chunk()?;
         let (index, term) = rest.split_first_chunk()?;
         let base = Position::new(u64::from_le_bytes(*index), u64::from_le_bytes(term.try_into().ok()?));
+
         let all = [
             RestoredClusterStage::Untouched,
             RestoredClusterStage::Joined,

@@ -1,4 +1,10 @@
-//! The protocol between the processes that share a map, on the Unix socket in its directory. Numbers are little-endian.
+//! The protocol between the processes that share a map.
+//!
+//! One process, the *host*, runs the map. The others, its *guests*, connect to a Unix socket in the map's directory. A
+//! guest opens with a hello, and attaches a descriptor of the directory's `NODE` file to prove that it may read or
+//! write the map. The host answers with a welcome or a refusal. After a welcome, the guest is an ordinary client.
+//!
+//! The messages are laid out as follows, with numbers in little-endian order:
 //!
 //! ```text
 //! guest  the hello, in one message with a descriptor of NODE:
@@ -9,8 +15,11 @@
 //!        1, the reason as text                                                                 or a refusal
 //! both   frames with the requests and responses of the client protocol
 //! ```
-//! A frame is its length (u32) and that many bytes. A later release may append to the hello and the welcome. In place of a hello,
-//! a process that is no guest may [knock](raftmap_storage::os::socket::KNOCK).
+//!
+//! A frame is its length (u32), followed by a *body* of that many bytes. A later release may append fields to the hello
+//! and the welcome, so the decoders ignore trailing bytes.
+//!
+//! A process that wants the map to itself sends a [knock](raftmap_storage::os::socket::KNOCK) in place of a hello.
 
 use serde::Serialize;
 
@@ -20,7 +29,9 @@ use super::cluster::ClusterUuid;
 use crate::codec;
 use crate::raft::Version;
 
+/// The first bytes of a guest's hello.
 const HELLO_MAGIC: &[u8] = b"RAFTGUES";
+/// The first bytes of the body of a host's answer.
 const ANSWER_MAGIC: &[u8] = b"RAFTHOST";
 /// The version of the hello, the answer and the frames.
 const SHARING_PROTOCOL: u32 = 1;
@@ -28,33 +39,38 @@ const SHARING_PROTOCOL: u32 = 1;
 const CLIENT_PROTOCOL: u32 = 5;
 /// The most bytes of a hello that a host reads.
 pub const HELLO_BYTES_MAX: usize = 256;
-/// In both directions. A client refuses a request of half that size.
+/// The maximum size in bytes of a frame's body, in both directions. A client's own limit on a request is half this
+/// size.
 const FRAME_BODY_BYTES_MAX: usize = RESPONSE_BYTES_MAX;
-/// The bytes of a frame's length.
+/// The size in bytes of the length that precedes a frame's body.
 pub const FRAME_HEADER_BYTES: usize = 4;
 
 /// A guest's first message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GuestHello {
-    /// The newest cluster version whose files the guest can open. A host refuses a guest that may host and has an older one.
+    /// The newest cluster version, and thus format of the files, that the guest can open. A host refuses a guest that
+    /// could become the host but supports only an older version than its own.
     pub max_version: Version,
-    /// Whether the guest would take over.
+    /// Whether the guest would become the host when the current host exits.
     pub may_host: bool,
 }
 
 impl GuestHello {
-    /// The hello of this release.
+    /// Creates the hello of this release.
     pub fn new(may_host: bool) -> Self {
         Self { max_version: Version::NEWEST, may_host }
     }
 
-    /// Its bytes.
+    /// Encodes the hello.
     pub fn encode(self) -> Vec<u8> {
         let versions = [SHARING_PROTOCOL, CLIENT_PROTOCOL, self.max_version.0].map(u32::to_le_bytes);
         [HELLO_MAGIC, versions.as_flattened(), &[self.may_host.into()]].concat()
     }
 
-    /// A later release's hello is read as well: the answer tells that guest which protocol to speak.
+    /// Decodes a hello, or returns `None` if `bytes` are not a hello.
+    ///
+    /// The guest's protocol versions are ignored, so the hello of a later release is accepted too. The host's answer
+    /// tells that guest which protocol to speak.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (_protocols, rest) = bytes.strip_prefix(HELLO_MAGIC)?.split_first_chunk::<8>()?;
         let (max_version, rest) = rest.split_first_chunk()?;
@@ -62,25 +78,27 @@ impl GuestHello {
     }
 }
 
-/// What a host tells a guest that it serves.
+/// The message with which a host accepts a guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostWelcome {
     /// Whether the host's TTLs run by the wall clock.
     pub wall_clock_ttls: bool,
-    /// The restore epoch of the log.
+    /// The restore epoch: how many times the map was restored from a backup.
     pub era: u32,
-    /// The cluster id.
+    /// The map's cluster id, if it has one.
     pub cluster_id: Option<ClusterUuid>,
-    /// The device and the inode of the host's directory. `None` from a host of 0.5.0.
+    /// The device and inode numbers of the host's directory. They reveal to a guest that it has connected through a
+    /// hard-linked copy of the directory. `None` from a host of release 0.5.0.
     pub directory: Option<[u64; 2]>,
 }
 
-/// The host's answer to a hello. The error is why it refuses the guest.
+/// The host's answer to a hello. The error is the reason why the host refuses the guest.
 pub type HostAnswer = Result<HostWelcome, String>;
 
-/// The frame of an answer.
+/// Encodes an answer as a complete frame.
 pub fn encode_answer(answer: &HostAnswer) -> Vec<u8> {
     let mut body = [ANSWER_MAGIC, &SHARING_PROTOCOL.to_le_bytes()].concat();
+
     match answer {
         Ok(HostWelcome { wall_clock_ttls, era, cluster_id, directory }) => {
             body.extend([0, u8::from(*wall_clock_ttls)]);
@@ -94,17 +112,22 @@ pub fn encode_answer(answer: &HostAnswer) -> Vec<u8> {
             body.extend(why.as_bytes());
         }
     }
+
     [&(body.len() as u32).to_le_bytes()[..], &body].concat()
 }
 
-/// The answer in a frame's body. `None`: it is of another protocol.
+/// Decodes the answer in a frame's body. Returns `None` if the body is malformed, or belongs to another protocol or
+/// version.
 pub fn decode_answer(body: &[u8]) -> Option<HostAnswer> {
     let rest = body.strip_prefix(ANSWER_MAGIC)?.strip_prefix(&SHARING_PROTOCOL.to_le_bytes())?;
+
     match rest {
         [0, wall_clock_ttls, rest @ ..] => {
             let (era, rest) = rest.split_first_chunk()?;
             let (has_id, rest) = rest.split_first()?;
             let (id, rest) = rest.split_first_chunk()?;
+
+            // A host of release 0.5.0 sends no directory.
             let directory = rest.as_chunks().0.first_chunk().map(|numbers| numbers.map(u64::from_le_bytes));
             Some(Ok(HostWelcome {
                 wall_clock_ttls: *wall_clock_ttls != 0,
@@ -121,29 +144,32 @@ pub fn decode_answer(body: &[u8]) -> Option<HostAnswer> {
 /// Appends the frame of a request or a response to `frames`.
 ///
 /// # Errors
-/// The message is longer than any frame. `frames` is unchanged.
+/// The message is too long for a frame. `frames` is then unchanged.
 pub fn append_frame(frames: &mut Vec<u8>, message: &impl Serialize) -> Result<(), WireError> {
+    // Write the body after a placeholder for its length, and then fill in the length.
     let start = frames.len();
     frames.extend([0; FRAME_HEADER_BYTES]);
     if let Err(error) = codec::encode_into(message, frames, FRAME_BODY_BYTES_MAX) {
         frames.truncate(start);
         return Err(WireError::Unencodable { what: "frame", error });
     }
+
     let length = (frames.len() - start - FRAME_HEADER_BYTES) as u32;
     frames[start..start + FRAME_HEADER_BYTES].copy_from_slice(&length.to_le_bytes());
     Ok(())
 }
 
-/// The request in a frame's body.
+/// Decodes the request in a frame's body.
 ///
 /// # Errors
-/// It is none.
+/// The body is not a valid request.
 pub fn decode_request(body: &[u8]) -> Result<Request, WireError> {
     codec::decode_without_canonical_check(body, FRAME_BODY_BYTES_MAX)
         .map_err(|_| WireError::Malformed { what: "request", length: body.len() })
 }
 
-/// The length of the first frame in `bytes`, with its header. `None`: the header is incomplete.
+/// Returns the length of the first frame in `bytes`, including its header, or `None` if the header is incomplete. The
+/// body need not have arrived yet.
 ///
 /// # Errors
 /// The frame's body would be too long.

@@ -1,6 +1,15 @@
-//! What an operator must know of the members before a step that cannot be undone: their CAs and their protocol versions.
+//! The certificate authorities (CAs) that a node has loaded, and the protocol versions that its peers support.
 //!
-//! These facts travel as gauges among a node's [`Metrics`](super::client::Metrics), which every release can read.
+//! An operator must check these facts on every member before a step that cannot be undone, such as dropping an old CA
+//! or raising the cluster version. The facts travel as gauges among a node's [`Metrics`](super::client::Metrics), which
+//! every release can read. For example, a node that trusts two CAs and waits for member 3 reports:
+//!
+//! ```text
+//! node_ca_issuer_now       the id of the CA that issued its certificate
+//! node_ca_trusted_1_now    the id of the older CA
+//! node_ca_trusted_2_now    the id of the newer CA
+//! node_ca_waits_for_3_now  1
+//! ```
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,23 +19,26 @@ use crate::raft::Version;
 /// The newest cluster version that this build knows.
 pub const NEWEST_CLUSTER_VERSION: u32 = Version::NEWEST.0;
 
+/// The gauge with the id of the CA that issued the node's certificate.
 const ISSUER_GAUGE: &str = "node_ca_issuer_now";
-/// Followed by a position, counted from 1, and `_now`.
+/// The start of the name of the gauge for a trusted CA. The CA's position, counted from 1, and `_now` follow.
 const TRUSTED_GAUGE_PREFIX: &str = "node_ca_trusted_";
-/// Followed by a member's id and `_now`.
+/// The start of the name of the gauge for a member that the node waits for. The member's id and `_now` follow.
 const WAITS_FOR_GAUGE_PREFIX: &str = "node_ca_waits_for_";
 
-/// The name of the gauge with the newest protocol version that this other member supported when it was last met.
+/// Returns the name of the gauge with the newest protocol version that the member `id` supported when the node last met
+/// it.
 pub fn peer_protocol_gauge(id: u64) -> String {
     format!("node_protocol_of_{id}_now")
 }
 
-/// The beginning of the fingerprint of a CA's key: enough for a person to tell a cluster's CAs apart, and no proof of anything.
+/// The first four bytes of the fingerprint of a CA's key. They let a person tell a cluster's CAs apart, but are too
+/// short to authenticate anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AuthorityId(u32);
 
 impl AuthorityId {
-    /// The id of the CA whose key has this fingerprint.
+    /// Returns the id of the CA whose key has this fingerprint.
     pub fn of_key([first, second, third, fourth, ..]: [u8; 32]) -> Self {
         Self(u32::from_be_bytes([first, second, third, fourth]))
     }
@@ -38,7 +50,7 @@ impl fmt::Display for AuthorityId {
     }
 }
 
-/// The CAs of the identity that a node uses now, which may lag behind its files.
+/// The CAs that a running node currently uses. They may lag behind the certificate files on its disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LoadedAuthorities {
@@ -46,12 +58,12 @@ pub struct LoadedAuthorities {
     pub issuer: Option<AuthorityId>,
     /// The CAs that the node trusts, oldest first.
     pub trusted: Vec<AuthorityId>,
-    /// The members that must load their new files before this node can use all of its own.
+    /// The ids of the members that must load their new certificate files before this node can use all of its own.
     pub waits_for: Vec<u64>,
 }
 
 impl LoadedAuthorities {
-    /// The gauges that carry these facts.
+    /// Encodes the CAs as gauges, each as a name and a value.
     pub fn counters(&self) -> Vec<(String, u64)> {
         let issuer = self.issuer.map(|issuer| (ISSUER_GAUGE.into(), issuer.0.into()));
         let trusted = (1..).zip(&self.trusted);
@@ -61,7 +73,8 @@ impl LoadedAuthorities {
         issuer.into_iter().chain(trusted).chain(waits_for).collect()
     }
 
-    /// Reads the gauges. `None`: the node has no network, or its release is 0.5.0 or earlier.
+    /// Decodes the CAs from a node's metrics. Returns `None` if the node reports none, because it has no network or is
+    /// of release 0.5.0 or earlier.
     pub fn from_counters(counters: &BTreeMap<String, u64>) -> Option<Self> {
         let authority = |name: &str| u32::try_from(*counters.get(name)?).ok().map(AuthorityId);
         let member =

@@ -1,4 +1,7 @@
-//! A node's status and counters, as clients get them.
+//! A node's status and metrics, as it reports them to clients.
+//!
+//! [`NodeStatus`] has a fixed set of fields, which every release can decode. [`Metrics`] is a map from names to
+//! numbers, and can therefore grow from release to release.
 
 use std::collections::BTreeMap;
 
@@ -10,51 +13,53 @@ use crate::codec::{named_numbers, text};
 /// The status of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Which node.
+    /// The node's id.
     pub id: NodeId,
-    /// `leader`, `follower`, `candidate` or `pre-candidate`.
+    /// The node's Raft role: `leader`, `follower`, `candidate` or `pre-candidate`.
     #[serde(with = "text")]
     pub role: String,
-    /// Its term.
+    /// The node's current term.
     pub term: Term,
     /// The leader, as far as this node knows.
     pub leader: Option<NodeId>,
-    /// Last entry of its log.
+    /// The index of the last entry in the node's log.
     pub last: Index,
-    /// Its commit index.
+    /// The node's commit index.
     pub committed: Index,
-    /// The highest index applied to its map.
+    /// The highest index that is applied to the node's map.
     pub applied: Index,
-    /// The highest index that is durable on its disk.
+    /// The highest index that is durable on the node's disk.
     pub durable: Index,
-    /// Bytes of log above the last durable snapshot, and one hard state: what `max_raft_state` bounds.
+    /// The size of the log above the last durable snapshot, plus one record of the term and vote. Snapshots keep this
+    /// size within `max_raft_state`.
     pub raft_state_bytes: u64,
-    /// The limit on `raft_state_bytes`; `None`: no limit.
+    /// The limit on `raft_state_bytes`, or `None` if there is no limit.
     pub max_raft_state: Option<u64>,
-    /// Bytes of all its segments and snapshots.
+    /// The total size of the node's log segments and snapshots.
     pub disk_bytes: u64,
-    /// The last index covered by its last durable snapshot; 0 if there is none.
+    /// The last index that the node's latest durable snapshot covers, or 0 if there is no snapshot.
     pub snapshot: Index,
-    /// Median latency of its recent fsyncs, in microseconds.
+    /// The median latency of recent fsyncs, in microseconds.
     pub fsync_p50_us: u64,
-    /// 99th percentile latency of its recent fsyncs, in microseconds.
+    /// The 99th percentile of the latency of recent fsyncs, in microseconds.
     pub fsync_p99_us: u64,
-    /// Syncs since it started.
+    /// The number of syncs since the node started.
     pub syncs: u64,
-    /// Pairs in its map.
+    /// The number of key-value pairs in the map.
     pub pairs: u64,
-    /// Sessions in its table.
+    /// The number of open client sessions.
     pub sessions: u64,
-    /// Its disk has no room for more log.
+    /// Whether the node's disk is too full for more log entries.
     pub no_space: bool,
 }
 
-/// A node's counters since it started, for monitoring. [`NodeStatus`] has fixed fields, so that every version can read it; new
-/// values are added here by name.
+/// A node's counters since it started, for monitoring. New values are added here by name, because the fields of
+/// [`NodeStatus`] are fixed so that every release can read them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Metrics {
-    /// The counters by name. They only increase, except the gauges, whose names end in `_now`. The set differs between versions.
+    /// The counters by name. They only increase, except for the gauges, whose names end in `_now`. The set of names
+    /// differs between releases.
     #[serde(with = "named_numbers")]
     pub counters: BTreeMap<String, u64>,
 }

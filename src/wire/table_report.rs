@@ -1,21 +1,27 @@
-//! What members of protocol 4 tell each other of their tables.
+//! The report that members send each other about their tables and disks.
+//!
+//! A map that outgrows a member's memory moves to *tables*, which are immutable sorted files. The leader uses these
+//! reports to choose what to send a lagging member, to derive the quota, and to refuse writes before a quorum runs out
+//! of disk space. Reports are exchanged from protocol version 4 on, which introduced tables.
 
 use serde::{Deserialize, Serialize};
 
-/// A member's tables and disk. It is sent on each new connection, and whenever it changes. The default, which is not sent, is that
-/// of a member that keeps every map in memory.
+/// The state of a member's tables and disk. The member sends it on each new connection, and whenever it changes. The
+/// default value describes a member that keeps a map of any size in memory, and is not sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MemberTableReport {
-    /// The member can take the changes after this index in place of a whole map: its recorded snapshot is there, and has its pairs
-    /// in tables. 0: it needs the whole map.
+    /// The log index up to which the member has the map in tables, as recorded by its latest durable snapshot. The
+    /// member can be sent just the changes after this index. 0 means that it needs the whole map.
     pub base: u64,
-    /// The size of a map from which on the member has it in tables. `None`: it never moves to tables.
+    /// The size of the map, in bytes, at which the member moves it from memory to tables. `None` if it never does.
     pub map_bytes: Option<u64>,
-    /// The bytes that its disk has for tables. `None`: they are not known, or the cluster version does not allow tables yet.
+    /// The disk's capacity for tables, in bytes. `None` if it is unknown, or if the cluster version does not allow
+    /// tables yet.
     pub disk_space: Option<u64>,
-    /// Its disk lacks room for a merge of all tables.
+    /// Whether the disk lacks the space for a merge of all tables, without which deletes could not free any space.
     pub is_low_on_space: bool,
-    /// A table is damaged: the member applies nothing after this index, and needs the whole map at a later one.
+    /// The member's applied index, if one of its tables is damaged. The member applies nothing after this index, and
+    /// needs the whole map as of a later index.
     pub damaged_at: Option<u64>,
 }

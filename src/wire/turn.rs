@@ -1,5 +1,14 @@
-//! Turns: how a transaction that has met a conflict gets its keys to itself for a moment. The leader's side is
-//! `node/core/replica/turns.rs`. Since client protocol 4.
+//! Turns: how a transaction that has met a conflict gets its keys to itself for a moment.
+//!
+//! Transactions are optimistic, so one that uses busy keys could fail again and again. After a conflict, the client
+//! therefore asks the leader for a *turn*:
+//!
+//! 1. The client sends [`TransactionTurnRequest::Take`], and waits in the leader's queue.
+//! 2. When the turn begins, the leader responds with the values of the keys, and holds back other writes to them.
+//! 3. The client sends [`TransactionTurnRequest::Commit`] or [`TransactionTurnRequest::End`]. If neither arrives in
+//!    time, the turn expires.
+//!
+//! Turns need client protocol 4 (release 0.4.0). The leader's side is in `node/core/replica/turns.rs`.
 
 use std::time::Duration;
 
@@ -8,26 +17,29 @@ use serde::{Deserialize, Serialize};
 use crate::codec;
 use crate::kv::{KEYS_PER_READ_MAX, Keys, SESSION_WINDOW_MIN, SelectedKey, Transact};
 
-/// The shortest turn.
+/// The shortest duration that a turn is granted.
 pub const TURN_DURATION_MIN: Duration = Duration::from_millis(100);
-/// The longest turn.
+/// The longest duration that a turn is granted, which bounds how long one turn delays other writes.
 pub const TURN_DURATION_MAX: Duration = Duration::from_secs(1);
 /// How long the leader holds back the response to a client that waits for its turn. The client then asks again.
 pub const TRANSACTION_TURN_POLL_TIMEOUT: Duration = Duration::from_millis(200);
-/// A write that is held back keeps its session's window from moving. Once the session is this many sequence numbers ahead, the
-/// leader refuses it as `Busy`, and its client retries with a new number.
+/// How many sequence numbers a session may advance beyond a write that is held back for a turn.
+///
+/// A session can only use a limited window of sequence numbers above its oldest unanswered write, so a held write would
+/// eventually block all later ones. At this distance the leader refuses the held write as `Busy`, and its client
+/// retries with a new number.
 pub const HELD_WRITE_SEQUENCE_LAG_MAX: u64 = SESSION_WINDOW_MIN as u64 / 2;
 /// The most ranges in a [`TransactionTurnKeys`].
 pub const KEY_RANGES_PER_TURN_MAX: usize = 16;
 
-/// Chosen by the client, at random, for one turn.
+/// Identifies one turn. The client chooses the id at random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionTurnId(pub u64);
 
-/// The keys of a turn.
+/// The keys that a turn reserves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionTurnKeys {
-    /// Single keys. Their values come with the turn.
+    /// Single keys, whose values the leader sends when the turn begins.
     #[serde(deserialize_with = "codec::deserialize_at_most::<KEYS_PER_READ_MAX, _, _>")]
     pub keys: Vec<SelectedKey>,
     /// Ranges of keys.
@@ -36,7 +48,7 @@ pub struct TransactionTurnKeys {
 }
 
 impl TransactionTurnKeys {
-    /// Its approximate size in memory, in bytes.
+    /// Returns the approximate size of the keys and ranges in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
         let keys = self.keys.iter().map(|key| key.0.len()).chain(self.ranges.iter().map(Keys::bounds_length));
         keys.map(|bytes| 64 + bytes).sum()
@@ -46,29 +58,31 @@ impl TransactionTurnKeys {
 /// A client's request about a turn. Only the leader handles it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransactionTurnRequest {
-    /// Waits for the turn. The answer is `SelectResult` with the keys' values once it has begun, or else `Queued` after [`TRANSACTION_TURN_POLL_TIMEOUT`]. The
-    /// same request again keeps its place in the queue.
+    /// Waits for a turn. The response is `Selected`, with the keys' values, once the turn has begun, or else `Queued`
+    /// after [`TRANSACTION_TURN_POLL_TIMEOUT`]. Repeating the request keeps its place in the queue.
     Take {
-        /// The turn.
+        /// The turn's id.
         turn_id: TransactionTurnId,
-        /// Its keys.
+        /// The keys to reserve.
         keys: TransactionTurnKeys,
-        /// How long it may last, between [`TURN_DURATION_MIN`] and [`TURN_DURATION_MAX`].
+        /// How many milliseconds the turn may last. The leader clamps this to the range from [`TURN_DURATION_MIN`] to
+        /// [`TURN_DURATION_MAX`].
         length_ms: u32,
     },
-    /// Ends the turn with a transaction, which is executed as any other, also if there is no such turn.
+    /// Ends the turn with a transaction. The transaction is executed like any other, even if the turn has expired or
+    /// never existed.
     Commit {
-        /// The turn.
+        /// The turn's id.
         turn_id: TransactionTurnId,
         /// The transaction.
         transact: Transact,
     },
-    /// Ends the turn, or the wait for it. The answer is `Granted`.
+    /// Ends the turn without a transaction, or leaves the queue. The response is `Granted`.
     End(TransactionTurnId),
 }
 
 impl TransactionTurnRequest {
-    /// Its approximate size in memory, in bytes.
+    /// Returns the request's approximate size in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
         match self {
             Self::Take { keys, .. } => keys.memory_bytes(),

@@ -1,4 +1,20 @@
-//! The start of a client's connection: its hello, and the node's welcome, which a later notice may replace.
+//! The start of a client's connection.
+//!
+//! 1. The client sends a [`ClientHello`] with the range of client protocol versions that it supports.
+//! 2. The node answers with a [`ServerWelcome`], in the newest version that both sides support.
+//! 3. If the node's cluster id changes later, it sends a *notice*: a new welcome among its responses.
+//!
+//! Each version appends to the welcome of the version before it:
+//!
+//! | version | since release | the welcome gains |
+//! |---|---|---|
+//! | 1 | 0.1.0 | the [`ServerHello`]: the version and the node id |
+//! | 2 | 0.2.0 | the *restore epoch*, which counts how often the cluster was restored from a backup |
+//! | 3 | 0.3.0 | the *cluster id*, which is drawn at random at each bootstrap and restore |
+//! | 4 | 0.4.0 | the [`ServerTiming`] |
+//! | 5 | 0.5.0 | nothing |
+//!
+//! The epoch and the id let a client notice that it has reached a different cluster than before.
 
 use std::time::Duration;
 
@@ -12,22 +28,25 @@ use super::cluster::ClusterUuid;
 use super::quota::QuotaSource;
 use crate::codec;
 
-/// Maximum size of either hello in bytes.
+/// The maximum size in bytes of a client's hello, and of a node's welcome.
 const CLIENT_HELLO_BYTES_MAX: usize = 16 * 1024;
 /// The first version of the client protocol.
 const FIRST_CLIENT_PROTOCOL: u32 = 1;
-/// The version in which clients are told a node's restore epoch. Its requests and responses are those of [`FIRST_CLIENT_PROTOCOL`].
+/// The version that adds the restore epoch to the welcome. Its requests and responses are those of
+/// [`FIRST_CLIENT_PROTOCOL`].
 const PROTOCOL_WITH_RESTORE_EPOCH: u32 = 2;
-/// The version in which clients are also told a node's cluster id: in the welcome, and in a notice when it changes. It also has packs
-/// and write batches.
+/// The version that adds the cluster id to the welcome, and notices. It also adds write batches, and packs of several
+/// messages in one frame.
 const PROTOCOL_WITH_CLUSTER_ID: u32 = 3;
-/// The version of release 0.4.0, in which a write batch may hold transactions, and a refusal at the quota says what sets it. Its
-/// welcome also has the node's timing.
+/// The version that adds the node's timing to the welcome. A write batch may hold transactions, and a refusal at the
+/// quota says what determines the quota.
 const PROTOCOL_WITH_BATCHED_TRANSACTIONS: u32 = 4;
-/// The version of release 0.5.0: transactions may be wide, a conditional read may ask for a page backwards or of keys, and a refusal
-/// may name the room for a merge, or the limit on open files. Its welcome has the fields of version 4.
+/// The version that adds more specific refusals, such as for a lack of disk space for a merge or of file descriptors.
+/// Transactions may have more than 1,024 conditions and steps, and a conditional read may ask for a page backwards or
+/// for keys only.
 const PROTOCOL_WITH_NAMED_BOUNDS: u32 = 5;
-/// The first bytes of a notice. No response starts with them: a response's id is followed by 0 or 1.
+/// The first bytes of a notice. No response starts with them, because a response's id is followed by 0 for `Ok` or 1
+/// for `Err`.
 const CLUSTER_ID_NOTICE_PREFIX: [u8; 2] = [0, 2];
 
 /// A client's first message on a connection.
@@ -39,43 +58,43 @@ pub struct ClientHello {
     pub protocol_max: u32,
 }
 
-/// A node's response to a [`ClientHello`].
+/// The first part of a node's response to a [`ClientHello`], and all of it in protocol version 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerHello {
     /// The protocol version of this connection.
     pub protocol: u32,
-    /// The node.
+    /// The id of the responding node.
     pub node: NodeId,
 }
 
-/// A node's response in any protocol version: a [`ServerHello`], from version 2 on the restore epoch, from 3 on the cluster
-/// id, and from 4 on the timing.
+/// A node's complete response to a [`ClientHello`], in any protocol version. The fields that the connection's version
+/// lacks have neutral values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServerWelcome {
-    /// The node.
+    /// The id of the responding node.
     pub node: NodeId,
-    /// The restore epoch of its log. Also 0 if it has no log yet, or does not report the epoch.
+    /// The restore epoch of the node's log. This is also 0 if the node has no log yet, or does not report the epoch.
     #[doc(alias("epoch"))]
     pub era: u32,
-    /// Its cluster id.
+    /// The node's cluster id.
     pub cluster: ReportedClusterId,
-    /// Its timing. `None` if the node or the client is of version 0.3.0 or earlier.
+    /// The node's timing. `None` if the node or the client is of release 0.3.0 or earlier.
     pub timing: Option<ServerTiming>,
-    /// Both sides speak client protocol 5.
+    /// Whether both sides support client protocol 5, the version of release 0.5.0.
     pub is_since_0_5: bool,
 }
 
 /// What a node tells a client of its Raft timing, so that the client knows how soon a dead leader can have a successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerTiming {
-    /// The heartbeat interval.
+    /// The heartbeat interval, in milliseconds.
     pub heartbeat_ms: u32,
-    /// The shortest election timeout.
+    /// The shortest election timeout, in milliseconds.
     pub election_min_ms: u32,
 }
 
 impl ServerTiming {
-    /// Rounds both down to milliseconds.
+    /// Creates the timing, rounding both durations down to milliseconds.
     pub fn new(heartbeat: Duration, election_min: Duration) -> Self {
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
         Self { heartbeat_ms: ms(heartbeat), election_min_ms: ms(election_min) }
@@ -85,7 +104,7 @@ impl ServerTiming {
 /// What a node tells a client about its cluster id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReportedClusterId {
-    /// Nothing, now or later: the node or the client is of version 0.2.0 or earlier.
+    /// The connection never reports an id, because the node or the client is of release 0.2.0 or earlier.
     #[default]
     NotReported,
     /// The node has no id yet. Once it has one, it sends a notice before its next response.
@@ -95,7 +114,7 @@ pub enum ReportedClusterId {
 }
 
 impl ReportedClusterId {
-    /// The id, if the node told one.
+    /// Returns the id, if the node has reported one.
     pub fn id(self) -> Option<ClusterUuid> {
         match self {
             Self::Id(id) => Some(id),
@@ -115,45 +134,51 @@ impl ClientHello {
     pub const CURRENT: Self =
         Self { protocol_min: FIRST_CLIENT_PROTOCOL, protocol_max: PROTOCOL_WITH_NAMED_BOUNDS };
 
-    /// Whether the client understands cluster ids and notices.
+    /// Returns whether the client understands cluster ids and notices.
     pub fn supports_cluster_id(&self) -> bool {
         self.protocol_max >= PROTOCOL_WITH_CLUSTER_ID
     }
 
-    /// Replaces a refusal that the client cannot read by one that it can.
+    /// Replaces a refusal that this client is too old to decode by the closest refusal that it knows.
     pub fn downgrade_refusal(&self, refusal: &mut Refusal) {
+        // Two refusals are new in version 5.
         match *refusal {
             _ if self.protocol_max >= PROTOCOL_WITH_NAMED_BOUNDS => {}
             Refusal::NoDescriptors => *refusal = Refusal::Busy,
             Refusal::NotServing { leader, .. } => *refusal = Refusal::NotLeader { leader },
             _ => {}
         }
+
+        // `AtQuota` is new in version 4, and version 3 has the simpler `QuotaExceeded`. A limit that comes from the
+        // disk space for a merge is new in version 5.
         let Refusal::AtQuota { used, quota, set_by } = *refusal else { return };
         let is_for_room = matches!(set_by, QuotaSource::Merge { .. });
         if !self.supports_cluster_id() || is_for_room && self.protocol_max < PROTOCOL_WITH_NAMED_BOUNDS {
-            // Of the refusals that such a client knows, only this one is final and keeps a write in doubt if it was.
+            // Among the refusals that the client knows, only `NoSpace` is final and yet leaves a write in doubt if an
+            // earlier attempt may have succeeded.
             *refusal = Refusal::NoSpace;
         } else if self.protocol_max < PROTOCOL_WITH_BATCHED_TRANSACTIONS {
             *refusal = Refusal::QuotaExceeded { used, quota };
         }
     }
 
-    /// Encodes the message.
+    /// Encodes the hello.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         super::encode("client hello", self, CLIENT_HELLO_BYTES_MAX)
     }
 
-    /// Decodes the message.
+    /// Decodes a client's hello.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         codec::decode(bytes, CLIENT_HELLO_BYTES_MAX)
             .map_err(|_| WireError::Malformed { what: "client hello", length: bytes.len() })
     }
 
-    /// Checks that this node supports one of the client's protocol versions.
+    /// Checks that the client's range includes the first protocol version, on which all later versions build.
     pub fn check_protocol(&self) -> Result<(), String> {
         if (self.protocol_min..=self.protocol_max).contains(&FIRST_CLIENT_PROTOCOL) {
             return Ok(());
         }
+
         Err(format!(
             "the node supports protocol {FIRST_CLIENT_PROTOCOL}, and the client supports {} to {}: upgrade the older one",
             self.protocol_min, self.protocol_max
@@ -162,12 +187,12 @@ impl ClientHello {
 }
 
 impl ServerHello {
-    /// Encodes the message.
+    /// Encodes the hello.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         super::encode("server hello", self, CLIENT_HELLO_BYTES_MAX)
     }
 
-    /// Decodes the message.
+    /// Decodes a node's hello of protocol version 1.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         codec::decode(bytes, CLIENT_HELLO_BYTES_MAX)
             .map_err(|_| WireError::Malformed { what: "server hello", length: bytes.len() })
@@ -175,12 +200,15 @@ impl ServerHello {
 }
 
 impl ServerWelcome {
-    /// Encodes the welcome for a client that sent `hello`.
+    /// Encodes the welcome for a client that sent `hello`, in the newest version that both the client and this
+    /// welcome's fields allow.
     pub fn encode(&self, hello: &ClientHello) -> Result<Bytes, WireError> {
         let server_hello = |protocol| ServerHello { protocol, node: self.node };
+
         if hello.protocol_max < PROTOCOL_WITH_RESTORE_EPOCH {
             return server_hello(FIRST_CLIENT_PROTOCOL).encode();
         }
+
         if !hello.supports_cluster_id() || self.cluster == ReportedClusterId::NotReported {
             return super::encode(
                 "server hello",
@@ -188,6 +216,7 @@ impl ServerWelcome {
                 CLIENT_HELLO_BYTES_MAX,
             );
         }
+
         if let Some(timing) = self.timing
             && hello.protocol_max >= PROTOCOL_WITH_BATCHED_TRANSACTIONS
         {
@@ -199,6 +228,7 @@ impl ServerWelcome {
             let welcome = (server_hello(newest.min(hello.protocol_max)), self.era, self.cluster.id(), timing);
             return super::encode("server hello", &welcome, CLIENT_HELLO_BYTES_MAX);
         }
+
         super::encode(
             "server hello",
             &(server_hello(PROTOCOL_WITH_CLUSTER_ID), self.era, self.cluster.id()),
@@ -206,7 +236,7 @@ impl ServerWelcome {
         )
     }
 
-    /// Decodes the message.
+    /// Decodes a welcome of any version. The layouts are tried from the newest to the oldest.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         if let Ok((
             ServerHello {
@@ -226,11 +256,13 @@ impl ServerWelcome {
                 is_since_0_5: protocol == PROTOCOL_WITH_NAMED_BOUNDS,
             });
         }
+
         if let Ok((ServerHello { protocol: PROTOCOL_WITH_CLUSTER_ID, node }, era, id)) =
             codec::decode::<(_, _, Option<ClusterUuid>)>(bytes, CLIENT_HELLO_BYTES_MAX)
         {
             return Ok(Self { node, era, cluster: id.into(), timing: None, is_since_0_5: false });
         }
+
         let cluster = ReportedClusterId::NotReported;
         let timing = None;
         match codec::decode(bytes, CLIENT_HELLO_BYTES_MAX) {
@@ -253,7 +285,7 @@ impl ServerWelcome {
         Ok([&CLUSTER_ID_NOTICE_PREFIX[..], &self.encode(hello)?].concat().into())
     }
 
-    /// Decodes a notice. `None`: the frame is not a notice.
+    /// Decodes a notice, or returns `None` if the frame is not a notice.
     pub fn decode_notice(bytes: &[u8]) -> Option<Self> {
         Self::decode(bytes.strip_prefix(&CLUSTER_ID_NOTICE_PREFIX)?).ok()
     }

@@ -1,4 +1,7 @@
-//! [`ParentOnly`] for tokio's own sockets, as the listeners have them that run on the program's runtime.
+//! Lets a [`ParentOnly`], a descriptor that is closed in forked children, wrap one of tokio's own sockets.
+//!
+//! Listeners such as the one for HTTP run on the program's runtime, and use tokio's sockets there. This module opens
+//! those sockets safely, and forwards tokio's I/O traits to them.
 
 use std::io::{self, IoSlice};
 use std::os::fd::AsRawFd;
@@ -10,10 +13,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::{ParentOnly, without_forks};
 
 impl<T: AsRawFd> ParentOnly<T> {
-    /// As [`Self::open`], for a future that opens the descriptor in its last poll, as an accept does. Forks proceed while it waits.
+    /// Like [`Self::open`], but for a future that opens the descriptor in its last poll, as an accept does. Forks are
+    /// held back only during each poll, not while the future waits.
     ///
     /// # Errors
-    /// That of `open`.
+    /// Returns the error of `open`.
     pub async fn open_async(open: impl Future<Output = io::Result<T>>) -> io::Result<Self> {
         let mut open = pin!(open);
         std::future::poll_fn(|context| without_forks(|| open.as_mut().poll(context).map_ok(Self::adopt)))

@@ -1,4 +1,4 @@
-//! An error that ends the program shows its message.
+//! Makes an error that ends the program show its message.
 //!
 //! When `main` returns an error, Rust prints it with `Debug`, which normally gives only the variant and its fields. The message,
 //! with its advice, would never be seen. So each public error type replaces `#[derive(Debug)]` by [`debug_with_message`], and
@@ -23,7 +23,7 @@ thread_local! {
     static IS_PRINTING_ERROR: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Clears [`IS_PRINTING_ERROR`] when dropped, so also if the printing fails or panics.
+/// A guard that clears [`IS_PRINTING_ERROR`] when dropped, even if the printing fails or panics.
 struct OutermostError;
 
 impl Drop for OutermostError {
@@ -36,7 +36,7 @@ impl Drop for OutermostError {
 /// and of its causes.
 ///
 /// # Errors
-/// The formatter's.
+/// Returns any error of the formatter.
 pub fn append_message(
     f: &mut fmt::Formatter<'_>,
     message: &dyn fmt::Display,
@@ -47,6 +47,7 @@ pub fn append_message(
     if is_within_another_error {
         return write_fields(f);
     }
+
     let _outermost = OutermostError;
     write_fields(f)?;
 
@@ -58,7 +59,8 @@ pub fn append_message(
     Ok(())
 }
 
-/// Escapes control characters, as `Debug` does in strings: a message may quote a path or a key, and goes to a terminal or a log.
+/// A writer that escapes control characters, as `Debug` does in strings. A message may quote a path or a key, which
+/// must not be able to disturb a terminal or a log.
 struct EscapeControls<W>(W);
 
 impl<W: Write> Write for EscapeControls<W> {
@@ -74,11 +76,16 @@ impl<W: Write> Write for EscapeControls<W> {
     }
 }
 
-/// Implements `Debug` for an error type: what `#[derive(Debug)]` prints, and then the message. Use it as
-/// `#[apply(debug_with_message)]`, above the type's `derive`. The type has no generic parameters, and a tuple has one field.
+/// Implements `Debug` for an error type, to print what `#[derive(Debug)]` would, followed by the error's message.
+///
+/// Write `#[apply(debug_with_message)]` above the type's `derive`. The type must have no generic parameters, and each
+/// tuple variant or tuple struct must have exactly one field.
 #[macro_export]
 macro_rules! debug_with_message {
-    // Prints one variant, or the struct, if `$error` matches it.
+    // Expansion starts at the last rule, and proceeds upwards through `@parse`, `@implement` and `@print`.
+    //
+    // `@print` prints one variant, or the struct, if `$error` matches it. Its three rules are for no fields, a tuple
+    // field, and named fields.
     (@print $error:ident $f:ident $name:ident [$($path:tt)*] $(;)?) => {
         if let $($path)* = $error {
             return $f.write_str(stringify!($name));
@@ -97,6 +104,7 @@ macro_rules! debug_with_message {
         }
     };
 
+    // `@implement` writes the `Debug` implementation around `$print`, the block that prints the fields.
     (@implement $name:ident |$error:ident, $f:ident| $print:block) => {
         impl ::std::fmt::Debug for $name {
             #[allow(irrefutable_let_patterns, deprecated, reason = "every variant is printed, even a sole or an old one")]
@@ -110,6 +118,7 @@ macro_rules! debug_with_message {
         }
     };
 
+    // `@parse` takes an enum or a struct apart, and emits one `@print` for each variant.
     (@parse $(#[$attribute:meta])* $visibility:vis enum $name:ident {
         $($(#[$variant_attribute:meta])* $variant:ident $(($($tuple:tt)*))? $({$($fields:tt)*})?),* $(,)?
     }) => {
@@ -123,6 +132,7 @@ macro_rules! debug_with_message {
         });
     };
 
+    // The entry point emits the type unchanged, and then parses it. The type starts with an attribute, hence the `#`.
     (# $($item:tt)*) => {
         # $($item)*
         $crate::debug_with_message!(@parse # $($item)*);

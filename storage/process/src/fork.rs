@@ -1,13 +1,24 @@
 //! Descriptors that a forked child does not keep.
 //!
-//! A child that kept a descriptor of its parent's map would keep a lock after its holder's death, a port after its node's close,
-//! or the blocks of a deleted table. So every descriptor of the library is a [`ParentOnly`], which is listed in a registry while
-//! it is open, and a fork handler closes all that are listed.
+//! The application may call `fork` without `exec`, so `O_CLOEXEC` is not enough. A child that kept the library's
+//! descriptors would keep a lock after its holder's death, a port after its node has closed, or the disk blocks of a
+//! deleted file.
 //!
-//! The list must be exact at the moment of a fork. Therefore a fork waits while any thread is between opening a descriptor and
-//! listing it, or between closing one and striking it off. Those threads do not wait for each other.
+//! Every descriptor of the library is therefore wrapped in a [`ParentOnly`], which lists it in a registry while it is
+//! open. Handlers installed with `pthread_atfork` then act on each fork:
 //!
-//! The handler unlocks nothing and shuts nothing down, because that would also act on the parent's open file.
+//! 1. Before the fork, the forking thread locks the registry.
+//! 2. The parent unlocks the registry again.
+//! 3. The child closes every listed descriptor, and increments a fork counter. By that counter, an [`Origin`]
+//!    recognizes the values that the child has inherited and must not use.
+//!
+//! The list must be exact at the moment of a fork. So opening a descriptor and listing it happen together inside
+//! [`without_forks`], as do closing it and removing it from the list. That function takes a read-write lock, the
+//! *gate*, for reading, and step 1 takes it for writing. Threads that open descriptors thus delay a fork, but not each
+//! other.
+//!
+//! The child only closes descriptors. It releases no file lock and shuts down no socket, because that would also affect
+//! the parent, which shares the open file.
 
 #![allow(unsafe_code)] // a fork handler cannot be had without it; the argument stands beside each call
 
@@ -30,28 +41,31 @@ use crate::lock;
 /// How many forks lie between the process that installed the handlers and this one.
 static FORK_COUNT: AtomicUsize = AtomicUsize::new(0);
 
-/// The process in which a value was made. A process id would not do, since a child in a new namespace may have its parent's.
+/// Identifies the process in which a value was created, by that process's fork count. A process id would not do,
+/// because a child in a new PID namespace can have the same id as its parent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin(usize);
 
 impl Origin {
-    /// The calling process.
+    /// Returns the origin of values that the calling process creates.
     pub fn current() -> Self {
-        // This fails only without memory. The next call tries again, and no descriptor is opened until one succeeds.
+        // Installing fails only if memory runs out. The next call tries again, and no descriptor is opened until a call
+        // succeeds.
         let _retried_later = install_handlers();
         Self(FORK_COUNT.load(Ordering::Relaxed))
     }
 
-    /// Returns whether the calling process is a fork of this one. Costs one atomic load.
+    /// Returns whether the value was inherited, that is, whether the calling process is a fork of the origin. Costs one
+    /// atomic load.
     #[inline]
     pub fn is_ancestor(self) -> bool {
         self.0 != FORK_COUNT.load(Ordering::Relaxed)
     }
 
-    /// Refuses the use of something that a forked child has inherited.
+    /// Checks that the calling process is the origin.
     ///
     /// # Errors
-    /// The calling process is a fork of this one.
+    /// The calling process is a fork of the origin.
     #[inline]
     pub fn check_is_current(self) -> io::Result<()> {
         if self.is_ancestor() {
@@ -65,8 +79,9 @@ impl Origin {
 /// whose locks may be held by threads that the child does not have.
 #[derive(Debug)]
 pub struct PerProcess<T> {
-    /// Null, or a leaked box.
+    /// The value and the process that created it. The pointer is null, or comes from a leaked box.
     current: AtomicPtr<(Origin, T)>,
+    /// Makes the static `Send` and `Sync` only if `T` is, which the pointer alone would not.
     value: PhantomData<T>,
 }
 
@@ -87,7 +102,8 @@ impl<T: Default + Send + Sync> PerProcess<T> {
                 return value;
             }
 
-            // A thread that loses this race leaks an empty value, once in its life.
+            // This process has no value yet, so install one. A thread that loses the race leaks its default value, at
+            // most once, and finds the winner's in the next iteration.
             let new = Box::into_raw(Box::new((Origin::current(), T::default())));
             let _lost = self.current.compare_exchange(current, new, Ordering::AcqRel, Ordering::Acquire);
         }
@@ -100,19 +116,21 @@ impl<T: Default + Send + Sync> Default for PerProcess<T> {
     }
 }
 
+/// The descriptors that a forked child must close.
 #[derive(Default)]
 struct Registry {
     /// Held shared during [`without_forks`], and exclusively during a fork.
     gate: RwLock<()>,
-    /// The numbers of all open [`ParentOnly`] values. Changed only while the gate is held.
+    /// The descriptors of all open [`ParentOnly`] values. Changed only while the gate is held.
     descriptors: Mutex<BTreeSet<RawFd>>,
 }
 
 static REGISTRY: PerProcess<Registry> = PerProcess::new();
 
+/// The guards of both locks of the [`Registry`].
 type ForkGuards = (RwLockWriteGuard<'static, ()>, MutexGuard<'static, BTreeSet<RawFd>>);
 
-// Neither has a destructor, so both can be used until the thread's very end.
+// Neither value has a destructor, so both stay usable while the thread exits.
 thread_local! {
     /// The locks that this thread holds while it forks.
     static FORK_GUARDS: Cell<Option<ManuallyDrop<ForkGuards>>> = const { Cell::new(None) };
@@ -120,6 +138,8 @@ thread_local! {
     static HOLDS_GATE: Cell<bool> = const { Cell::new(false) };
 }
 
+/// Locks the registry in the forking thread. If the handlers were installed twice, the second call keeps the guards of
+/// the first.
 extern "C" fn before_fork() {
     let lock_registry = || {
         let registry = REGISTRY.get();
@@ -129,14 +149,17 @@ extern "C" fn before_fork() {
     FORK_GUARDS.set(Some(FORK_GUARDS.take().unwrap_or_else(lock_registry)));
 }
 
+/// Unlocks the registry.
 extern "C" fn after_fork_in_parent() {
     drop(FORK_GUARDS.take().map(ManuallyDrop::into_inner));
 }
 
-/// Leaves the parent's registry locked, and frees nothing: the allocator may not be usable yet.
+/// Closes the listed descriptors in the child. The inherited registry stays locked and is not freed, because the
+/// allocator may not be usable yet. The child gets a new registry on first use.
 extern "C" fn after_fork_in_child() {
     let Some(guards) = FORK_GUARDS.take() else { return };
     let (_gate, descriptors) = &*guards;
+
     FORK_COUNT.fetch_add(1, Ordering::Relaxed);
     for &descriptor in descriptors.iter() {
         // SAFETY: the call is async-signal-safe. The owner is a `ParentOnly`, which never closes the number in this process.
@@ -144,8 +167,10 @@ extern "C" fn after_fork_in_child() {
     }
 }
 
-/// Two threads may both install the handlers, which allow for that. A lock here could be inherited by a child, which would wait for
-/// it for ever.
+/// Installs the fork handlers, unless that has been done.
+///
+/// Two threads may race and both install them, which the handlers tolerate. A lock would prevent the race, but a child
+/// could inherit it in the locked state and wait for ever.
 fn install_handlers() -> io::Result<()> {
     static ARE_INSTALLED: AtomicBool = AtomicBool::new(false);
     if ARE_INSTALLED.load(Ordering::Acquire) {
@@ -159,13 +184,18 @@ fn install_handlers() -> io::Result<()> {
     if code != 0 {
         return Err(io::Error::from_raw_os_error(code));
     }
+
     ARE_INSTALLED.store(true, Ordering::Release);
     Ok(())
 }
 
-/// Runs `work`, during which no thread of this process forks. This suits a descriptor that `work` both opens and closes, as a read of
-/// a file in `/proc` does. A fork waits for `work`, so it must not wait for another thread or process.
+/// Runs `work`, during which no thread of this process forks. A fork waits for `work`, so `work` must not wait for
+/// another thread or process.
+///
+/// Use this directly for a descriptor that `work` both opens and closes, as when reading a file in `/proc`. Calls may
+/// be nested.
 pub fn without_forks<T>(work: impl FnOnce() -> T) -> T {
+    /// Clears `HOLDS_GATE` when dropped, even if `work` panics.
     struct GateMark;
 
     impl Drop for GateMark {
@@ -174,11 +204,15 @@ pub fn without_forks<T>(work: impl FnOnce() -> T) -> T {
         }
     }
 
+    // A nested call is already protected by the outer call's hold on the gate.
     if HOLDS_GATE.replace(true) {
         return work();
     }
+
     let _mark = GateMark;
     let _gate = REGISTRY.get().gate.read().unwrap_or_else(PoisonError::into_inner);
+
+    // `work` is about to open descriptors, which must not get the number of a standard stream.
     fill_standard_streams();
     work()
 }
@@ -190,13 +224,14 @@ fn fill_standard_streams() {
     let is_closed = |descriptor| unsafe { libc::fcntl(descriptor, libc::F_GETFD) } == -1;
 
     while (0..=libc::STDERR_FILENO).any(is_closed) {
-        // Without `CLOEXEC`, as a standard stream is. Where there is no `/dev/null`, a directory takes no write either.
+        // Omit `CLOEXEC`, as for any standard stream. If there is no `/dev/null`, use a directory, which cannot be
+        // written to.
         let null = rustix::fs::open("/dev/null", OFlags::RDWR, Mode::empty());
         let Ok(filler) = null.or_else(|_| rustix::fs::open("/", OFlags::RDONLY, Mode::empty())) else {
             return;
         };
 
-        // Another thread may have filled the place meanwhile.
+        // Keep the filler open only if it took a standard number. Another thread may have filled the gap meanwhile.
         if filler.as_raw_fd() <= libc::STDERR_FILENO {
             std::mem::forget(filler);
         }
@@ -205,29 +240,34 @@ fn fill_standard_streams() {
 
 /// A file or socket that is closed in every forked child.
 ///
-/// In the child, its number may soon belong to another file. So the drop does nothing there, and code that a child can reach asks
-/// [`Self::get`] for the value instead of dereferencing it.
+/// In the child, the descriptor's number may soon belong to another file. Dropping the value therefore does nothing
+/// there. Code that a child can reach must call [`Self::get`], which fails in a child, instead of dereferencing the
+/// value.
 #[derive(Debug)]
 pub struct ParentOnly<T> {
-    /// `None` only while this is consumed.
+    /// The file or socket. `None` only while it is being dropped or converted.
     value: Option<T>,
     /// The one descriptor that the value owns.
     descriptor: RawFd,
+    /// The process that opened the descriptor.
     origin: Origin,
 }
 
 impl<T: AsRawFd> ParentOnly<T> {
-    /// Calls `open`, during which no thread of this process forks. It must not wait for another thread or process.
+    /// Calls `open` and registers its descriptor, with no fork in between. `open` must not wait for another thread or
+    /// process.
     ///
     /// # Errors
-    /// That of `open`, or the process is out of memory.
+    /// `open` has failed, or the process is out of memory.
     pub fn open(open: impl FnOnce() -> io::Result<T>) -> io::Result<Self> {
         install_handlers()?;
         without_forks(|| open().map(Self::adopt))
     }
 
-    /// Takes a descriptor that is open already. A child that was forked before this call keeps it, unless the call and the open
-    /// share one [`without_forks`]. So prefer [`Self::open`], except for an open that may wait for long, as that of a pipe does.
+    /// Registers a descriptor that is already open.
+    ///
+    /// A child forked between the open and this call keeps the descriptor, unless both happen inside one
+    /// [`without_forks`]. So prefer [`Self::open`], except where the open may wait for long, as with a named pipe.
     pub fn adopt(value: T) -> Self {
         let descriptor = value.as_raw_fd();
         without_forks(|| lock(&REGISTRY.get().descriptors).insert(descriptor));
@@ -236,10 +276,10 @@ impl<T: AsRawFd> ParentOnly<T> {
 }
 
 impl<T> ParentOnly<T> {
-    /// Returns the value, in the process that opened it.
+    /// Returns the file or socket, if the calling process opened it.
     ///
     /// # Errors
-    /// The calling process is a fork of that one.
+    /// The calling process is a fork of the process that opened the descriptor.
     #[inline]
     pub fn get(&self) -> io::Result<&T> {
         self.origin.check_is_current().map(|()| &**self)
@@ -248,12 +288,13 @@ impl<T> ParentOnly<T> {
     /// Converts the value into another owner of the same descriptor. If `convert` fails, it must have closed the descriptor.
     ///
     /// # Errors
-    /// That of `convert`, or of [`Self::get`].
+    /// `convert` has failed, or the calling process is a fork of the process that opened the descriptor.
     pub fn convert<U>(mut self, convert: impl FnOnce(T) -> io::Result<U>) -> io::Result<ParentOnly<U>> {
         self.origin.check_is_current()?;
         let (value, descriptor, origin) = (self.value.take(), self.descriptor, self.origin);
+
         without_forks(|| {
-            // The number is off the list meanwhile, so that it stays off if the conversion fails or panics.
+            // Take the descriptor off the list first, so that it stays off if the conversion fails or panics.
             let descriptors = &REGISTRY.get().descriptors;
             lock(descriptors).remove(&descriptor);
             let value = value.map(convert).transpose()?;
@@ -262,9 +303,12 @@ impl<T> ParentOnly<T> {
         })
     }
 
-    /// Closing the last descriptor of a deleted file frees its blocks, which can take seconds. A fork must not wait for that, nor
-    /// every open that queues behind the fork. So this lets go of such a file while its number stays open and listed, by putting
-    /// an empty socket in its place. Without a free descriptor it leaves the work to the close.
+    /// Frees the disk blocks of a deleted file ahead of the close. Does nothing for any other descriptor.
+    ///
+    /// Closing the last descriptor of a deleted file frees its blocks, which can take seconds. The close holds the
+    /// gate, so a fork would wait that long, and so would every open that queues behind the fork. This method runs
+    /// outside the gate, and replaces the file by an empty socket under the same number, which stays open and listed.
+    /// If no descriptor is free for that socket, the work is left to the close.
     fn release_deleted_file(&self) {
         // SAFETY: the value owns the descriptor, and is alive in the process that opened it.
         let file = unsafe { BorrowedFd::borrow_raw(self.descriptor) };
@@ -287,7 +331,7 @@ impl<T> ParentOnly<T> {
 }
 
 impl ParentOnly<File> {
-    /// As [`File::try_clone`]. No forked child keeps the copy either.
+    /// Duplicates the descriptor, as [`File::try_clone`] does. The copy is closed in forked children too.
     ///
     /// # Errors
     /// The process is out of descriptors, or is a fork of the one that opened the file.
@@ -312,7 +356,8 @@ impl<T> DerefMut for ParentOnly<T> {
 }
 
 impl<T: AsFd> AsFd for ParentOnly<T> {
-    /// In a forked child this is a number that no file can have, so a system call on it fails.
+    /// Returns the descriptor. In a forked child, returns a number that no file can have, so that any system call on it
+    /// fails.
     fn as_fd(&self) -> BorrowedFd<'_> {
         // SAFETY: the number is not -1, and it is above every limit on open files.
         let no_file = || unsafe { BorrowedFd::borrow_raw(RawFd::MAX) };
@@ -329,6 +374,7 @@ impl<T: io::Read> io::Read for ParentOnly<T> {
 
 impl<T> Drop for ParentOnly<T> {
     fn drop(&mut self) {
+        // Either `convert` has taken the descriptor, or the fork handler has already closed it.
         if self.value.is_none() || self.origin.is_ancestor() {
             return std::mem::forget(self.value.take());
         }

@@ -1,7 +1,8 @@
-//! How raftmap behaves in a process that belongs to another program. This package is internal, and its API may change at any time.
+//! Makes raftmap a well-behaved library inside another program's process. This package is internal, and its API may
+//! change at any time.
 //!
-//! The program may fork, close every descriptor once its maps are closed, and wait for signals on a thread of its choice. So the
-//! library makes all of its descriptors, threads and runtimes here:
+//! The program may fork, may close every descriptor once its maps are closed, and may wait for signals on a thread of
+//! its choice. To allow all that, the library creates its descriptors, threads and runtimes only through this package:
 //!
 //! | module | rule |
 //! |---|---|
@@ -9,7 +10,7 @@
 //! | [`threads`] | a thread of the library takes none of the program's signals |
 //! | `runtime`, `socket` | a runtime of the library needs no descriptor that outlives it |
 //!
-//! The program may also end with one of the library's errors, which then shows its message: see [`error`].
+//! In addition, [`error`] ensures that an error of the library shows its message when `main` returns it.
 
 #[cfg(feature = "runtime")]
 mod async_io;
@@ -29,7 +30,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub use fork::{ParentOnly, without_forks};
 pub use peer::peer_user;
 
-/// No code of this package leaves a value half changed when it panics, so poison is ignored.
+/// Locks `mutex`, ignoring poison. No code of this package leaves a value half changed when it panics.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

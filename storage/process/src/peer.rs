@@ -1,4 +1,7 @@
-//! Who is at the other end of a Unix socket. Tokio tells that only for sockets of its own I/O driver.
+//! Finds the user at the other end of a Unix socket.
+//!
+//! A process that joins a shared map checks who listens on the map's socket before it sends an open file there. Tokio
+//! offers this information only for sockets of its own I/O driver, which the library avoids.
 
 #![allow(unsafe_code)] // the standard library has no stable call for it; the argument stands beside each call
 
@@ -6,7 +9,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 
-/// Returns the effective user id that the peer had when it listened or connected.
+/// Returns the effective user id that the peer had when it called `listen` or `connect`.
 ///
 /// # Errors
 /// The socket is not connected.
@@ -14,6 +17,7 @@ use std::os::unix::net::UnixStream;
 pub fn peer_user(socket: &UnixStream) -> io::Result<u32> {
     let mut peer = libc::ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
     let mut length = size_of_val(&peer) as libc::socklen_t;
+
     // SAFETY: the call writes at most `length` bytes to `peer`, for which any bytes are valid.
     let code = unsafe {
         libc::getsockopt(
@@ -24,10 +28,11 @@ pub fn peer_user(socket: &UnixStream) -> io::Result<u32> {
             &mut length,
         )
     };
+
     if code == 0 { Ok(peer.uid) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Returns the effective user id that the peer had when it listened or connected.
+/// Returns the effective user id that the peer had when it called `listen` or `connect`.
 ///
 /// # Errors
 /// The socket is not connected.

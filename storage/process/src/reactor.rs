@@ -1,7 +1,16 @@
-//! The library's own event queue, and the thread `raftmap-io` that waits on it and wakes tasks.
+//! The library's replacement for tokio's I/O driver: an event queue (epoll or kqueue, through mio), and the thread
+//! `raftmap-io` that waits on it and wakes tasks. The module [`runtime`](crate::runtime) explains why tokio's driver is
+//! avoided.
 //!
-//! The queue and its thread exist only while a socket is registered. The queue reports changes, not states. So a socket counts as
-//! ready from a report until a call on it would have blocked.
+//! A task reads from a socket in these steps:
+//!
+//! 1. [`Reactor::register`] adds the socket to the queue, and returns its [`SocketReadiness`].
+//! 2. The task reads through [`Readiness::try_io`]. If the read would block, the socket is marked as blocked.
+//! 3. The task calls [`Readiness::poll_ready`], which stores its waker.
+//! 4. Data arrives. The thread receives an event, clears the mark, and wakes the task.
+//!
+//! The queue is edge-triggered: it reports changes, not states. A socket therefore counts as ready from an event until
+//! a call on it would block. The queue and its thread exist only while a socket is registered.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -17,17 +26,18 @@ use mio::{Events, Interest, Token};
 
 use crate::{ParentOnly, lock, threads, without_forks};
 
-/// Reports that the thread is to end. Sockets get their tokens from 0 upwards.
+/// The token of the event that tells the thread to exit. Sockets get their tokens from 0 upwards.
 const STOP_TOKEN: Token = Token(usize::MAX);
-/// How many events the thread takes from the queue at once. Further ones stay there for its next turn.
+/// How many events the thread takes from the queue at once. Further events stay queued for its next wait.
 const EVENTS_MAX: usize = 256;
 
 thread_local! {
-    /// Whether this is a reactor's thread, and is free to run the task that it wakes.
+    /// Whether a task that is woken on this thread may be polled right here. Set on a reactor's thread, except while
+    /// that thread polls a task. See [`run_on_socket_thread`](crate::socket::run_on_socket_thread).
     pub(crate) static MAY_RUN_WOKEN_TASK: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether a socket is ready in one direction, and who waits for that.
+/// Whether a socket is ready in one direction, and which tasks wait for it to become ready.
 #[derive(Debug, Default)]
 pub(crate) struct Readiness(Mutex<ReadinessState>);
 
@@ -35,29 +45,34 @@ pub(crate) struct Readiness(Mutex<ReadinessState>);
 struct ReadinessState {
     /// How many events the queue has reported.
     event_count: u64,
-    /// Whether a call would have blocked since the last event. A new socket is simply tried.
+    /// Whether a call would have blocked since the last event. This starts as `false`, so a new socket is simply tried.
     is_blocked: bool,
+    /// The tasks to wake at the next event.
     wakers: Vec<Waker>,
 }
 
 impl Readiness {
+    /// Returns `Ready` if a call on the socket is worth trying. Otherwise arranges for the task to be woken at the next
+    /// event.
     pub(crate) fn poll_ready(&self, context: &Context<'_>) -> Poll<()> {
         let mut state = lock(&self.0);
         if !state.is_blocked {
             return Poll::Ready(());
         }
+
         if !state.wakers.iter().any(|waker| waker.will_wake(context.waker())) {
             state.wakers.push(context.waker().clone());
         }
         Poll::Pending
     }
 
-    /// Makes a call that does not block, and notes if it would have.
+    /// Makes a non-blocking `call` on the socket, and marks the socket as blocked if the call returns `WouldBlock`.
     pub(crate) fn try_io<R>(&self, call: impl FnOnce() -> io::Result<R>) -> io::Result<R> {
         let event_count = lock(&self.0).event_count;
         let result = call();
 
-        // An event that has arrived during the call may be newer than its result, and is never reported again.
+        // If an event arrived during the call, the socket may be ready again. The queue will not repeat that event, so
+        // marking the socket as blocked could leave the task waiting for ever.
         if is_would_block(&result) {
             let mut state = lock(&self.0);
             state.is_blocked |= state.event_count == event_count;
@@ -65,16 +80,20 @@ impl Readiness {
         result
     }
 
+    /// Marks the socket as ready, and wakes the waiting tasks.
     fn on_event(&self) {
         let mut state = lock(&self.0);
         state.event_count += 1;
         state.is_blocked = false;
         let wakers = std::mem::take(&mut state.wakers);
+
+        // Unlock first, because waking may poll a task right here, and the task needs this lock.
         drop(state);
         wakers.into_iter().for_each(Waker::wake);
     }
 }
 
+/// Returns whether `result` is a `WouldBlock` error.
 pub(crate) fn is_would_block<R>(result: &io::Result<R>) -> bool {
     result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
@@ -86,38 +105,42 @@ pub(crate) struct SocketReadiness {
     pub(crate) write: Readiness,
 }
 
-/// A socket that the reactor can close without its owner.
+/// A socket that the reactor can close while its owner still holds it.
 pub(crate) trait Close: Send + Sync {
-    /// Returns once the descriptor is closed.
+    /// Closes the socket, and returns only once its descriptor is closed.
     fn close(&self);
 }
 
+/// The reactor's record of one socket.
 #[derive(Debug)]
 struct Registration {
     descriptor: RawFd,
+    /// The handle by which the reactor closes the socket when the runtime ends.
     socket: Weak<dyn Close>,
     readiness: Arc<SocketReadiness>,
-    /// Whether the queue also reports room to write. It would do so after nearly every send, so it is asked only once a send has
-    /// found no room.
+    /// Whether the queue also reports that the socket is writable. It would do so after nearly every send, so these
+    /// events are requested only once a send has found the buffer full.
     reports_writable: bool,
 }
 
-/// The event queue of one runtime, and of those that were started from it.
+/// Watches the sockets of one runtime, and of the runtimes that inherit its event queue.
 #[derive(Debug, Default)]
 pub(crate) struct Reactor(Mutex<ReactorState>);
 
 #[derive(Debug, Default)]
 struct ReactorState {
     sockets: BTreeMap<Token, Registration>,
+    /// The token for the next socket. Tokens are never reused, so a late event cannot reach the wrong socket.
     next_token: usize,
-    /// `None` while there are no sockets.
+    /// The event queue and its thread. `None` while there are no sockets.
     queue: Option<EventQueue>,
     /// Whether the runtime has ended, so that no new socket is accepted.
     is_closed: bool,
 }
 
 impl Reactor {
-    /// Starts to watch `descriptor`, which must stay open until [`Self::deregister`] or [`Close::close`] is called.
+    /// Starts to watch `descriptor`, and returns the token that identifies the socket together with its readiness. The
+    /// descriptor must stay open until [`Self::deregister`] or [`Close::close`] is called.
     pub(crate) fn register(
         self: &Arc<Self>,
         descriptor: RawFd,
@@ -133,6 +156,8 @@ impl Reactor {
         let watch = |queue: &EventQueue| {
             queue.registry.register(&mut SourceFd(&descriptor), token, Interest::READABLE)
         };
+
+        // The first socket starts the queue, which is kept only if the socket could be added to it.
         match &state.queue {
             Some(queue) => watch(queue)?,
             None => {
@@ -149,7 +174,7 @@ impl Reactor {
         Ok((token, readiness))
     }
 
-    /// Makes the queue report room to write, at once if there is some already.
+    /// Makes the queue report when the socket is writable. If it is writable already, an event follows at once.
     pub(crate) fn report_writable(&self, token: Token) -> io::Result<()> {
         let ReactorState { sockets, queue, .. } = &mut *lock(&self.0);
         if let Some((socket, queue)) = sockets.get_mut(&token).zip(queue.as_ref())
@@ -162,46 +187,51 @@ impl Reactor {
         Ok(())
     }
 
-    /// Stops watching a socket, and closes it. The last socket takes the queue and its thread with it.
+    /// Stops watching a socket, and closes it. After the last socket, the queue is closed too, and its thread exits.
     pub(crate) fn deregister(&self, token: Token, socket: &dyn Close) {
-        // All is closed under the lock, so that nothing is left open when a concurrent `close` returns.
+        // Close everything under the lock, so that nothing is still open when a concurrent `Reactor::close` returns.
         let mut state = lock(&self.0);
         let registration = state.sockets.remove(&token);
         if let Some((registration, queue)) = registration.as_ref().zip(state.queue.as_ref()) {
             let _ends_with_the_close = queue.registry.deregister(&mut SourceFd(&registration.descriptor));
         }
+
         socket.close();
         if state.sockets.is_empty() {
             state.queue = None;
         }
 
-        // The registration has wakers, whose drop may drop a task with another socket.
+        // Unlock before the registration is dropped. Dropping its wakers may drop a task that owns another socket,
+        // which would call this method again.
         drop(state);
     }
 
-    /// Closes all sockets and the queue. Every later call on such a socket fails.
+    /// Closes all sockets and the queue. Every later call on one of these sockets fails.
     pub(crate) fn close(&self) {
         let mut state = lock(&self.0);
         state.is_closed = true;
         state.queue = None;
+
         let registrations = std::mem::take(&mut state.sockets);
         for socket in registrations.values().filter_map(|registration| registration.socket.upgrade()) {
             socket.close();
         }
         drop(state);
 
+        // Wake the waiting tasks, so that they find their sockets closed.
         for Registration { readiness, .. } in registrations.values() {
             readiness.read.on_event();
             readiness.write.on_event();
         }
     }
 
-    /// The reactor's thread.
+    /// Runs the reactor's thread: waits for events and wakes tasks, until the queue is closed.
     fn run(&self, poller: &SharedPoller) {
         MAY_RUN_WOKEN_TASK.set(true);
         let mut events = Events::with_capacity(EVENTS_MAX);
+
         loop {
-            // With an open queue and a buffer, the wait fails only if it is interrupted.
+            // The queue is open and the buffer is not empty, so the wait fails only if it is interrupted.
             let waited = lock(poller).as_mut().map(|poller| poller.poll(&mut events, None));
             match waited {
                 Some(Ok(())) if events.iter().all(|event| event.token() != STOP_TOKEN) => {}
@@ -209,10 +239,11 @@ impl Reactor {
                 Some(_) | None => return,
             }
 
-            // A connection that has failed or ended wakes both directions, whose next calls find the reason.
+            // A connection that has failed or ended wakes both directions, whose next calls then report the reason.
             for event in &events {
                 let found = lock(&self.0).sockets.get(&event.token()).map(|found| found.readiness.clone());
                 let Some(readiness) = found else { continue };
+
                 if event.is_readable() || event.is_read_closed() || event.is_error() {
                     readiness.read.on_event();
                 }
@@ -224,23 +255,30 @@ impl Reactor {
     }
 }
 
-/// The waiting end of a queue. The reactor's thread locks it only while it waits, and finds `None` once the queue is closed.
+/// The handle for waiting on a queue. The reactor's thread locks it only while it waits, and finds `None` once the
+/// queue is closed.
 type SharedPoller = Mutex<Option<ParentOnly<mio::Poll>>>;
 
-/// An event queue with a thread that waits on it. The drop closes all its descriptors, but does not wait for the thread's end,
-/// since the task that this thread is running may be the one that drops the queue.
+/// An event queue, with a thread that waits on it.
+///
+/// Dropping the value closes all its descriptors, but does not join the thread. The drop may happen on that very
+/// thread, inside a task that the thread is polling.
 #[derive(Debug)]
 struct EventQueue {
     poller: Arc<SharedPoller>,
+    /// A second descriptor of the queue, through which sockets are added while the thread waits.
     registry: ParentOnly<mio::Registry>,
-    /// The ends of a connection whose shutdown wakes the thread. Mio's own waker does not tell its descriptor.
+    /// The two ends of a socket pair. Shutting down the first wakes the thread, which watches the second. Mio's own
+    /// waker does not expose its descriptor, so it could not be closed in a forked child.
     stop: [ParentOnly<UnixStream>; 2],
 }
 
 impl EventQueue {
+    /// Creates the queue, and starts the thread that runs `reactor`.
     fn start(reactor: Arc<Reactor>) -> io::Result<Self> {
         let poller = ParentOnly::open(mio::Poll::new)?;
         let registry = ParentOnly::open(|| poller.registry().try_clone())?;
+
         let stop =
             without_forks(|| UnixStream::pair().map(|ends| <[_; 2]>::from(ends).map(ParentOnly::adopt)))?;
         registry.register(&mut SourceFd(&stop[1].as_raw_fd()), STOP_TOKEN, Interest::READABLE)?;
@@ -254,6 +292,7 @@ impl EventQueue {
 
 impl Drop for EventQueue {
     fn drop(&mut self) {
+        // The thread holds the poller's lock while it waits. Wake it first, and then close the queue.
         let _is_connected = self.stop[0].shutdown(Shutdown::Write);
         *lock(&self.poller) = None;
     }

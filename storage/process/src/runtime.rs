@@ -1,9 +1,12 @@
-//! The library's tokio runtimes.
+//! The library's tokio runtimes, which leave no descriptor behind and whose threads take no signals.
 //!
-//! If any crate of the program enables tokio's feature `signal` or `process`, tokio's I/O driver always comes with a signal driver.
-//! That one reads a socket which tokio opens once for the whole process. After a daemon has closed its descriptors, each new
-//! driver would fail, or read from whichever file has that number now. So a runtime of the library has tokio's timers, but not its
-//! I/O driver, and its [sockets](crate::socket) wait in an event queue of our own.
+//! If any crate of the program enables tokio's feature `signal` or `process`, tokio's I/O driver always comes with a
+//! signal driver. The signal driver reads a socket that tokio opens once for the whole process. After a daemon has
+//! closed all its descriptors, each new driver would fail, or would read from whichever file has taken that number.
+//!
+//! A runtime of the library therefore has tokio's timers, but normally not its I/O driver. Its [sockets](crate::socket)
+//! are watched by a *reactor*, an event queue and thread of the library's own. A process-wide list maps each runtime's
+//! id to its reactor, so that a new socket can find the reactor of the runtime on which it is created.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,39 +19,42 @@ use crate::fork::PerProcess;
 use crate::reactor::Reactor;
 use crate::{lock, threads};
 
-/// What waits for the sockets of a runtime.
+/// The mechanism that watches a runtime's sockets for readiness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IoDriver {
-    /// An event queue of the library, which has a thread and descriptors only while there are sockets. The drop of the runtime
-    /// closes those sockets at once, whichever tasks or handles still refer to them.
+    /// A new reactor, which has a thread and descriptors only while there are sockets. Dropping the runtime closes
+    /// those sockets at once, even if tasks or handles still refer to them.
     Own,
-    /// The library's event queue of the current runtime, so that one drop closes the sockets of both. If the current runtime has
-    /// none, this means [`Self::Own`].
+    /// The reactor of the runtime on which the caller runs, so that dropping that runtime closes the sockets of both.
+    /// If the caller's runtime has no reactor, this means [`Self::Own`].
     Inherited,
-    /// Tokio's driver, which saves a change of threads for each packet and lets tasks use all of tokio. Choose it only where the
-    /// program depends on that driver anyway.
+    /// Tokio's driver, which saves a thread switch for each packet and lets tasks use all of tokio. Choose it only
+    /// where the program depends on that driver anyway.
     Tokio,
 }
 
 /// What a task can learn about the library's runtime on which it runs.
 #[derive(Debug)]
 struct RuntimeInfo {
-    /// `None` with [`IoDriver::Tokio`].
+    /// The reactor that watches the runtime's sockets. `None` with [`IoDriver::Tokio`].
     reactor: Option<Arc<Reactor>>,
 }
 
-/// One of the library's runtimes. Its information is alive as long as any of its handles is.
+/// The id and the information of one of the library's runtimes. The information lives as long as any handle of the
+/// runtime.
 type RuntimeEntry = (Id, Weak<RuntimeInfo>);
 
+/// The library's runtimes in this process.
 static RUNTIMES: PerProcess<Mutex<Vec<RuntimeEntry>>> = PerProcess::new();
 
-/// A runtime whose threads take no signals. It may be dropped anywhere, and does not wait for its tasks then.
+/// A tokio runtime whose threads take no signals. It may be dropped anywhere, even inside another runtime, because the
+/// drop does not wait for its tasks.
 #[derive(Debug)]
 pub struct Runtime {
     /// `None` only during the drop.
     runtime: Option<tokio::runtime::Runtime>,
     handle: Handle,
-    /// The reactor, unless it belongs to the runtime from which this one was started.
+    /// The reactor to close on drop. `None` if the runtime uses tokio's driver or an inherited reactor.
     owned_reactor: Option<Arc<Reactor>>,
 }
 
@@ -70,8 +76,9 @@ impl Runtime {
             }
         };
 
-        // Tokio keeps this closure as long as any handle. So the entry stays, and a late socket is refused instead of being
-        // offered to an I/O driver that the runtime does not have.
+        // Tokio keeps this closure, and with it `info`, as long as any handle exists. A socket that is created after
+        // the shutdown thus still finds the reactor and gets an error. Otherwise it would be offered to tokio's I/O
+        // driver, which this runtime does not have.
         let info = Arc::new(RuntimeInfo { reactor });
         let entry = Arc::downgrade(&info);
         builder.enable_time().on_thread_start(move || {
@@ -81,6 +88,7 @@ impl Runtime {
         });
         let runtime = threads::with_signals_blocked(|| builder.build())?;
 
+        // List the new runtime, and forget those that have ended.
         let handle = runtime.handle().clone();
         let mut runtimes = lock(RUNTIMES.get());
         runtimes.retain(|(_, info)| info.strong_count() > 0);
@@ -88,7 +96,7 @@ impl Runtime {
         Ok(Self { runtime: Some(runtime), handle, owned_reactor })
     }
 
-    /// The handle with which tasks are spawned.
+    /// Returns the handle with which tasks are spawned.
     pub fn handle(&self) -> &Handle {
         &self.handle
     }
@@ -101,48 +109,54 @@ impl Drop for Runtime {
             runtime.shutdown_background();
         }
 
-        // The tasks end a moment later, when the program may already have reused the numbers of their sockets.
+        // Close the sockets now. The tasks end a moment later, by which time the program may have closed and reused
+        // their descriptors.
         if let Some(reactor) = &self.owned_reactor {
             reactor.close();
         }
     }
 }
 
-/// Returns `None` on a runtime of the program, and outside any runtime.
+/// Returns the information about the current runtime, or `None` on a runtime of the program or outside any runtime.
 fn current_info() -> Option<Arc<RuntimeInfo>> {
     let current = Handle::try_current().ok()?.id();
     lock(RUNTIMES.get()).iter().find(|(id, _)| *id == current)?.1.upgrade()
 }
 
-/// Returns `None` unless the current runtime has an event queue of the library.
+/// Returns the reactor of the current runtime, or `None` if it has none.
 pub(crate) fn current_reactor() -> Option<Arc<Reactor>> {
     current_info()?.reactor.clone()
 }
 
-/// Returns whether a socket on the current runtime needs tokio's I/O driver, as one on any runtime of the program does.
+/// Returns whether a socket on the current runtime needs tokio's I/O driver. That is always so on a runtime of the
+/// program.
 pub fn uses_tokio_io_driver() -> bool {
     current_reactor().is_none()
 }
 
-/// Runs `start`, which may make the current runtime add a thread to its blocking pool. In a runtime of the library that thread
-/// takes no signals. A pool of the program's runtime also runs the program's work, so its threads keep the program's mask.
+/// Runs `start`, which may make the current runtime add a thread to its blocking pool, under the right signal mask.
+///
+/// In a runtime of the library, the new thread takes no signals. The pool of a program's runtime also runs the
+/// program's work, so its threads keep the program's mask.
 pub fn with_pool_signal_mask<T>(start: impl FnOnce() -> T) -> T {
     if current_info().is_some() { threads::with_signals_blocked(start) } else { start() }
 }
 
-/// As [`tokio::task::spawn_blocking`], under [`with_pool_signal_mask`].
+/// Calls [`tokio::task::spawn_blocking`] under [`with_pool_signal_mask`].
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     with_pool_signal_mask(|| tokio::task::spawn_blocking(work))
 }
 
-/// As [`tokio::net::lookup_host`], under [`with_pool_signal_mask`].
+/// Resolves a host name and port, like [`tokio::net::lookup_host`], but under [`with_pool_signal_mask`].
 ///
 /// # Errors
-/// `name` is no host and port, or the host has no address.
+/// `name` does not have the form `host:port`, or the host has no address.
 pub async fn lookup_host(name: &str) -> io::Result<impl Iterator<Item = SocketAddr> + use<>> {
+    // A numeric address needs no lookup, and so no thread.
     if let Ok(address) = name.parse() {
         return Ok(vec![address].into_iter());
     }
+
     let name = name.to_owned();
     spawn_blocking(move || std::net::ToSocketAddrs::to_socket_addrs(&name)).await?
 }

@@ -1,4 +1,11 @@
-//! Sockets that work on any runtime: on the program's with tokio's I/O driver, and on the library's own without it.
+//! Asynchronous sockets that work on any tokio runtime.
+//!
+//! The program's runtimes have tokio's I/O driver. The library's own [runtimes](crate::runtime) usually have a
+//! *reactor* in its place: an event queue with a thread that waits on it. An [`AsyncSocket`] registers with whichever
+//! the current runtime has, and offers the same calls on both.
+//!
+//! With a reactor, each message would cost a switch from the reactor's thread to a thread of the runtime.
+//! [`run_on_socket_thread`] avoids that switch by polling a task directly on the reactor's thread.
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
@@ -17,21 +24,24 @@ use crate::fork::Origin;
 use crate::reactor::{Close, MAY_RUN_WOKEN_TASK, Reactor, SocketReadiness, is_would_block};
 use crate::{ParentOnly, lock, runtime};
 
-/// After this many calls in a row that have not had to wait, a task lets the others run. So one busy socket starves no other.
+/// After this many calls in a row without a wait, a task yields, so that one busy socket cannot starve the others.
 const CALLS_PER_TURN: u32 = 32;
 
-/// A socket whose calls do not block, and for which a task can wait.
+/// A non-blocking socket for whose readiness a task can wait.
 #[derive(Debug)]
 pub struct AsyncSocket<T: Send + Sync> {
     /// `None` only during the drop.
     watcher: Option<Watcher>,
     socket: Arc<Closable<T>>,
-    /// The calls of [`Self::read`] and [`Self::write`] since the last wait.
+    /// The number of calls of [`Self::read`] and [`Self::write`] since a read last had to wait or the task last
+    /// yielded.
     calls_in_a_row: AtomicU32,
+    /// The process that created the socket. A forked child must not use it.
     origin: Origin,
 }
 
-/// `None` once the socket is closed.
+/// A socket that the reactor can close when its runtime ends. Calls on the socket hold the lock for reading, so closing
+/// waits for them. The content is `None` once the socket is closed.
 #[derive(Debug)]
 struct Closable<T>(RwLock<Option<ParentOnly<T>>>);
 
@@ -41,13 +51,16 @@ impl<T: Send + Sync> Close for Closable<T> {
     }
 }
 
-/// What tells when a socket is ready.
+/// The source of a socket's readiness events.
 #[derive(Debug)]
 enum Watcher {
+    /// Tokio's I/O driver.
     Tokio(AsyncFd<RawFd>),
+    /// The library's reactor, which knows the socket by `token`.
     Own { reactor: Arc<Reactor>, token: Token, readiness: Arc<SocketReadiness> },
 }
 
+/// Registers `descriptor` with the I/O driver of the current tokio runtime.
 #[allow(deprecated, reason = "its successor is unsafe, and only in the newest releases of tokio")]
 fn register_with_tokio(descriptor: RawFd) -> io::Result<AsyncFd<RawFd>> {
     AsyncFd::new(descriptor)
@@ -59,7 +72,7 @@ fn register_with_tokio(descriptor: RawFd) -> io::Result<AsyncFd<RawFd>> {
 /// The runtime is shutting down.
 ///
 /// # Panics
-/// Outside a runtime, and in one of the program's that has no I/O driver.
+/// Panics outside a runtime, and in a runtime of the program that has no I/O driver.
 pub fn check_runtime_can_watch(socket: &impl AsRawFd) -> io::Result<()> {
     match runtime::current_reactor() {
         Some(_) => Ok(()),
@@ -74,10 +87,11 @@ impl<T: AsRawFd + Send + Sync + 'static> AsyncSocket<T> {
     /// The process is out of descriptors or threads, or the runtime has ended.
     ///
     /// # Panics
-    /// As [`check_runtime_can_watch`].
+    /// Panics in the same cases as [`check_runtime_can_watch`].
     pub fn new(socket: ParentOnly<T>) -> io::Result<Self> {
         let descriptor = socket.get()?.as_raw_fd();
         let socket = Arc::new(Closable(RwLock::new(Some(socket))));
+
         let watcher = match runtime::current_reactor() {
             Some(reactor) => {
                 let closable: Arc<dyn Close> = socket.clone();
@@ -86,6 +100,7 @@ impl<T: AsRawFd + Send + Sync + 'static> AsyncSocket<T> {
             }
             None => Watcher::Tokio(register_with_tokio(descriptor)?),
         };
+
         Ok(Self {
             watcher: Some(watcher),
             socket,
@@ -99,28 +114,32 @@ impl<T: Send + Sync> AsyncSocket<T> {
     /// Makes a call on the socket at once, whether or not the socket is ready.
     ///
     /// # Errors
-    /// That of `call`. [`io::ErrorKind::NotConnected`]: the end of its runtime has closed the socket.
+    /// Returns the error of `call`, or [`io::ErrorKind::NotConnected`] if the socket was closed because its runtime
+    /// ended. Also fails in a forked child.
     pub fn with<R>(&self, call: impl FnOnce(&T) -> io::Result<R>) -> io::Result<R> {
         self.origin.check_is_current()?;
         let socket = self.socket.0.read().unwrap_or_else(PoisonError::into_inner);
         call(socket.as_ref().ok_or(io::ErrorKind::NotConnected)?)
     }
 
-    /// Repeats `receive` whenever the socket is readable, until it would not block. Cancel safe.
+    /// Calls `receive` each time the socket becomes readable, and returns the first result other than `WouldBlock`.
+    /// Cancel safe.
     ///
     /// # Errors
-    /// As [`Self::with`].
+    /// The same as for [`Self::with`].
     pub async fn read<R>(&self, mut receive: impl FnMut(&T) -> io::Result<R>) -> io::Result<R> {
         self.take_turn().await;
         std::future::poll_fn(|context| self.poll_read(context, &mut receive)).await
     }
 
-    /// Repeats `send` whenever the socket is writable, until it would not block. Cancel safe.
+    /// Calls `send` each time the socket becomes writable, and returns the first result other than `WouldBlock`. Cancel
+    /// safe.
     ///
     /// # Errors
-    /// As [`Self::with`].
+    /// The same as for [`Self::with`].
     pub async fn write<R>(&self, mut send: impl FnMut(&T) -> io::Result<R>) -> io::Result<R> {
         self.take_turn().await;
+
         loop {
             self.writable().await?;
             let sent = self.try_write(&mut send);
@@ -130,10 +149,11 @@ impl<T: Send + Sync> AsyncSocket<T> {
         }
     }
 
-    /// As [`Self::read`], for one task at a time, which must itself let other tasks run.
+    /// The polling form of [`Self::read`]. Only one task at a time may use it, and that task must itself yield now and
+    /// then.
     ///
     /// # Errors
-    /// As [`Self::with`].
+    /// The same as for [`Self::with`].
     pub fn poll_read<R>(
         &self,
         context: &mut Context<'_>,
@@ -150,22 +170,27 @@ impl<T: Send + Sync> AsyncSocket<T> {
                     readiness.read.try_io(|| self.with(&mut receive))
                 }
             };
+
             if !is_would_block(&received) {
                 return Poll::Ready(received);
             }
+
+            // The socket is drained. The next iteration stores the waker, unless an event has just arrived.
             self.calls_in_a_row.store(0, Ordering::Relaxed);
         }
     }
 
-    /// Tries `send` once. If that would block, [`Self::writable`] waits until another try is worthwhile.
+    /// Calls `send` once. If the result is `WouldBlock`, use [`Self::writable`] to wait until another try is
+    /// worthwhile.
     ///
     /// # Errors
-    /// As [`Self::with`].
+    /// The same as for [`Self::with`].
     pub fn try_write<R>(&self, send: impl FnOnce(&T) -> io::Result<R>) -> io::Result<R> {
         match self.watcher() {
             Watcher::Tokio(watcher) => watcher.try_io(Interest::WRITABLE, |_| self.with(send)),
             Watcher::Own { reactor, token, readiness } => {
                 let sent = readiness.write.try_io(|| self.with(send));
+                // The reactor reports writability only on request.
                 if is_would_block(&sent) {
                     reactor.report_writable(*token)?;
                 }
@@ -174,7 +199,7 @@ impl<T: Send + Sync> AsyncSocket<T> {
         }
     }
 
-    /// Waits until the socket may have room. Any number of tasks can wait at once.
+    /// Waits until the socket's buffer may have free space. Any number of tasks can wait at once.
     ///
     /// # Errors
     /// The runtime is shutting down.
@@ -187,7 +212,8 @@ impl<T: Send + Sync> AsyncSocket<T> {
         }
     }
 
-    /// Lets the other tasks run if this socket has had its share of calls. Tokio's own budget does not cover the reactor's thread.
+    /// Counts a call, and yields if there have been too many in a row. Tokio's own cooperative budget does not apply on
+    /// the reactor's thread.
     async fn take_turn(&self) {
         if self.calls_in_a_row.fetch_add(1, Ordering::Relaxed) >= CALLS_PER_TURN {
             self.calls_in_a_row.store(0, Ordering::Relaxed);
@@ -211,14 +237,16 @@ impl<T: Send + Sync> Drop for AsyncSocket<T> {
     }
 }
 
-/// Runs `task` like any future, except that when one of its sockets becomes ready, the reactor's thread polls it at once instead of
-/// waking a thread of the runtime. That saves a change of threads for each message. The task must not block for long.
+/// Runs `task` like any future, except that the reactor's thread polls it directly when one of its sockets becomes
+/// ready. That saves a thread switch for each message. The task must not block for long, because it delays all other
+/// sockets meanwhile.
 pub async fn run_on_socket_thread(task: impl Future<Output = ()> + Send + 'static) {
-    /// Drops the task together with this future, although wakers may still refer to it.
+    /// Drops the task when this future is dropped, although wakers may still refer to the task.
     struct Owner(Arc<SocketTask>);
 
     impl Drop for Owner {
         fn drop(&mut self) {
+            // Drop the task only after the lock is released.
             let progress = std::mem::replace(&mut *lock(&self.0.progress), Progress::Finished);
             drop(progress);
         }
@@ -230,12 +258,16 @@ pub async fn run_on_socket_thread(task: impl Future<Output = ()> + Send + 'stati
         runtime: Handle::current(),
     }));
     let task = &owner.0;
+
+    // This is the outer future. It polls the task for every wake-up that the reactor's thread does not handle.
     std::future::poll_fn(|context| {
         lock(&task.outer_waker).clone_from(context.waker());
         let mut progress = lock(&task.progress);
         if task.poll(&mut progress).is_pending() {
             return Poll::Pending;
         }
+
+        // The task has ended, on this thread or on the reactor's.
         match std::mem::replace(&mut *progress, Progress::Finished) {
             Progress::Panicked(panic) => resume_unwind(panic),
             Progress::Running(_) | Progress::Finished => Poll::Ready(()),
@@ -244,26 +276,35 @@ pub async fn run_on_socket_thread(task: impl Future<Output = ()> + Send + 'stati
     .await;
 }
 
-/// A future that two threads take turns to poll: the reactor's, and the one that polls the *outer* future
-/// [`run_on_socket_thread`].
+/// A task that either of two threads may poll: the reactor's thread, or the runtime's thread that polls the *outer
+/// future*, [`run_on_socket_thread`]. This value is also the task's waker, which decides between the two.
 struct SocketTask {
+    /// The task or its outcome. The polling thread holds the lock.
     progress: Mutex<Progress>,
+    /// Wakes the outer future.
     outer_waker: Mutex<Waker>,
+    /// The runtime that the reactor's thread enters while it polls, so that the task can use timers and spawn tasks.
     runtime: Handle,
 }
 
+/// The state of a [`SocketTask`].
 enum Progress {
     Running(Pin<Box<dyn Future<Output = ()> + Send>>),
     Finished,
-    /// The panic is passed on to the outer future, since the reactor's thread must carry on for the other sockets.
+    /// The task has panicked. The outer future resumes the panic, because the reactor's thread must carry on for the
+    /// other sockets.
     Panicked(Box<dyn std::any::Any + Send>),
 }
 
 impl SocketTask {
+    /// Polls the task once and records its outcome in `progress`, the locked content of `self.progress`. Returns
+    /// `Ready` if the task has finished or panicked.
     fn poll(self: &Arc<Self>, progress: &mut Progress) -> Poll<()> {
         let Progress::Running(task) = progress else { return Poll::Ready(()) };
+
         let waker = Waker::from(self.clone());
         let polled = catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(&mut Context::from_waker(&waker))));
+
         *progress = match polled {
             Ok(Poll::Pending) => return Poll::Pending,
             Ok(Poll::Ready(())) => Progress::Finished,
@@ -275,17 +316,21 @@ impl SocketTask {
 
 impl Wake for SocketTask {
     fn wake(self: Arc<Self>) {
-        // Whatever the task wakes during this poll, itself included, goes to the runtime. So polls never nest.
+        // On the reactor's thread, poll the task right here. The flag is cleared meanwhile, so that whatever the task
+        // wakes, itself included, goes to the runtime. Polls therefore never nest.
         if MAY_RUN_WOKEN_TASK.replace(false) {
             let context = self.runtime.enter();
             let polled = self.progress.try_lock().map(|mut progress| self.poll(&mut progress));
             drop(context);
             MAY_RUN_WOKEN_TASK.set(true);
+
             if matches!(polled, Ok(Poll::Pending)) {
                 return;
             }
         }
 
+        // This is another thread, or the task is being polled elsewhere, or it has ended. The outer future handles all
+        // three cases.
         let outer_waker = lock(&self.outer_waker).clone();
         outer_waker.wake();
     }

@@ -1,8 +1,11 @@
 //! Threads that take none of the program's signals.
 //!
-//! The kernel delivers a signal for the process to any thread that does not block it. A program that blocks `SIGTERM` and collects
-//! it with `sigwait` would be killed through a thread of ours that did not. A new thread inherits its creator's mask, so the
-//! creator blocks the signals while it starts the thread. A thread that blocked them itself would be too late.
+//! The kernel delivers a process's signal to any thread that does not block it. Suppose that a program blocks `SIGTERM`
+//! in its threads and collects it with `sigwait`. If a thread of the library left the signal unblocked, the signal
+//! would kill the program.
+//!
+//! A new thread inherits its creator's signal mask, so the creator blocks the signals while it starts the thread. If
+//! the thread blocked them itself, a signal could arrive first.
 
 #![allow(unsafe_code)] // signal masks cannot be had without it; the argument stands beside each call
 
@@ -13,16 +16,18 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 use std::thread::{Builder, JoinHandle};
 
-/// The signals by which a thread learns of its own fault. If one is blocked then, the process dies without the program's handler.
+/// The signals that report a fault of the receiving thread. They stay unblocked: if one were blocked at a fault, the
+/// process would die without running the program's handler.
 const SYNCHRONOUS_SIGNALS: [libc::c_int; 7] =
     [libc::SIGABRT, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGSEGV, libc::SIGSYS, libc::SIGTRAP];
 
 thread_local! {
-    /// Whether the library has started this thread. Has no destructor, so it can be read until the thread's very end.
+    /// Whether the library has started this thread. The value has no destructor, so it stays readable while the thread
+    /// exits.
     static IS_LIBRARY_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Starts a thread of the library.
+/// Starts a thread of the library, with asynchronous signals blocked.
 ///
 /// # Errors
 /// The system is out of threads or memory.
@@ -41,6 +46,7 @@ pub fn spawn<T: Send + 'static>(
 /// Runs `start` with all asynchronous signals blocked, so that the threads which it starts have them blocked too. The caller's mask
 /// is then restored, and the caller receives any signal that has waited for it.
 pub fn with_signals_blocked<T>(start: impl FnOnce() -> T) -> T {
+    /// Restores the saved mask when dropped, even if `start` panics.
     struct CallersMask(libc::sigset_t);
 
     impl Drop for CallersMask {
@@ -57,7 +63,7 @@ pub fn with_signals_blocked<T>(start: impl FnOnce() -> T) -> T {
 /// A child of one of the program's threads keeps the mask that the program has chosen.
 ///
 /// # Errors
-/// As [`Command::spawn`].
+/// The same as for [`Command::spawn`].
 pub fn spawn_process(command: &mut Command) -> io::Result<Child> {
     if IS_LIBRARY_THREAD.get() {
         let signals = asynchronous_signals();
@@ -69,16 +75,18 @@ pub fn spawn_process(command: &mut Command) -> io::Result<Child> {
             });
         }
     }
+
     command.spawn()
 }
 
-/// Notes that the library has started the calling thread. Also blocks the signals, in case the thread's creator was the program's
-/// code, which can start a thread in a runtime of the library.
+/// Marks the calling thread as one of the library's, and blocks its signals. They may not be blocked yet, because the
+/// program's code can cause a runtime of the library to start a thread.
 pub(crate) fn mark_library_thread() {
     IS_LIBRARY_THREAD.set(true);
     change_mask(libc::SIG_BLOCK, &asynchronous_signals());
 }
 
+/// Returns the set of all signals except [`SYNCHRONOUS_SIGNALS`].
 fn asynchronous_signals() -> libc::sigset_t {
     let mut signals = MaybeUninit::zeroed();
     // SAFETY: a set is plain integers, for which zeros are valid. The calls write only to the set.
@@ -91,7 +99,8 @@ fn asynchronous_signals() -> libc::sigset_t {
     }
 }
 
-/// Changes the mask of the calling thread, and returns the one that it had. The call fails only for an unknown `how`.
+/// Changes the signal mask of the calling thread, and returns the previous mask. No error is reported, because
+/// `pthread_sigmask` fails only for an unknown `how`.
 fn change_mask(how: libc::c_int, signals: &libc::sigset_t) -> libc::sigset_t {
     let mut before = MaybeUninit::zeroed();
     // SAFETY: a set is plain integers, for which zeros are valid. The call writes only to `before`.

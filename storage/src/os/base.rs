@@ -1,4 +1,9 @@
-//! The system calls that take a path, each relative to a directory descriptor.
+//! The system calls that take a path, each made relative to a base directory.
+//!
+//! Both real file systems are built on [`BaseDir`]. [`OsFs`] uses the current directory as its base.
+//! [`PinnedDirFs`](super::PinnedDirFs) uses an open descriptor of the data directory, so its calls (`openat`,
+//! `renameat` and so on) reach that directory even after a rename. Most methods here implement the method of the same
+//! name in [`Fs`].
 
 use std::fs;
 use std::io;
@@ -18,15 +23,17 @@ use super::{OsFile, OsFs, OsTemp, owner, sync};
 use crate::fs::Fs;
 use crate::names::temporary;
 
-/// Where relative paths start: in an open directory, or in the current one.
+/// The directory at which relative paths start: an open directory, or the current directory for `None`.
 #[derive(Clone, Debug)]
 pub(super) struct BaseDir(Option<Arc<ParentOnly<fs::File>>>);
 
-/// The name of a temporary file, which is unlinked when this is dropped.
+/// The name of a temporary file. Dropping the value unlinks the file, unless it has been renamed.
 #[derive(Debug)]
 pub(super) struct TempName {
     base: BaseDir,
+    /// The file's path relative to `base`.
     path: PathBuf,
+    /// Whether the file has received its final name, and so must be kept.
     is_renamed: bool,
 }
 
@@ -45,17 +52,23 @@ impl From<ParentOnly<fs::File>> for BaseDir {
 }
 
 impl BaseDir {
+    /// The process's current directory, whichever that is at the time of a call.
     pub(super) const CURRENT: Self = Self(None);
 
+    /// Opens `dir` as a base.
     pub(super) fn of(dir: &Path) -> io::Result<Self> {
         Self::CURRENT.open_dir(dir).map(Self::from)
     }
 
+    /// Returns the descriptor to pass to the `*at` system calls.
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
         self.0.as_ref().map_or(CWD, |dir| dir.as_fd())
     }
 
-    /// Opens every file and directory of this package, so that no forked child keeps one. `mode` is for a file that the call creates.
+    /// Opens a file or directory. `mode` gives the permissions of a file that the call creates.
+    ///
+    /// This package opens its files through this method, which ensures that no child process keeps the descriptor, and
+    /// that a refused access names the file's owner.
     pub(super) fn open_with(
         &self,
         path: &Path,
@@ -67,6 +80,7 @@ impl BaseDir {
         opened.map_err(|error| owner::explain_permission_error(self.fd(), path, error))
     }
 
+    /// Opens an existing file, for reading only unless `writable` is set.
     pub(super) fn open(&self, path: &Path, writable: bool) -> io::Result<OsFile> {
         self.open_with(path, if writable { OFlags::RDWR } else { OFlags::RDONLY }, Mode::empty()).map(OsFile)
     }
@@ -75,40 +89,47 @@ impl BaseDir {
         self.open_with(dir, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())
     }
 
+    /// Creates `dir` and any missing parents, and makes the name of each durable.
     pub(super) fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         let is_dir = statat(self.fd(), dir, AtFlags::empty())
             .is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::Directory);
         if !is_dir {
-            // The current directory may have been deleted.
+            // The recursion ends at `.`, which is its own parent, and may be missing if it has been deleted.
             if parent_directory(dir) != dir {
                 self.create_dir_all(parent_directory(dir))?;
             }
+
+            // Another process may create the directory at the same time.
             match mkdirat(self.fd(), dir, Mode::from_raw_mode(0o777)) {
                 Ok(()) | Err(Errno::EXIST) => {}
                 Err(error) => return Err(owner::explain_permission_error(self.fd(), dir, error.into())),
             }
         }
+
         // Sync even if the directory existed: the process that created it may have been killed before this sync.
         self.sync_parent(dir)
     }
 
-    /// Makes the name of `dir` durable.
+    /// Makes the name of `dir` durable by syncing its parent.
     pub(super) fn sync_parent(&self, dir: &Path) -> io::Result<()> {
         let parent = match self.open_dir(parent_directory(dir)) {
-            // An unreadable parent was not created by this program.
+            // This program cannot have created a directory in a parent that it may not read.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
             parent => parent?,
         };
+
         match sync::sync_data_and_metadata(&parent) {
-            // Nor was a read-only one.
+            // Nor can it have created a directory on a read-only mount.
             Err(error) if sync::is_read_only_mount(&parent, &error) => Ok(()),
             synced => synced,
         }
     }
 
+    /// Returns the sorted names of the regular files and symbolic links in `dir`.
     pub(super) fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut entries = self.open_dir(dir)?.convert(|dir| Ok(Dir::new(dir)?))?;
         let mut names = Vec::new();
+
         while let Some(entry) = entries.read().transpose()? {
             let kind = match entry.file_type() {
                 // Some file systems need a stat for the file type, and the file may be gone by then.
@@ -120,15 +141,18 @@ impl BaseDir {
                 }
                 kind => kind,
             };
-            // Skip directories: a file system's root has `lost+found`.
+
+            // Skip subdirectories, such as the `lost+found` at the root of a file system.
             if matches!(kind, FileType::RegularFile | FileType::Symlink) {
                 names.push(entry.file_name().to_string_lossy().into_owned());
             }
         }
+
         names.sort();
         Ok(names)
     }
 
+    /// Creates an empty temporary file in `dir` that only its owner can access.
     pub(super) fn temp(&self, dir: &Path) -> io::Result<OsTemp> {
         let path = unused_temp_path(dir)?;
         let file =
@@ -136,6 +160,7 @@ impl BaseDir {
         Ok(OsTemp { file: OsFile(file), name: TempName { base: self.clone(), path, is_renamed: false } })
     }
 
+    /// Renames a temporary file to its final name `to`.
     pub(super) fn persist(&self, temp: OsTemp, to: &Path) -> io::Result<OsFile> {
         let OsTemp { file, mut name } = temp;
         renameat(name.base.fd(), &name.path, self.fd(), to)?;
@@ -143,18 +168,23 @@ impl BaseDir {
         Ok(file)
     }
 
+    /// Gives the file at `from` a temporary name and opens it for writing, so that it can be reused. Fails with
+    /// `Unsupported` if the file has another hard link.
     pub(super) fn rename_to_temp_file(&self, from: &Path) -> io::Result<OsTemp> {
         let file = self.open(from, true)?;
-        // Another name belongs to a copy of the directory, which must not change.
+
+        // The other link may belong to a copy of the directory, which must not change.
         if file.0.metadata()?.nlink() > 1 {
             return Err(io::ErrorKind::Unsupported.into());
         }
+
         let path = unused_temp_path(parent_directory(from))?;
         renameat(self.fd(), from, self.fd(), &path)?;
         Ok(OsTemp { file, name: TempName { base: self.clone(), path, is_renamed: false } })
     }
 
-    /// Whether the file at `path` can also be reached by another name: it has a second hard link, or `path` is a symbolic link.
+    /// Returns whether the file at `path` can also be reached by another name: it has a second hard link, or `path` is
+    /// a symbolic link.
     pub(super) fn has_other_name(&self, path: &Path) -> bool {
         statat(self.fd(), path, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|found| {
             found.st_nlink > 1 || FileType::from_raw_mode(found.st_mode) == FileType::Symlink
@@ -165,27 +195,34 @@ impl BaseDir {
         Ok(unlinkat(self.fd(), path, AtFlags::empty())?)
     }
 
+    /// Creates a hard link to `from`, at the path `to` relative to `to_base`.
     pub(super) fn link(&self, from: &Path, to_base: &Self, to: &Path) -> io::Result<()> {
         Ok(linkat(self.fd(), from, to_base.fd(), to, AtFlags::empty())?)
     }
 
+    /// Removes `dir` if it is empty.
     pub(super) fn remove_dir(&self, dir: &Path) -> io::Result<()> {
         match unlinkat(self.fd(), dir, AtFlags::REMOVEDIR) {
-            // The directory has foreign content: leave it.
+            // Somebody else has put files there, so leave the directory.
             Err(Errno::NOTEMPTY) => Ok(()),
             removed => Ok(removed?),
         }
     }
 
-    /// Opens the directory anew: a failure is reported once to each open file, and threads must not take it from each other.
+    /// Syncs `dir` through a newly opened descriptor. The system reports a failed sync only once per open file, so
+    /// threads that shared a descriptor could miss each other's failures.
     pub(super) fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         sync::sync_data_and_metadata(&*self.open_dir(dir)?)
     }
 
-    /// Needs no free descriptor. An open directory answers for all that is below it.
+    /// Returns the bytes that may still be written in `dir`, or `u64::MAX` if there is no known limit.
+    ///
+    /// The call opens nothing, so it works when the process is out of descriptors. If the base is an open directory,
+    /// its file system is measured in place of `dir`.
     pub(super) fn available_space(&self, dir: &Path) -> io::Result<u64> {
         let reported = self.0.as_ref().map_or_else(|| statvfs(dir), fstatvfs)?;
-        // ramfs, and tmpfs without a limit, report no blocks at all: a write will find out.
+
+        // ramfs, and tmpfs without a limit, report no blocks at all. Only a write can show that they are full.
         match reported.f_blocks {
             0 => Ok(u64::MAX),
             _ => Ok(reported.f_bavail.saturating_mul(reported.f_frsize)),
@@ -193,10 +230,12 @@ impl BaseDir {
     }
 }
 
+/// Returns the directory that contains `path`, or `.` if the path names no parent.
 pub(super) fn parent_directory(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
+/// Returns a path in `dir` for a temporary file. The name has 64 random bits, so it is almost certainly unused.
 pub(super) fn unused_temp_path(dir: &Path) -> io::Result<PathBuf> {
     let [a, b, c, d, e, f, g, h, ..] = OsFs.entropy()?;
     Ok(dir.join(temporary::temp_file_name(u64::from_le_bytes([a, b, c, d, e, f, g, h]))))

@@ -1,4 +1,15 @@
-//! The file system of a node: the operating system's, with the data directory held by a descriptor.
+//! The file system on which a node runs: the operating system's, with the data directory *pinned*, that is, held open
+//! by a descriptor.
+//!
+//! A node runs for a long time, during which its directory may be renamed or the current directory may change. If the
+//! node resolved paths anew, it could write into a directory that it has not locked. [`PinnedDirFs`] therefore resolves
+//! every path inside the data directory relative to the descriptor. For example, with `/data/map` pinned, opening
+//! `/data/map/NODE` calls `openat(descriptor, "NODE")`. Paths outside the directory are resolved as usual.
+//!
+//! Two options change the behaviour further:
+//!
+//! - A read-only directory has an *overlay*, which keeps all writes in memory ([`WriteOverlay`]).
+//! - [`Locking`] determines how a *claim*, a call of [`Fs::claim`], locks the directory.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,41 +29,51 @@ use super::{OsFile, OsFs, OsLock, OsTemp, mounts};
 use crate::fs::{DirectoryLockMode, File, Fs, LockError, MappedFile};
 use crate::kind::PathKind;
 
-/// As [`OsFs`], but one directory is opened by the first call that finds it. From then on, every path that begins with its path
-/// leads into that directory, whatever is renamed, and wherever a symbolic link or the current directory points.
+/// The operating system's file system, like [`OsFs`], but with one directory held open.
+///
+/// The first call that finds the directory opens it. From then on, every path that begins with the directory's path
+/// leads into that same directory, even if it is renamed or if a symbolic link or the current directory changes.
 #[derive(Clone)]
 pub struct PinnedDirFs {
+    /// The path by which callers name the directory.
     path: Arc<Path>,
+    /// The directory's descriptor, once a call has opened it. Clones share it.
     opened: Arc<OnceLock<BaseDir>>,
+    /// How long a writer waits for the locks, or `None` for the default.
     lock_timeout: Option<Duration>,
-    /// Only for a read-only directory.
+    /// The changes that are kept in memory. `Some` only for a read-only directory.
     overlay: Option<Arc<WriteOverlay>>,
+    /// The callback that was last passed to [`Self::refuse_local_lockers_while`].
     stays: Arc<Mutex<Option<Stays>>>,
     locking: Locking,
-    /// Only for the host of a shared map.
+    /// The switch that cancels a recovery by making calls fail. `Some` only for the host of a shared map.
     interruption: Option<Interruption>,
 }
 
-/// What a claim of the directory does.
+/// How [`Fs::claim`] locks the directory.
 #[derive(Clone)]
 enum Locking {
-    /// It waits for the directory's locks.
+    /// Wait for the directory's locks.
     Wait,
-    /// It keeps the locks that the host of a shared map has taken already.
+    /// Reuse the locks that this process has already taken as the host of a shared map, which is the process that
+    /// writes the files for all that have the map open.
     Host(Weak<HostLock>),
-    /// It takes no lock, and fails if a process writes to the directory.
+    /// Take no lock, but fail if a process writes to the directory.
     None(Arc<UnlockedReading>),
 }
 
-/// Where a path leads.
+/// A path, translated into the arguments for a system call.
 struct ResolvedPath<'a> {
+    /// The pinned directory, or the current directory for a path outside it.
     base: &'a BaseDir,
+    /// The path relative to `base`.
     path: &'a Path,
+    /// The overlay that must receive any change, if the path is inside a read-only directory.
     overlay: Option<&'a WriteOverlay>,
 }
 
 impl PinnedDirFs {
-    /// Holds the directory at `path`, which need not exist yet.
+    /// Creates a file system that pins the directory at `path`, which need not exist yet.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         let path = path.into().into();
         Self {
@@ -66,27 +87,32 @@ impl PinnedDirFs {
         }
     }
 
-    /// How long [`DirectoryLockMode::Write`] waits for another holder, instead of ten seconds.
+    /// Sets how long [`DirectoryLockMode::Write`] waits for another holder of the locks. The default is ten seconds.
     #[must_use]
     pub fn lock_timeout(self, timeout: Duration) -> Self {
         Self { lock_timeout: Some(timeout), ..self }
     }
 
-    /// Never creates or changes the directory: writes to it succeed, but stay in memory. Its lock is shared with other readers.
+    /// Makes the directory read-only. It is never created or changed: writes to it succeed, but stay in memory. Its
+    /// locks are shared with other readers.
     #[must_use]
     pub fn read_only_with_memory_overlay(self) -> Self {
         Self { overlay: Some(Arc::default()), ..self }
     }
 
-    /// While `stays` returns true, another claim of the directory in this process fails without waiting for the lock. Once it
-    /// returns false, a claim through this value stops waiting.
+    /// Registers a callback that reports whether the user of this file system is still running.
+    ///
+    /// While `stays` returns `true`, another attempt in this process to lock the directory fails without the usual
+    /// wait. Once `stays` returns `false`, an attempt through this value stops waiting.
     #[doc(hidden)]
     pub fn refuse_local_lockers_while(&self, stays: impl Fn() -> bool + Send + Sync + 'static) {
         *self.stays.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(stays));
     }
 
-    /// Reads the directory without holding its locks. A recovery fails if a writer [overtakes](Self::was_overtaken) it too early. Any
-    /// other reading, and any error, counts only if none has.
+    /// Makes the file system read the directory without holding its locks, so a writer may start at any time.
+    ///
+    /// A recovery fails by itself if a writer starts before the whole log is read. After any other kind of reading, and
+    /// after any error, the caller must check [`Self::was_overtaken`] before it trusts the result.
     #[doc(hidden)]
     #[must_use]
     pub fn unlocked(self) -> Self {
@@ -94,7 +120,7 @@ impl PinnedDirFs {
         Self { locking: Locking::None(Arc::default()), overlay, ..self }
     }
 
-    /// Whether a writer has opened the directory since an [unlocked](Self::unlocked) claim of it.
+    /// Returns whether a writer has opened the directory since this [unlocked](Self::unlocked) reader claimed it.
     #[doc(hidden)]
     pub fn was_overtaken(&self) -> bool {
         match (&self.locking, self.base()) {
@@ -103,10 +129,12 @@ impl PinnedDirFs {
         }
     }
 
+    /// Makes the file system reuse the locks of a shared map's host, and fail after `interruption` is triggered.
     pub(super) fn under_host_lock(self, lock: Weak<HostLock>, interruption: Interruption) -> Self {
         Self { locking: Locking::Host(lock), interruption: Some(interruption), ..self }
     }
 
+    /// Wraps an open file, and attaches this file system's interruption.
     fn wrap<T>(&self, backing: Backing<T>) -> PinnedDirFile<T> {
         PinnedDirFile { backing, interruption: self.interruption.clone() }
     }
@@ -115,6 +143,7 @@ impl PinnedDirFs {
         &self.path
     }
 
+    /// Returns the pinned directory, opening it on first use.
     pub(super) fn base(&self) -> io::Result<&BaseDir> {
         match self.opened.get() {
             Some(base) => Ok(base),
@@ -122,26 +151,32 @@ impl PinnedDirFs {
         }
     }
 
+    /// Translates `path`, and pins the directory if the path is inside it. Fails after an interruption.
     fn resolve<'a>(&'a self, path: &'a Path) -> io::Result<ResolvedPath<'a>> {
         self.interruption.as_ref().map_or(Ok(()), Interruption::check)?;
+
         let Ok(below) = path.strip_prefix(&self.path) else {
             return Ok(ResolvedPath { base: &BaseDir::CURRENT, path, overlay: None });
         };
+
         let path = if below.as_os_str().is_empty() { Path::new(".") } else { below };
         Ok(ResolvedPath { base: self.base()?, path, overlay: self.overlay.as_deref() })
     }
 
-    /// Creates the held directory, and makes its name durable.
+    /// Creates the pinned directory, makes its name durable, and opens it.
     fn create(&self) -> io::Result<()> {
         match (self.opened.get(), &self.overlay) {
+            // A read-only directory is never created.
             (_, Some(_)) => {}
             (None, None) => BaseDir::CURRENT.create_dir_all(&self.path)?,
+            // The directory is already open. Creating it again after a move would leave an empty one at its old path.
             (Some(_), None) => match BaseDir::CURRENT.sync_parent(&self.path) {
-                // A process that has moved the directory must make its new name durable.
+                // The parent has been moved. Whoever moved it is responsible for making the new name durable.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 synced => synced?,
             },
         }
+
         self.base().map(drop)
     }
 }
@@ -161,6 +196,7 @@ impl Fs for PinnedDirFs {
         if *dir == *self.path {
             return self.create();
         }
+
         let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
         overlay.map_or_else(|| base.create_dir_all(path), |_| Err(io::ErrorKind::ReadOnlyFilesystem.into()))
     }
@@ -171,6 +207,8 @@ impl Fs for PinnedDirFs {
     }
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
+        // Recovery opens a file for writing only after it has read the whole log. That is the moment for an unlocked
+        // reader to check that no writer has interfered.
         if writable && let Locking::None(reading) = &self.locking {
             reading.confirm_log(self.base()?, Path::new("."))?;
         }
@@ -198,6 +236,7 @@ impl Fs for PinnedDirFs {
                 overlay.persist(&temp, path);
                 Backing::InMemory(temp)
             }
+            // A file cannot move between the disk and the overlay.
             (Backing::OnDisk(_), Some(_)) | (Backing::InMemory(_), None) => {
                 return Err(io::ErrorKind::CrossesDevices.into());
             }
@@ -247,6 +286,7 @@ impl Fs for PinnedDirFs {
     fn claim(&self, dir: &Path, claim: DirectoryLockMode) -> Result<OsLock, LockError> {
         let ResolvedPath { base, path, overlay } = self.resolve(dir).map_err(LockError::Io)?;
         let mut request = LockRequest::new(claim, self.lock_timeout);
+
         match &self.locking {
             Locking::Host(lock) => {
                 return lock.upgrade().map(OsLock::of_host).ok_or(LockError::Held { pid: None });
@@ -255,12 +295,15 @@ impl Fs for PinnedDirFs {
             Locking::Wait => {}
         }
 
+        // Only a writer protects a log, and only a writer reports whether it stays. The callback may be replaced later,
+        // so the request looks up the current one each time.
         request.guards_a_log = claim == DirectoryLockMode::Write;
         let stays = self.stays.clone();
         let current = move || stays.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if claim == DirectoryLockMode::Write && current().is_some() {
             request.stays = Some(Arc::new(move || current().is_some_and(|stays| stays())));
         }
+
         lock::lock_directory(base, dir, path, if overlay.is_some() { request.shared() } else { request })
     }
 
@@ -294,13 +337,15 @@ impl Fs for PinnedDirFs {
     }
 }
 
-/// An open file of an [`PinnedDirFs`].
+/// An open file of a [`PinnedDirFs`]. `T` is the type of a file on disk, either temporary or named.
 #[derive(Debug)]
 pub struct PinnedDirFile<T> {
     backing: Backing<T>,
+    /// The switch that makes reads of the mapped file fail, if the file system has one.
     interruption: Option<Interruption>,
 }
 
+/// Where a file's writes go: to the disk, or to the overlay of a read-only directory.
 #[derive(Debug)]
 enum Backing<T> {
     OnDisk(T),
@@ -358,6 +403,7 @@ impl<T: File> File for PinnedDirFile<T> {
             Backing::OnDisk(file) => file.mapped()?,
             Backing::InMemory(file) => file.mapped()?,
         };
+
         Ok(match self.interruption {
             Some(interruption) => interruption.guard(mapped),
             None => mapped,
@@ -365,8 +411,8 @@ impl<T: File> File for PinnedDirFile<T> {
     }
 }
 
-/// A path that names the same file after a change of the current directory. It stays relative if the directories above the current
-/// one cannot be searched, as after `sudo -u`.
+/// Makes `path` absolute, so that it names the same file after a change of the current directory. The path stays
+/// relative if this process may not search the directories above the current one, as can happen after `sudo -u`.
 #[doc(hidden)]
 pub fn absolute_path_if_accessible(path: &Path) -> PathBuf {
     let is_reachable = || std::env::current_dir().is_ok_and(|current| current.exists());

@@ -1,4 +1,7 @@
-//! One `flock` on an open file or directory. [`lock`](super::lock) says which of them each kind of process holds.
+//! A single `flock` on an open file or directory.
+//!
+//! This is the building block of a data directory's locks. The module [`lock`](super::lock) explains which locks each
+//! kind of process holds.
 
 use std::fs;
 use std::io;
@@ -17,8 +20,8 @@ pub(super) enum LockMode {
     Exclusive,
 }
 
-/// An open file, and the lock that it may hold. The lock ends with this value or with its process, whatever that process has
-/// forked.
+/// An open file, and the lock that it may hold. The lock ends when the value is dropped or its process exits, even if
+/// the process has forked children.
 ///
 /// The lock belongs to the open file, so two values in one process exclude each other as two processes do.
 #[derive(Debug)]
@@ -27,14 +30,14 @@ pub struct FileLock {
 }
 
 impl FileLock {
-    /// Takes an open file, and does not lock it yet.
+    /// Wraps an open file, without locking it.
     pub(super) fn new(file: ParentOnly<fs::File>) -> Self {
         Self { file }
     }
 
-    /// Opens an existing file or directory for reading, and does not lock it yet.
+    /// Opens an existing file or directory for reading, without locking it.
     pub(super) fn open_existing(base: &BaseDir, path: &Path) -> io::Result<Self> {
-        // Without `NONBLOCK`, the open would wait if somebody has put a pipe there.
+        // Without `NONBLOCK`, the open would hang if somebody had put a named pipe at this path.
         base.open_with(path, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty()).map(Self::new)
     }
 
@@ -42,12 +45,14 @@ impl FileLock {
         &self.file
     }
 
-    /// Takes the lock without waiting, and returns whether that has succeeded. A lock of the other mode is given up either way.
+    /// Tries to take the lock without waiting, and returns whether it succeeded. If this value holds the lock in the
+    /// other mode, that lock is released even if the attempt fails.
     pub(super) fn try_lock(&self, mode: LockMode) -> io::Result<bool> {
         let operation = match mode {
             LockMode::Shared => FlockOperation::NonBlockingLockShared,
             LockMode::Exclusive => FlockOperation::NonBlockingLockExclusive,
         };
+
         match flock(self.file.get()?, operation) {
             Ok(()) => Ok(true),
             Err(Errno::WOULDBLOCK | Errno::INTR) => Ok(false),
@@ -63,20 +68,24 @@ impl FileLock {
     }
 }
 
-/// A child that is about to `exec` shares the open file, so a close alone may not release the lock.
+/// Unlocks explicitly. A child process shares the open file until it calls `exec`, so closing the file alone might not
+/// release the lock.
 impl Drop for FileLock {
     fn drop(&mut self) {
         self.unlock();
     }
 }
 
-/// Whether another open file has a lock on `path` that conflicts with `mode`. A file that cannot be opened counts as free.
+/// Returns whether another open file holds a lock on `path` that conflicts with `mode`. A file that cannot be opened
+/// counts as unlocked.
 ///
-/// The only way to find out is to take the lock for a moment, which every process that wants it must tolerate.
+/// The only way to find out is to take the lock for a moment. Every process that wants the lock must therefore tolerate
+/// a brief refusal.
 pub(super) fn is_blocked(base: &BaseDir, path: &Path, mode: LockMode) -> bool {
     let try_lock = |access| {
         FileLock::new(base.open_with(path, access | OFlags::NONBLOCK, Mode::empty())?).try_lock(mode)
     };
+
     let locked = match try_lock(OFlags::RDONLY) {
         // NFS grants an exclusive lock only to a file that is open for writing.
         Err(error) if Errno::from_io_error(&error) == Some(Errno::BADF) => try_lock(OFlags::RDWR),

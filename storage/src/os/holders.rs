@@ -1,5 +1,10 @@
-//! The locks that this process holds. `flock` does not say who holds a lock, and a process id cannot: two containers may have the
-//! same one.
+//! A list of the data directories that this process has locked.
+//!
+//! When a lock is unavailable, it matters who holds it. Another process may be about to exit, so waiting makes sense. A
+//! running node of this process will keep the lock, so a second open should fail quickly.
+//!
+//! `flock` does not reveal the holder. Nor does the process id in the lock file, because processes in two containers
+//! can have the same id. Every holder in this process therefore registers here.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
@@ -8,29 +13,35 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftmap_process::fork::PerProcess;
 
-/// Answers whether a holder means to keep its lock. If not, the lock is worth waiting for.
+/// A callback that returns whether a holder intends to keep its lock. If not, the lock is worth waiting for.
 pub(super) type Stays = Arc<dyn Fn() -> bool + Send + Sync>;
 
+/// An entry in the list of holders.
 struct LocalLockHolder {
+    /// The number by which the entry's [`LockHolderRegistration`] finds it.
     number: u64,
-    /// Device and inode of what is locked.
+    /// The device and inode of the locked file or directory.
     file: (u64, u64),
+    /// `None` if the holder does not report its intention.
     stays: Option<Stays>,
 }
 
+/// Locks and returns this process's list of holders. A forked child starts with an empty list.
 fn local_lock_holders() -> MutexGuard<'static, Vec<LocalLockHolder>> {
     static HOLDERS: PerProcess<Mutex<Vec<LocalLockHolder>>> = PerProcess::new();
     HOLDERS.get().lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// An entry in the list, until this is dropped.
+/// A guard that keeps a holder in the list until it is dropped.
 #[derive(Debug)]
 pub(super) struct LockHolderRegistration {
-    /// Unique also in a forked child, which has a list of its own but continues the count.
+    /// The number of the entry. A forked child continues its parent's count, so a guard that it has inherited matches
+    /// none of the child's own entries.
     number: u64,
 }
 
 impl LockHolderRegistration {
+    /// Lists a holder of the lock on `file`.
     pub(super) fn new(file: &Metadata, stays: Option<Stays>) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -45,20 +56,26 @@ impl Drop for LockHolderRegistration {
     }
 }
 
-/// How this process holds a lock.
+/// Whether this process holds a lock, and whether it intends to keep the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LocalLockState {
+    /// This process does not hold the lock.
     No,
-    /// Every holder is stopping, or does not say.
+    /// This process holds the lock, but every holder is stopping or does not report its intention.
     MayRelease,
+    /// A holder in this process intends to keep the lock.
     Stays,
 }
 
+/// Returns how this process holds the lock on `file`.
 pub(super) fn local_lock_state(file: &Metadata) -> LocalLockState {
     let wanted = (file.dev(), file.ino());
-    // Asked outside the list's mutex: an answer may drop a lock.
+
+    // Copy the callbacks, and call them after the list's mutex is released. A callback may drop a lock, whose
+    // registration then needs that mutex.
     let found: Vec<Option<Stays>> =
         local_lock_holders().iter().filter(|it| it.file == wanted).map(|it| it.stays.clone()).collect();
+
     match found.iter().flatten().any(|stays| stays()) {
         true => LocalLockState::Stays,
         false if found.is_empty() => LocalLockState::No,

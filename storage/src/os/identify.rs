@@ -1,4 +1,11 @@
-//! Finds the [`PathKind`] of a path on the operating system's file system. Changes nothing, and opens no pipe.
+//! Finds out what a path given by a user really is.
+//!
+//! A user may pass a backup where a data directory is expected, or the parent of several data directories, or a
+//! directory of certificates. [`identify_path_by_content`] determines the [`PathKind`], so that the error message can
+//! say what was found. It changes nothing, and never opens a pipe, whose content can be read only once.
+//!
+//! The module also has two helpers for the commands that read such paths: [`open_file_pipe_or_stdin`] and
+//! [`unnamed_file`].
 
 use std::fs;
 use std::io;
@@ -15,22 +22,24 @@ use crate::kind::PathKind;
 use crate::table::TableName;
 use crate::{aside, node_file, segment, snapshot};
 
-/// The name of standard input.
+/// The path that stands for standard input.
 pub const STDIN_PATH: &str = "/dev/stdin";
-/// Entries of a directory that are looked at.
+/// The most entries of a directory that are examined, which bounds the time spent on a huge directory.
 const INSPECTED_DIR_ENTRIES_MAX: usize = 4096;
-/// Data directories that are named.
+/// The most subdirectories that [`PathKind::DataDirectories`] names.
 const REPORTED_DATA_DIRS_MAX: usize = 8;
 
-/// `None` if there is nothing at `path`.
+/// Returns the kind of the file or directory at `path`, or `None` if nothing exists there.
 pub(super) fn identify_path_by_content(path: &Path) -> io::Result<Option<PathKind>> {
     if path == Path::new(STDIN_PATH) {
         return Ok(Some(PathKind::Stream));
     }
+
     let found = match path.metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(dangling_link(path)),
         found => found.map_err(|error| owner::explain_permission_error(rustix::fs::CWD, path, error))?,
     };
+
     Ok(Some(if found.is_dir() {
         identify_directory(path)
     } else if found.is_file() {
@@ -40,22 +49,29 @@ pub(super) fn identify_path_by_content(path: &Path) -> io::Result<Option<PathKin
     }))
 }
 
+/// Looks for a symbolic link without a target along `path`, which does not exist. Returns `None` if the path is simply
+/// missing.
 fn dangling_link(path: &Path) -> Option<PathKind> {
-    // A trailing slash would follow the link.
+    // Remove any trailing slash, which would make the system follow the link.
     let path: PathBuf = path.components().collect();
+
     path.ancestors()
         .take_while(|path| !path.exists())
         .find_map(|path| path.read_link().ok())
         .map(PathKind::DanglingLink)
 }
 
+/// Identifies a regular file by its content. Beside a log, the file's name counts too.
 fn identify_file(path: &Path) -> io::Result<PathKind> {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+
     Ok(match PathKind::of_file(&BaseDir::CURRENT.open(path, false)?)? {
+        // A snapshot has the same format as a backup.
         PathKind::Backup if snapshot::parse_file_name(name).is_some() && has_log(parent_directory(path)) => {
             PathKind::Snapshot
         }
         kind @ (PathKind::Backup | PathKind::Table) => kind,
+        // The content of a damaged table, or of a small state file, does not reveal what it is.
         _ if TableName::parse(name).is_some() && has_log(parent_directory(path)) => PathKind::Table,
         _ if (name == LOCK || crate::names::is_data_dir_file_name(name))
             && has_log(parent_directory(path)) =>
@@ -66,8 +82,10 @@ fn identify_file(path: &Path) -> io::Result<PathKind> {
     })
 }
 
+/// Identifies a directory by the names in it.
 fn identify_directory(dir: &Path) -> PathKind {
     let has = |name: &str| dir.join(name).exists();
+
     if has(node_file::NODE_FILE_NAME) || has(LOCK) {
         return PathKind::DataDirectory;
     }
@@ -75,10 +93,13 @@ fn identify_directory(dir: &Path) -> PathKind {
     if names.iter().any(|name| crate::names::is_data_dir_file_name(name)) {
         return PathKind::DataDirectory;
     }
+
+    // Look one level down. A quarantine holds the files of a damaged log, and is not worth suggesting.
     let is_quarantine =
         |name: &String| [aside::DAMAGED, aside::QUARANTINE_STAGING_DIR].contains(&name.as_str());
     let below = names.into_iter().filter(|name| !is_quarantine(name) && has_log(&dir.join(name)));
     let below: Vec<String> = below.take(REPORTED_DATA_DIRS_MAX).collect();
+
     if !below.is_empty() {
         PathKind::DataDirectories(below)
     } else if has("ca.pem") && (has("cert.pem") || has("ca-key.pem")) || has("ca.crt") && has("tls.crt") {
@@ -90,12 +111,14 @@ fn identify_directory(dir: &Path) -> PathKind {
     }
 }
 
+/// Returns whether `dir` has a `NODE` file, which marks a data directory, and at least one log segment.
 fn has_log(dir: &Path) -> bool {
     dir.join(node_file::NODE_FILE_NAME).is_file()
         && sorted_entry_names(dir).iter().any(|name| segment::parse_file_name(name).is_some())
 }
 
-/// The names of files and subdirectories, sorted.
+/// Returns the sorted names of the files and subdirectories in `dir`. Unreadable entries and names that are not UTF-8
+/// are skipped.
 fn sorted_entry_names(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> = without_forks(|| {
         let entries = fs::read_dir(dir).into_iter().flatten().take(INSPECTED_DIR_ENTRIES_MAX).flatten();
@@ -105,11 +128,12 @@ fn sorted_entry_names(dir: &Path) -> Vec<String> {
     names
 }
 
-/// Opens a file or a pipe to be read in order. Standard input is not opened anew, which fails for a socket or another user's pipe.
+/// Opens a file or a pipe for sequential reading. Standard input is duplicated, because opening it by its path fails if
+/// it is a socket or another user's pipe.
 pub fn open_file_pipe_or_stdin(path: &Path) -> io::Result<ParentOnly<fs::File>> {
     match path == Path::new(STDIN_PATH) {
         true => ParentOnly::open(|| Ok(io::stdin().as_fd().try_clone_to_owned()?.into())),
-        // The open of a named pipe waits for its writer, and no fork should wait with it.
+        // Opening a named pipe waits for its writer. `ParentOnly::open` would block every fork for that long.
         false if path.metadata().is_ok_and(|found| found.file_type().is_fifo()) => {
             Ok(ParentOnly::adopt(fs::File::open(path)?))
         }
@@ -117,7 +141,7 @@ pub fn open_file_pipe_or_stdin(path: &Path) -> io::Result<ParentOnly<fs::File>> 
     }
 }
 
-/// A new file in `dir` that has no name, so that not even a killed process leaves it behind.
+/// Creates a file in `dir` and unlinks it at once, so that not even a killed process leaves it behind.
 pub fn unnamed_file(dir: &Path) -> io::Result<OsFile> {
     let OsTemp { file, name } = BaseDir::CURRENT.temp(&absolute_path_if_accessible(dir))?;
     drop(name);

@@ -1,31 +1,52 @@
-//! The locks of a data directory. They make sure that its log has one writer, by whatever path processes reach it.
+//! The locks of a data directory. They ensure that its log has a single writer, by whatever path processes reach the
+//! directory.
 //!
-//! Each lock is an `flock`, which the system releases when its process ends. All are taken without waiting, from left to right. A
-//! process that does not get one releases the others before it pauses.
+//! # Terms
 //!
-//! | who | from when, until when | the directory | `RAFTMAP-HOST` | `LOCK` |
+//! - A *shared map* is open in several processes at once. One process, the *host*, runs the map and writes its files.
+//!   The others are *guests*, which send their requests to the host over a Unix socket. The host accepts a guest with a
+//!   *welcome*. When the host exits, a guest takes over.
+//! - An *unshared writer* is any other process that writes the directory, such as a member of a cluster.
+//! - *Another path* is a way to the same files through a different directory inode: a copy made of hard links, or a
+//!   second mount of the volume.
+//!
+//! # Who holds which lock
+//!
+//! There are three locks: on the directory itself, and on its files `RAFTMAP-HOST` and `LOCK`. Each is an `flock`,
+//! which the system releases when the process ends. A process tries the locks without blocking, from left to right in
+//! this table. If one is unavailable, the process releases the others, pauses, and tries again.
+//!
+//! | holder | duration | directory | `RAFTMAP-HOST` | `LOCK` |
 //! |---|---|---|---|---|
-//! | an unshared writer | open to close | exclusive | | exclusive |
-//! | the host of a [shared](super::shared) map | before its recovery, until its node has stopped | exclusive | exclusive | exclusive if it is alone at its start, until it welcomes a guest that may write; otherwise shared |
-//! | a guest that may write | its first welcome to its close, also between hosts | | | shared |
-//! | a read-only open | open to close | shared | | shared |
+//! | an unshared writer | from open to close | exclusive | | exclusive |
+//! | a [host](super::shared) | from before recovery until its node has stopped | exclusive | exclusive | see below |
+//! | a guest that may write | from its first welcome to its close, also between hosts | | | shared |
+//! | a read-only open | from open to close | shared | | shared |
 //! | a restore, or a check of the files | while it reads | exclusive | | exclusive |
 //! | a guest that only reads, or an [unlocked](super::unlocked) reader | | | | |
-//! | a host of 0.5.0 | as a host | exclusive | | shared |
+//! | a host of release 0.5.0, which predates `RAFTMAP-HOST` | as a host | exclusive | | shared |
+//!
+//! A host that is alone at its start holds `LOCK` exclusively until it welcomes a guest that may write. Otherwise a
+//! host shares `LOCK` with its guests.
+//!
+//! # Why there are three
 //!
 //! Each lock closes a gap that the others leave:
 //!
-//! - **`LOCK`** keeps an unshared writer away from all other processes, also between two hosts. It tells a new host whether any
-//!   process is left that may hold a lease. Every release takes it.
-//! - **`RAFTMAP-HOST`** keeps two hosts apart. The directory's lock cannot do that alone: a copy that is made of hard links has
-//!   another directory, and FUSE and NFS pass only the locks of regular files on to other mounts.
-//! - **The directory** keeps a second writer out after somebody has deleted a lock file as stale. It also keeps out the hosts of
-//!   0.5.0, which do not know `RAFTMAP-HOST`.
+//! - **`LOCK`** keeps an unshared writer apart from all other processes, even while a shared map is between two hosts.
+//!   It also tells a new host whether any process remains that may hold a lease. All releases of raftmap take this
+//!   lock.
+//! - **`RAFTMAP-HOST`** keeps two hosts apart. The directory's lock alone cannot do that: a copy made of hard links has
+//!   a different directory, and FUSE and NFS pass only the locks of regular files on to other mounts.
+//! - **The directory** keeps a second writer out after somebody has deleted a lock file, believing it stale. It also
+//!   keeps out the hosts of release 0.5.0.
 //!
-//! A host of 0.5.0 that comes by another path meets only `LOCK`, and so gets in beside a host that shares that lock.
+//! One gap remains. A host of release 0.5.0 that comes by another path meets only `LOCK`, so it can start beside a host
+//! that holds `LOCK` shared.
 //!
-//! A node refuses a file system that [keeps its locks within one mount](super::mounts::check_locks_reach_other_mounts). A copy
-//! that shares the log's files but not the lock files gets [files of its own](crate::recover) before it is written.
+//! Two more checks protect the log where locks cannot. A node refuses a file system that [keeps its locks within one
+//! mount](super::mounts::check_locks_reach_other_mounts). And if a copy of the directory shares the log's files but not
+//! the lock files, [recovery](crate::recover) gives the copy its own files before writing to it.
 
 use std::fs;
 use std::io;
@@ -47,61 +68,74 @@ use crate::lock_file::{self, LockFileContent};
 use crate::names::HOST_LOCK_FILE;
 use crate::node_file;
 
-/// How long a start waits for the lock. A killed process releases its locks after its memory, which takes a second at 4 GiB. This
-/// crate's tests hold the lock on purpose, so they use a shorter timeout.
+/// How long a starting node waits for the locks. A killed process releases its locks only after its memory, which takes
+/// a second at 4 GiB. This crate's tests hold the locks on purpose, so they use a shorter timeout.
 const LOCK_TIMEOUT: Duration = if cfg!(test) { Duration::from_secs(2) } else { Duration::from_secs(10) };
-/// How long a read-only command waits for the lock. It is short because the user can repeat the command.
+/// How long a read-only command waits for the locks. The wait is short because the user can repeat the command.
 const INSPECTION_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a holder in this process has to begin its stop, which another thread or task may just have been told to do.
+/// How long to wait for a holder in this process that reports that it is still running. Another thread or task may just
+/// have been told to stop that holder.
 const IN_PROCESS_HOLDER_STOP_GRACE: Duration = Duration::from_millis(100);
-/// The shortest wait, even if the caller wants none. A process that only looks who is there takes each lock for a moment.
+/// The shortest wait for a lock, even if the caller asks for none. A process that only checks who has the directory
+/// open takes each lock for a moment, and that must not make an open fail.
 pub const LOCK_WAIT_MIN: Duration = Duration::from_millis(20);
+/// The pause between two attempts to take the locks.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How often a waiting program [knocks](socket::knock).
+/// How often a waiting program [knocks](socket::knock), which asks a host to release the directory.
 const KNOCK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The lock on a directory. The OS releases it when the process exits, however it exits.
+/// The held locks of a directory. They are released when the value is dropped, or when the process exits in any way.
 #[derive(Debug)]
 pub struct OsLock {
-    /// Released before the directory, so that the next holder of that finds this one free.
+    /// The lock file. It is declared first, and therefore released first, so that the next holder of the directory
+    /// finds the file free.
     _file: Option<FileLock>,
+    /// The directory itself. `None` if its file system cannot lock directories, or if only a file was locked.
     _directory: Option<FileLock>,
+    /// The entry in this process's list of lock holders.
     _listed: Option<LockHolderRegistration>,
+    /// The locks of a shared map's host, which take the place of the other fields.
     _host: Option<Arc<HostLock>>,
 }
 
 impl OsLock {
-    /// What an unlocked reader holds.
+    /// No locks at all, as a reader holds them that must not delay any writer.
     pub(super) const NONE: Self = Self { _file: None, _directory: None, _listed: None, _host: None };
 
-    /// Keeps the locks of a shared map's host.
+    /// Returns a value that keeps the locks of a shared map's host held.
     pub(super) fn of_host(lock: Arc<HostLock>) -> Self {
         Self { _host: Some(lock), ..Self::NONE }
     }
 }
 
-/// How a lock is to be taken.
+/// How to take the locks of a directory, and how long to wait for them.
 pub(super) struct LockRequest {
-    /// Whether `LOCK` is created and written.
+    /// Whether to create `LOCK` and record this process's id in it.
     writes: bool,
-    /// Whether the caller is a program, to which a command gives way.
+    /// Whether to knock while waiting. A `raftmap` command that hosts the map only for its own work gives way to a
+    /// program that knocks.
     knocks: bool,
+    /// Whether the locks are shared with other readers, or exclusive.
     mode: LockMode,
+    /// The time from which `timeout` counts.
     began: Instant,
     timeout: Duration,
-    /// Whether the lock must also hold against other mounts of the volume.
+    /// Whether the locks protect a log that will be written. If so, a file system whose locks do not reach other mounts
+    /// of the volume is refused.
     pub(super) guards_a_log: bool,
-    /// Whether the lock is still wanted. The wait ends when it is not.
+    /// Reports whether the caller still wants the locks. The wait ends when it returns `false`. Afterwards, it tells
+    /// other callers in this process whether the holder intends to keep the locks.
     pub(super) stays: Option<Stays>,
 }
 
 impl LockRequest {
-    /// `timeout` replaces the usual wait of a writer.
+    /// Creates a request for exclusive locks. If `timeout` is given, it replaces a writer's default wait.
     pub(super) fn new(claim: DirectoryLockMode, timeout: Option<Duration>) -> Self {
         let (writes, timeout) = match claim {
             DirectoryLockMode::Write => (true, timeout.unwrap_or(LOCK_TIMEOUT).max(LOCK_WAIT_MIN)),
             DirectoryLockMode::Look => (false, INSPECTION_LOCK_TIMEOUT),
         };
+
         let mode = LockMode::Exclusive;
         Self {
             writes,
@@ -114,20 +148,21 @@ impl LockRequest {
         }
     }
 
-    /// Sleeps until the next try, unless the timeout has passed. Returns whether to try again.
+    /// Sleeps until the next attempt, and returns `true`. Returns `false` at once if the timeout has passed.
     pub(super) fn pause(&self) -> bool {
         let left = self.timeout.saturating_sub(self.began.elapsed());
         std::thread::sleep(LOCK_POLL_INTERVAL.min(left));
         !left.is_zero()
     }
 
-    /// Beside other readers, and without a write.
+    /// Converts the request into that of a reader, which shares the locks with other readers and writes nothing.
     pub(super) fn shared(self) -> Self {
         Self { writes: false, mode: LockMode::Shared, guards_a_log: false, ..self }
     }
 }
 
-/// Locks the directory, then the `LOCK` file in it. The directory is `dir` below `base`, and `named` in messages.
+/// Locks a directory, and then the `LOCK` file in it. `dir` is the directory's path relative to `base`, and `named` is
+/// the path to show in messages.
 pub(super) fn lock_directory(
     base: &BaseDir,
     named: &Path,
@@ -148,10 +183,12 @@ pub(super) fn lock_directory(
         Err(held) => return Err(held),
     };
 
+    // A writer creates `LOCK`. A reader that finds none relies on the directory's lock.
     let file = PidFile::open(base, &dir.join(LOCK), request.writes).map_err(LockError::Io)?;
     if let Some(file) = &file {
         acquirer.lock_and_write_pid(file, directory.as_ref())?;
     }
+
     Ok(OsLock {
         _file: file.map(|file| file.lock),
         _directory: directory,
@@ -160,7 +197,7 @@ pub(super) fn lock_directory(
     })
 }
 
-/// Locks only a lock file.
+/// Locks the file at `path` exclusively, creating it if necessary. The file's directory is not locked.
 pub(super) fn lock_file_at(path: &Path) -> Result<OsLock, LockError> {
     let base = &BaseDir::CURRENT;
     let dir = base::parent_directory(path);
@@ -170,10 +207,11 @@ pub(super) fn lock_file_at(path: &Path) -> Result<OsLock, LockError> {
     let inode = &file.lock.file().metadata().map_err(LockError::Io)?;
     let acquirer = LockAcquirer { base, named: dir, dir, inode, request };
     acquirer.lock_and_write_pid(&file, None).map_err(|error| match error {
-        // The file may have any name, and all who lock it record their id.
+        // The file need not be named `LOCK`, so read the holder's id from this file. Every holder records its id.
         LockError::Held { pid } => LockError::Held { pid: read_holder_pid(base, path).or(pid) },
         LockError::Io(error) => LockError::Io(error),
     })?;
+
     Ok(OsLock {
         _file: Some(file.lock),
         _listed: Some(LockHolderRegistration::new(inode, None)),
@@ -185,12 +223,14 @@ pub(super) fn lock_file_at(path: &Path) -> Result<OsLock, LockError> {
 #[derive(Debug)]
 pub(super) struct PidFile {
     pub(super) lock: FileLock,
-    /// The file is certainly raftmap's, and open for writing. Any other is locked, and not written.
+    /// Whether the process id may be written: the file is certainly raftmap's, and is open for writing. A file that may
+    /// belong to another program is locked, but never written.
     takes_pid: bool,
 }
 
 impl PidFile {
-    /// `None` if a reader finds no file.
+    /// Opens the lock file for a writer if `writes` is set, and otherwise for a reader. Returns `None` if a reader
+    /// finds no file.
     fn open(base: &BaseDir, path: &Path, writes: bool) -> io::Result<Option<Self>> {
         match if writes { Self::open_or_create(base, path) } else { Self::read_only(base, path) } {
             Err(error) if !writes && error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -198,36 +238,45 @@ impl PidFile {
         }
     }
 
+    /// Opens an existing lock file that will be locked but not written.
     fn read_only(base: &BaseDir, path: &Path) -> io::Result<Self> {
         Ok(Self { lock: FileLock::open_existing(base, path)?, takes_pid: false })
     }
 
+    /// Opens the lock file for a writer, creating it if necessary. The file is not locked yet.
     pub(super) fn open_or_create(base: &BaseDir, path: &Path) -> io::Result<Self> {
         let open = |flags, mode| base.open_with(path, OFlags::RDWR | flags, mode).map(FileLock::new);
+
+        // A file that this call creates is certainly raftmap's.
         match open(OFlags::CREATE | OFlags::EXCL, Mode::from_raw_mode(0o666)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             created => return Ok(Self { lock: created?, takes_pid: true }),
         }
 
+        // Never write through a symbolic link, which could lead to any file.
         let lock = match open(OFlags::NOFOLLOW, Mode::empty()) {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::LOOP) => {
                 return Self::read_only(base, path);
             }
             lock => lock?,
         };
+
+        // The directory may belong to another program, so judge by the content whose file this is.
         let takes_pid = match read_lock_content(lock.file()) {
             LockFileContent::Padded(_) => true,
+            // Early releases wrote a bare id, as many programs do. A `NODE` file beside it shows a data directory.
             LockFileContent::Plain(_) => {
                 base.open(&base::parent_directory(path).join(node_file::NODE_FILE_NAME), false).is_ok()
             }
-            // Other programs have an empty `LOCK` too, but none has a file of the host's name.
+            // Other programs have an empty `LOCK` too, but no other program has a `RAFTMAP-HOST`.
             LockFileContent::Blank => path.ends_with(HOST_LOCK_FILE),
             LockFileContent::Other => false,
         };
         Ok(Self { lock, takes_pid })
     }
 
-    /// Records this process's id. That is for information only: on a full disk the lock holds without it.
+    /// Records this process's id, if the file is raftmap's. The id is for information only, so a failure, as on a full
+    /// disk, is merely logged.
     pub(super) fn write_pid(&self, dir: &Path) {
         let content = lock_file::encode_lock_holder(std::process::id());
         if self.takes_pid
@@ -238,34 +287,38 @@ impl PidFile {
     }
 }
 
-/// One wait for the locks of a directory.
+/// The context of one wait for the locks of a directory.
 struct LockAcquirer<'a> {
     base: &'a BaseDir,
-    /// The directory in messages.
+    /// The directory's path as shown in messages.
     named: &'a Path,
-    /// The directory below `base`.
+    /// The directory's path relative to `base`.
     dir: &'a Path,
-    /// By which holders in this process are listed.
+    /// The metadata of the locked directory or file, by whose inode holders in this process are looked up.
     inode: &'a fs::Metadata,
     request: &'a LockRequest,
 }
 
 impl LockAcquirer<'_> {
-    /// Adds the lock of `file` to that of the directory.
+    /// Waits until both `directory` and `file` are locked, and then records this process's id in `file`.
     fn lock_and_write_pid(&self, file: &PidFile, directory: Option<&FileLock>) -> Result<(), LockError> {
         self.wait_for(&Vec::from_iter(directory.into_iter().chain([&file.lock])))?;
+
         if self.request.guards_a_log {
             mounts::check_locks_reach_other_mounts(file.lock.file()).map_err(LockError::Io)?;
         }
+
         file.write_pid(self.named);
         Ok(())
     }
 
-    /// Waits until this process has all of `locks`.
+    /// Waits until this process holds all of `locks`. Fails with [`LockError::Held`] if the time runs out first.
     fn wait_for(&self, locks: &[&FileLock]) -> Result<(), LockError> {
         let mut has_logged = false;
         let mut knock_at = Instant::now();
+
         while !self.try_lock_all(locks).map_err(LockError::Io)? {
+            // How long a wait is worthwhile depends on whether the holder is in this process.
             let local_holder = holders::local_lock_state(self.inode);
             let is_held_elsewhere = local_holder == LocalLockState::No;
             let left = self.time_left(local_holder);
@@ -278,19 +331,26 @@ impl LockAcquirer<'_> {
                 socket::knock(self.base, self.named, self.dir);
                 knock_at = Instant::now() + KNOCK_INTERVAL;
             }
+
+            // Explain the delay once, unless the caller has asked not to wait.
             if is_held_elsewhere && !has_logged && self.request.timeout > LOCK_WAIT_MIN {
                 has_logged = true;
                 let pid = self.other_writer_pid();
                 tracing::info!(dir = %self.named.display(), pid, "the directory is in use; waiting up to {left:.0?} for its holder to exit");
             }
+
             self.request.pause();
         }
         Ok(())
     }
 
-    /// Takes all of `locks` or none: the guests of a shared map hold `LOCK`, and one of them needs the directory to take over.
+    /// Takes all of `locks` or none, and returns whether they were taken.
+    ///
+    /// Keeping the directory while waiting for `LOCK` would stall a shared map: its guests hold `LOCK`, and one of them
+    /// needs the directory to take over as host.
     fn try_lock_all(&self, locks: &[&FileLock]) -> io::Result<bool> {
-        // A host that comes by another path may hold no lock that excludes a reader.
+        // A host that comes by another path may share `LOCK`, and its directory is a different one. A reader can detect
+        // that host only by `RAFTMAP-HOST`.
         if self.request.mode == LockMode::Shared && occupant::is_host_file_locked(self.base, self.dir) {
             locks.iter().for_each(|lock| lock.unlock());
             return Ok(false);
@@ -305,11 +365,15 @@ impl LockAcquirer<'_> {
         Ok(true)
     }
 
+    /// Returns how much longer to wait, which is zero if the caller has cancelled. `local_holder` is the state of any
+    /// holder in this process.
     fn time_left(&self, local_holder: LocalLockState) -> Duration {
         let LockRequest { began, timeout, stays, .. } = self.request;
         if stays.as_ref().is_some_and(|stays| !stays()) {
             return Duration::ZERO;
         }
+
+        // A holder in this process that keeps running will not release the locks, so a long wait is pointless.
         let timeout = match local_holder {
             LocalLockState::Stays => IN_PROCESS_HOLDER_STOP_GRACE.min(*timeout),
             LocalLockState::MayRelease | LocalLockState::No => *timeout,
@@ -317,23 +381,25 @@ impl LockAcquirer<'_> {
         timeout.saturating_sub(began.elapsed())
     }
 
+    /// Returns the id of the other process that writes to the directory, if it is known.
     fn other_writer_pid(&self) -> Option<u32> {
         occupant::writer_pid(self.base, self.dir)
     }
 }
 
-/// The process that last locked `dir` for writing, according to the lock file. It may have exited, or have another id in this PID
-/// namespace: use this only for diagnostics and tests.
+/// Returns the id of the process that last locked `dir` for writing, according to the lock file. That process may have
+/// exited, or have another id in this PID namespace, so use the result only for diagnostics and tests.
 pub fn lock_holder(dir: &Path) -> Option<u32> {
     read_holder_pid(&BaseDir::CURRENT, &dir.join(LOCK))
 }
 
-/// Whether a node of this process has `dir` open, and is not stopping.
+/// Returns whether a node of this process has `dir` open and is not stopping.
 #[doc(hidden)]
 pub fn is_dir_held_by_running_node_in_process(dir: &Path) -> bool {
     dir.metadata().is_ok_and(|inode| holders::local_lock_state(&inode) == LocalLockState::Stays)
 }
 
+/// Returns the process id in the lock file at `path`, or `None` if the file is unreadable or holds no id.
 pub(super) fn read_holder_pid(base: &BaseDir, path: &Path) -> Option<u32> {
     match read_lock_content(&base.open(path, false).ok()?.0) {
         LockFileContent::Padded(pid) | LockFileContent::Plain(pid) => Some(pid),
@@ -341,7 +407,9 @@ pub(super) fn read_holder_pid(base: &BaseDir, path: &Path) -> Option<u32> {
     }
 }
 
+/// Reads and classifies a lock file. An unreadable file counts as another program's.
 fn read_lock_content(file: &fs::File) -> LockFileContent {
+    // The extra byte reveals a file that is too long to be raftmap's.
     let mut bytes = [0; lock_file::LOCK_FILE_LEN + 1];
     file.read_at(&mut bytes, 0).map_or(LockFileContent::Other, |read| LockFileContent::of(&bytes[..read]))
 }

@@ -1,10 +1,13 @@
-//! A read-only memory map of a file that is not written while the map exists.
+//! Read-only memory maps of files that are no longer written: sealed log segments and published snapshots.
 //!
-//! Touching a mapped page that is unreadable, or beyond the end of a truncated file, raises SIGBUS and kills the application. So
-//! each range is first populated, which returns an error instead, and then copied at once. No slice of the map is returned,
-//! because its holder might touch it much later.
+//! A map lets a file be read without keeping a descriptor open. But touching a mapped page raises `SIGBUS`, which kills
+//! the application, if the disk cannot read the page or the file was truncated. So every read takes two steps:
 //!
-//! Only Linux can populate a range. Other systems use positioned reads, and so does Linux for a range that it fails to populate.
+//! 1. *Populate* the range (`MADV_POPULATE_READ`). This loads the pages, and returns an error in place of the signal.
+//! 2. Copy the bytes at once. No slice of the map is handed out, because its holder might touch it much later.
+//!
+//! Only Linux can populate a range. Other systems use positioned reads (`pread`), and so does Linux for a range that it
+//! fails to populate.
 #![allow(unsafe_code)] // mmap cannot be had without it; the argument stands beside the call
 
 use std::fs::File;
@@ -21,23 +24,27 @@ use raftmap_process::{fork::Origin, without_forks};
 
 use crate::fs::{Inode, MappedFile};
 
-/// The pages of a map count as resident memory once they were read, so a longer file is not mapped.
+/// The length in bytes above which a file is not mapped. Mapped pages count as the process's resident memory once they
+/// have been read.
 #[cfg(target_os = "linux")]
 const MAPPED_FILE_LEN_MAX: u64 = 32 << 20;
 
+/// Returns a view of the whole of `file` that uses positioned reads.
 #[cfg(not(target_os = "linux"))]
 pub(super) fn map_file(file: ParentOnly<File>) -> io::Result<Arc<dyn MappedFile>> {
     Ok(Arc::new(PreadFallback::new(file)?))
 }
 
-/// Maps the whole of `file`. The result keeps the file readable, even after it is unlinked.
+/// Maps the whole of `file`, or falls back to positioned reads. The result keeps the file readable even after it is
+/// unlinked.
 #[cfg(target_os = "linux")]
 pub(super) fn map_file(file: ParentOnly<File>) -> io::Result<Arc<dyn MappedFile>> {
-    // Under a limit on address space, a map would take what the quota has promised to keys.
+    // Under a limit on address space (`ulimit -v`), a map would use memory that the quota has promised to keys.
     let is_limited = rustix::process::getrlimit(rustix::process::Resource::As).current.is_some();
     if is_limited || file.get()?.metadata()?.len() > MAPPED_FILE_LEN_MAX {
         return Ok(Arc::new(PreadFallback::new(file)?));
     }
+
     // SAFETY: only sealed segments and published snapshots are mapped. The directory is locked, and no file in it is ever
     // truncated. A snapshot is never written again. A segment is written again only when it is recycled, which is done only by
     // the writer that sealed it, after the one `SealedSegment` that maps it is dropped (`wal/recycle.rs`). So the mapped bytes do
@@ -57,19 +64,22 @@ pub(super) fn map_file(file: ParentOnly<File>) -> io::Result<Arc<dyn MappedFile>
     }
 }
 
-/// A map of which only a range that was just populated may be touched.
+/// A memory map that populates each range before touching it.
 #[cfg(target_os = "linux")]
 struct PopulatingMmap {
     /// `None` only during the drop.
     map: Option<Mmap>,
+    /// The means to open the file again if populating fails. `None` if the file's path is unknown.
     reopener: Option<MappedFileReopener>,
-    /// The only process that has the map. In a forked child, its addresses may belong to something else.
+    /// The process that created the map. A forked child does not inherit the map, and may use its addresses for
+    /// something else.
     origin: Origin,
 }
 
 #[cfg(target_os = "linux")]
 impl Drop for PopulatingMmap {
     fn drop(&mut self) {
+        // In a forked child, unmapping these addresses could destroy an unrelated map.
         if self.origin.is_ancestor() {
             std::mem::forget(self.map.take());
         }
@@ -91,8 +101,10 @@ impl MappedFile for PopulatingMmap {
         let Err(error) = map.advise_range(Advice::PopulateRead, offset, end - offset) else {
             return Ok(Bytes::copy_from_slice(&map[offset..end]));
         };
+
+        // Populating has failed, possibly just for lack of memory. Only a read of the file tells whether the bytes are
+        // lost.
         match self.reopener.as_ref().and_then(MappedFileReopener::reopen) {
-            // The cause may be a lack of memory. Only a read tells whether the bytes are lost.
             Some(file) => PreadFallback { file, length: self.len() }.read(offset, length),
             // EFAULT means that touching the range would have raised SIGBUS.
             None if error.raw_os_error() == Some(rustix::io::Errno::FAULT.raw_os_error()) => {
@@ -107,31 +119,34 @@ impl MappedFile for PopulatingMmap {
     }
 }
 
-/// The name and inode of a mapped file, which holds no descriptor.
+/// The path and the inode of a mapped file, by which it can be opened again. No descriptor stays open meanwhile.
 #[cfg(target_os = "linux")]
 struct MappedFileReopener(std::path::PathBuf, Inode);
 
 #[cfg(target_os = "linux")]
 impl MappedFileReopener {
+    /// Looks up the path and the inode of `file`. Returns `None` if either is unavailable.
     fn of(file: &File) -> Option<Self> {
         let path = std::fs::read_link(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(file)));
         Some(Self(path.ok()?, inode(file)?))
     }
 
-    /// The same file, if it still has its name.
+    /// Opens the file again. Returns `None` if the open fails, or if the path leads to a different file.
     fn reopen(&self) -> Option<ParentOnly<File>> {
         ParentOnly::open(|| File::open(&self.0)).ok().filter(|file| inode(file) == Some(self.1))
     }
 }
 
+/// Returns the device and inode numbers of `file`.
 pub(super) fn inode(file: &File) -> Option<Inode> {
     use std::os::unix::fs::MetadataExt;
     file.metadata().ok().map(|found| (found.dev(), found.ino()))
 }
 
-/// The fallback: positioned reads, at the cost of one open descriptor per file.
+/// A substitute for a memory map. It uses positioned reads, at the cost of one open descriptor per file.
 struct PreadFallback {
     file: ParentOnly<File>,
+    /// The file's length in bytes when the view was created.
     length: usize,
 }
 

@@ -1,6 +1,19 @@
-//! The [`Fs`] implementation for the operating system: pread and pwrite, fdatasync, flock, rename.
+//! The file system of the operating system.
 //!
-//! Local disks only: `flock` and `fdatasync` over a network file system promise less than the log needs.
+//! The log, the snapshots and the tables reach the disk only through the traits [`Fs`] and [`File`]. This module
+//! implements the traits with system calls such as `pread`, `pwrite`, `fdatasync`, `flock` and `rename`. There are
+//! three implementations of [`Fs`]:
+//!
+//! - [`OsFs`] resolves every path anew, as `std::fs` does.
+//! - [`PinnedDirFs`] holds a data directory open, so that renaming the directory does not disturb the node that runs on
+//!   it. It can also open the directory read-only.
+//! - `UnnamedFileFs` creates only scratch files that have no name.
+//!
+//! The module also has the locks that give a data directory a single writer (`lock.rs`), and the means by which several
+//! processes share one map (`shared.rs`, `socket.rs`). Every descriptor is wrapped in a `ParentOnly`, which closes the
+//! descriptor in a forked child.
+//!
+//! Only local disks are supported. On a network file system, `flock` and `fdatasync` promise less than the log needs.
 
 mod base;
 mod dir;
@@ -54,7 +67,8 @@ pub use unnamed::UnnamedFileFs;
 use crate::fs::{DirectoryLockMode, File, Fs, LockError, MappedFile};
 use crate::kind::PathKind;
 
-/// The host's file system. Each call resolves its path anew; [`PinnedDirFs`] holds on to a directory.
+/// The operating system's file system. Each call resolves its path anew, whereas [`PinnedDirFs`] holds a directory
+/// open.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsFs;
 
@@ -62,10 +76,11 @@ pub struct OsFs;
 #[derive(Debug)]
 pub struct OsFile(ParentOnly<fs::File>);
 
-/// A file that has no final name yet; unlinked when dropped.
+/// A temporary file, which has no final name yet. Dropping the value unlinks the file.
 #[derive(Debug)]
 pub struct OsTemp {
     file: OsFile,
+    /// The temporary name, whose drop does the unlinking.
     name: TempName,
 }
 
@@ -89,6 +104,7 @@ impl File for OsFile {
 
     #[cfg(target_os = "linux")]
     fn read_if_cached(&self, buf: &mut [u8], offset: u64) -> bool {
+        // With `NOWAIT` the kernel returns only what is cached, so a short read means a cache miss.
         let length = buf.len();
         let flags = rustix::io::ReadWriteFlags::NOWAIT;
         rustix::io::preadv2(&self.0, &mut [io::IoSliceMut::new(buf)], offset, flags) == Ok(length)
@@ -96,19 +112,22 @@ impl File for OsFile {
 
     #[cfg(target_os = "linux")]
     fn announce_read(&self, range: std::ops::Range<u64>) -> bool {
-        // Without a length the advice would be for the rest of the file.
+        // A length of 0 would extend the advice to the end of the file.
         let Some(length) = std::num::NonZeroU64::new(range.end.saturating_sub(range.start)) else {
             return true;
         };
+
         rustix::fs::fadvise(&self.0, range.start, Some(length), rustix::fs::Advice::WillNeed).is_ok()
     }
 
     #[cfg(target_os = "linux")]
     fn evict_from_page_cache(&self, range: std::ops::Range<u64>) {
-        // The kernel keeps every folio that reaches beyond the range. The largest have this size, and are aligned to it.
+        // The kernel caches a file in folios (runs of pages), and keeps every folio that reaches beyond the range. So
+        // widen the range to the size of the largest folios, which are aligned to that size.
         const FOLIO_BYTES_MAX: u64 = 2 << 20;
         let start = range.start - range.start % FOLIO_BYTES_MAX;
         let end = range.end.next_multiple_of(FOLIO_BYTES_MAX);
+
         if let Some(length) = std::num::NonZeroU64::new(end.saturating_sub(start))
             && !range.is_empty()
         {
@@ -151,14 +170,16 @@ impl File for OsTemp {
         self.file.map()
     }
 
-    /// The name goes with the temporary file, and the bytes stay with the map.
+    /// Maps the file. The temporary name is unlinked when this call returns, but the map keeps the bytes readable.
     fn mapped(self) -> io::Result<std::sync::Arc<dyn crate::fs::MappedFile>> {
         map::map_file(self.file.0.try_clone()?)
     }
 }
 
-/// Rejects a write that starts at or beyond the process's file size limit: it would raise SIGXFSZ, which kills the application.
-/// So does a write within the file's length, and the limit may be lowered at any time: it is read for every write.
+/// Rejects a write that starts at or beyond the process's file size limit (`ulimit -f`).
+///
+/// The kernel would answer that write with `SIGXFSZ`, which kills the application, even if the write lies within the
+/// file's current length. The limit may be lowered at any time, so it is read anew for every write.
 fn check_file_size_limit(offset: u64) -> io::Result<()> {
     match getrlimit(Resource::Fsize).current {
         Some(limit) if offset >= limit => {
@@ -187,6 +208,7 @@ impl Fs for OsFs {
     }
 
     fn temp(&self, dir: &Path) -> io::Result<OsTemp> {
+        // The temporary file remembers its path, which must stay valid if the current directory changes.
         BaseDir::CURRENT.temp(&absolute_path_if_accessible(dir))
     }
 
@@ -219,6 +241,7 @@ impl Fs for OsFs {
     }
 
     fn claim(&self, dir: &Path, claim: DirectoryLockMode) -> Result<OsLock, LockError> {
+        // The path serves both to open the directory and to name it in messages.
         lock::lock_directory(&BaseDir::CURRENT, dir, dir, lock::LockRequest::new(claim, None))
     }
 

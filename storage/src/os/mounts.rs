@@ -1,5 +1,13 @@
-//! Detects file systems on which fsync gives no durability, those whose locks stay within one mount, and quotas that the free space
-//! does not show, from the kernel's mount list (proc(5), `/proc/pid/mountinfo`).
+//! Detects file systems that give weaker guarantees than a data directory needs.
+//!
+//! The module reads Linux's list of mounts (`/proc/self/mountinfo`, see proc(5)) to answer three questions:
+//!
+//! 1. Do file locks reach other mounts of the same volume? If not, two writers could destroy the log, so
+//!    [`check_locks_reach_other_mounts`] refuses the file system.
+//! 2. Does synced data survive a power cut? If not, [`volatile_storage_reason`] gives the text for a warning.
+//! 3. Might a quota stop writes although free space is reported? If so, [`hidden_quota`] describes the quota.
+//!
+//! Where the list is unavailable, as on other systems, no problem is reported.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,7 +21,8 @@ use crate::error::AdvisedIoError;
 /// The environment variable by which an operator promises that a volume is reached through one mount only.
 const SINGLE_MOUNT_VARIABLE: &str = "RAFTMAP_SINGLE_MOUNT";
 
-/// Refuses a file system on which the lock that `locked` holds would not keep out a process that comes through another mount.
+/// Fails if the lock on the file `locked` would not keep out a process that comes through another mount of the volume.
+/// The caller must already hold the lock.
 pub(super) fn check_locks_reach_other_mounts(locked: &File) -> io::Result<()> {
     let is_promised = || std::env::var_os(SINGLE_MOUNT_VARIABLE).is_some_and(|value| value == "1");
     if !may_be_mounted_twice(locked.as_fd()) || is_promised() {
@@ -28,27 +37,31 @@ pub(super) fn check_locks_reach_other_mounts(locked: &File) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::Unsupported, AdvisedIoError(advice)))
 }
 
-/// Whether `file` is on FUSE or a network file system, where each mount of one volume has its own inodes in the kernel.
+/// Returns whether `file` is on FUSE or a network file system. There, each mount of a volume has its own inodes in the
+/// kernel, and therefore possibly its own locks.
 #[cfg(target_os = "linux")]
 pub(super) fn may_be_mounted_twice(file: BorrowedFd<'_>) -> bool {
-    // The types of statfs(2).
+    // The magic numbers by which statfs(2) reports the type of a file system.
     const FUSE: u32 = 0x6573_5546;
     const NFS: u32 = 0x6969;
     const CIFS: u32 = 0xFF53_4D42;
     const SMB2: u32 = 0xFE53_4D42;
+
     rustix::fs::fstatfs(file).is_ok_and(|found| [FUSE, NFS, CIFS, SMB2].contains(&(found.f_type as u32)))
 }
 
-/// Other systems do not tell where their locks reach.
+/// Returns `false`, because other systems do not report how far their locks reach.
 #[cfg(not(target_os = "linux"))]
 pub(super) fn may_be_mounted_twice(_file: BorrowedFd<'_>) -> bool {
     false
 }
 
-/// Why the lock that `locked` holds is unknown to other mounts; `None` where no reason is known.
+/// Returns the reason why other mounts cannot see the lock on `locked`, or `None` if no reason is known.
 fn local_locks_reason(locked: &File) -> Option<String> {
     let mounts = without_forks(|| fs::read_to_string("/proc/self/mountinfo")).ok()?;
     let id = mount_id_of(locked).ok()?;
+
+    // The description of a descriptor lists the locks that the kernel itself keeps for it.
     let is_listed_by_kernel = describe_descriptor(locked).ok()?.lines().any(|line| line.starts_with("lock:"));
     mounts
         .lines()
@@ -57,12 +70,12 @@ fn local_locks_reason(locked: &File) -> Option<String> {
         .local_locks_reason(is_listed_by_kernel)
 }
 
-/// What the kernel reports about an open file.
+/// Returns the kernel's description of an open file, from `/proc/self/fdinfo`.
 fn describe_descriptor(file: &File) -> io::Result<String> {
     without_forks(|| fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())))
 }
 
-/// Why synced files in `dir` may be gone after a power cut; `None` where no reason is known.
+/// Returns the reason why synced files in `dir` may be gone after a power cut, or `None` if no reason is known.
 pub(super) fn volatile_storage_reason(dir: &File) -> Option<String> {
     let mounts = without_forks(|| fs::read_to_string("/proc/self/mountinfo")).ok()?;
     let mount = mount_id_of(dir).ok()?;
@@ -70,18 +83,21 @@ pub(super) fn volatile_storage_reason(dir: &File) -> Option<String> {
     non_durability_reason(&mounts, mount)
 }
 
-/// A quota that may bound `dir`, and that `statvfs` does not show. It does show those of projects.
+/// Describes a quota that may limit `dir` although `statvfs` does not show it. Project quotas need no mention, because
+/// `statvfs` does show them.
 pub(super) fn hidden_quota(dir: &File) -> Option<String> {
     let mounts = without_forks(|| fs::read_to_string("/proc/self/mountinfo")).ok()?;
     let id = mount_id_of(dir).ok()?;
     mounts.lines().filter_map(Mount::parse).find(|mount| mount.id == id)?.hidden_quota(has_btrfs_limit)
 }
 
-/// Whether a quota group of any btrfs has a limit. A container may not see the device that would tell which btrfs is ours.
+/// Returns whether a quota group of any btrfs file system has a limit. All are checked, because a container may be
+/// unable to see the device that would identify the data directory's.
 fn has_btrfs_limit() -> bool {
     without_forks(|| {
         let entries =
             |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+
         let groups = entries("/sys/fs/btrfs".into()).flat_map(|btrfs| entries(btrfs.join("qgroups")));
         let mut limits =
             groups.flat_map(|group| ["max_referenced", "max_exclusive"].map(|name| group.join(name)));
@@ -89,7 +105,8 @@ fn has_btrfs_limit() -> bool {
     })
 }
 
-/// The id of the mount that `dir` is on. The path alone is ambiguous when one mount covers another.
+/// Returns the id of the mount that the open file `dir` is on. A path would be ambiguous where one mount covers
+/// another.
 fn mount_id_of(dir: &File) -> io::Result<u32> {
     let reported = describe_descriptor(dir)?;
     let id = reported.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
@@ -104,17 +121,24 @@ struct Mount<'a> {
     at: &'a str,
     /// The kind of file system, as in `tmpfs`.
     kind: &'a str,
-    /// A device, for file systems that have one.
+    /// The device, for file systems that have one.
     source: &'a str,
-    /// The options of the file system, not those of this mount alone.
+    /// The comma-separated options of the file system, as opposed to the options of this mount alone.
     options: &'a str,
 }
 
 impl<'a> Mount<'a> {
+    /// Parses a line, or returns `None` if it is malformed. The fields are:
+    ///
+    /// ```text
+    /// id parent device root mount-point mount-options  - kind source    options
+    /// 34 28     8:1    /sub /mnt/fast   rw shared:7    - xfs  /dev/sda1 rw,nobarrier
+    /// ```
     fn parse(line: &'a str) -> Option<Self> {
         let (mount, file_system) = line.split_once(" - ")?;
         let mut mount = mount.split(' ');
         let mut file_system = file_system.split(' ');
+
         let id = mount.next()?.parse().ok()?;
         let at = mount.nth(3)?;
         let kind = file_system.next()?;
@@ -122,65 +146,79 @@ impl<'a> Mount<'a> {
         Some(Self { id, at, kind, source, options: file_system.next().unwrap_or_default() })
     }
 
+    /// Returns the first option of the file system that satisfies `wanted`.
     fn option(&self, wanted: impl Fn(&str) -> bool) -> Option<&'a str> {
         self.options.split(',').find(|option| wanted(option))
     }
 
+    /// Describes a user, group or btrfs quota that may apply on this mount. `has_btrfs_limit` is called only for btrfs.
     fn hidden_quota(&self, has_btrfs_limit: impl FnOnce() -> bool) -> Option<String> {
         if self.kind == "btrfs" {
             return has_btrfs_limit().then(|| format!("{} is a btrfs that may have a quota group", self.at));
         }
+
         let enforces = |option: &str| {
             ["usrquota", "grpquota", "usrjquota=", "grpjquota="].iter().any(|it| option.starts_with(it))
         };
         Some(format!("{} has quotas for users or groups (`{}`)", self.at, self.option(enforces)?))
     }
 
-    /// `is_listed_by_kernel` says that the kernel itself keeps a lock that was taken on this mount.
+    /// Returns the reason why locks taken on this mount stay invisible to other mounts, or `None` if no reason is
+    /// known. `is_listed_by_kernel` is whether the kernel itself keeps a lock that was taken here.
     fn local_locks_reason(&self, is_listed_by_kernel: bool) -> Option<String> {
         let Self { at, kind, .. } = self;
 
-        // A block device is mounted by one daemon at a time, and a container's own layer belongs to that container.
+        // These FUSE volumes have no second mount. A block device is mounted by one daemon at a time, and a container's
+        // own layer belongs to that container.
         if matches!(*kind, "fuseblk" | "fuse.fuse-overlayfs") || kind.starts_with("fuseblk.") {
             return None;
         }
-        // The kernel either passes a lock to the FUSE daemon, or keeps it. It never does both.
+
+        // The kernel either passes a lock on to the FUSE daemon or keeps it, but never both. So the daemon does not
+        // know of a lock that the kernel lists.
         if kind.starts_with("fuse") || *kind == "virtiofs" {
             return is_listed_by_kernel
                 .then(|| format!("{at} is a FUSE mount ({kind}) that keeps file locks to itself"));
         }
 
+        // NFS and SMB pass locks on to their server, unless an option prevents it.
         let option = self
             .option(|option| ["nolock", "local_lock=all", "local_lock=flock", "nobrl"].contains(&option))?;
         Some(format!("{at} is mounted `{option}`, which keeps file locks from its server"))
     }
 
+    /// Returns whether the mount stores its files in RAM.
     fn is_memory(&self) -> bool {
         matches!(self.kind, "tmpfs" | "ramfs" | "rootfs" | "devtmpfs")
             || ["/dev/ram", "/dev/zram"].iter().any(|device| self.source.starts_with(device))
     }
 }
 
+/// Returns the reason why the mount `id` among `mounts` may lose synced data, or `None` if no reason is known.
 fn non_durability_reason(mounts: &[Mount<'_>], id: u32) -> Option<String> {
     let mount = mounts.iter().find(|mount| mount.id == id)?;
     if mount.is_memory() {
         return Some(format!("{} is in memory ({})", mount.at, mount.kind));
     }
+
     if mount.kind == "overlay" {
-        // `volatile`, or `fsync=volatile` as later kernels list it.
+        // The option is `volatile`, which later kernels list as `fsync=volatile`.
         if mount.option(|option| option.ends_with("volatile")).is_some() {
             return Some(format!(
                 "{} is an overlay mounted `volatile`, as a container's own layer may be: nothing is synced there",
                 mount.at
             ));
         }
-        // Live systems write to an in-memory layer on top of a real disk.
+
+        // An overlay writes to its upper directory, which live systems keep in memory. That directory is on the mount
+        // whose mount point is the longest prefix of its path.
         let upper = mount.option(|option| option.starts_with("upperdir="))?.strip_prefix("upperdir=")?;
         let below = mounts.iter().filter(|below| below.id != id && Path::new(upper).starts_with(below.at));
         let below = below.max_by_key(|below| below.at.len()).filter(|below| below.is_memory())?;
         return Some(format!("{} is an overlay that writes into memory ({upper}, {})", mount.at, below.kind));
     }
-    // ext4, xfs and btrfs; f2fs has it as the value of another option.
+
+    // Write barriers can be switched off on ext4, xfs and btrfs. On f2fs, `nobarrier` is the value of another option.
     let unflushed = mount.option(|option| option.ends_with("nobarrier") || option == "barrier=0")?;
     Some(format!("{} is mounted `{unflushed}`: fsync does not flush the device's write cache", mount.at))
 }

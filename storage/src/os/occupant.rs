@@ -1,5 +1,11 @@
-//! Who has a data directory open, as far as its [locks](super::lock) tell. The answer may be out of date at once, so it serves for
-//! messages and for reading, and never lets a process write.
+//! Infers from a data directory's [locks](super::lock) who has the directory open.
+//!
+//! A map that several processes share has one *host*, which writes the files, and *guests*, which send it requests.
+//! Each kind of process holds a different combination of three locks: those of the directory and of its files
+//! `RAFTMAP-HOST` and `LOCK`. Probing the locks therefore reveals the kind.
+//!
+//! The answer can be out of date at once. It is good enough for error messages and for readers, but must never be the
+//! reason why a process starts to write.
 
 use std::path::Path;
 
@@ -17,34 +23,39 @@ pub enum Occupant {
     Host,
     /// A host that reaches the same files through another directory: by hard links, or by another mount of the volume.
     HostByOtherPath,
-    /// A private map that is not shared, a member of a cluster, or a restore.
+    /// A writer that shares the directory with nobody: an unshared map, a member of a cluster, or a restore.
     UnsharedWriter,
     /// Read-only opens. Guests of a shared map may be waiting for them to close.
     Readers,
-    /// Guests that may write, and have no host.
+    /// Guests that may write, and currently have no host.
     Guests,
     /// No process, or only guests that may not write.
     Nobody,
 }
 
 impl Occupant {
-    /// Looks at the locks of `dir`.
+    /// Determines the occupant of `dir`, a path relative to `base`, by probing its locks.
     pub(super) fn of(base: &BaseDir, dir: &Path) -> Self {
+        // Any holder blocks an exclusive lock, but only an exclusive holder blocks a shared lock.
         let is_held = |path: &Path| is_blocked(base, path, LockMode::Exclusive);
         let is_held_exclusively = |path: &Path| is_blocked(base, path, LockMode::Shared);
         let lock_file = &dir.join(LOCK);
 
+        // A host locks the directory through which it came. If this directory is free, it came through another.
         if is_host_file_locked(base, dir) {
             return if is_held_exclusively(dir) { Self::Host } else { Self::HostByOtherPath };
         }
+
         if is_held_exclusively(lock_file) {
             return Self::UnsharedWriter;
         }
-        // That is how a host of 0.5.0 holds the directory.
+
+        // A host of release 0.5.0 takes no `RAFTMAP-HOST`. It holds the directory exclusively, and shares `LOCK`.
         if is_held_exclusively(dir) {
             return Self::Host;
         }
 
+        // Readers and guests both share `LOCK`, but only readers also lock the directory.
         match is_held(lock_file) {
             true if is_held(dir) => Self::Readers,
             true => Self::Guests,
@@ -52,25 +63,29 @@ impl Occupant {
         }
     }
 
-    /// Whether one of these processes may change the files.
+    /// Returns whether the occupant may change the directory's files.
     pub(super) fn writes(self) -> bool {
         matches!(self, Self::Host | Self::HostByOtherPath | Self::UnsharedWriter)
     }
 }
 
-/// Whether the files of `dir` have a host, by this path or by another. A host of 0.5.0 does not show here.
+/// Returns whether a host holds `RAFTMAP-HOST` in `dir`, by this path or by another. A host of release 0.5.0 does not
+/// take that lock, and goes unnoticed.
 pub(super) fn is_host_file_locked(base: &BaseDir, dir: &Path) -> bool {
     is_blocked(base, &dir.join(HOST_LOCK_FILE), LockMode::Shared)
 }
 
-/// The id of the process that writes to `dir`, unless it would mislead: readers and guests do not record theirs, and this
-/// process's own id stands for a process in another PID namespace.
+/// Returns the id of the process that writes to `dir`, or `None` if the id recorded in `LOCK` would mislead.
+///
+/// Readers and guests do not record their ids, so the id is stale unless a writer is present. And the caller asks about
+/// another process, so an id equal to its own must come from another PID namespace.
 pub(super) fn writer_pid(base: &BaseDir, dir: &Path) -> Option<u32> {
     let recorded = read_holder_pid(base, &dir.join(LOCK)).filter(|pid| *pid != std::process::id());
     recorded.filter(|_| Occupant::of(base, dir).writes())
 }
 
-/// Whether the latest writer of `dir` was a host that took `RAFTMAP-HOST`. Only such a host records its id in both lock files.
+/// Returns whether the latest writer of `dir` was a host that took `RAFTMAP-HOST`. Only that kind of writer records the
+/// same id in both lock files.
 pub(super) fn has_latest_writer_taken_host_file(base: &BaseDir, dir: &Path) -> bool {
     let recorded = |name| read_holder_pid(base, &dir.join(name));
     recorded(HOST_LOCK_FILE).is_some_and(|host| recorded(LOCK) == Some(host))

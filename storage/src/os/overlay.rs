@@ -1,5 +1,11 @@
-//! The changes to a read-only directory, kept in memory. Recovery and the log run over them as over a disk, so a reader sees
-//! exactly the state that a writer would recover.
+//! An in-memory overlay that absorbs the writes to a read-only data directory.
+//!
+//! Opening a directory involves writes: recovery repairs the end of the log, and removes leftover files. A read-only
+//! open must not change the disk, yet should see exactly the state that a writer would recover. It therefore runs the
+//! same code, and [`PinnedDirFs`](super::PinnedDirFs) diverts every change to this overlay.
+//!
+//! [`WriteOverlay`] records which files were created, opened for writing or removed. An [`OverlayFile`] is
+//! copy-on-write: its written pages are in memory, and all other bytes are read from the file on disk.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,42 +18,51 @@ use super::base::{BaseDir, parent_directory};
 use super::{OsFile, map, sync};
 use crate::fs::{File, MappedFile, read_exact_at};
 
+/// The unit in which a file's changes are stored. A write of a single byte copies a whole page.
 const OVERLAY_PAGE_BYTES: usize = 4096;
 
+/// Locks `mutex`, ignoring poison.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// How a reader's view of a directory differs from the disk.
+/// The differences between a reader's view of a directory and the disk.
 #[derive(Debug, Default)]
 pub(super) struct WriteOverlay {
-    /// The files that differ from the disk's, by their paths below the directory. `None`: removed.
+    /// The files that override those on disk, by their paths relative to the directory. `None` marks a removed file.
     files: Mutex<BTreeMap<PathBuf, Option<OverlayFile>>>,
+    /// Whether `files` also keeps the files that were opened only for reading.
     keeps_opened_files: bool,
 }
 
 impl WriteOverlay {
-    /// An overlay for a reader without locks. A file that it has opened once stays in its view when a writer unlinks it.
+    /// Creates an overlay for a reader that holds no locks. Once the reader has opened a file, the file stays in its
+    /// view even if a writer unlinks it.
     pub(super) fn keeping_opened_files() -> Self {
         Self { keeps_opened_files: true, ..Self::default() }
     }
 
+    /// Returns the sorted names of the files in `dir`, with the overlay's changes applied.
     pub(super) fn list(&self, base: &BaseDir, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = base.list(dir)?;
+
         for (path, file) in lock(&self.files).iter().filter(|(path, _)| parent_directory(path) == dir) {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             names.retain(|other| *other != name);
             names.extend(file.as_ref().map(|_| name.into_owned()));
         }
+
         names.sort();
         Ok(names)
     }
 
+    /// Opens the overlay's version of a file, or else a copy-on-write view of the file on disk.
     pub(super) fn open(&self, base: &BaseDir, path: &Path, writable: bool) -> io::Result<OverlayFile> {
         let mut files = lock(&self.files);
         if let Some(changed) = files.get(path) {
             return Ok(changed.clone().ok_or(io::ErrorKind::NotFound)?);
         }
+
         let file = base.open(path, false)?;
         let len = file.len()?;
         let shadow = OverlayFile(Arc::new(Mutex::new(OverlayFileContent {
@@ -55,18 +70,24 @@ impl WriteOverlay {
             len,
             ..OverlayFileContent::default()
         })));
+
+        // Later opens must see the writes through this handle.
         if writable || self.keeps_opened_files {
             files.insert(path.into(), Some(shadow.clone()));
         }
         Ok(shadow)
     }
 
+    /// Gives the in-memory file `temp` the name `to`, replacing any file of that name.
     pub(super) fn persist(&self, temp: &OverlayFile, to: &Path) {
         lock(&self.files).insert(to.into(), Some(temp.clone()));
     }
 
+    /// Removes a file from the reader's view. Fails if the view has no such file.
     pub(super) fn remove(&self, base: &BaseDir, path: &Path) -> io::Result<()> {
         self.open(base, path, false)?;
+
+        // A marker is needed only to hide a file on disk.
         let mut files = lock(&self.files);
         match base.open(path, false) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => files.remove(path),
@@ -82,10 +103,12 @@ pub(super) struct OverlayFile(Arc<Mutex<OverlayFileContent>>);
 
 #[derive(Default)]
 struct OverlayFileContent {
-    /// The file on the disk, and its length.
+    /// The file on disk that underlies the pages, and its length when it was opened. `None` for a new file.
     below: Option<(OsFile, u64)>,
-    /// The pages that were written, by number. `None` is a page of zeros, as most of a new segment's are.
+    /// The pages that were written, by page number. `None` stands for a page of zeros, which saves memory because a new
+    /// log segment is mostly zeros.
     pages: BTreeMap<u64, Option<Box<[u8; OVERLAY_PAGE_BYTES]>>>,
+    /// The file's length in bytes, including the writes.
     len: u64,
 }
 
@@ -97,13 +120,16 @@ impl std::fmt::Debug for OverlayFileContent {
 }
 
 impl OverlayFileContent {
-    /// Fills `buf`, with zeros beyond the end.
+    /// Fills `buf` with the bytes from `offset` on. Bytes beyond the end of the file read as zeros.
     fn read(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        // Start with the bytes on disk.
         buf.fill(0);
         if let Some((file, len)) = &self.below {
             let there = len.saturating_sub(offset).min(buf.len() as u64) as usize;
             read_exact_at(file, &mut buf[..there], offset)?;
         }
+
+        // Copy each written page over the part of the buffer that it overlaps.
         let end = offset + buf.len() as u64;
         for (number, page) in
             self.pages.range(offset / OVERLAY_PAGE_BYTES as u64..end.div_ceil(OVERLAY_PAGE_BYTES as u64))
@@ -118,6 +144,7 @@ impl OverlayFileContent {
         Ok(())
     }
 
+    /// Returns the file on disk, if there is one and no page has been written over it.
     fn file_if_unchanged(&self) -> Option<&OsFile> {
         if self.pages.is_empty() { self.below.as_ref().map(|(file, _)| file) } else { None }
     }
@@ -134,25 +161,30 @@ impl File for OverlayFile {
         content.read(&mut buf[..length], offset.min(content.len)).map(|()| length)
     }
 
-    /// Writes up to the end of a page.
+    /// Writes as much of `buf` as fits into the page at `offset`.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
         let number = offset / OVERLAY_PAGE_BYTES as u64;
         let from = (offset % OVERLAY_PAGE_BYTES as u64) as usize;
         let (mut content, mut page, length) =
             (lock(&self.0), [0; OVERLAY_PAGE_BYTES], buf.len().min(OVERLAY_PAGE_BYTES - from));
+
+        // A partial write keeps the rest of the page.
         if length < OVERLAY_PAGE_BYTES {
             content.read(&mut page, number * OVERLAY_PAGE_BYTES as u64)?;
         }
         page[from..from + length].copy_from_slice(&buf[..length]);
+
         content.pages.insert(number, (page != [0; OVERLAY_PAGE_BYTES]).then(|| Box::new(page)));
         content.len = content.len.max(offset + length as u64);
         Ok(length)
     }
 
-    /// A killed writer leaves bytes that are not durable, and a reader must not show what a power cut can take back.
+    /// Syncs the file on disk, unless the overlay has changed the file. A killed writer can leave bytes that are not
+    /// yet durable, and a reader must not show data that a power cut could still take back.
     fn sync_data(&self) -> io::Result<()> {
         let content = lock(&self.0);
         let Some(OsFile(file)) = content.file_if_unchanged() else { return Ok(()) };
+
         sync::sync_file_data(file.get()?)
             .or_else(|error| if sync::is_read_only_mount(file, &error) { Ok(()) } else { Err(error) })
     }
@@ -162,6 +194,7 @@ impl File for OverlayFile {
     }
 
     fn mapped(self) -> io::Result<Arc<dyn MappedFile>> {
+        // An unchanged file can be mapped straight from the disk.
         let unchanged = lock(&self.0).file_if_unchanged().map(|OsFile(file)| file.try_clone());
         match unchanged {
             Some(file) => map::map_file(file?),

@@ -1,4 +1,10 @@
-//! The owners of files: a refused access names the owner, and a directory that root has made for another user is given to them.
+//! Helps with data directories that belong to the wrong user.
+//!
+//! A directory that was created with `sudo` cannot be opened by the user who runs the node. This module explains that
+//! mistake, and prevents it:
+//!
+//! - [`explain_permission_error`] adds the file's owner and mode to a bare "permission denied".
+//! - [`ChownTargetUser`] hands a data directory over to a user, if root has created it inside that user's directory.
 
 use std::fs;
 use std::io;
@@ -15,16 +21,21 @@ use crate::error::AdvisedIoError;
 use crate::fs::LOCK;
 
 const ROOT_UID: u32 = 0;
-/// The mode bit of a directory that all users share.
+/// The mode bit that marks a directory which all users share, such as `/tmp`.
 const STICKY_BIT: u32 = 0o1000;
 
-/// Adds the owner and mode to a refused access to `path` below `base`: those of the file, or of the last directory that is reached.
+/// Adds an explanation and advice to `error` if it is a refused access to `path`, a path relative to `base`. Any other
+/// error is returned unchanged.
+///
+/// The explanation gives the owner and mode of the file, or of the last directory on the path that can be reached.
 pub(super) fn explain_permission_error(base: BorrowedFd<'_>, path: &Path, error: io::Error) -> io::Error {
     if error.raw_os_error() != Some(rustix::io::Errno::ACCESS.raw_os_error()) {
         return error;
     }
+
     let found = |path| Some((path, statat(base, path, AtFlags::empty()).ok()?));
     let Some((path, found)) = ancestors(path).find_map(found) else { return error };
+
     let name = if path == Path::new(".") { "the directory".into() } else { path.display().to_string() };
     let own = geteuid().as_raw();
     let mode = found.st_mode & 0o7777;
@@ -32,6 +43,7 @@ pub(super) fn explain_permission_error(base: BorrowedFd<'_>, path: &Path, error:
         true => "correct the mode",
         false => "run as the owner, or make this user the owner of all the files (chown)",
     };
+
     let owner = user_name(found.st_uid);
     let own = user_name(own);
     let why = format!(
@@ -40,13 +52,16 @@ pub(super) fn explain_permission_error(base: BorrowedFd<'_>, path: &Path, error:
     io::Error::new(error.kind(), AdvisedIoError(why))
 }
 
-/// `path`, and each directory on the way to it, from the last to the first.
+/// Returns `path` and then each of its parents. A relative path ends with `.`.
 fn ancestors(path: &Path) -> impl Iterator<Item = &Path> {
     path.ancestors().map(|path| if path.as_os_str().is_empty() { Path::new(".") } else { path })
 }
 
+/// Describes a user for a message: by name and id, or by the id alone if `/etc/passwd` does not list it.
 fn user_name(uid: u32) -> String {
     let users = without_forks(|| fs::read_to_string("/etc/passwd")).unwrap_or_default();
+
+    // Each line has the form `name:password:uid:…`.
     let number = uid.to_string();
     let line = users.lines().find(|line| line.split(':').nth(2) == Some(&number));
     match line.and_then(|line| line.split(':').next()) {
@@ -55,7 +70,7 @@ fn user_name(uid: u32) -> String {
     }
 }
 
-/// `dir` if it exists, or else the directory in which its creation would begin.
+/// Returns the path and the metadata of `dir` if it exists, or else of its nearest ancestor that exists.
 fn nearest_existing(dir: &Path) -> io::Result<(&Path, fs::Metadata)> {
     for path in ancestors(dir) {
         match path.metadata() {
@@ -66,33 +81,37 @@ fn nearest_existing(dir: &Path) -> io::Result<(&Path, fs::Metadata)> {
     Err(io::ErrorKind::NotFound.into())
 }
 
-/// Checks that this process could create `dir`, or files in it. Changes nothing.
+/// Checks that this process could create `dir`, or could create files in it if it exists. Changes nothing.
 pub fn check_writable(dir: &Path) -> io::Result<()> {
     let (path, _) = nearest_existing(dir)?;
     accessat(CWD, path, Access::WRITE_OK | Access::EXEC_OK, AtFlags::empty())
         .map_err(|error| explain_permission_error(CWD, path, error.into()))
 }
 
-/// The user in whose directory root is about to create a data directory, and who could not open root's files.
+/// The user inside whose directory root is about to create a data directory. The new files must be given to this user,
+/// who could not open them otherwise.
 #[derive(Debug)]
 pub struct ChownTargetUser {
     uid: u32,
     gid: u32,
-    /// The user's directory.
+    /// The user's directory: the last directory on the way to the data directory that existed beforehand.
     home: PathBuf,
-    /// From there to the data directory.
+    /// The path of the data directory relative to `home`.
     below: PathBuf,
 }
 
 impl ChownTargetUser {
-    /// The owner of `dir`, or of its nearest ancestor that exists. `None` unless that is another user and this process is root's.
+    /// Returns the owner of `dir`, or of its nearest existing ancestor. Returns `None` unless this process runs as root
+    /// and the directory is another user's own. Call this before creating `dir`.
     pub fn of(dir: &Path) -> Option<Self> {
         let (home, found) = nearest_existing(dir).ok()?;
         let below: PathBuf = dir.strip_prefix(home).unwrap_or(dir).into();
-        // `..` would lead out of the user's directory.
+
+        // A `..` could lead out of the user's directory.
         if !below.components().all(|part| matches!(part, Component::Normal(_))) {
             return None;
         }
+
         (geteuid().is_root() && found.uid() != ROOT_UID && found.mode() & STICKY_BIT == 0).then(|| Self {
             uid: found.uid(),
             gid: found.gid(),
@@ -101,23 +120,28 @@ impl ChownTargetUser {
         })
     }
 
-    /// Gives the user the directories that were created since, and the files of the log. The user may rename things meanwhile, so
-    /// no link is followed.
+    /// Gives the user the directories that were created since [`Self::of`], and raftmap's files in the data directory.
+    ///
+    /// The user can rename things meanwhile. No symbolic link is followed, so that root cannot be tricked into giving
+    /// away some other file.
     pub fn chown_created_files(&self) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+
+        // Descend one directory at a time, each opened relative to its parent's descriptor.
         let mut base = BaseDir::of(&self.home)?;
         for name in &self.below {
             let dir = base.open_with(name.as_ref(), flags | OFlags::DIRECTORY, Mode::empty())?;
             self.chown(&dir)?;
             base = BaseDir::from(dir);
         }
+
         for name in base
             .list(Path::new("."))?
             .iter()
             .filter(|name| *name == LOCK || crate::names::is_data_dir_file_name(name))
         {
             let file = base.open_with(name.as_ref(), flags, Mode::empty())?;
-            // A second name may be anywhere.
+            // A file with a second hard link could be any file on the system.
             if file.metadata()?.nlink() == 1 {
                 self.chown(&file)?;
             }
@@ -125,6 +149,7 @@ impl ChownTargetUser {
         Ok(())
     }
 
+    /// Changes the owner of `file` to the user, and makes the change durable.
     fn chown(&self, file: &fs::File) -> io::Result<()> {
         fchown(file, Some(self.uid), Some(self.gid)).and_then(|()| super::sync::sync_data_and_metadata(file))
     }

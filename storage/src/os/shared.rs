@@ -1,6 +1,25 @@
-//! A data directory that several processes share: how one of them becomes its host, and how the others prove their rights.
+//! A data directory that several processes share.
 //!
-//! The table in [`lock`](super::lock) says who holds which lock.
+//! One process, the *host*, runs the map and writes its files. The others are *guests*, which send their requests to
+//! the host over a Unix socket in the directory. When the host exits, a guest takes over. This module has the file
+//! system's part of that scheme. It never waits: the caller retries.
+//!
+//! A process becomes the host in two steps:
+//!
+//! 1. [`SharedDir::try_lock`] locks the directory itself.
+//! 2. [`SharedDir::try_host`] adds the lock files `RAFTMAP-HOST`, which excludes other hosts, and `LOCK`.
+//!
+//! A process becomes a guest in three:
+//!
+//! 1. [`SharedDir::prove_access`] opens `NODE`, the file that identifies the data directory. The guest sends the
+//!    descriptor to the host.
+//! 2. The host calls [`SharedDir::check_proof`], and so grants the guest what the file's permissions allow.
+//! 3. A guest that may write calls [`SharedDir::try_join`] to hold `LOCK` shared. That keeps out an *unshared writer*,
+//!    a process that wants the directory to itself, even while there is no host.
+//!
+//! The same files may also be reachable by *another path*: a copy made of hard links, or a second mount. The
+//! directory's lock does not extend to that path, but the lock files do. The table in [`lock`](super::lock) shows who
+//! holds which lock.
 
 use std::fs;
 use std::io;
@@ -24,42 +43,48 @@ use crate::fs::LOCK;
 use crate::names::HOST_LOCK_FILE;
 use crate::node_file::NODE_FILE_NAME;
 
-/// The directory itself, below its own descriptor.
+/// The path of the shared directory, relative to its own descriptor.
 const HERE: &str = ".";
 
-/// A data directory, as one of the processes that share it holds it.
+/// One process's handle to a data directory that several processes share.
 #[derive(Clone, Debug)]
 pub struct SharedDir(pub(super) PinnedDirFs);
 
-/// A hold on `LOCK`, which tells other processes that this one may have a session and leases. Clones share it.
+/// A process's hold on `LOCK`. It tells a new host that the process is still running, and may have a client session and
+/// leases in the map. Clones share the hold.
 #[derive(Clone, Debug)]
 pub struct Presence(Arc<FileLock>);
 
 impl Presence {
-    /// Lets other processes hold `LOCK` too. A host calls this before it welcomes a guest that may write.
+    /// Downgrades the hold to a shared lock, so that other processes can hold `LOCK` too. A host calls this before it
+    /// welcomes a guest that may write.
     ///
     /// # Errors
-    /// The file system has refused that.
+    /// The file system has refused the shared lock.
     pub fn admit_others(&self) -> io::Result<()> {
         if self.0.try_lock(LockMode::Shared)? { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
     }
 }
 
-/// The host's three locks. They are released in the order of the fields, so that the next holder of the directory finds the others
-/// free.
+/// The three locks of a host. They are released in the order of the fields, so that the next holder of the directory
+/// finds the two lock files free.
 #[derive(Debug)]
 pub struct HostLock {
     /// The host's hold on `LOCK`.
     pub presence: Presence,
+    /// The exclusive lock on `RAFTMAP-HOST`.
     _host_file: FileLock,
+    /// The exclusive lock on the directory.
     _directory: FileLock,
+    /// The entry in this process's list of lock holders.
     _listed: LockHolderRegistration,
-    /// No other process held `LOCK`, so none has a session or a lease. A `LOCK` that was missing proves nothing: others may hold the
-    /// deleted one.
+    /// Whether no other process held `LOCK` at the host's start, so that none can have a session or a lease. This is
+    /// `false` if `LOCK` was missing, because other processes may still hold the deleted file.
     pub is_alone: bool,
 }
 
-/// The process may keep a clone of its presence after its node has failed, and that must not keep the next host out.
+/// Downgrades `LOCK` if a clone of the presence survives, as it may after the host's node has failed. An exclusive lock
+/// would keep the next host out.
 impl Drop for HostLock {
     fn drop(&mut self) {
         if Arc::strong_count(&self.presence.0) > 1 {
@@ -68,27 +93,28 @@ impl Drop for HostLock {
     }
 }
 
-/// What a process may do with a map, as far as its files say.
+/// What a process may do with a map, according to the permissions of its files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// It may only read.
+    /// The process may only read.
     Read,
-    /// It may also write.
+    /// The process may read and write.
     Write,
 }
 
-/// An open `NODE`, which a guest shows to the host as the proof of its rights.
+/// An open descriptor of the `NODE` file, which a guest sends to the host to prove its rights.
 #[derive(Debug)]
 pub struct AccessProof {
     file: ParentOnly<fs::File>,
-    /// What it was opened for.
+    /// The access for which the file was opened.
     pub access: Access,
-    /// The user who owns it.
+    /// The id of the user who owns the file.
     pub owner: u32,
 }
 
 impl AccessProof {
-    /// Whether this process may host. The files of any other user would lock the owner out.
+    /// Returns whether this process may become the host. It must run as the files' owner, because files created by any
+    /// other user would lock the owner out.
     pub fn allows_hosting(&self) -> bool {
         self.access == Access::Write && self.owner == geteuid().as_raw()
     }
@@ -101,28 +127,34 @@ impl AsFd for AccessProof {
 }
 
 impl SharedDir {
-    /// The directory at `path`, which need not exist yet. The first call that finds it holds on to it.
+    /// Creates a handle to the directory at `path`, which need not exist yet. The first call that finds the directory
+    /// keeps it open.
     pub fn new(path: &Path) -> Self {
         Self(PinnedDirFs::new(path))
     }
 
-    /// The directory's files.
+    /// Returns the file system through which the directory's files are reached.
     pub fn fs(&self) -> &PinnedDirFs {
         &self.0
     }
 
-    /// The files for the host's node. Its claim of the directory keeps `lock` held, and fails once that is dropped.
+    /// Returns the file system for the host's node. When the node locks the directory
+    /// ([`Fs::claim`](crate::fs::Fs::claim)), it gets a reference to `lock`, or an error if `lock` has been dropped.
+    /// `interruption` can cancel the node's recovery.
     pub fn fs_under(&self, lock: &Arc<HostLock>, interruption: Interruption) -> PinnedDirFs {
         self.0.clone().under_host_lock(Arc::downgrade(lock), interruption)
     }
 
-    /// Takes the directory's lock. `None`: it is held, or the map has a host. Changes nothing.
+    /// Tries to lock the directory, which is the first step to becoming the host. Returns `None` if the directory is
+    /// locked or the map has a host. Changes no file.
     ///
     /// # Errors
     /// The directory cannot be opened, or its file system does not lock directories.
     pub fn try_lock(&self) -> io::Result<Option<FileLock>> {
         let base = self.0.base()?;
-        // With the lock of a second path to a host's files, this process would look like their host for a moment.
+
+        // A host that came by another path has not locked this directory. Locking it would succeed, and for a moment
+        // make this process look like that host.
         if occupant::is_host_file_locked(base, Path::new(HERE)) {
             return Ok(None);
         }
@@ -131,24 +163,30 @@ impl SharedDir {
         Ok(directory.try_lock(LockMode::Exclusive)?.then_some(directory))
     }
 
-    /// Adds the two lock files to the directory's lock, and creates them if necessary. `None`: another process writes to the same
-    /// files, or may. `known_host` is the id of the host that this process has last reached through this directory.
+    /// Completes the host's locks: adds the two lock files to the lock from [`Self::try_lock`], and creates them if
+    /// necessary. Returns `None` if another process writes to the same files, or might do so.
+    ///
+    /// `known_host` is the process id of the last host that the caller reached through this directory, if any.
     ///
     /// # Errors
     /// A file cannot be opened or locked, or its lock would not keep a second host out.
     pub fn try_host(&self, directory: FileLock, known_host: Option<u32>) -> io::Result<Option<HostLock>> {
         let base = self.0.base()?;
         let had_lock_file = statat(base.fd(), LOCK, AtFlags::empty()).is_ok();
+
+        // Exclude every other host, by whatever path it comes.
         let host_file = PidFile::open_or_create(base, Path::new(HOST_LOCK_FILE))?;
         if !host_file.lock.try_lock(LockMode::Exclusive)? {
             return Ok(None);
         }
         mounts::check_locks_reach_other_mounts(host_file.lock.file())?;
 
+        // An exclusive `LOCK` shows that this process is alone. Other holders may be guests, with which it can share
+        // the lock, or a host of release 0.5.0 that came by another path.
         let lock_file = PidFile::open_or_create(base, Path::new(LOCK))?;
         let is_only_holder = lock_file.lock.try_lock(LockMode::Exclusive)?;
         if !is_only_holder {
-            // The directory's lock proves that a host which came by this path has ended.
+            // If the latest writer is a host that came by this path, holding the directory proves that it has ended.
             let follows_known_host = known_host.is_some() && known_host == self.latest_writer_pid();
             let is_beside_guests = follows_known_host || !self.may_have_old_host_by_other_path();
             if !is_beside_guests || !lock_file.lock.try_lock(LockMode::Shared)? {
@@ -167,18 +205,21 @@ impl SharedDir {
         }))
     }
 
-    /// Whether a host of 0.5.0 may be writing to these files through another directory or mount, if somebody holds `LOCK`.
+    /// Returns whether a process that holds `LOCK` might be a host of release 0.5.0, writing through another path.
     ///
-    /// Such a host shares `LOCK` as a guest does, and its lock of the directory does not show here. So this is `true` for as long
-    /// as it has not removed its socket, unless the directory's lock would show every host.
+    /// That release predates `RAFTMAP-HOST`. Its host shares `LOCK` as a guest does, and its lock on another directory
+    /// is invisible here. The only sign of it is its socket. So the result is `true` if a socket exists, the files may
+    /// have another path, and the latest writer did not take `RAFTMAP-HOST`.
     pub fn may_have_old_host_by_other_path(&self) -> bool {
         let Ok(base) = self.0.base() else { return false };
+
         let has_socket = statat(base.fd(), SOCKET, AtFlags::SYMLINK_NOFOLLOW).is_ok();
         let has_other_path = base.has_other_name(Path::new(LOCK)) || mounts::may_be_mounted_twice(base.fd());
         has_socket && has_other_path && !occupant::has_latest_writer_taken_host_file(base, Path::new(HERE))
     }
 
-    /// Takes `LOCK` beside the other processes. `None`: an unshared writer holds it, or a host that has welcomed nobody.
+    /// Tries to take `LOCK` shared, as a guest. Returns `None` if it is held exclusively: by an unshared writer, or by
+    /// a host that has not yet welcomed a guest that may write.
     ///
     /// # Errors
     /// The file cannot be opened or locked.
@@ -187,42 +228,47 @@ impl SharedDir {
         Ok(lock.try_lock(LockMode::Shared)?.then(|| Presence(Arc::new(lock))))
     }
 
-    /// What tells this directory from all others on this machine.
+    /// Returns the directory's device and inode numbers, which distinguish it from all other directories on this
+    /// machine.
     pub fn device_and_inode(&self) -> Option<[u64; 2]> {
         let found = fstat(self.0.base().ok()?.fd()).ok()?;
         #[allow(clippy::unnecessary_cast, reason = "these types differ between systems")]
         Some([found.st_dev as u64, found.st_ino as u64])
     }
 
-    /// Who has the directory open now. Changes nothing.
+    /// Returns who has the directory open at this moment. Changes no file.
     pub fn occupant(&self) -> Occupant {
         self.0.base().map_or(Occupant::Nobody, |base| Occupant::of(base, Path::new(HERE)))
     }
 
-    /// The process that has last locked the directory for writing. It may have ended, or have another id in this PID namespace.
+    /// Returns the id of the process that last locked the directory for writing. That process may have ended, or have
+    /// another id in this PID namespace.
     pub fn latest_writer_pid(&self) -> Option<u32> {
         read_holder_pid(self.0.base().ok()?, Path::new(LOCK))
     }
 
-    /// Whether running processes may hold the sessions and leases that the map has. Changes nothing.
+    /// Returns whether the client sessions and leases in the map may belong to processes that are still running.
+    /// Changes no file.
     pub fn may_have_clients(&self) -> bool {
         let was_hosted = |base: &BaseDir| occupant::has_latest_writer_taken_host_file(base, Path::new(HERE));
         match self.occupant() {
             Occupant::Host | Occupant::HostByOtherPath | Occupant::Guests => true,
-            // Readers hold `LOCK` as guests do, and so hide them.
+            // Readers share `LOCK` as guests do, and so hide any guests. Guests can exist only if the latest writer was
+            // a host.
             Occupant::Readers => self.0.base().is_ok_and(was_hosted),
             Occupant::UnsharedWriter | Occupant::Nobody => false,
         }
     }
 
-    /// Opens `NODE` for `wanted`, or for reading if this process may not write it.
+    /// Opens `NODE` as proof of the `wanted` access. Falls back to read access if this process may not write the file.
     ///
     /// # Errors
     /// There is no map, or this process may not even read it.
     pub fn prove_access(&self, wanted: Access) -> io::Result<AccessProof> {
         let mode = if wanted == Access::Write { OFlags::RDWR } else { OFlags::RDONLY };
-        // The directory may be another user's, who chooses what has that name.
+        // The directory may belong to another user, who could put a symbolic link or a named pipe there.
         let flags = mode | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+
         match self.0.base()?.open_with(Path::new(NODE_FILE_NAME), flags, Mode::empty()) {
             Ok(file) => Ok(AccessProof { owner: file.metadata()?.uid(), file, access: wanted }),
             Err(error) if wanted == Access::Write && is_refusal_to_write(&error) => {
@@ -232,20 +278,24 @@ impl SharedDir {
         }
     }
 
-    /// What a guest's descriptor proves. `None`: it is not this directory's `NODE`, or was not opened for reading.
+    /// Returns the access that a guest's descriptor proves. Returns `None` if the descriptor is not for this
+    /// directory's `NODE`, or cannot be read.
     pub fn check_proof(&self, proof: BorrowedFd<'_>) -> Option<Access> {
         let theirs = fstat(proof).ok()?;
         let ours = statat(self.0.base().ok()?.fd(), NODE_FILE_NAME, AtFlags::SYMLINK_NOFOLLOW).ok()?;
         if theirs.st_dev != ours.st_dev || theirs.st_ino != ours.st_ino {
             return None;
         }
-        // A descriptor of `O_PATH` needs no permission, and cannot be read.
+
+        // Anybody can open a file with `O_PATH`, without any permission. A read fails on that kind of descriptor.
         rustix::io::pread(proof, &mut [0], 0).ok()?;
+
         let is_writable = fcntl_getfl(proof).ok()? & OFlags::RWMODE == OFlags::RDWR;
         Some(if is_writable { Access::Write } else { Access::Read })
     }
 }
 
+/// Returns whether an open failed with `error` because writing is not permitted.
 fn is_refusal_to_write(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem)
 }

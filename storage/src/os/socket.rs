@@ -1,5 +1,12 @@
-//! The Unix socket in a shared data directory. It is reached through the directory's descriptor, so its path may have any length,
-//! and may have been renamed.
+//! The Unix socket in a shared data directory.
+//!
+//! When several processes share a map, its *host* listens on this socket, and the other processes, its *guests*,
+//! connect to it. This module creates the sockets and passes descriptors over them. The protocol is in
+//! `src/wire/sharing.rs` of the package `raftmap`.
+//!
+//! A socket's address is a path of only about 100 bytes, while the directory's path may have any length and may have
+//! been renamed since it was opened. The address is therefore derived from the directory's descriptor. If it is still
+//! too long, it goes through a temporary symbolic link in `/tmp`.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -22,31 +29,36 @@ use super::shared::SharedDir;
 
 /// The socket's name in the directory.
 pub const SOCKET: &str = "SOCKET";
-/// The only message of a process that waits to open the directory unshared. A host ignores it, unless it only stands in for a program.
+/// The only message of a process that waits to open the directory without sharing it. A `raftmap` command that hosts
+/// the map just for its own work then gives way. Any other host ignores the message.
 pub const KNOCK: &[u8] = b"RAFTWANT";
-/// The longest path in a socket's address on every supported system.
+/// The longest path that fits into a socket's address on every supported system.
 const SOCKET_PATH_BYTES_MAX: usize = 103;
-/// Connections that wait for a host that recovers. The system may allow fewer.
+/// How many connections may queue while the host recovers and accepts none. The system may allow fewer.
 const BACKLOG: i32 = 4_096;
-/// A write to a closed connection must not kill a program that has left `SIGPIPE` as it is.
+/// The flag that suppresses `SIGPIPE`. By default that signal kills a program that writes to a closed connection.
 const NO_SIGNAL: SendFlags = SendFlags::from_bits_retain(libc::MSG_NOSIGNAL as u32);
 
 impl SharedDir {
-    /// Listens, in place of the socket of an earlier host. The caller holds the directory's lock. No call of the listener blocks.
+    /// Creates a non-blocking listener, replacing the socket of an earlier host. The caller must hold the directory's
+    /// lock.
     ///
     /// # Errors
-    /// [`io::ErrorKind::AddrInUse`]: something else than a socket has that name. Or the file system has no sockets.
+    /// [`io::ErrorKind::AddrInUse`] if another kind of file has the socket's name. Another error if the file system
+    /// does not support sockets.
     pub fn listen(&self) -> io::Result<ParentOnly<UnixListener>> {
         self.remove_socket();
+
         let socket = ParentOnly::open(new_socket)?;
         with_socket_address(self.0.base()?, self.0.path(), |address| rustix::net::bind(&socket, address))?;
-        // Nobody can connect before `listen`.
+
+        // Restrict the socket to its owner. This leaves no gap, because nobody can connect before `listen`.
         chmodat(self.0.base()?.fd(), SOCKET, Mode::RUSR | Mode::WUSR, AtFlags::empty())?;
         rustix::net::listen(&socket, BACKLOG)?;
         socket.convert(|socket| Ok(socket.into()))
     }
 
-    /// Removes the socket's name, if it is a socket's. The caller holds the directory's lock.
+    /// Unlinks the socket, unless another kind of file has its name. The caller must hold the directory's lock.
     pub fn remove_socket(&self) {
         let Ok(base) = self.0.base() else { return };
         let found = statat(base.fd(), SOCKET, AtFlags::SYMLINK_NOFOLLOW);
@@ -55,12 +67,12 @@ impl SharedDir {
         }
     }
 
-    /// Whether any process listens on the socket, be it a host or not.
+    /// Returns whether any process listens on the socket, even one that is not a host.
     pub fn has_listener(&self) -> bool {
         self.0.base().and_then(|base| connect_to(base, self.0.path())).is_ok()
     }
 
-    /// Connects to the host. No call of the stream blocks.
+    /// Connects to the host, and returns a non-blocking stream.
     ///
     /// # Errors
     /// No host of this directory listens, its backlog is full, or this process may not connect.
@@ -68,8 +80,9 @@ impl SharedDir {
         let base = self.0.base()?;
         let stream = connect_to(base, self.0.path())?;
 
-        // A copy that is made of hard links has the original's socket. Its guest would later take over from the copy's old files.
-        // A host names its directory in its welcome, but one of 0.5.0 does not.
+        // A copy of a directory that is made of hard links shares the original's socket. A guest that connected through
+        // the copy would later take over from the copy's stale files. A host's welcome identifies its directory, except
+        // in release 0.5.0, so also check that somebody holds this directory exclusively.
         if !is_blocked(base, Path::new("."), LockMode::Shared) {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
@@ -77,25 +90,29 @@ impl SharedDir {
     }
 }
 
-/// Sends [`KNOCK`] to the host of `dir`, if it has one. The directory is `dir` below `base`, and was opened as `named`.
+/// Sends [`KNOCK`] to the directory's host, if it has one. `dir` is the directory's path relative to `base`, and
+/// `named` is the path by which it was opened.
 pub(super) fn knock(base: &BaseDir, named: &Path, dir: &Path) {
     let send_knock = || {
         let directory = BaseDir::from(base.open_dir(dir)?);
         send(connect_to(&directory, named)?.as_fd(), KNOCK)
     };
-    // Without a host, a socket of that name may be another program's.
+
+    // Without a host, a socket of that name may belong to another program.
     if is_host_file_locked(base, dir) {
         let _sent_again_later = send_knock();
     }
 }
 
+/// Connects to the socket in `directory`, which was opened by the path `named`.
 fn connect_to(directory: &BaseDir, named: &Path) -> io::Result<ParentOnly<UnixStream>> {
     let socket = ParentOnly::open(new_socket)?;
     with_socket_address(directory, named, |address| rustix::net::connect(&socket, address))?;
     socket.convert(|socket| Ok(socket.into()))
 }
 
-/// Calls `call` with the address of the socket in `directory`, which was opened as `named`.
+/// Runs `call` with an address of the socket in `directory`, which was opened by the path `named`. The address may be
+/// valid only during the call.
 fn with_socket_address(
     directory: &BaseDir,
     named: &Path,
@@ -107,11 +124,13 @@ fn with_socket_address(
         return Ok(call(&SocketAddrUnix::new(path)?)?);
     }
 
+    // The path is too long for an address, so reach the directory through a link.
     let link = ShortLink::to(&dir)?;
     Ok(call(&SocketAddrUnix::new(link.path().join(SOCKET))?)?)
 }
 
-/// A path that leads to `directory` now.
+/// Returns a path that currently leads to `directory`: the path that the system reports for the descriptor, or else
+/// `named`, by which the directory was opened.
 fn current_path(directory: &BaseDir, named: &Path) -> io::Result<PathBuf> {
     let held = fstat(directory.fd())?;
     #[allow(clippy::unnecessary_cast, reason = "these types differ between systems")]
@@ -123,6 +142,7 @@ fn current_path(directory: &BaseDir, named: &Path) -> io::Result<PathBuf> {
     found.ok_or_else(|| io::Error::other("the directory was moved, and this system cannot tell where to"))
 }
 
+/// Returns the path that the system reports for `base`, or an empty path if it reports none.
 #[cfg(target_os = "macos")]
 fn path_of_descriptor(base: &BaseDir) -> PathBuf {
     use std::os::unix::ffi::OsStringExt;
@@ -130,18 +150,21 @@ fn path_of_descriptor(base: &BaseDir) -> PathBuf {
     std::ffi::OsString::from_vec(path.into_bytes()).into()
 }
 
+/// Returns the path of `base` in `/proc`, which exists only if `/proc` is mounted.
 #[cfg(not(target_os = "macos"))]
 fn path_of_descriptor(base: &BaseDir) -> PathBuf {
     use std::os::fd::AsRawFd;
     format!("/proc/self/fd/{}", base.fd().as_raw_fd()).into()
 }
 
+/// Creates a non-blocking stream socket that is closed on `exec`.
 #[cfg(not(target_os = "macos"))]
 fn new_socket() -> io::Result<OwnedFd> {
     let flags = rustix::net::SocketFlags::CLOEXEC | rustix::net::SocketFlags::NONBLOCK;
     Ok(rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?)
 }
 
+/// Creates a non-blocking stream socket that is closed on `exec`. On macOS each option needs its own call.
 #[cfg(target_os = "macos")]
 fn new_socket() -> io::Result<OwnedFd> {
     let socket = rustix::net::socket(AddressFamily::UNIX, SocketType::STREAM, None)?;
@@ -151,20 +174,25 @@ fn new_socket() -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// A symbolic link in a new folder that only this user can enter. Both go with this value.
+/// A symbolic link with a short path, in a new folder in `/tmp` that only this user can enter. Dropping the value
+/// removes both.
 struct ShortLink {
     folder: PathBuf,
 }
 
 impl ShortLink {
+    /// Creates a link to the directory `target`.
     fn to(target: &Path) -> io::Result<Self> {
         let folder = base::unused_temp_path(Path::new("/tmp"))?;
         std::fs::DirBuilder::new().mode(0o700).create(&folder)?;
+
+        // Construct the value first, so that its drop removes the folder if linking fails.
         let link = Self { folder };
         std::os::unix::fs::symlink(std::path::absolute(target)?, link.path())?;
         Ok(link)
     }
 
+    /// Returns the path of the link.
     fn path(&self) -> PathBuf {
         self.folder.join("dir")
     }
@@ -177,7 +205,7 @@ impl Drop for ShortLink {
     }
 }
 
-/// Sends what fits the socket's buffer, and returns its length.
+/// Sends as many of `bytes` as fit into the socket's buffer, and returns their number.
 ///
 /// # Errors
 /// Nothing fits, or the connection has ended.
@@ -185,7 +213,8 @@ pub fn send(socket: BorrowedFd<'_>, bytes: &[u8]) -> io::Result<usize> {
     Ok(rustix::net::send(socket, bytes, NO_SIGNAL)?)
 }
 
-/// Sends a connection's first, short message together with a descriptor.
+/// Sends the first message of a connection together with the descriptor `file`. The message must be short enough to be
+/// sent in one call.
 ///
 /// # Errors
 /// The connection has ended.
@@ -194,11 +223,13 @@ pub fn send_with_file(socket: BorrowedFd<'_>, bytes: &[u8], file: BorrowedFd<'_>
     let mut control = SendAncillaryBuffer::new(&mut space);
     let files = [file];
     control.push(SendAncillaryMessage::ScmRights(&files));
+
     let sent = rustix::net::sendmsg(socket, &[IoSlice::new(bytes)], &mut control, NO_SIGNAL)?;
     if sent == bytes.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
 }
 
-/// Receives what [`send_with_file`] has sent. Returns its length, and the descriptor unless this process had no room for it.
+/// Receives the message of [`send_with_file`] into `buffer`. Returns the message's length and its descriptor, which is
+/// `None` if none was sent or this process is out of descriptors.
 ///
 /// # Errors
 /// Nothing has arrived, or the connection has failed.
@@ -210,8 +241,11 @@ pub fn receive_with_file(
     let flags = RecvFlags::CMSG_CLOEXEC;
     #[cfg(target_os = "macos")]
     let flags = RecvFlags::empty();
+
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
+
+    // Receiving opens the descriptor. No fork may happen until it is registered to be closed in children.
     without_forks(|| {
         let received = rustix::net::recvmsg(socket, &mut [IoSliceMut::new(buffer)], &mut control, flags)?;
         let file = control.drain().find_map(|message| match message {

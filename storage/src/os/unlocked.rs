@@ -1,10 +1,15 @@
-//! Reading a data directory without its locks, so that no program has to wait for the reader.
+//! Reads a data directory without taking its locks, so that no program has to wait for the reader.
 //!
-//! The reader notes the state of the files while no process writes, reads the log, and compares. If the state is the same, it has read
-//! one version of the log. If not, a program has started meanwhile and *overtaken* the reader, which then discards what it has read.
+//! The `raftmap` command inspects directories this way. The reader is optimistic, like the reader of a seqlock:
 //!
-//! A program that starts later cannot change the result. What remains to be loaded is named by that log and has checksums, so it is
-//! either right or an error. The files that the reader holds open stay as they were: tables and snapshots are only ever unlinked.
+//! 1. [`UnlockedReading::begin`] waits until no process writes, and notes the state of the files.
+//! 2. Recovery reads the log.
+//! 3. [`UnlockedReading::confirm_log`] compares the state. If it is unchanged, the reader has seen a single version of
+//!    the log. Otherwise a writer has started meanwhile and *overtaken* the reader, which discards what it has read.
+//!
+//! A writer that starts after step 3 cannot falsify the result. What remains to be loaded is named by the log and has
+//! checksums, so loading it gives either the right data or an error. Tables and snapshots are never modified, only
+//! unlinked, so the files that the reader holds open stay as they were.
 
 use std::io;
 use std::path::Path;
@@ -18,20 +23,22 @@ use super::occupant::{self, Occupant};
 use crate::fs::LockError;
 use crate::names;
 
-/// One reading of a directory without its locks.
+/// The state of one attempt to read a directory without its locks.
 #[derive(Debug, Default)]
 pub(super) struct UnlockedReading {
-    /// The state at which the reading began. The inner `None` stands for a directory that could not be listed.
+    /// The directory's state when the reading began. Unset before [`Self::begin`], and set to `None` if the directory
+    /// could not be listed.
     began_with: OnceLock<Option<DirectoryState>>,
-    /// Whether the log was read from one state.
+    /// The verdict of the first [`Self::confirm_log`]: whether the directory stayed unchanged while the log was read.
     is_log_consistent: OnceLock<bool>,
 }
 
 impl UnlockedReading {
-    /// Waits as `request` would until no process writes to `dir`, and notes the state of its files.
+    /// Waits until no process writes to `dir`, for at most the timeout of `request`, and notes the state of the files.
     pub(super) fn begin(&self, base: &BaseDir, dir: &Path, request: &LockRequest) -> Result<(), LockError> {
         loop {
-            // The state comes first: a writer that starts after the look at the locks then always changes it.
+            // Note the state before probing the locks. A writer that the probe misses starts later, and therefore
+            // changes the noted state.
             let state = DirectoryState::of(base, dir).ok();
             if !Occupant::of(base, dir).writes() {
                 self.began_with.get_or_init(|| state);
@@ -44,8 +51,9 @@ impl UnlockedReading {
         }
     }
 
-    /// Fails if the reader was overtaken before the first such call. Recovery has read the whole log when it first opens a file for
-    /// writing, so that is when to call this.
+    /// Fails if a writer overtook the reader before the first call of this method. Later calls repeat that verdict.
+    ///
+    /// Call this whenever recovery opens a file for writing. The first time that it does, it has read the whole log.
     pub(super) fn confirm_log(&self, base: &BaseDir, dir: &Path) -> io::Result<()> {
         if *self.is_log_consistent.get_or_init(|| !self.was_overtaken(base, dir)) {
             return Ok(());
@@ -53,27 +61,30 @@ impl UnlockedReading {
         Err(io::Error::other("a program has opened the directory while its log was read"))
     }
 
-    /// Whether a writer has opened `dir` since the reading began.
+    /// Returns whether a writer has opened `dir` since the reading began.
     pub(super) fn was_overtaken(&self, base: &BaseDir, dir: &Path) -> bool {
         self.began_with.get().is_some_and(|before| *before != DirectoryState::of(base, dir).ok())
     }
 }
 
-/// The name, length and time of the last change of each file of a data directory.
+/// The name, length and modification time of each of raftmap's files in a data directory.
 ///
-/// A writer changes it before it does anything else, because it records its process id in `LOCK`.
+/// A writer records its process id in `LOCK` before it does anything else, so the state changes as soon as a writer
+/// starts.
 #[derive(Debug, PartialEq, Eq)]
 struct DirectoryState(Vec<FileState>);
+/// What `stat` reports about one file. The numbers are `i128`, which holds the types of every platform.
 
 #[derive(Debug, PartialEq, Eq)]
 struct FileState {
     name: String,
     length: i128,
-    /// Seconds and nanoseconds.
+    /// The modification time, as seconds and nanoseconds.
     changed_at: (i128, i128),
 }
 
 impl DirectoryState {
+    /// Reads the current state of `dir`, a path relative to `base`.
     fn of(base: &BaseDir, dir: &Path) -> io::Result<Self> {
         let state_of = |name: String| {
             let found = statat(base.fd(), dir.join(&name), AtFlags::empty())?;
@@ -81,7 +92,7 @@ impl DirectoryState {
             Ok(FileState { name, length: found.st_size.into(), changed_at })
         };
 
-        // A private map may share its directory with the files of its program.
+        // The directory may also contain the application's own files, whose changes do not matter.
         let own_names = base.list(dir)?.into_iter().filter(|name| names::is_reserved_name(name));
         own_names.map(state_of).collect::<io::Result<_>>().map(Self)
     }

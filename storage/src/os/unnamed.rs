@@ -1,4 +1,8 @@
-//! A file system that can only create files without a name, so that not even a killed process leaves a copy of the map behind.
+//! A file system for scratch files that have no name.
+//!
+//! Verifying or restoring a backup can need a copy of the whole map on disk. The writers of snapshots and tables run on
+//! any [`Fs`]. On this one their files are unlinked as soon as they are created, so not even a killed process leaves
+//! the copy behind. Every operation that needs a file's name is unsupported.
 
 use std::io;
 use std::path::Path;
@@ -6,7 +10,7 @@ use std::path::Path;
 use super::{OsFile, OsFs, unnamed_file};
 use crate::fs::{Fs, LockError};
 
-/// Its files are gone once they are closed.
+/// A file system whose files have no name, and disappear when they are closed.
 #[derive(Clone, Copy, Debug)]
 pub struct UnnamedFileFs;
 
@@ -23,10 +27,12 @@ impl Fs for UnnamedFileFs {
         unnamed_file(dir)
     }
 
+    /// Returns the file as it is, still without a name.
     fn persist(&self, temp: OsFile, _: &Path) -> io::Result<OsFile> {
         Ok(temp)
     }
 
+    /// Does nothing, because there is no name to make durable.
     fn sync_dir(&self, _: &Path) -> io::Result<()> {
         Ok(())
     }
