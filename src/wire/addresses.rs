@@ -75,16 +75,17 @@ impl fmt::Display for WrongAddress {
         let Self { node, address, fault, .. } = self;
 
         // The advice names no command-line option, because the status page shows this text too.
-        match self.is_advertised {
-            true => write!(
+        if self.is_advertised {
+            write!(
                 f,
                 "node {node} advertises {address}, but {fault}: have node {node} advertise its own address"
-            ),
-            false => write!(
+            )
+        } else {
+            write!(
                 f,
                 "node {node} is listed at {address}, but {fault}: start node {node} at its own address, correct the list of peers, \
                  or remove it"
-            ),
+            )
         }
     }
 }

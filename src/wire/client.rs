@@ -51,6 +51,12 @@ pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// The target size in bytes of a part of an image. A part ends with the record that reaches this size.
 pub const BACKUP_IMAGE_PART_BYTES: usize = 1 << 20;
 
+/// The estimated size in bytes of a request or a response without its keys and values.
+const MESSAGE_OVERHEAD_BYTES: usize = 64;
+
+/// The most keys that a scan or a watch names.
+const RANGE_QUERY_KEYS_MAX: usize = 3;
+
 /// The name of [`RequestBody`] in the releases up to 0.3.0.
 #[doc(hidden)]
 pub type Ask = RequestBody;
@@ -94,7 +100,7 @@ impl Request {
 
     /// Returns the request's approximate size in memory, in bytes.
     pub fn approximate_len(&self) -> usize {
-        64 + match &self.body {
+        let content_bytes = match &self.body {
             RequestBody::Write(Write { command, .. }) => command.key().len() + command.value_len(),
             RequestBody::WriteBatch(batch) => batch.encoded_bytes(),
             RequestBody::Read(query)
@@ -119,7 +125,9 @@ impl Request {
             | RequestBody::Members
             | RequestBody::Compact
             | RequestBody::AdminRequest(_) => 0,
-        }
+        };
+
+        MESSAGE_OVERHEAD_BYTES + content_bytes
     }
 }
 
@@ -328,9 +336,8 @@ impl Query {
     pub fn memory_bytes(&self) -> usize {
         match self {
             Self::Get { key } => key.len(),
-            // Each of these queries names at most three keys.
             Self::Scan(_) | Self::WatchRequest(_) | Self::Entry { .. } | Self::Len => {
-                3 * self.longest_key_len()
+                RANGE_QUERY_KEYS_MAX * self.longest_key_len()
             }
             Self::Select(select) => select.memory_bytes(),
             Self::Snapshot(request) => request.memory_bytes(),
@@ -361,7 +368,8 @@ impl Response {
         let written = written.into_iter().map(|(index, reply)| Ok(ResponseBody::Written { index, reply }));
         let transacted =
             transacted.into_iter().map(|(index, result)| Ok(ResponseBody::Transacted { index, result }));
-        (self.id..=u64::MAX).zip(written.chain(transacted).chain(single)).map(|(id, body)| Self { id, body })
+        let bodies = written.chain(transacted).chain(single);
+        (self.id..=u64::MAX).zip(bodies).map(|(id, body)| Self { id, body })
     }
 
     /// Returns whether the response should go into a pack: it is the result of a write, or a short result of reading
@@ -666,13 +674,13 @@ pub fn decode_request(bytes: &[u8]) -> Result<Request, WireError> {
 /// Encodes a response.
 pub fn encode_response(response: &Response) -> Result<Bytes, WireError> {
     // Size the buffer for the value of a get, so that encoding does not reallocate.
-    let value = if let Ok(ResponseBody::Got { found: Some(found), .. }) = &response.body {
-        found.value.len()
-    } else {
-        0
+    let value_bytes = match &response.body {
+        Ok(ResponseBody::Got { found: Some(found), .. }) => found.value.len(),
+        _ => 0,
     };
 
-    super::encode_into(Vec::with_capacity(64 + value), "response", response, RESPONSE_BYTES_MAX)
+    let buffer = Vec::with_capacity(MESSAGE_OVERHEAD_BYTES + value_bytes);
+    super::encode_into(buffer, "response", response, RESPONSE_BYTES_MAX)
 }
 
 /// Decodes a response.

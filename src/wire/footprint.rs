@@ -159,7 +159,8 @@ impl Metrics {
     /// # Ok(()) }
     /// ```
     pub fn tables(&self) -> Option<TableStatus> {
-        Some(TableStatus::from_counters(self)).filter(|tables| tables.count > 0)
+        let tables = TableStatus::from_counters(self);
+        if tables.count > 0 { Some(tables) } else { None }
     }
 
     /// Returns the bytes on the node's disk that are free, or that merges will free by themselves. Unlike the free
@@ -169,7 +170,9 @@ impl Metrics {
         let tables = self.tables().unwrap_or_default();
         // Releases before 0.6.0 report only the uncompressed size.
         let superseded = self.counter("map_superseded_file_bytes_now").unwrap_or(tables.superseded_bytes);
-        Some(self.counter(DISK_FREE_GAUGE)?.saturating_add(superseded).saturating_add(tables.transient_bytes))
+
+        let free = self.counter(DISK_FREE_GAUGE)?;
+        Some(free.saturating_add(superseded).saturating_add(tables.transient_bytes))
     }
 
     /// Returns the value of the counter `name`, or `None` if the node does not report it.

@@ -46,6 +46,8 @@ const HELLO_CLUSTER_ID_FINGERPRINT_MASK: u64 = 0x000F_FFFE;
 /// The bits in [`MemberHello::features`] that hold the run's nonce, which distinguishes two runs with the same boot
 /// counter.
 const HELLO_RUN_NONCE_MASK: u64 = 0xFFF0_0000;
+/// The position in [`MemberHello::features`] of the receiver's [`DiskIdPrefix`], which fills the upper half.
+const HELLO_RECEIVER_DISK_SHIFT: u32 = 32;
 /// Appended to [`MemberHello::settings_text`] if the sender gives up leadership whenever it is elected. The flag is
 /// text because no bit of `features` is free, and releases up to 0.3.0 refuse a longer handshake.
 const NO_LEAD_SETTINGS_SUFFIX: &str = "; keeps no leadership";
@@ -108,57 +110,52 @@ impl MemberHello {
     /// Sets the disk id that the sender knows for the receiver. From it, a receiver can tell that its data directory
     /// has been replaced.
     pub fn with_receiver_disk(self, disk: Option<DiskId>) -> Self {
-        let mark = disk.map_or(0, |disk| u64::from(DiskIdPrefix::of(disk).0));
-        Self { features: self.features & u64::from(u32::MAX) | mark << 32, ..self }
+        let prefix = disk.map_or(0, |disk| u64::from(DiskIdPrefix::of(disk).0));
+        let other_bits = self.features & u64::from(u32::MAX);
+        Self { features: other_bits | (prefix << HELLO_RECEIVER_DISK_SHIFT), ..self }
     }
 
     /// Returns the prefix of the disk id that the sender knows for the receiver, or `None` if it knows none.
     pub fn receiver_disk(&self) -> Option<DiskIdPrefix> {
-        Some(DiskIdPrefix((self.features >> 32) as u32)).filter(|mark| mark.0 != 0)
+        let prefix = (self.features >> HELLO_RECEIVER_DISK_SHIFT) as u32;
+        if prefix == 0 { None } else { Some(DiskIdPrefix(prefix)) }
     }
 
     /// Sets the fields that describe the sender's log. `newest` is the log's newest configuration, and `settled` is the
     /// newest one that can no longer be rolled back.
     pub fn with_log_state(self, newest: &Configuration, settled: &Configuration) -> Self {
-        let cluster_version = settled.cluster_version;
         // The configuration of an empty log has no members.
-        let begun = if newest.members.is_empty() { 0 } else { HELLO_HAS_LOG_BIT };
-        let origin = settled.cluster_id().map_or(0, fingerprint_of_cluster_id);
+        let has_log_bit = if newest.members.is_empty() { 0 } else { HELLO_HAS_LOG_BIT };
+        let fingerprint = settled.cluster_id().map_or(0, fingerprint_of_cluster_id);
+        let other_bits = self.features & !(HELLO_HAS_LOG_BIT | HELLO_CLUSTER_ID_FINGERPRINT_MASK);
+        let features = other_bits | has_log_bit | fingerprint;
 
         // No peer below the log's cluster version may connect, so raise the supported range to that version.
-        let protocol_max = self.protocol_max.max(cluster_version);
-        Self {
-            settings_text: [
-                self.readable_settings(),
-                if protocol_max >= Version::V4 { READS_VERSION_4_SUFFIX } else { "" },
-            ]
-            .concat(),
-            protocol_min: self.protocol_min.max(cluster_version),
-            protocol_max,
-            features: self.features & !(HELLO_HAS_LOG_BIT | HELLO_CLUSTER_ID_FINGERPRINT_MASK)
-                | begun
-                | origin,
-            ..self
-        }
+        let protocol_min = self.protocol_min.max(settled.cluster_version);
+        let protocol_max = self.protocol_max.max(settled.cluster_version);
+
+        let suffix = if protocol_max >= Version::V4 { READS_VERSION_4_SUFFIX } else { "" };
+        let settings_text = [self.readable_settings(), suffix].concat();
+
+        Self { protocol_min, protocol_max, features, settings_text, ..self }
     }
 
     /// Sets the nonce of this run, of which the low 12 bits are kept. A node limited to protocol version 1 sends no
     /// nonce.
-    pub fn with_run_nonce(self, mark: u16) -> Self {
-        let mark = if self.protocol_max.has_static_membership() {
-            0
-        } else {
-            u64::from(mark) << HELLO_RUN_NONCE_MASK.trailing_zeros() & HELLO_RUN_NONCE_MASK
-        };
-        Self { features: self.features & !HELLO_RUN_NONCE_MASK | mark, ..self }
+    pub fn with_run_nonce(self, nonce: u16) -> Self {
+        let other_bits = self.features & !HELLO_RUN_NONCE_MASK;
+        if self.protocol_max.has_static_membership() {
+            return Self { features: other_bits, ..self };
+        }
+
+        let nonce_bits = (u64::from(nonce) << HELLO_RUN_NONCE_MASK.trailing_zeros()) & HELLO_RUN_NONCE_MASK;
+        Self { features: other_bits | nonce_bits, ..self }
     }
 
     /// Announces whether the sender transfers leadership whenever it is elected.
     pub fn with_no_lead(self, no_lead: bool) -> Self {
-        Self {
-            settings_text: self.settings_text + if no_lead { NO_LEAD_SETTINGS_SUFFIX } else { "" },
-            ..self
-        }
+        let suffix = if no_lead { NO_LEAD_SETTINGS_SUFFIX } else { "" };
+        Self { settings_text: self.settings_text + suffix, ..self }
     }
 
     /// Returns whether the sender has announced that it gives up leadership. Releases up to 0.3.0 never announce that.
@@ -178,8 +175,8 @@ impl MemberHello {
 
     /// Returns whether both hellos come from the same process, that is, have the same disk id, boot counter and nonce.
     pub fn is_from_same_process(&self, other: &Self) -> bool {
-        (self.disk, self.boot, self.features & HELLO_RUN_NONCE_MASK)
-            == (other.disk, other.boot, other.features & HELLO_RUN_NONCE_MASK)
+        let is_same_nonce = (self.features & HELLO_RUN_NONCE_MASK) == (other.features & HELLO_RUN_NONCE_MASK);
+        self.disk == other.disk && self.boot == other.boot && is_same_nonce
     }
 
     /// Returns whether the sender's log has an entry. A node limited to protocol version 1 always has one, because it
@@ -198,8 +195,9 @@ impl MemberHello {
 
     /// Returns the fingerprint of the sender's cluster id, or `None` if its configuration has no id.
     pub fn cluster_id_fingerprint(&self) -> Option<u64> {
-        Some(self.features & HELLO_CLUSTER_ID_FINGERPRINT_MASK)
-            .filter(|origin| self.protocol_max.has_dynamic_membership() && *origin != 0)
+        let fingerprint = self.features & HELLO_CLUSTER_ID_FINGERPRINT_MASK;
+        let has_fingerprint = self.protocol_max.has_dynamic_membership() && fingerprint != 0;
+        has_fingerprint.then_some(fingerprint)
     }
 
     /// Returns whether the sender's fingerprint matches the cluster id `id`.
@@ -251,8 +249,10 @@ impl MemberHello {
 /// would mean that there is no id.
 fn fingerprint_of_cluster_id(id: ClusterUuid) -> u64 {
     let [first, second, third, fourth, ..] = id.to_bytes();
-    (u64::from(u32::from_be_bytes([first, second, third, fourth])) & HELLO_CLUSTER_ID_FINGERPRINT_MASK)
-        .max(HELLO_HAS_LOG_BIT << 1)
+    let prefix = u64::from(u32::from_be_bytes([first, second, third, fourth]));
+
+    let lowest_nonzero: u64 = 1 << HELLO_CLUSTER_ID_FINGERPRINT_MASK.trailing_zeros();
+    (prefix & HELLO_CLUSTER_ID_FINGERPRINT_MASK).max(lowest_nonzero)
 }
 
 #[cfg(test)]

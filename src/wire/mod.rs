@@ -87,12 +87,12 @@ fn encode<T: Serialize>(kind: &'static str, value: &T, limit: usize) -> Result<B
 
 /// Like [`encode`], but uses a buffer that the caller has preallocated.
 fn encode_into<T: Serialize>(
-    mut room: Vec<u8>,
+    mut buffer: Vec<u8>,
     kind: &'static str,
     value: &T,
     limit: usize,
 ) -> Result<Bytes, WireError> {
-    codec::encode_into(value, &mut room, limit)
+    codec::encode_into(value, &mut buffer, limit)
         .map_err(|error| WireError::Unencodable { what: kind, error })?;
-    Ok(room.into())
+    Ok(buffer.into())
 }

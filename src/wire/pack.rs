@@ -22,17 +22,19 @@ pub const PACKED_FRAME_PREFIX: &[u8] = &[0, 250, 1];
 pub const PACKED_FRAME_BYTES_MAX: usize = 64 << 10;
 /// The maximum size in bytes of a message in a pack. A longer message gets a frame of its own, which saves copying it.
 pub const PACKED_MESSAGE_BYTES_MAX: usize = 4_096;
+/// The size in bytes of the length that precedes each message.
+const LENGTH_PREFIX_BYTES: usize = 2;
 
 /// Replaces the content of `out` with the length and the encoding of `message`, ready to be appended to a pack. Returns
 /// `false` if the message is too long for a pack, in which case `out` must not be used.
 pub fn try_encode_packed(message: &impl Serialize, out: &mut Vec<u8>) -> bool {
     // Write the message after a placeholder for its length, and then fill in the length.
     out.clear();
-    out.extend_from_slice(&[0, 0]);
+    out.extend_from_slice(&[0; LENGTH_PREFIX_BYTES]);
     let fits = codec::encode_into(message, out, PACKED_MESSAGE_BYTES_MAX).is_ok();
 
-    let length = (out.len() - 2) as u16;
-    out[..2].copy_from_slice(&length.to_le_bytes());
+    let length = (out.len() - LENGTH_PREFIX_BYTES) as u16;
+    out[..LENGTH_PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
     fits
 }
 
@@ -47,9 +49,8 @@ pub fn split_packed_client_frame(frame: &[u8]) -> Option<impl Iterator<Item = Re
             return None;
         }
 
-        let split = if frame.len() <= PACKED_FRAME_BYTES_MAX { unread.split_first_chunk() } else { None };
-        let split =
-            split.and_then(|(length, after)| after.split_at_checked(u16::from_le_bytes(*length).into()));
+        let is_too_long = frame.len() > PACKED_FRAME_BYTES_MAX;
+        let split = if is_too_long { None } else { split_first_message(unread) };
         let Some((message, after)) = split else {
             return Some(Err(WireError::Malformed { what: "pack", length: frame.len() }));
         };
@@ -57,6 +58,14 @@ pub fn split_packed_client_frame(frame: &[u8]) -> Option<impl Iterator<Item = Re
         rest = after;
         Some(Ok(message))
     }))
+}
+
+/// Splits `bytes` into the first message, without its length, and the bytes that follow. Returns `None` if that message
+/// is truncated.
+#[inline]
+fn split_first_message(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = bytes.split_first_chunk::<LENGTH_PREFIX_BYTES>()?;
+    rest.split_at_checked(usize::from(u16::from_le_bytes(*length)))
 }
 
 #[cfg(test)]

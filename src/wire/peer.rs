@@ -25,6 +25,8 @@ use crate::raft::{
     entry,
 };
 
+/// The size in bytes of the length that precedes a head.
+const LENGTH_PREFIX_BYTES: usize = 4;
 /// The maximum size of a head in bytes. A head with [`ENTRIES_PER_MESSAGE_MAX`] entries takes less than a tenth of it.
 const MESSAGE_HEAD_BYTES_MAX: usize = 1 << 20;
 /// The typical size in bytes of a head without entries, including its length prefix. This sizes the buffer, and is kept
@@ -183,26 +185,28 @@ impl SnapshotTransferOffer {
 
 /// Encodes a message into one buffer. Returns `None` for a message that is never sent between members.
 pub fn encode(message: &Message) -> Result<Option<Bytes>, WireError> {
-    let parts = encode_message_in_parts(message)?;
-    Ok(parts.map(|parts| if let [whole] = &parts[..] { whole.clone() } else { parts.concat().into() }))
+    let Some(parts) = encode_message_in_parts(message)? else { return Ok(None) };
+    match &parts[..] {
+        [whole] => Ok(Some(whole.clone())),
+        _ => Ok(Some(parts.concat().into())),
+    }
 }
 
 /// Like [`encode`], but returns consecutive parts, so that large payloads are not copied for each recipient.
 pub fn encode_message_in_parts(message: &Message) -> Result<Option<Vec<Bytes>>, WireError> {
     let Some((body, entries)) = to_wire_body(&message.body) else { return Ok(None) };
 
-    let copied =
-        entries.iter().map(|entry| entry.payload.len()).filter(|length| *length <= COPIED_PAYLOAD_BYTES_MAX);
-    let mut bytes = Vec::with_capacity(
-        MESSAGE_HEAD_BYTES_TYPICAL + entries.len() * ENTRY_HEAD_BYTES + copied.sum::<usize>(),
-    );
-    // Write the head after a placeholder for its length, and then fill in the length.
+    let payload_lengths = entries.iter().map(|entry| entry.payload.len());
+    let copied_bytes: usize = payload_lengths.filter(|length| *length <= COPIED_PAYLOAD_BYTES_MAX).sum();
+    let head_bytes = MESSAGE_HEAD_BYTES_TYPICAL + entries.len() * ENTRY_HEAD_BYTES;
+    let mut bytes = Vec::with_capacity(head_bytes + copied_bytes);
 
+    // Write the head after a placeholder for its length, and then fill in the length.
     bytes.put_u32_le(0);
     codec::encode_into(&RaftMessageHead { term: message.term, body }, &mut bytes, MESSAGE_HEAD_BYTES_MAX)
         .map_err(|error| WireError::Unencodable { what: "message", error })?;
-    let head_len = (bytes.len() - 4) as u32;
-    bytes[..4].copy_from_slice(&head_len.to_le_bytes());
+    let head_len = (bytes.len() - LENGTH_PREFIX_BYTES) as u32;
+    bytes[..LENGTH_PREFIX_BYTES].copy_from_slice(&head_len.to_le_bytes());
 
     // A large payload ends the current buffer, and becomes a part of its own.
     let mut parts = Vec::with_capacity(1);
@@ -223,7 +227,7 @@ pub fn encode_message_in_parts(message: &Message) -> Result<Option<Vec<Bytes>>, 
 /// Splits a body into its wire form and the entries whose payloads follow the head. Returns `None` for
 /// `InstallSnapshot`, which a node only passes to itself.
 fn to_wire_body(body: &MessageBody) -> Option<(WireBody, &[Entry])> {
-    let mut following = &[][..];
+    let mut following: &[Entry] = &[];
     let body = match *body {
         MessageBody::PreVote { last } => WireBody::PreVote { last },
         MessageBody::PreVoteReply { granted } => WireBody::PreVoteReply { granted },
@@ -263,11 +267,11 @@ fn entry_head(entry: &Entry) -> EntryHead {
 pub fn decode(bytes: &Bytes) -> Result<Message, WireError> {
     let malformed = || WireError::Malformed { what: "message", length: bytes.len() };
 
-    let (prefix, rest) = bytes.split_first_chunk::<4>().ok_or_else(malformed)?;
+    let (prefix, rest) = bytes.split_first_chunk::<LENGTH_PREFIX_BYTES>().ok_or_else(malformed)?;
     let head_len = u32::from_le_bytes(*prefix) as usize;
     let head = rest.get(..head_len).ok_or_else(malformed)?;
     let head: RaftMessageHead = codec::decode(head, MESSAGE_HEAD_BYTES_MAX).map_err(|_| malformed())?;
-    let mut payloads = bytes.slice(4 + head_len..);
+    let mut payloads = bytes.slice(LENGTH_PREFIX_BYTES + head_len..);
 
     let body = match head.body {
         WireBody::PreVote { last } => MessageBody::PreVote { last },

@@ -76,6 +76,9 @@ pub enum QuotaSource {
     },
 }
 
+/// The bytes in a mebibyte, the unit in which sizes are displayed.
+const MIB: u64 = 1 << 20;
+
 /// The gauge with the id of the member that determines the quota, or 0 if no member does.
 const QUOTA_MEMBER_GAUGE: &str = "map_quota_member_now";
 /// The gauge with the bytes of memory that determine the quota, or 0 if memory does not.
@@ -98,14 +101,19 @@ impl QuotaSource {
     /// Decodes the source from a node's metrics. Returns `None` if the node does not report the gauges.
     #[doc(hidden)]
     pub fn from_counters(counters: &BTreeMap<String, u64>) -> Option<Self> {
-        Some(match (*counters.get(QUOTA_MEMBER_GAUGE)?, *counters.get(QUOTA_MEMORY_GAUGE)?) {
-            (id, 0) => counters
-                .get(QUOTA_DISK_GAUGE)
-                .filter(|space| **space > 0)
-                .map_or(Self::Setting, |&space| Self::Disk { id: (id > 0).then_some(id), space }),
-            (0, memory) => Self::Process { memory },
-            (id, memory) => Self::Member { id, memory },
-        })
+        let id = *counters.get(QUOTA_MEMBER_GAUGE)?;
+        let memory = *counters.get(QUOTA_MEMORY_GAUGE)?;
+        let space = counters.get(QUOTA_DISK_GAUGE).copied().unwrap_or(0);
+
+        // A gauge of 0 does not apply. In particular, the id 0 names no member.
+        let source = match (id, memory, space) {
+            (_, 0, 0) => Self::Setting,
+            (0, 0, _) => Self::Disk { id: None, space },
+            (_, 0, _) => Self::Disk { id: Some(id), space },
+            (0, _, _) => Self::Process { memory },
+            _ => Self::Member { id, memory },
+        };
+        Some(source)
     }
 }
 
@@ -115,16 +123,16 @@ impl fmt::Display for QuotaSource {
         match self {
             Self::Setting => f.write_str("an operator"),
             Self::Disk { id: Some(id), space } => {
-                write!(f, "the space on the disk of node {id} ({} MiB)", space >> 20)
+                write!(f, "the space on the disk of node {id} ({} MiB)", space / MIB)
             }
-            Self::Disk { id: None, space } => write!(f, "the space on the disk ({} MiB)", space >> 20),
+            Self::Disk { id: None, space } => write!(f, "the space on the disk ({} MiB)", space / MIB),
             Self::Merge { id: Some(id), .. } => {
                 write!(f, "the room for a merge of the tables on the disk of node {id}")
             }
             Self::Merge { id: None, .. } => f.write_str("the room for a merge of the tables on the disk"),
             Self::Ttls => f.write_str("the memory for TTLs below cluster version 5"),
-            Self::Member { id, memory } => write!(f, "the memory of node {id} ({} MiB)", memory >> 20),
-            Self::Process { memory } => write!(f, "the memory that the map may use ({} MiB)", memory >> 20),
+            Self::Member { id, memory } => write!(f, "the memory of node {id} ({} MiB)", memory / MIB),
+            Self::Process { memory } => write!(f, "the memory that the map may use ({} MiB)", memory / MIB),
         }
     }
 }

@@ -101,7 +101,9 @@ impl NodeReport {
     /// Returns the request to send after [`Self::OPTIONAL_REQUESTS`], if the metrics show that the node knows of wrong
     /// addresses.
     pub(crate) fn follow_up_request(&self) -> Option<RequestBody> {
-        (*self.metrics.as_ref()?.counters.get(WRONG_ADDRESSES_GAUGE)? > 0).then_some(RequestBody::Addresses)
+        let metrics = self.metrics.as_ref()?;
+        let wrong_addresses = *metrics.counters.get(WRONG_ADDRESSES_GAUGE)?;
+        if wrong_addresses > 0 { Some(RequestBody::Addresses) } else { None }
     }
 
     /// Stores the response to an optional request or to the follow-up request. Any other response is ignored.
@@ -120,21 +122,27 @@ impl NodeReport {
     /// this report was taken, or `None` if no quorum answered.
     pub(crate) fn readiness(&self, committed: Option<u64>) -> Readiness {
         let waits_for = self.node_info.as_ref().and_then(|info| info.waits_for.clone());
+        if waits_for.is_some() {
+            return Readiness::NotAMember { waits_for };
+        }
 
         // A node of release 0.1.0 lists no members. It counts as a member, because that release has only voters.
-        if waits_for.is_some()
-            || self.members.as_ref().is_some_and(|members| !self.is_voter_or_learner(members))
+        if let Some(members) = &self.members
+            && !self.is_voter_or_learner(members)
         {
-            return Readiness::NotAMember {
-                waits_for: waits_for.or_else(|| self.reason_for_empty_log().map(str::to_owned)),
-            };
+            return Readiness::NotAMember { waits_for: self.reason_for_empty_log().map(str::to_owned) };
         }
 
-        match committed.filter(|_| self.status.leader.is_some()) {
-            None => Readiness::NoLeader,
-            Some(committed) if committed <= self.status.applied.0 => Readiness::Ready,
-            Some(committed) => Readiness::CatchingUp { behind: committed - self.status.applied.0 },
+        let Some(committed) = committed else { return Readiness::NoLeader };
+        if self.status.leader.is_none() {
+            return Readiness::NoLeader;
         }
+
+        let applied = self.status.applied.0;
+        if applied < committed {
+            return Readiness::CatchingUp { behind: committed - applied };
+        }
+        Readiness::Ready
     }
 
     /// Returns the reason why the node has no log yet, or `None` if it has a log or does not say.
@@ -151,10 +159,13 @@ impl NodeReport {
 
     /// Returns whether `members` lists this node as a full member, as opposed to one that is still joining.
     fn is_voter_or_learner(&self, members: &Members) -> bool {
-        let disk = self.node_info.as_ref().map(|info| info.disk);
+        let own_disk = self.node_info.as_ref().map(|info| info.disk);
         members.members.iter().any(|member| {
             // The node id may be listed with another data directory. Compare the ids only if both are known.
-            let is_this_disk = member.disk.zip(disk).is_none_or(|(listed, own)| listed == own);
+            let is_this_disk = match (member.disk, own_disk) {
+                (Some(listed), Some(own)) => listed == own,
+                _ => true,
+            };
             member.id == self.status.id.0 && is_this_disk && member.role != MemberRole::Joining
         })
     }

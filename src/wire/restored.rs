@@ -41,6 +41,14 @@ pub enum RestoredClusterStage {
     Grown,
 }
 
+/// All stages, each at the index of the byte that encodes it.
+const STAGES_BY_CODE: [RestoredClusterStage; 4] = [
+    RestoredClusterStage::Untouched,
+    RestoredClusterStage::Joined,
+    RestoredClusterStage::Written,
+    RestoredClusterStage::Grown,
+];
+
 /// What a member reports about its restored cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestoredClusterInfo {
@@ -63,8 +71,8 @@ pub struct RestoredClusterInfo {
 
 impl MemberHello {
     /// Stores the information about a restored cluster in place of the bootstrap entry's hash.
-    pub fn with_restored_info(self, account: RestoredClusterInfo) -> Self {
-        let RestoredClusterInfo { era, stage, base, has_served, represents_cluster } = account;
+    pub fn with_restored_info(self, info: RestoredClusterInfo) -> Self {
+        let RestoredClusterInfo { era, stage, base, has_served, represents_cluster } = info;
         let flags = [stage as u8, has_served.into(), represents_cluster.into(), 0];
         let base = base.unwrap_or_default();
 
@@ -80,23 +88,18 @@ impl MemberHello {
     /// Returns the information about the sender's restored cluster. Returns `None` if its cluster was not restored, or
     /// if it runs release 0.3.0 or earlier.
     pub fn restored_info(&self) -> Option<RestoredClusterInfo> {
-        let (era, rest) = self.bootstrap.strip_prefix(RESTORED_CLUSTER_INFO_MAGIC)?.split_first_chunk()?;
-        let (&[progress, has_served, speaks_for_cluster, _], rest) = rest.split_first_chunk()?;
+        let rest = self.bootstrap.strip_prefix(RESTORED_CLUSTER_INFO_MAGIC)?;
+        let (era, rest) = rest.split_first_chunk()?;
+        let (&[stage, has_served, represents_cluster, _], rest) = rest.split_first_chunk()?;
         let (index, term) = rest.split_first_chunk()?;
         let base = Position::new(u64::from_le_bytes(*index), u64::from_le_bytes(term.try_into().ok()?));
 
-        let all = [
-            RestoredClusterStage::Untouched,
-            RestoredClusterStage::Joined,
-            RestoredClusterStage::Written,
-            RestoredClusterStage::Grown,
-        ];
         Some(RestoredClusterInfo {
             era: u32::from_le_bytes(*era),
-            stage: *all.get(usize::from(progress))?,
+            stage: *STAGES_BY_CODE.get(usize::from(stage))?,
             base: (base.index.0 > 0).then_some(base),
             has_served: has_served == 1,
-            represents_cluster: speaks_for_cluster == 1,
+            represents_cluster: represents_cluster == 1,
         })
     }
 }

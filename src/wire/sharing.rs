@@ -33,6 +33,10 @@ use crate::raft::Version;
 const HELLO_MAGIC: &[u8] = b"RAFTGUES";
 /// The first bytes of the body of a host's answer.
 const ANSWER_MAGIC: &[u8] = b"RAFTHOST";
+/// The byte that marks an answer as a welcome.
+const WELCOME_TAG: u8 = 0;
+/// The byte that marks an answer as a refusal.
+const REFUSAL_TAG: u8 = 1;
 /// The version of the hello, the answer and the frames.
 const SHARING_PROTOCOL: u32 = 1;
 /// The client protocol of the first release that shared a map. Every host supports it.
@@ -72,9 +76,13 @@ impl GuestHello {
     /// The guest's protocol versions are ignored, so the hello of a later release is accepted too. The host's answer
     /// tells that guest which protocol to speak.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (_protocols, rest) = bytes.strip_prefix(HELLO_MAGIC)?.split_first_chunk::<8>()?;
-        let (max_version, rest) = rest.split_first_chunk()?;
-        Some(Self { max_version: Version(u32::from_le_bytes(*max_version)), may_host: *rest.first()? != 0 })
+        let rest = bytes.strip_prefix(HELLO_MAGIC)?;
+        let (_sharing_protocol, rest) = rest.split_first_chunk::<4>()?;
+        let (_client_protocol, rest) = rest.split_first_chunk::<4>()?;
+        let (max_version, rest) = rest.split_first_chunk::<4>()?;
+        let may_host = *rest.first()? != 0;
+
+        Some(Self { max_version: Version(u32::from_le_bytes(*max_version)), may_host })
     }
 }
 
@@ -101,19 +109,23 @@ pub fn encode_answer(answer: &HostAnswer) -> Vec<u8> {
 
     match answer {
         Ok(HostWelcome { wall_clock_ttls, era, cluster_id, directory }) => {
-            body.extend([0, u8::from(*wall_clock_ttls)]);
+            body.extend([WELCOME_TAG, u8::from(*wall_clock_ttls)]);
             body.extend(era.to_le_bytes());
             body.push(cluster_id.is_some().into());
             body.extend(cluster_id.map_or([0; 16], ClusterUuid::to_bytes));
-            body.extend(directory.iter().flatten().flat_map(|number| number.to_le_bytes()));
+            if let Some([device, inode]) = directory {
+                body.extend(device.to_le_bytes());
+                body.extend(inode.to_le_bytes());
+            }
         }
         Err(why) => {
-            body.push(1);
+            body.push(REFUSAL_TAG);
             body.extend(why.as_bytes());
         }
     }
 
-    [&(body.len() as u32).to_le_bytes()[..], &body].concat()
+    let header = (body.len() as u32).to_le_bytes();
+    [&header[..], &body[..]].concat()
 }
 
 /// Decodes the answer in a frame's body. Returns `None` if the body is malformed, or belongs to another protocol or
@@ -122,23 +134,32 @@ pub fn decode_answer(body: &[u8]) -> Option<HostAnswer> {
     let rest = body.strip_prefix(ANSWER_MAGIC)?.strip_prefix(&SHARING_PROTOCOL.to_le_bytes())?;
 
     match rest {
-        [0, wall_clock_ttls, rest @ ..] => {
-            let (era, rest) = rest.split_first_chunk()?;
-            let (has_id, rest) = rest.split_first()?;
-            let (id, rest) = rest.split_first_chunk()?;
-
-            // A host of release 0.5.0 sends no directory.
-            let directory = rest.as_chunks().0.first_chunk().map(|numbers| numbers.map(u64::from_le_bytes));
-            Some(Ok(HostWelcome {
-                wall_clock_ttls: *wall_clock_ttls != 0,
-                era: u32::from_le_bytes(*era),
-                cluster_id: (*has_id != 0).then_some(ClusterUuid::from_bytes(*id)),
-                directory,
-            }))
-        }
-        [1, why @ ..] => Some(Err(String::from_utf8_lossy(why).into())),
+        [WELCOME_TAG, fields @ ..] => decode_welcome(fields).map(Ok),
+        [REFUSAL_TAG, why @ ..] => Some(Err(String::from_utf8_lossy(why).into())),
         _ => None,
     }
+}
+
+/// Decodes the fields that follow a welcome's tag. Returns `None` if they are truncated.
+fn decode_welcome(fields: &[u8]) -> Option<HostWelcome> {
+    let (wall_clock_ttls, rest) = fields.split_first()?;
+    let (era, rest) = rest.split_first_chunk::<4>()?;
+    let (has_id, rest) = rest.split_first()?;
+    let (id, rest) = rest.split_first_chunk::<16>()?;
+
+    // A host of release 0.5.0 sends no directory.
+    let (numbers, _) = rest.as_chunks::<8>();
+    let directory = match numbers {
+        [device, inode, ..] => Some([u64::from_le_bytes(*device), u64::from_le_bytes(*inode)]),
+        _ => None,
+    };
+
+    Some(HostWelcome {
+        wall_clock_ttls: *wall_clock_ttls != 0,
+        era: u32::from_le_bytes(*era),
+        cluster_id: (*has_id != 0).then_some(ClusterUuid::from_bytes(*id)),
+        directory,
+    })
 }
 
 /// Appends the frame of a request or a response to `frames`.
@@ -175,10 +196,12 @@ pub fn decode_request(body: &[u8]) -> Result<Request, WireError> {
 /// The frame's body would be too long.
 pub fn frame_length(bytes: &[u8]) -> Result<Option<usize>, WireError> {
     let Some(header) = bytes.first_chunk() else { return Ok(None) };
-    match u32::from_le_bytes(*header) as usize {
-        length if length > FRAME_BODY_BYTES_MAX => Err(WireError::Malformed { what: "frame", length }),
-        length => Ok(Some(FRAME_HEADER_BYTES + length)),
+
+    let length = u32::from_le_bytes(*header) as usize;
+    if length > FRAME_BODY_BYTES_MAX {
+        return Err(WireError::Malformed { what: "frame", length });
     }
+    Ok(Some(FRAME_HEADER_BYTES + length))
 }
 
 #[cfg(test)]

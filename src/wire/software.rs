@@ -65,29 +65,51 @@ pub struct LoadedAuthorities {
 impl LoadedAuthorities {
     /// Encodes the CAs as gauges, each as a name and a value.
     pub fn counters(&self) -> Vec<(String, u64)> {
-        let issuer = self.issuer.map(|issuer| (ISSUER_GAUGE.into(), issuer.0.into()));
-        let trusted = (1..).zip(&self.trusted);
-        let trusted =
-            trusted.map(|(position, id)| (format!("{TRUSTED_GAUGE_PREFIX}{position}_now"), id.0.into()));
-        let waits_for = self.waits_for.iter().map(|id| (format!("{WAITS_FOR_GAUGE_PREFIX}{id}_now"), 1));
-        issuer.into_iter().chain(trusted).chain(waits_for).collect()
+        let mut gauges = Vec::new();
+        if let Some(issuer) = self.issuer {
+            gauges.push((ISSUER_GAUGE.to_owned(), u64::from(issuer.0)));
+        }
+
+        for (position, authority) in (1..).zip(&self.trusted) {
+            gauges.push((trusted_gauge(position), u64::from(authority.0)));
+        }
+
+        for id in &self.waits_for {
+            gauges.push((format!("{WAITS_FOR_GAUGE_PREFIX}{id}_now"), 1));
+        }
+        gauges
     }
 
     /// Decodes the CAs from a node's metrics. Returns `None` if the node reports none, because it has no network or is
     /// of release 0.5.0 or earlier.
     pub fn from_counters(counters: &BTreeMap<String, u64>) -> Option<Self> {
-        let authority = |name: &str| u32::try_from(*counters.get(name)?).ok().map(AuthorityId);
-        let member =
-            |name: &String| name.strip_prefix(WAITS_FOR_GAUGE_PREFIX)?.strip_suffix("_now")?.parse().ok();
-        let trusted = (1..).map_while(|position| authority(&format!("{TRUSTED_GAUGE_PREFIX}{position}_now")));
+        // The positions of the trusted CAs are consecutive, so the first missing gauge ends the list.
+        let trusted: Vec<AuthorityId> =
+            (1..).map_while(|position| read_authority(counters, &trusted_gauge(position))).collect();
+        if trusted.is_empty() {
+            return None;
+        }
 
-        let loaded = Self {
-            issuer: authority(ISSUER_GAUGE),
-            trusted: trusted.collect(),
-            waits_for: counters.keys().filter_map(member).collect(),
-        };
-        (!loaded.trusted.is_empty()).then_some(loaded)
+        let issuer = read_authority(counters, ISSUER_GAUGE);
+        let waits_for = counters.keys().filter_map(|name| parse_awaited_member(name)).collect();
+        Some(Self { issuer, trusted, waits_for })
     }
+}
+
+/// Returns the name of the gauge for the trusted CA at `position`, counted from 1.
+fn trusted_gauge(position: u32) -> String {
+    format!("{TRUSTED_GAUGE_PREFIX}{position}_now")
+}
+
+/// Returns the CA id in the gauge `name`, or `None` if the gauge is missing or out of range.
+fn read_authority(counters: &BTreeMap<String, u64>, name: &str) -> Option<AuthorityId> {
+    let value = *counters.get(name)?;
+    u32::try_from(value).ok().map(AuthorityId)
+}
+
+/// Returns the member id in a gauge name such as `node_ca_waits_for_3_now`, or `None` for any other name.
+fn parse_awaited_member(name: &str) -> Option<u64> {
+    name.strip_prefix(WAITS_FOR_GAUGE_PREFIX)?.strip_suffix("_now")?.parse().ok()
 }
 
 #[cfg(test)]

@@ -31,6 +31,8 @@ pub const TRANSACTION_TURN_POLL_TIMEOUT: Duration = Duration::from_millis(200);
 pub const HELD_WRITE_SEQUENCE_LAG_MAX: u64 = SESSION_WINDOW_MIN as u64 / 2;
 /// The most ranges in a [`TransactionTurnKeys`].
 pub const KEY_RANGES_PER_TURN_MAX: usize = 16;
+/// The estimated memory, in bytes, that a key or a range takes in addition to its own bytes.
+const KEY_OVERHEAD_BYTES: usize = 64;
 
 /// Identifies one turn. The client chooses the id at random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,8 +52,9 @@ pub struct TransactionTurnKeys {
 impl TransactionTurnKeys {
     /// Returns the approximate size of the keys and ranges in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        let keys = self.keys.iter().map(|key| key.0.len()).chain(self.ranges.iter().map(Keys::bounds_length));
-        keys.map(|bytes| 64 + bytes).sum()
+        let key_lengths = self.keys.iter().map(|key| key.0.len());
+        let range_lengths = self.ranges.iter().map(Keys::bounds_length);
+        key_lengths.chain(range_lengths).map(|length| KEY_OVERHEAD_BYTES + length).sum()
     }
 }
 

@@ -142,18 +142,21 @@ impl ClientHello {
     /// Replaces a refusal that this client is too old to decode by the closest refusal that it knows.
     pub fn downgrade_refusal(&self, refusal: &mut Refusal) {
         // Two refusals are new in version 5.
-        match *refusal {
-            _ if self.protocol_max >= PROTOCOL_WITH_NAMED_BOUNDS => {}
-            Refusal::NoDescriptors => *refusal = Refusal::Busy,
-            Refusal::NotServing { leader, .. } => *refusal = Refusal::NotLeader { leader },
-            _ => {}
+        let is_before_version_5 = self.protocol_max < PROTOCOL_WITH_NAMED_BOUNDS;
+        if is_before_version_5 {
+            match *refusal {
+                Refusal::NoDescriptors => *refusal = Refusal::Busy,
+                Refusal::NotServing { leader, .. } => *refusal = Refusal::NotLeader { leader },
+                _ => {}
+            }
         }
 
         // `AtQuota` is new in version 4, and version 3 has the simpler `QuotaExceeded`. A limit that comes from the
         // disk space for a merge is new in version 5.
         let Refusal::AtQuota { used, quota, set_by } = *refusal else { return };
-        let is_for_room = matches!(set_by, QuotaSource::Merge { .. });
-        if !self.supports_cluster_id() || is_for_room && self.protocol_max < PROTOCOL_WITH_NAMED_BOUNDS {
+        let is_before_version_3 = self.protocol_max < PROTOCOL_WITH_CLUSTER_ID;
+        let is_source_too_new = is_before_version_5 && matches!(set_by, QuotaSource::Merge { .. });
+        if is_before_version_3 || is_source_too_new {
             // Among the refusals that the client knows, only `NoSpace` is final and yet leaves a write in doubt if an
             // earlier attempt may have succeeded.
             *refusal = Refusal::NoSpace;
@@ -203,20 +206,20 @@ impl ServerWelcome {
     /// Encodes the welcome for a client that sent `hello`, in the newest version that both the client and this
     /// welcome's fields allow.
     pub fn encode(&self, hello: &ClientHello) -> Result<Bytes, WireError> {
-        let server_hello = |protocol| ServerHello { protocol, node: self.node };
+        let node = self.node;
 
+        // Version 1 has only the server's hello.
         if hello.protocol_max < PROTOCOL_WITH_RESTORE_EPOCH {
-            return server_hello(FIRST_CLIENT_PROTOCOL).encode();
+            return ServerHello { protocol: FIRST_CLIENT_PROTOCOL, node }.encode();
         }
 
+        // Version 2 adds the restore epoch.
         if !hello.supports_cluster_id() || self.cluster == ReportedClusterId::NotReported {
-            return super::encode(
-                "server hello",
-                &(server_hello(PROTOCOL_WITH_RESTORE_EPOCH), self.era),
-                CLIENT_HELLO_BYTES_MAX,
-            );
+            let head = ServerHello { protocol: PROTOCOL_WITH_RESTORE_EPOCH, node };
+            return encode_welcome(&(head, self.era));
         }
 
+        // Versions 4 and 5 add the cluster id and the timing.
         if let Some(timing) = self.timing
             && hello.protocol_max >= PROTOCOL_WITH_BATCHED_TRANSACTIONS
         {
@@ -225,68 +228,84 @@ impl ServerWelcome {
             } else {
                 PROTOCOL_WITH_BATCHED_TRANSACTIONS
             };
-            let welcome = (server_hello(newest.min(hello.protocol_max)), self.era, self.cluster.id(), timing);
-            return super::encode("server hello", &welcome, CLIENT_HELLO_BYTES_MAX);
+            let head = ServerHello { protocol: newest.min(hello.protocol_max), node };
+            return encode_welcome(&(head, self.era, self.cluster.id(), timing));
         }
 
-        super::encode(
-            "server hello",
-            &(server_hello(PROTOCOL_WITH_CLUSTER_ID), self.era, self.cluster.id()),
-            CLIENT_HELLO_BYTES_MAX,
-        )
+        // Version 3 has the cluster id, but no timing.
+        let head = ServerHello { protocol: PROTOCOL_WITH_CLUSTER_ID, node };
+        encode_welcome(&(head, self.era, self.cluster.id()))
     }
 
     /// Decodes a welcome of any version. The layouts are tried from the newest to the oldest.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        if let Ok((
-            ServerHello {
-                protocol: protocol @ PROTOCOL_WITH_BATCHED_TRANSACTIONS..=PROTOCOL_WITH_NAMED_BOUNDS,
-                node,
-            },
-            era,
-            id,
-            timing,
-        )) = codec::decode::<(_, _, Option<ClusterUuid>, _)>(bytes, CLIENT_HELLO_BYTES_MAX)
-        {
-            return Ok(Self {
-                node,
-                era,
-                cluster: id.into(),
-                timing: Some(timing),
-                is_since_0_5: protocol == PROTOCOL_WITH_NAMED_BOUNDS,
-            });
-        }
+        let extended = Self::decode_version_4_or_5(bytes)
+            .or_else(|| Self::decode_version_3(bytes))
+            .or_else(|| Self::decode_version_2(bytes));
 
-        if let Ok((ServerHello { protocol: PROTOCOL_WITH_CLUSTER_ID, node }, era, id)) =
-            codec::decode::<(_, _, Option<ClusterUuid>)>(bytes, CLIENT_HELLO_BYTES_MAX)
-        {
-            return Ok(Self { node, era, cluster: id.into(), timing: None, is_since_0_5: false });
+        match extended {
+            Some(welcome) => Ok(welcome),
+            None => ServerHello::decode(bytes).map(Self::from_hello),
         }
+    }
 
-        let cluster = ReportedClusterId::NotReported;
-        let timing = None;
-        match codec::decode(bytes, CLIENT_HELLO_BYTES_MAX) {
-            Ok((ServerHello { protocol: PROTOCOL_WITH_RESTORE_EPOCH, node }, era)) => {
-                Ok(Self { node, era, cluster, timing, is_since_0_5: false })
-            }
-            _ => ServerHello::decode(bytes).map(|hello| Self {
-                node: hello.node,
-                era: 0,
-                cluster,
-                timing,
-                is_since_0_5: false,
-            }),
+    /// Decodes a welcome of version 4 or 5, which have the same layout. Returns `None` for any other bytes.
+    fn decode_version_4_or_5(bytes: &[u8]) -> Option<Self> {
+        let (hello, era, id, timing): (ServerHello, u32, Option<ClusterUuid>, ServerTiming) =
+            codec::decode(bytes, CLIENT_HELLO_BYTES_MAX).ok()?;
+
+        let is_since_0_5 = match hello.protocol {
+            PROTOCOL_WITH_BATCHED_TRANSACTIONS => false,
+            PROTOCOL_WITH_NAMED_BOUNDS => true,
+            _ => return None,
+        };
+        Some(Self { node: hello.node, era, cluster: id.into(), timing: Some(timing), is_since_0_5 })
+    }
+
+    /// Decodes a welcome of version 3. Returns `None` for any other bytes.
+    fn decode_version_3(bytes: &[u8]) -> Option<Self> {
+        let (hello, era, id): (ServerHello, u32, Option<ClusterUuid>) =
+            codec::decode(bytes, CLIENT_HELLO_BYTES_MAX).ok()?;
+        if hello.protocol != PROTOCOL_WITH_CLUSTER_ID {
+            return None;
+        }
+        Some(Self { era, cluster: id.into(), ..Self::from_hello(hello) })
+    }
+
+    /// Decodes a welcome of version 2. Returns `None` for any other bytes.
+    fn decode_version_2(bytes: &[u8]) -> Option<Self> {
+        let (hello, era): (ServerHello, u32) = codec::decode(bytes, CLIENT_HELLO_BYTES_MAX).ok()?;
+        if hello.protocol != PROTOCOL_WITH_RESTORE_EPOCH {
+            return None;
+        }
+        Some(Self { era, ..Self::from_hello(hello) })
+    }
+
+    /// Returns the welcome of version 1, which has only the node id in `hello`.
+    fn from_hello(hello: ServerHello) -> Self {
+        Self {
+            node: hello.node,
+            era: 0,
+            cluster: ReportedClusterId::NotReported,
+            timing: None,
+            is_since_0_5: false,
         }
     }
 
     /// Encodes the welcome as a notice for a client that sent `hello`: a frame among the responses, which replaces the
     /// connection's welcome.
     pub fn encode_notice(&self, hello: &ClientHello) -> Result<Bytes, WireError> {
-        Ok([&CLUSTER_ID_NOTICE_PREFIX[..], &self.encode(hello)?].concat().into())
+        let welcome = self.encode(hello)?;
+        Ok([&CLUSTER_ID_NOTICE_PREFIX[..], &welcome[..]].concat().into())
     }
 
     /// Decodes a notice, or returns `None` if the frame is not a notice.
     pub fn decode_notice(bytes: &[u8]) -> Option<Self> {
         Self::decode(bytes.strip_prefix(&CLUSTER_ID_NOTICE_PREFIX)?).ok()
     }
+}
+
+/// Encodes a tuple of a [`ServerHello`] and the fields that its version appends.
+fn encode_welcome<T: Serialize>(fields: &T) -> Result<Bytes, WireError> {
+    super::encode("server hello", fields, CLIENT_HELLO_BYTES_MAX)
 }

@@ -20,8 +20,11 @@ impl<T: AsRawFd> ParentOnly<T> {
     /// Returns the error of `open`.
     pub async fn open_async(open: impl Future<Output = io::Result<T>>) -> io::Result<Self> {
         let mut open = pin!(open);
-        std::future::poll_fn(|context| without_forks(|| open.as_mut().poll(context).map_ok(Self::adopt)))
-            .await
+        let polling = std::future::poll_fn(|context| {
+            // Any poll may be the one that opens the descriptor, which must be registered before the next fork.
+            without_forks(|| open.as_mut().poll(context).map_ok(Self::adopt))
+        });
+        polling.await
     }
 }
 

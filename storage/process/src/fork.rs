@@ -205,7 +205,8 @@ pub fn without_forks<T>(work: impl FnOnce() -> T) -> T {
     }
 
     // A nested call is already protected by the outer call's hold on the gate.
-    if HOLDS_GATE.replace(true) {
+    let is_nested = HOLDS_GATE.replace(true);
+    if is_nested {
         return work();
     }
 
@@ -282,7 +283,8 @@ impl<T> ParentOnly<T> {
     /// The calling process is a fork of the process that opened the descriptor.
     #[inline]
     pub fn get(&self) -> io::Result<&T> {
-        self.origin.check_is_current().map(|()| &**self)
+        self.origin.check_is_current()?;
+        Ok(&**self)
     }
 
     /// Converts the value into another owner of the same descriptor. If `convert` fails, it must have closed the descriptor.
@@ -376,7 +378,8 @@ impl<T> Drop for ParentOnly<T> {
     fn drop(&mut self) {
         // Either `convert` has taken the descriptor, or the fork handler has already closed it.
         if self.value.is_none() || self.origin.is_ancestor() {
-            return std::mem::forget(self.value.take());
+            std::mem::forget(self.value.take());
+            return;
         }
 
         self.release_deleted_file();

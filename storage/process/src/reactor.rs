@@ -21,6 +21,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
 
+use mio::event::Event;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Token};
 
@@ -68,14 +69,16 @@ impl Readiness {
 
     /// Makes a non-blocking `call` on the socket, and marks the socket as blocked if the call returns `WouldBlock`.
     pub(crate) fn try_io<R>(&self, call: impl FnOnce() -> io::Result<R>) -> io::Result<R> {
-        let event_count = lock(&self.0).event_count;
+        let events_before = lock(&self.0).event_count;
         let result = call();
 
         // If an event arrived during the call, the socket may be ready again. The queue will not repeat that event, so
         // marking the socket as blocked could leave the task waiting for ever.
         if is_would_block(&result) {
             let mut state = lock(&self.0);
-            state.is_blocked |= state.event_count == event_count;
+            if state.event_count == events_before {
+                state.is_blocked = true;
+            }
         }
         result
     }
@@ -153,16 +156,13 @@ impl Reactor {
 
         let token = Token(state.next_token);
         state.next_token += 1;
-        let watch = |queue: &EventQueue| {
-            queue.registry.register(&mut SourceFd(&descriptor), token, Interest::READABLE)
-        };
 
         // The first socket starts the queue, which is kept only if the socket could be added to it.
         match &state.queue {
-            Some(queue) => watch(queue)?,
+            Some(queue) => queue.watch(descriptor, token)?,
             None => {
                 let queue = EventQueue::start(self.clone())?;
-                watch(&queue)?;
+                queue.watch(descriptor, token)?;
                 state.queue = Some(queue);
             }
         }
@@ -177,7 +177,8 @@ impl Reactor {
     /// Makes the queue report when the socket is writable. If it is writable already, an event follows at once.
     pub(crate) fn report_writable(&self, token: Token) -> io::Result<()> {
         let ReactorState { sockets, queue, .. } = &mut *lock(&self.0);
-        if let Some((socket, queue)) = sockets.get_mut(&token).zip(queue.as_ref())
+        if let Some(socket) = sockets.get_mut(&token)
+            && let Some(queue) = queue.as_ref()
             && !socket.reports_writable
         {
             let both = Interest::READABLE | Interest::WRITABLE;
@@ -192,7 +193,9 @@ impl Reactor {
         // Close everything under the lock, so that nothing is still open when a concurrent `Reactor::close` returns.
         let mut state = lock(&self.0);
         let registration = state.sockets.remove(&token);
-        if let Some((registration, queue)) = registration.as_ref().zip(state.queue.as_ref()) {
+        if let Some(registration) = &registration
+            && let Some(queue) = &state.queue
+        {
             let _ends_with_the_close = queue.registry.deregister(&mut SourceFd(&registration.descriptor));
         }
 
@@ -234,23 +237,33 @@ impl Reactor {
             // The queue is open and the buffer is not empty, so the wait fails only if it is interrupted.
             let waited = lock(poller).as_mut().map(|poller| poller.poll(&mut events, None));
             match waited {
-                Some(Ok(())) if events.iter().all(|event| event.token() != STOP_TOKEN) => {}
+                Some(Ok(())) => {}
                 Some(Err(error)) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Some(_) | None => return,
+                Some(Err(_)) | None => return,
             }
 
-            // A connection that has failed or ended wakes both directions, whose next calls then report the reason.
+            if events.iter().any(|event| event.token() == STOP_TOKEN) {
+                return;
+            }
             for event in &events {
-                let found = lock(&self.0).sockets.get(&event.token()).map(|found| found.readiness.clone());
-                let Some(readiness) = found else { continue };
-
-                if event.is_readable() || event.is_read_closed() || event.is_error() {
-                    readiness.read.on_event();
-                }
-                if event.is_writable() || event.is_write_closed() || event.is_error() {
-                    readiness.write.on_event();
-                }
+                self.dispatch(event);
             }
+        }
+    }
+
+    /// Wakes the tasks that wait for `event`, unless its socket has been deregistered meanwhile.
+    #[inline]
+    fn dispatch(&self, event: &Event) {
+        // The lock is released before any task is woken.
+        let found = lock(&self.0).sockets.get(&event.token()).map(|socket| socket.readiness.clone());
+        let Some(readiness) = found else { return };
+
+        // A connection that has failed or ended wakes both directions, whose next calls then report the reason.
+        if event.is_readable() || event.is_read_closed() || event.is_error() {
+            readiness.read.on_event();
+        }
+        if event.is_writable() || event.is_write_closed() || event.is_error() {
+            readiness.write.on_event();
         }
     }
 }
@@ -284,9 +297,14 @@ impl EventQueue {
         registry.register(&mut SourceFd(&stop[1].as_raw_fd()), STOP_TOKEN, Interest::READABLE)?;
 
         let poller = Arc::new(Mutex::new(Some(poller)));
-        let of_the_thread = poller.clone();
-        let _detached = threads::spawn("raftmap-io", move || reactor.run(&of_the_thread))?;
+        let thread_poller = poller.clone();
+        let _detached = threads::spawn("raftmap-io", move || reactor.run(&thread_poller))?;
         Ok(Self { poller, registry, stop })
+    }
+
+    /// Makes the queue report, under `token`, when `descriptor` becomes readable.
+    fn watch(&self, descriptor: RawFd, token: Token) -> io::Result<()> {
+        self.registry.register(&mut SourceFd(&descriptor), token, Interest::READABLE)
     }
 }
 

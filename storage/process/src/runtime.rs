@@ -40,9 +40,12 @@ struct RuntimeInfo {
     reactor: Option<Arc<Reactor>>,
 }
 
-/// The id and the information of one of the library's runtimes. The information lives as long as any handle of the
-/// runtime.
-type RuntimeEntry = (Id, Weak<RuntimeInfo>);
+/// One of the library's runtimes.
+struct RuntimeEntry {
+    id: Id,
+    /// Stays alive as long as any handle of the runtime.
+    info: Weak<RuntimeInfo>,
+}
 
 /// The library's runtimes in this process.
 static RUNTIMES: PerProcess<Mutex<Vec<RuntimeEntry>>> = PerProcess::new();
@@ -80,7 +83,7 @@ impl Runtime {
         // the shutdown thus still finds the reactor and gets an error. Otherwise it would be offered to tokio's I/O
         // driver, which this runtime does not have.
         let info = Arc::new(RuntimeInfo { reactor });
-        let entry = Arc::downgrade(&info);
+        let weak_info = Arc::downgrade(&info);
         builder.enable_time().on_thread_start(move || {
             let _kept_alive = &info;
             threads::mark_library_thread();
@@ -91,8 +94,8 @@ impl Runtime {
         // List the new runtime, and forget those that have ended.
         let handle = runtime.handle().clone();
         let mut runtimes = lock(RUNTIMES.get());
-        runtimes.retain(|(_, info)| info.strong_count() > 0);
-        runtimes.push((handle.id(), entry));
+        runtimes.retain(|entry| entry.info.strong_count() > 0);
+        runtimes.push(RuntimeEntry { id: handle.id(), info: weak_info });
         Ok(Self { runtime: Some(runtime), handle, owned_reactor })
     }
 
@@ -120,7 +123,7 @@ impl Drop for Runtime {
 /// Returns the information about the current runtime, or `None` on a runtime of the program or outside any runtime.
 fn current_info() -> Option<Arc<RuntimeInfo>> {
     let current = Handle::try_current().ok()?.id();
-    lock(RUNTIMES.get()).iter().find(|(id, _)| *id == current)?.1.upgrade()
+    lock(RUNTIMES.get()).iter().find(|entry| entry.id == current)?.info.upgrade()
 }
 
 /// Returns the reactor of the current runtime, or `None` if it has none.

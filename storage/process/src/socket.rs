@@ -25,7 +25,7 @@ use crate::reactor::{Close, MAY_RUN_WOKEN_TASK, Reactor, SocketReadiness, is_wou
 use crate::{ParentOnly, lock, runtime};
 
 /// After this many calls in a row without a wait, a task yields, so that one busy socket cannot starve the others.
-const CALLS_PER_TURN: u32 = 32;
+const CALLS_WITHOUT_YIELD_MAX: u32 = 32;
 
 /// A non-blocking socket for whose readiness a task can wait.
 #[derive(Debug)]
@@ -128,7 +128,7 @@ impl<T: Send + Sync> AsyncSocket<T> {
     /// # Errors
     /// The same as for [`Self::with`].
     pub async fn read<R>(&self, mut receive: impl FnMut(&T) -> io::Result<R>) -> io::Result<R> {
-        self.take_turn().await;
+        self.yield_if_busy().await;
         std::future::poll_fn(|context| self.poll_read(context, &mut receive)).await
     }
 
@@ -138,7 +138,7 @@ impl<T: Send + Sync> AsyncSocket<T> {
     /// # Errors
     /// The same as for [`Self::with`].
     pub async fn write<R>(&self, mut send: impl FnMut(&T) -> io::Result<R>) -> io::Result<R> {
-        self.take_turn().await;
+        self.yield_if_busy().await;
 
         loop {
             self.writable().await?;
@@ -214,8 +214,9 @@ impl<T: Send + Sync> AsyncSocket<T> {
 
     /// Counts a call, and yields if there have been too many in a row. Tokio's own cooperative budget does not apply on
     /// the reactor's thread.
-    async fn take_turn(&self) {
-        if self.calls_in_a_row.fetch_add(1, Ordering::Relaxed) >= CALLS_PER_TURN {
+    async fn yield_if_busy(&self) {
+        let earlier_calls = self.calls_in_a_row.fetch_add(1, Ordering::Relaxed);
+        if earlier_calls >= CALLS_WITHOUT_YIELD_MAX {
             self.calls_in_a_row.store(0, Ordering::Relaxed);
             tokio::task::yield_now().await;
         }
@@ -318,7 +319,8 @@ impl Wake for SocketTask {
     fn wake(self: Arc<Self>) {
         // On the reactor's thread, poll the task right here. The flag is cleared meanwhile, so that whatever the task
         // wakes, itself included, goes to the runtime. Polls therefore never nest.
-        if MAY_RUN_WOKEN_TASK.replace(false) {
+        let may_poll_here = MAY_RUN_WOKEN_TASK.replace(false);
+        if may_poll_here {
             let context = self.runtime.enter();
             let polled = self.progress.try_lock().map(|mut progress| self.poll(&mut progress));
             drop(context);

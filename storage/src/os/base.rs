@@ -62,7 +62,10 @@ impl BaseDir {
 
     /// Returns the descriptor to pass to the `*at` system calls.
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
-        self.0.as_ref().map_or(CWD, |dir| dir.as_fd())
+        match &self.0 {
+            Some(dir) => dir.as_fd(),
+            None => CWD,
+        }
     }
 
     /// Opens a file or directory. `mode` gives the permissions of a file that the call creates.
@@ -76,13 +79,17 @@ impl BaseDir {
         mode: Mode,
     ) -> io::Result<ParentOnly<fs::File>> {
         let flags = flags | OFlags::CLOEXEC | OFlags::NOCTTY;
-        let opened = ParentOnly::open(|| Ok(retry_on_intr(|| openat(self.fd(), path, flags, mode))?.into()));
+        let opened = ParentOnly::open(|| {
+            let descriptor = retry_on_intr(|| openat(self.fd(), path, flags, mode))?;
+            Ok(fs::File::from(descriptor))
+        });
         opened.map_err(|error| owner::explain_permission_error(self.fd(), path, error))
     }
 
     /// Opens an existing file, for reading only unless `writable` is set.
     pub(super) fn open(&self, path: &Path, writable: bool) -> io::Result<OsFile> {
-        self.open_with(path, if writable { OFlags::RDWR } else { OFlags::RDONLY }, Mode::empty()).map(OsFile)
+        let flags = if writable { OFlags::RDWR } else { OFlags::RDONLY };
+        self.open_with(path, flags, Mode::empty()).map(OsFile)
     }
 
     pub(super) fn open_dir(&self, dir: &Path) -> io::Result<ParentOnly<fs::File>> {
@@ -95,8 +102,9 @@ impl BaseDir {
             .is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::Directory);
         if !is_dir {
             // The recursion ends at `.`, which is its own parent, and may be missing if it has been deleted.
-            if parent_directory(dir) != dir {
-                self.create_dir_all(parent_directory(dir))?;
+            let parent = parent_directory(dir);
+            if parent != dir {
+                self.create_dir_all(parent)?;
             }
 
             // Another process may create the directory at the same time.
@@ -155,8 +163,8 @@ impl BaseDir {
     /// Creates an empty temporary file in `dir` that only its owner can access.
     pub(super) fn temp(&self, dir: &Path) -> io::Result<OsTemp> {
         let path = unused_temp_path(dir)?;
-        let file =
-            self.open_with(&path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, Mode::RUSR | Mode::WUSR)?;
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
+        let file = self.open_with(&path, flags, Mode::RUSR | Mode::WUSR)?;
         Ok(OsTemp { file: OsFile(file), name: TempName { base: self.clone(), path, is_renamed: false } })
     }
 
@@ -186,9 +194,8 @@ impl BaseDir {
     /// Returns whether the file at `path` can also be reached by another name: it has a second hard link, or `path` is
     /// a symbolic link.
     pub(super) fn has_other_name(&self, path: &Path) -> bool {
-        statat(self.fd(), path, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|found| {
-            found.st_nlink > 1 || FileType::from_raw_mode(found.st_mode) == FileType::Symlink
-        })
+        let Ok(found) = statat(self.fd(), path, AtFlags::SYMLINK_NOFOLLOW) else { return false };
+        found.st_nlink > 1 || FileType::from_raw_mode(found.st_mode) == FileType::Symlink
     }
 
     pub(super) fn remove(&self, path: &Path) -> io::Result<()> {
@@ -220,7 +227,10 @@ impl BaseDir {
     /// The call opens nothing, so it works when the process is out of descriptors. If the base is an open directory,
     /// its file system is measured in place of `dir`.
     pub(super) fn available_space(&self, dir: &Path) -> io::Result<u64> {
-        let reported = self.0.as_ref().map_or_else(|| statvfs(dir), fstatvfs)?;
+        let reported = match &self.0 {
+            Some(base) => fstatvfs(base)?,
+            None => statvfs(dir)?,
+        };
 
         // ramfs, and tmpfs without a limit, report no blocks at all. Only a write can show that they are full.
         match reported.f_blocks {
@@ -232,13 +242,16 @@ impl BaseDir {
 
 /// Returns the directory that contains `path`, or `.` if the path names no parent.
 pub(super) fn parent_directory(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        Some(_) | None => Path::new("."),
+    }
 }
 
 /// Returns a path in `dir` for a temporary file. The name has 64 random bits, so it is almost certainly unused.
 pub(super) fn unused_temp_path(dir: &Path) -> io::Result<PathBuf> {
-    let [a, b, c, d, e, f, g, h, ..] = OsFs.entropy()?;
-    Ok(dir.join(temporary::temp_file_name(u64::from_le_bytes([a, b, c, d, e, f, g, h]))))
+    let random = u128::from_le_bytes(OsFs.entropy()?) as u64;
+    Ok(dir.join(temporary::temp_file_name(random)))
 }
 
 #[cfg(test)]

@@ -75,9 +75,9 @@ struct ResolvedPath<'a> {
 impl PinnedDirFs {
     /// Creates a file system that pins the directory at `path`, which need not exist yet.
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        let path = path.into().into();
+        let path: PathBuf = path.into();
         Self {
-            path,
+            path: Arc::from(path),
             opened: Arc::default(),
             lock_timeout: None,
             overlay: None,
@@ -145,15 +145,20 @@ impl PinnedDirFs {
 
     /// Returns the pinned directory, opening it on first use.
     pub(super) fn base(&self) -> io::Result<&BaseDir> {
-        match self.opened.get() {
-            Some(base) => Ok(base),
-            None => BaseDir::of(&self.path).map(|base| self.opened.get_or_init(|| base)),
+        if let Some(base) = self.opened.get() {
+            return Ok(base);
         }
+
+        // If another thread opens the directory at the same time, the first descriptor is kept.
+        let base = BaseDir::of(&self.path)?;
+        Ok(self.opened.get_or_init(|| base))
     }
 
     /// Translates `path`, and pins the directory if the path is inside it. Fails after an interruption.
     fn resolve<'a>(&'a self, path: &'a Path) -> io::Result<ResolvedPath<'a>> {
-        self.interruption.as_ref().map_or(Ok(()), Interruption::check)?;
+        if let Some(interruption) = &self.interruption {
+            interruption.check()?;
+        }
 
         let Ok(below) = path.strip_prefix(&self.path) else {
             return Ok(ResolvedPath { base: &BaseDir::CURRENT, path, overlay: None });
@@ -161,6 +166,21 @@ impl PinnedDirFs {
 
         let path = if below.as_os_str().is_empty() { Path::new(".") } else { below };
         Ok(ResolvedPath { base: self.base()?, path, overlay: self.overlay.as_deref() })
+    }
+
+    /// Returns a callback that reports whether the user of this file system is still running, or `None` if
+    /// [`Self::refuse_local_lockers_while`] has not been called.
+    fn stays_callback(&self) -> Option<Stays> {
+        // The registered callback may be replaced later, so each call looks up the current one.
+        let registered = self.stays.clone();
+        let current = move || registered.lock().unwrap_or_else(PoisonError::into_inner).clone();
+
+        let is_registered = current().is_some();
+        if !is_registered {
+            return None;
+        }
+        let callback: Stays = Arc::new(move || current().is_some_and(|stays| stays()));
+        Some(callback)
     }
 
     /// Creates the pinned directory, makes its name durable, and opens it.
@@ -198,12 +218,18 @@ impl Fs for PinnedDirFs {
         }
 
         let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
-        overlay.map_or_else(|| base.create_dir_all(path), |_| Err(io::ErrorKind::ReadOnlyFilesystem.into()))
+        match overlay {
+            Some(_) => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
+            None => base.create_dir_all(path),
+        }
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
-        overlay.map_or_else(|| base.list(path), |overlay| overlay.list(base, path))
+        match overlay {
+            Some(overlay) => overlay.list(base, path),
+            None => base.list(path),
+        }
     }
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
@@ -214,23 +240,25 @@ impl Fs for PinnedDirFs {
         }
 
         let ResolvedPath { base, path, overlay } = self.resolve(path)?;
-        Ok(self.wrap(match overlay {
+        let backing = match overlay {
             Some(overlay) => Backing::InMemory(overlay.open(base, path, writable)?),
             None => Backing::OnDisk(base.open(path, writable)?),
-        }))
+        };
+        Ok(self.wrap(backing))
     }
 
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
         let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
-        Ok(self.wrap(match overlay {
+        let backing = match overlay {
             Some(_) => Backing::InMemory(OverlayFile::default()),
             None => Backing::OnDisk(base.temp(path)?),
-        }))
+        };
+        Ok(self.wrap(backing))
     }
 
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
         let ResolvedPath { base, path, overlay } = self.resolve(to)?;
-        Ok(self.wrap(match (temp.backing, overlay) {
+        let backing = match (temp.backing, overlay) {
             (Backing::OnDisk(temp), None) => Backing::OnDisk(base.persist(temp, path)?),
             (Backing::InMemory(temp), Some(overlay)) => {
                 overlay.persist(&temp, path);
@@ -240,40 +268,49 @@ impl Fs for PinnedDirFs {
             (Backing::OnDisk(_), Some(_)) | (Backing::InMemory(_), None) => {
                 return Err(io::ErrorKind::CrossesDevices.into());
             }
-        }))
+        };
+        Ok(self.wrap(backing))
     }
 
     fn retire(&self, path: &Path) -> io::Result<Self::Temp> {
-        match self.resolve(path)? {
-            ResolvedPath { base, path, overlay: None } => {
-                Ok(self.wrap(Backing::OnDisk(base.rename_to_temp_file(path)?)))
-            }
-            ResolvedPath { overlay: Some(_), .. } => Err(io::ErrorKind::Unsupported.into()),
+        let ResolvedPath { base, path, overlay } = self.resolve(path)?;
+        if overlay.is_some() {
+            return Err(io::ErrorKind::Unsupported.into());
         }
+        Ok(self.wrap(Backing::OnDisk(base.rename_to_temp_file(path)?)))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let ResolvedPath { base, path, overlay } = self.resolve(path)?;
-        overlay.map_or_else(|| base.remove(path), |overlay| overlay.remove(base, path))
+        match overlay {
+            Some(overlay) => overlay.remove(base, path),
+            None => base.remove(path),
+        }
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
         let from = self.resolve(from)?;
         let to = self.resolve(to)?;
-        match from.overlay.or(to.overlay) {
-            Some(_) => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
-            None => from.base.link(from.path, to.base, to.path),
+        if from.overlay.is_some() || to.overlay.is_some() {
+            return Err(io::ErrorKind::ReadOnlyFilesystem.into());
         }
+        from.base.link(from.path, to.base, to.path)
     }
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
         let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
-        overlay.map_or_else(|| base.remove_dir(path), |_| Ok(()))
+        match overlay {
+            Some(_) => Ok(()),
+            None => base.remove_dir(path),
+        }
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
-        overlay.map_or_else(|| base.sync_dir(path), |_| Ok(()))
+        match overlay {
+            Some(_) => Ok(()),
+            None => base.sync_dir(path),
+        }
     }
 
     fn lock(&self, path: &Path) -> Result<OsLock, LockError> {
@@ -288,39 +325,48 @@ impl Fs for PinnedDirFs {
         let mut request = LockRequest::new(claim, self.lock_timeout);
 
         match &self.locking {
-            Locking::Host(lock) => {
-                return lock.upgrade().map(OsLock::of_host).ok_or(LockError::Held { pid: None });
+            Locking::Host(lock) => match lock.upgrade() {
+                Some(lock) => Ok(OsLock::of_host(lock)),
+                None => Err(LockError::Held { pid: None }),
+            },
+            Locking::None(reading) => {
+                reading.begin(base, path, &request)?;
+                Ok(OsLock::NONE)
             }
-            Locking::None(reading) => return reading.begin(base, path, &request).map(|()| OsLock::NONE),
-            Locking::Wait => {}
+            Locking::Wait => {
+                if claim == DirectoryLockMode::Write {
+                    request.guards_a_log = true;
+                    request.stays = self.stays_callback();
+                }
+                if overlay.is_some() {
+                    request = request.shared();
+                }
+                lock::lock_directory(base, dir, path, request)
+            }
         }
-
-        // Only a writer protects a log, and only a writer reports whether it stays. The callback may be replaced later,
-        // so the request looks up the current one each time.
-        request.guards_a_log = claim == DirectoryLockMode::Write;
-        let stays = self.stays.clone();
-        let current = move || stays.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        if claim == DirectoryLockMode::Write && current().is_some() {
-            request.stays = Some(Arc::new(move || current().is_some_and(|stays| stays())));
-        }
-
-        lock::lock_directory(base, dir, path, if overlay.is_some() { request.shared() } else { request })
     }
 
     fn fleeting(&self, dir: &Path) -> Option<String> {
-        let ResolvedPath { base, path, .. } =
-            self.resolve(dir).ok().filter(|resolved| resolved.overlay.is_none())?;
-        mounts::volatile_storage_reason(&*base.open_dir(path).ok()?)
+        let ResolvedPath { base, path, overlay } = self.resolve(dir).ok()?;
+        // A read-only open has no writes to lose.
+        if overlay.is_some() {
+            return None;
+        }
+
+        let dir = base.open_dir(path).ok()?;
+        mounts::volatile_storage_reason(&dir)
     }
 
     fn hidden_quota(&self, dir: &Path) -> Option<String> {
         let ResolvedPath { base, path, .. } = self.resolve(dir).ok()?;
-        mounts::hidden_quota(&*base.open_dir(path).ok()?)
+        let dir = base.open_dir(path).ok()?;
+        mounts::hidden_quota(&dir)
     }
 
     fn has_other_name(&self, path: &Path) -> bool {
-        // With an overlay, no write reaches the file.
-        self.resolve(path).is_ok_and(|found| found.overlay.is_none() && found.base.has_other_name(found.path))
+        let Ok(ResolvedPath { base, path, overlay }) = self.resolve(path) else { return false };
+        // With an overlay no write reaches the file, so its other names do not matter.
+        overlay.is_none() && base.has_other_name(path)
     }
 
     fn path_kind(&self, path: &Path) -> io::Result<Option<PathKind>> {
@@ -329,7 +375,10 @@ impl Fs for PinnedDirFs {
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {
         let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
-        overlay.map_or_else(|| base.available_space(path), |_| Ok(u64::MAX))
+        match overlay {
+            Some(_) => Ok(u64::MAX),
+            None => base.available_space(path),
+        }
     }
 
     fn entropy(&self) -> io::Result<[u8; 16]> {
@@ -415,9 +464,15 @@ impl<T: File> File for PinnedDirFile<T> {
 /// relative if this process may not search the directories above the current one, as can happen after `sudo -u`.
 #[doc(hidden)]
 pub fn absolute_path_if_accessible(path: &Path) -> PathBuf {
-    let is_reachable = || std::env::current_dir().is_ok_and(|current| current.exists());
-    let absolute = (path.is_relative() && is_reachable()).then(|| std::path::absolute(path).ok());
-    absolute.flatten().unwrap_or_else(|| path.into())
+    if path.is_absolute() {
+        return path.into();
+    }
+
+    let is_reachable = std::env::current_dir().is_ok_and(|current| current.exists());
+    if is_reachable && let Ok(absolute) = std::path::absolute(path) {
+        return absolute;
+    }
+    path.into()
 }
 
 #[cfg(test)]

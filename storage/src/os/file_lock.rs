@@ -82,16 +82,20 @@ impl Drop for FileLock {
 /// The only way to find out is to take the lock for a moment. Every process that wants the lock must therefore tolerate
 /// a brief refusal.
 pub(super) fn is_blocked(base: &BaseDir, path: &Path, mode: LockMode) -> bool {
-    let try_lock = |access| {
-        FileLock::new(base.open_with(path, access | OFlags::NONBLOCK, Mode::empty())?).try_lock(mode)
-    };
-
-    let locked = match try_lock(OFlags::RDONLY) {
+    let probed = match probe_lock(base, path, OFlags::RDONLY, mode) {
         // NFS grants an exclusive lock only to a file that is open for writing.
-        Err(error) if Errno::from_io_error(&error) == Some(Errno::BADF) => try_lock(OFlags::RDWR),
-        locked => locked,
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::BADF) => {
+            probe_lock(base, path, OFlags::RDWR, mode)
+        }
+        probed => probed,
     };
-    matches!(locked, Ok(false))
+    matches!(probed, Ok(false))
+}
+
+/// Opens `path` with the `access` flags, and returns whether it can be locked in `mode`. The lock is released at once.
+fn probe_lock(base: &BaseDir, path: &Path, access: OFlags, mode: LockMode) -> io::Result<bool> {
+    let file = base.open_with(path, access | OFlags::NONBLOCK, Mode::empty())?;
+    FileLock::new(file).try_lock(mode)
 }
 
 #[cfg(test)]

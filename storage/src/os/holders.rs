@@ -60,7 +60,7 @@ impl Drop for LockHolderRegistration {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LocalLockState {
     /// This process does not hold the lock.
-    No,
+    NotHeld,
     /// This process holds the lock, but every holder is stopping or does not report its intention.
     MayRelease,
     /// A holder in this process intends to keep the lock.
@@ -73,13 +73,18 @@ pub(super) fn local_lock_state(file: &Metadata) -> LocalLockState {
 
     // Copy the callbacks, and call them after the list's mutex is released. A callback may drop a lock, whose
     // registration then needs that mutex.
-    let found: Vec<Option<Stays>> =
-        local_lock_holders().iter().filter(|it| it.file == wanted).map(|it| it.stays.clone()).collect();
+    let callbacks: Vec<Option<Stays>> = local_lock_holders()
+        .iter()
+        .filter(|holder| holder.file == wanted)
+        .map(|holder| holder.stays.clone())
+        .collect();
 
-    match found.iter().flatten().any(|stays| stays()) {
-        true => LocalLockState::Stays,
-        false if found.is_empty() => LocalLockState::No,
-        false => LocalLockState::MayRelease,
+    if callbacks.is_empty() {
+        LocalLockState::NotHeld
+    } else if callbacks.iter().flatten().any(|stays| stays()) {
+        LocalLockState::Stays
+    } else {
+        LocalLockState::MayRelease
     }
 }
 
@@ -94,6 +99,6 @@ mod tests {
         let holder = LockHolderRegistration::new(&inode, None);
         assert_eq!(local_lock_state(&inode), LocalLockState::MayRelease);
         drop(holder);
-        assert_eq!(local_lock_state(&inode), LocalLockState::No);
+        assert_eq!(local_lock_state(&inode), LocalLockState::NotHeld);
     }
 }

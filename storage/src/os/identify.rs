@@ -40,13 +40,14 @@ pub(super) fn identify_path_by_content(path: &Path) -> io::Result<Option<PathKin
         found => found.map_err(|error| owner::explain_permission_error(rustix::fs::CWD, path, error))?,
     };
 
-    Ok(Some(if found.is_dir() {
+    let kind = if found.is_dir() {
         identify_directory(path)
     } else if found.is_file() {
         identify_file(path)?
     } else {
         PathKind::Stream
-    }))
+    };
+    Ok(Some(kind))
 }
 
 /// Looks for a symbolic link without a target along `path`, which does not exist. Returns `None` if the path is simply
@@ -64,22 +65,19 @@ fn dangling_link(path: &Path) -> Option<PathKind> {
 /// Identifies a regular file by its content. Beside a log, the file's name counts too.
 fn identify_file(path: &Path) -> io::Result<PathKind> {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    let by_content = PathKind::of_file(&BaseDir::CURRENT.open(path, false)?)?;
 
-    Ok(match PathKind::of_file(&BaseDir::CURRENT.open(path, false)?)? {
+    let by_name = match by_content {
         // A snapshot has the same format as a backup.
-        PathKind::Backup if snapshot::parse_file_name(name).is_some() && has_log(parent_directory(path)) => {
-            PathKind::Snapshot
-        }
-        kind @ (PathKind::Backup | PathKind::Table) => kind,
-        // The content of a damaged table, or of a small state file, does not reveal what it is.
-        _ if TableName::parse(name).is_some() && has_log(parent_directory(path)) => PathKind::Table,
-        _ if (name == LOCK || crate::names::is_data_dir_file_name(name))
-            && has_log(parent_directory(path)) =>
-        {
-            PathKind::PartOfDirectory
-        }
-        kind => kind,
-    })
+        PathKind::Backup if snapshot::parse_file_name(name).is_some() => PathKind::Snapshot,
+        PathKind::Backup | PathKind::Table => return Ok(by_content),
+        // The content of a file may be damaged, or may not reveal what the file is.
+        _ if TableName::parse(name).is_some() => PathKind::Table,
+        _ if name == LOCK || crate::names::is_data_dir_file_name(name) => PathKind::PartOfDirectory,
+        _ => return Ok(by_content),
+    };
+
+    Ok(if has_log(parent_directory(path)) { by_name } else { by_content })
 }
 
 /// Identifies a directory by the names in it.
@@ -94,21 +92,28 @@ fn identify_directory(dir: &Path) -> PathKind {
         return PathKind::DataDirectory;
     }
 
-    // Look one level down. A quarantine holds the files of a damaged log, and is not worth suggesting.
-    let is_quarantine =
-        |name: &String| [aside::DAMAGED, aside::QUARANTINE_STAGING_DIR].contains(&name.as_str());
-    let below = names.into_iter().filter(|name| !is_quarantine(name) && has_log(&dir.join(name)));
-    let below: Vec<String> = below.take(REPORTED_DATA_DIRS_MAX).collect();
-
-    if !below.is_empty() {
-        PathKind::DataDirectories(below)
-    } else if has("ca.pem") && (has("cert.pem") || has("ca-key.pem")) || has("ca.crt") && has("tls.crt") {
-        PathKind::Certificates
-    } else if has("member/snap") {
-        PathKind::EtcdDirectory
-    } else {
-        PathKind::Directory
+    // The user may have named the parent of the data directories, so look one level down.
+    let data_dirs: Vec<String> = names
+        .into_iter()
+        .filter(|name| !is_quarantine(name) && has_log(&dir.join(name)))
+        .take(REPORTED_DATA_DIRS_MAX)
+        .collect();
+    if !data_dirs.is_empty() {
+        return PathKind::DataDirectories(data_dirs);
     }
+
+    // Certificates have either raftmap's own file names, or those of a Kubernetes TLS secret.
+    let has_pem_files = has("ca.pem") && (has("cert.pem") || has("ca-key.pem"));
+    if has_pem_files || (has("ca.crt") && has("tls.crt")) {
+        return PathKind::Certificates;
+    }
+
+    if has("member/snap") { PathKind::EtcdDirectory } else { PathKind::Directory }
+}
+
+/// Returns whether `name` is a subdirectory into which the files of a damaged log are moved.
+fn is_quarantine(name: &str) -> bool {
+    name == aside::DAMAGED || name == aside::QUARANTINE_STAGING_DIR
 }
 
 /// Returns whether `dir` has a `NODE` file, which marks a data directory, and at least one log segment.
@@ -131,14 +136,16 @@ fn sorted_entry_names(dir: &Path) -> Vec<String> {
 /// Opens a file or a pipe for sequential reading. Standard input is duplicated, because opening it by its path fails if
 /// it is a socket or another user's pipe.
 pub fn open_file_pipe_or_stdin(path: &Path) -> io::Result<ParentOnly<fs::File>> {
-    match path == Path::new(STDIN_PATH) {
-        true => ParentOnly::open(|| Ok(io::stdin().as_fd().try_clone_to_owned()?.into())),
-        // Opening a named pipe waits for its writer. `ParentOnly::open` would block every fork for that long.
-        false if path.metadata().is_ok_and(|found| found.file_type().is_fifo()) => {
-            Ok(ParentOnly::adopt(fs::File::open(path)?))
-        }
-        false => Ok(BaseDir::CURRENT.open(path, false)?.0),
+    if path == Path::new(STDIN_PATH) {
+        return ParentOnly::open(|| Ok(io::stdin().as_fd().try_clone_to_owned()?.into()));
     }
+
+    // Opening a named pipe waits for its writer. `ParentOnly::open` would block every fork for that long.
+    if path.metadata().is_ok_and(|found| found.file_type().is_fifo()) {
+        return Ok(ParentOnly::adopt(fs::File::open(path)?));
+    }
+
+    Ok(BaseDir::CURRENT.open(path, false)?.0)
 }
 
 /// Creates a file in `dir` and unlinks it at once, so that not even a killed process leaves it behind.

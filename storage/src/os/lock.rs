@@ -136,11 +136,10 @@ impl LockRequest {
             DirectoryLockMode::Look => (false, INSPECTION_LOCK_TIMEOUT),
         };
 
-        let mode = LockMode::Exclusive;
         Self {
             writes,
             knocks: writes,
-            mode,
+            mode: LockMode::Exclusive,
             began: Instant::now(),
             timeout,
             guards_a_log: false,
@@ -232,8 +231,12 @@ impl PidFile {
     /// Opens the lock file for a writer if `writes` is set, and otherwise for a reader. Returns `None` if a reader
     /// finds no file.
     fn open(base: &BaseDir, path: &Path, writes: bool) -> io::Result<Option<Self>> {
-        match if writes { Self::open_or_create(base, path) } else { Self::read_only(base, path) } {
-            Err(error) if !writes && error.kind() == io::ErrorKind::NotFound => Ok(None),
+        if writes {
+            return Self::open_or_create(base, path).map(Some);
+        }
+
+        match Self::read_only(base, path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             opened => opened.map(Some),
         }
     }
@@ -261,18 +264,24 @@ impl PidFile {
             lock => lock?,
         };
 
-        // The directory may belong to another program, so judge by the content whose file this is.
-        let takes_pid = match read_lock_content(lock.file()) {
+        let takes_pid = Self::is_raftmap_file(base, path, lock.file());
+        Ok(Self { lock, takes_pid })
+    }
+
+    /// Returns whether the existing lock file at `path`, opened as `file`, is certainly raftmap's. The user may have
+    /// named another program's directory by mistake.
+    fn is_raftmap_file(base: &BaseDir, path: &Path, file: &fs::File) -> bool {
+        match read_lock_content(file) {
             LockFileContent::Padded(_) => true,
             // Early releases wrote a bare id, as many programs do. A `NODE` file beside it shows a data directory.
             LockFileContent::Plain(_) => {
-                base.open(&base::parent_directory(path).join(node_file::NODE_FILE_NAME), false).is_ok()
+                let node_path = base::parent_directory(path).join(node_file::NODE_FILE_NAME);
+                base.open(&node_path, false).is_ok()
             }
             // Other programs have an empty `LOCK` too, but no other program has a `RAFTMAP-HOST`.
             LockFileContent::Blank => path.ends_with(HOST_LOCK_FILE),
             LockFileContent::Other => false,
-        };
-        Ok(Self { lock, takes_pid })
+        }
     }
 
     /// Records this process's id, if the file is raftmap's. The id is for information only, so a failure, as on a full
@@ -302,7 +311,10 @@ struct LockAcquirer<'a> {
 impl LockAcquirer<'_> {
     /// Waits until both `directory` and `file` are locked, and then records this process's id in `file`.
     fn lock_and_write_pid(&self, file: &PidFile, directory: Option<&FileLock>) -> Result<(), LockError> {
-        self.wait_for(&Vec::from_iter(directory.into_iter().chain([&file.lock])))?;
+        match directory {
+            Some(directory) => self.wait_for(&[directory, &file.lock])?,
+            None => self.wait_for(&[&file.lock])?,
+        }
 
         if self.request.guards_a_log {
             mounts::check_locks_reach_other_mounts(file.lock.file()).map_err(LockError::Io)?;
@@ -320,7 +332,7 @@ impl LockAcquirer<'_> {
         while !self.try_lock_all(locks).map_err(LockError::Io)? {
             // How long a wait is worthwhile depends on whether the holder is in this process.
             let local_holder = holders::local_lock_state(self.inode);
-            let is_held_elsewhere = local_holder == LocalLockState::No;
+            let is_held_elsewhere = local_holder == LocalLockState::NotHeld;
             let left = self.time_left(local_holder);
             if left.is_zero() {
                 let pid = if is_held_elsewhere { self.other_writer_pid() } else { Some(std::process::id()) };
@@ -352,13 +364,14 @@ impl LockAcquirer<'_> {
         // A host that comes by another path may share `LOCK`, and its directory is a different one. A reader can detect
         // that host only by `RAFTMAP-HOST`.
         if self.request.mode == LockMode::Shared && occupant::is_host_file_locked(self.base, self.dir) {
-            locks.iter().for_each(|lock| lock.unlock());
+            unlock_all(locks);
             return Ok(false);
         }
 
         for lock in locks {
-            if !lock.try_lock(self.request.mode)? {
-                locks.iter().for_each(|lock| lock.unlock());
+            let is_locked = lock.try_lock(self.request.mode)?;
+            if !is_locked {
+                unlock_all(locks);
                 return Ok(false);
             }
         }
@@ -369,14 +382,16 @@ impl LockAcquirer<'_> {
     /// holder in this process.
     fn time_left(&self, local_holder: LocalLockState) -> Duration {
         let LockRequest { began, timeout, stays, .. } = self.request;
-        if stays.as_ref().is_some_and(|stays| !stays()) {
+        if let Some(is_still_wanted) = stays
+            && !is_still_wanted()
+        {
             return Duration::ZERO;
         }
 
         // A holder in this process that keeps running will not release the locks, so a long wait is pointless.
         let timeout = match local_holder {
             LocalLockState::Stays => IN_PROCESS_HOLDER_STOP_GRACE.min(*timeout),
-            LocalLockState::MayRelease | LocalLockState::No => *timeout,
+            LocalLockState::MayRelease | LocalLockState::NotHeld => *timeout,
         };
         timeout.saturating_sub(began.elapsed())
     }
@@ -384,6 +399,13 @@ impl LockAcquirer<'_> {
     /// Returns the id of the other process that writes to the directory, if it is known.
     fn other_writer_pid(&self) -> Option<u32> {
         occupant::writer_pid(self.base, self.dir)
+    }
+}
+
+/// Releases whichever of `locks` are held.
+fn unlock_all(locks: &[&FileLock]) {
+    for lock in locks {
+        lock.unlock();
     }
 }
 
@@ -401,7 +423,8 @@ pub fn is_dir_held_by_running_node_in_process(dir: &Path) -> bool {
 
 /// Returns the process id in the lock file at `path`, or `None` if the file is unreadable or holds no id.
 pub(super) fn read_holder_pid(base: &BaseDir, path: &Path) -> Option<u32> {
-    match read_lock_content(&base.open(path, false).ok()?.0) {
+    let file = base.open(path, false).ok()?;
+    match read_lock_content(&file.0) {
         LockFileContent::Padded(pid) | LockFileContent::Plain(pid) => Some(pid),
         LockFileContent::Blank | LockFileContent::Other => None,
     }
@@ -411,7 +434,10 @@ pub(super) fn read_holder_pid(base: &BaseDir, path: &Path) -> Option<u32> {
 fn read_lock_content(file: &fs::File) -> LockFileContent {
     // The extra byte reveals a file that is too long to be raftmap's.
     let mut bytes = [0; lock_file::LOCK_FILE_LEN + 1];
-    file.read_at(&mut bytes, 0).map_or(LockFileContent::Other, |read| LockFileContent::of(&bytes[..read]))
+    match file.read_at(&mut bytes, 0) {
+        Ok(length) => LockFileContent::of(&bytes[..length]),
+        Err(_) => LockFileContent::Other,
+    }
 }
 
 #[cfg(test)]

@@ -52,16 +52,23 @@ pub(super) fn map_file(file: ParentOnly<File>) -> io::Result<Arc<dyn MappedFile>
     let map = || unsafe { Mmap::map(&*file) };
 
     // A map keeps a deleted file on the disk just as a descriptor does, so no forked child may inherit it.
-    match without_forks(|| map().and_then(|map| map.advise(Advice::DontFork).map(|()| map))) {
-        // Populating an empty range probes for kernel support (Linux 5.14 and later).
-        Ok(map) if map.advise_range(Advice::PopulateRead, 0, 0).is_ok() => Ok(Arc::new(PopulatingMmap {
+    let mapped = without_forks(|| map().and_then(|map| map.advise(Advice::DontFork).map(|()| map)));
+
+    match mapped {
+        Ok(map) if can_populate(&map) => Ok(Arc::new(PopulatingMmap {
             map: Some(map),
             reopener: MappedFileReopener::of(&file),
             origin: Origin::current(),
         })),
-        // No kernel support, or no room for another map: fall back to positioned reads.
+        // The kernel cannot populate, or the process cannot have another map.
         Ok(_) | Err(_) => Ok(Arc::new(PreadFallback::new(file)?)),
     }
+}
+
+/// Returns whether the kernel can populate a range of `map`, as Linux 5.14 and later can. An empty range is the probe.
+#[cfg(target_os = "linux")]
+fn can_populate(map: &Mmap) -> bool {
+    map.advise_range(Advice::PopulateRead, 0, 0).is_ok()
 }
 
 /// A memory map that populates each range before touching it.
@@ -98,8 +105,9 @@ impl MappedFile for PopulatingMmap {
 
         let end = offset.saturating_add(length).min(self.len());
         let offset = offset.min(end);
-        let Err(error) = map.advise_range(Advice::PopulateRead, offset, end - offset) else {
-            return Ok(Bytes::copy_from_slice(&map[offset..end]));
+        let error = match map.advise_range(Advice::PopulateRead, offset, end - offset) {
+            Ok(()) => return Ok(Bytes::copy_from_slice(&map[offset..end])),
+            Err(error) => error,
         };
 
         // Populating has failed, possibly just for lack of memory. Only a read of the file tells whether the bytes are
@@ -115,25 +123,30 @@ impl MappedFile for PopulatingMmap {
     }
 
     fn inode(&self) -> Option<Inode> {
-        self.reopener.as_ref().map(|reopener| reopener.1)
+        self.reopener.as_ref().map(|reopener| reopener.inode)
     }
 }
 
 /// The path and the inode of a mapped file, by which it can be opened again. No descriptor stays open meanwhile.
 #[cfg(target_os = "linux")]
-struct MappedFileReopener(std::path::PathBuf, Inode);
+struct MappedFileReopener {
+    path: std::path::PathBuf,
+    inode: Inode,
+}
 
 #[cfg(target_os = "linux")]
 impl MappedFileReopener {
     /// Looks up the path and the inode of `file`. Returns `None` if either is unavailable.
     fn of(file: &File) -> Option<Self> {
         let path = std::fs::read_link(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(file)));
-        Some(Self(path.ok()?, inode(file)?))
+        Some(Self { path: path.ok()?, inode: inode(file)? })
     }
 
     /// Opens the file again. Returns `None` if the open fails, or if the path leads to a different file.
     fn reopen(&self) -> Option<ParentOnly<File>> {
-        ParentOnly::open(|| File::open(&self.0)).ok().filter(|file| inode(file) == Some(self.1))
+        let file = ParentOnly::open(|| File::open(&self.path)).ok()?;
+        let is_same_file = inode(&file) == Some(self.inode);
+        is_same_file.then_some(file)
     }
 }
 

@@ -107,7 +107,8 @@ impl File for OsFile {
         // With `NOWAIT` the kernel returns only what is cached, so a short read means a cache miss.
         let length = buf.len();
         let flags = rustix::io::ReadWriteFlags::NOWAIT;
-        rustix::io::preadv2(&self.0, &mut [io::IoSliceMut::new(buf)], offset, flags) == Ok(length)
+        let read = rustix::io::preadv2(&self.0, &mut [io::IoSliceMut::new(buf)], offset, flags);
+        read == Ok(length)
     }
 
     #[cfg(target_os = "linux")]
@@ -131,7 +132,8 @@ impl File for OsFile {
         if let Some(length) = std::num::NonZeroU64::new(end.saturating_sub(start))
             && !range.is_empty()
         {
-            let _a_hint = rustix::fs::fadvise(&self.0, start, Some(length), rustix::fs::Advice::DontNeed);
+            let _only_advice =
+                rustix::fs::fadvise(&self.0, start, Some(length), rustix::fs::Advice::DontNeed);
         }
     }
 
@@ -171,7 +173,7 @@ impl File for OsTemp {
     }
 
     /// Maps the file. The temporary name is unlinked when this call returns, but the map keeps the bytes readable.
-    fn mapped(self) -> io::Result<std::sync::Arc<dyn crate::fs::MappedFile>> {
+    fn mapped(self) -> io::Result<Arc<dyn MappedFile>> {
         map::map_file(self.file.0.try_clone()?)
     }
 }
@@ -246,11 +248,13 @@ impl Fs for OsFs {
     }
 
     fn fleeting(&self, dir: &Path) -> Option<String> {
-        mounts::volatile_storage_reason(&*BaseDir::CURRENT.open_dir(dir).ok()?)
+        let dir = BaseDir::CURRENT.open_dir(dir).ok()?;
+        mounts::volatile_storage_reason(&dir)
     }
 
     fn hidden_quota(&self, dir: &Path) -> Option<String> {
-        mounts::hidden_quota(&*BaseDir::CURRENT.open_dir(dir).ok()?)
+        let dir = BaseDir::CURRENT.open_dir(dir).ok()?;
+        mounts::hidden_quota(&dir)
     }
 
     fn has_other_name(&self, path: &Path) -> bool {

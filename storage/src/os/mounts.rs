@@ -24,8 +24,7 @@ const SINGLE_MOUNT_VARIABLE: &str = "RAFTMAP_SINGLE_MOUNT";
 /// Fails if the lock on the file `locked` would not keep out a process that comes through another mount of the volume.
 /// The caller must already hold the lock.
 pub(super) fn check_locks_reach_other_mounts(locked: &File) -> io::Result<()> {
-    let is_promised = || std::env::var_os(SINGLE_MOUNT_VARIABLE).is_some_and(|value| value == "1");
-    if !may_be_mounted_twice(locked.as_fd()) || is_promised() {
+    if !may_be_mounted_twice(locked.as_fd()) || is_single_mount_promised() {
         return Ok(());
     }
 
@@ -35,6 +34,11 @@ pub(super) fn check_locks_reach_other_mounts(locked: &File) -> io::Result<()> {
          reaches this volume in another way, set {SINGLE_MOUNT_VARIABLE}=1"
     );
     Err(io::Error::new(io::ErrorKind::Unsupported, AdvisedIoError(advice)))
+}
+
+/// Returns whether the operator has set [`SINGLE_MOUNT_VARIABLE`] to 1.
+fn is_single_mount_promised() -> bool {
+    std::env::var_os(SINGLE_MOUNT_VARIABLE).is_some_and(|value| value == "1")
 }
 
 /// Returns whether `file` is on FUSE or a network file system. There, each mount of a volume has its own inodes in the
@@ -58,16 +62,22 @@ pub(super) fn may_be_mounted_twice(_file: BorrowedFd<'_>) -> bool {
 
 /// Returns the reason why other mounts cannot see the lock on `locked`, or `None` if no reason is known.
 fn local_locks_reason(locked: &File) -> Option<String> {
-    let mounts = without_forks(|| fs::read_to_string("/proc/self/mountinfo")).ok()?;
+    let list = read_mount_list()?;
     let id = mount_id_of(locked).ok()?;
 
     // The description of a descriptor lists the locks that the kernel itself keeps for it.
     let is_listed_by_kernel = describe_descriptor(locked).ok()?.lines().any(|line| line.starts_with("lock:"));
-    mounts
-        .lines()
-        .filter_map(Mount::parse)
-        .find(|mount| mount.id == id)?
-        .local_locks_reason(is_listed_by_kernel)
+    find_mount(&list, id)?.local_locks_reason(is_listed_by_kernel)
+}
+
+/// Returns the kernel's list of mounts, one per line, or `None` if it cannot be read.
+fn read_mount_list() -> Option<String> {
+    without_forks(|| fs::read_to_string("/proc/self/mountinfo")).ok()
+}
+
+/// Returns the mount with this `id` from a list of mounts.
+fn find_mount(list: &str, id: u32) -> Option<Mount<'_>> {
+    list.lines().filter_map(Mount::parse).find(|mount| mount.id == id)
 }
 
 /// Returns the kernel's description of an open file, from `/proc/self/fdinfo`.
@@ -77,32 +87,37 @@ fn describe_descriptor(file: &File) -> io::Result<String> {
 
 /// Returns the reason why synced files in `dir` may be gone after a power cut, or `None` if no reason is known.
 pub(super) fn volatile_storage_reason(dir: &File) -> Option<String> {
-    let mounts = without_forks(|| fs::read_to_string("/proc/self/mountinfo")).ok()?;
-    let mount = mount_id_of(dir).ok()?;
-    let mounts: Vec<Mount<'_>> = mounts.lines().filter_map(Mount::parse).collect();
-    non_durability_reason(&mounts, mount)
+    let list = read_mount_list()?;
+    let id = mount_id_of(dir).ok()?;
+    let mounts: Vec<Mount<'_>> = list.lines().filter_map(Mount::parse).collect();
+    non_durability_reason(&mounts, id)
 }
 
 /// Describes a quota that may limit `dir` although `statvfs` does not show it. Project quotas need no mention, because
 /// `statvfs` does show them.
 pub(super) fn hidden_quota(dir: &File) -> Option<String> {
-    let mounts = without_forks(|| fs::read_to_string("/proc/self/mountinfo")).ok()?;
+    let list = read_mount_list()?;
     let id = mount_id_of(dir).ok()?;
-    mounts.lines().filter_map(Mount::parse).find(|mount| mount.id == id)?.hidden_quota(has_btrfs_limit)
+    find_mount(&list, id)?.hidden_quota(has_btrfs_limit)
 }
 
 /// Returns whether a quota group of any btrfs file system has a limit. All are checked, because a container may be
 /// unable to see the device that would identify the data directory's.
 fn has_btrfs_limit() -> bool {
     without_forks(|| {
-        let entries =
-            |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-
-        let groups = entries("/sys/fs/btrfs".into()).flat_map(|btrfs| entries(btrfs.join("qgroups")));
-        let mut limits =
+        let file_systems = entry_paths("/sys/fs/btrfs".into());
+        let groups = file_systems.flat_map(|btrfs| entry_paths(btrfs.join("qgroups")));
+        let mut limit_files =
             groups.flat_map(|group| ["max_referenced", "max_exclusive"].map(|name| group.join(name)));
-        limits.any(|file| fs::read_to_string(file).is_ok_and(|limit| limit.trim() != "0"))
+
+        // A limit of 0 means that there is none.
+        limit_files.any(|file| fs::read_to_string(file).is_ok_and(|limit| limit.trim() != "0"))
     })
+}
+
+/// Returns the paths of the entries in `dir`, skipping whatever cannot be read.
+fn entry_paths(dir: PathBuf) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 /// Returns the id of the mount that the open file `dir` is on. A path would be ambiguous where one mount covers
@@ -157,10 +172,9 @@ impl<'a> Mount<'a> {
             return has_btrfs_limit().then(|| format!("{} is a btrfs that may have a quota group", self.at));
         }
 
-        let enforces = |option: &str| {
-            ["usrquota", "grpquota", "usrjquota=", "grpjquota="].iter().any(|it| option.starts_with(it))
-        };
-        Some(format!("{} has quotas for users or groups (`{}`)", self.at, self.option(enforces)?))
+        let quota_options = ["usrquota", "grpquota", "usrjquota=", "grpjquota="];
+        let option = self.option(|option| quota_options.iter().any(|prefix| option.starts_with(prefix)))?;
+        Some(format!("{} has quotas for users or groups (`{}`)", self.at, option))
     }
 
     /// Returns the reason why locks taken on this mount stay invisible to other mounts, or `None` if no reason is
@@ -182,8 +196,8 @@ impl<'a> Mount<'a> {
         }
 
         // NFS and SMB pass locks on to their server, unless an option prevents it.
-        let option = self
-            .option(|option| ["nolock", "local_lock=all", "local_lock=flock", "nobrl"].contains(&option))?;
+        let local_lock_options = ["nolock", "local_lock=all", "local_lock=flock", "nobrl"];
+        let option = self.option(|option| local_lock_options.contains(&option))?;
         Some(format!("{at} is mounted `{option}`, which keeps file locks from its server"))
     }
 
@@ -194,7 +208,7 @@ impl<'a> Mount<'a> {
     }
 }
 
-/// Returns the reason why the mount `id` among `mounts` may lose synced data, or `None` if no reason is known.
+/// Returns the reason why the mount `id` among `mounts` may lose synced data, if a reason is known.
 fn non_durability_reason(mounts: &[Mount<'_>], id: u32) -> Option<String> {
     let mount = mounts.iter().find(|mount| mount.id == id)?;
     if mount.is_memory() {
@@ -202,25 +216,35 @@ fn non_durability_reason(mounts: &[Mount<'_>], id: u32) -> Option<String> {
     }
 
     if mount.kind == "overlay" {
-        // The option is `volatile`, which later kernels list as `fsync=volatile`.
-        if mount.option(|option| option.ends_with("volatile")).is_some() {
-            return Some(format!(
-                "{} is an overlay mounted `volatile`, as a container's own layer may be: nothing is synced there",
-                mount.at
-            ));
-        }
-
-        // An overlay writes to its upper directory, which live systems keep in memory. That directory is on the mount
-        // whose mount point is the longest prefix of its path.
-        let upper = mount.option(|option| option.starts_with("upperdir="))?.strip_prefix("upperdir=")?;
-        let below = mounts.iter().filter(|below| below.id != id && Path::new(upper).starts_with(below.at));
-        let below = below.max_by_key(|below| below.at.len()).filter(|below| below.is_memory())?;
-        return Some(format!("{} is an overlay that writes into memory ({upper}, {})", mount.at, below.kind));
+        return overlay_non_durability_reason(mounts, mount);
     }
 
     // Write barriers can be switched off on ext4, xfs and btrfs. On f2fs, `nobarrier` is the value of another option.
     let unflushed = mount.option(|option| option.ends_with("nobarrier") || option == "barrier=0")?;
     Some(format!("{} is mounted `{unflushed}`: fsync does not flush the device's write cache", mount.at))
+}
+
+/// Returns the reason why `overlay`, an overlayfs among `mounts`, may lose synced data, if a reason is known.
+fn overlay_non_durability_reason(mounts: &[Mount<'_>], overlay: &Mount<'_>) -> Option<String> {
+    // The option is `volatile`, which later kernels list as `fsync=volatile`.
+    if overlay.option(|option| option.ends_with("volatile")).is_some() {
+        return Some(format!(
+            "{} is an overlay mounted `volatile`, as a container's own layer may be: nothing is synced there",
+            overlay.at
+        ));
+    }
+
+    // An overlay writes to its upper directory, which live systems keep in memory. That directory is on the mount
+    // whose mount point is the longest prefix of its path.
+    let upper = overlay.option(|option| option.starts_with("upperdir="))?.strip_prefix("upperdir=")?;
+    let upper_mount = mounts
+        .iter()
+        .filter(|mount| mount.id != overlay.id && Path::new(upper).starts_with(mount.at))
+        .max_by_key(|mount| mount.at.len())?;
+    if !upper_mount.is_memory() {
+        return None;
+    }
+    Some(format!("{} is an overlay that writes into memory ({upper}, {})", overlay.at, upper_mount.kind))
 }
 
 #[cfg(test)]

@@ -55,12 +55,12 @@ impl Occupant {
             return Self::Host;
         }
 
-        // Readers and guests both share `LOCK`, but only readers also lock the directory.
-        match is_held(lock_file) {
-            true if is_held(dir) => Self::Readers,
-            true => Self::Guests,
-            false => Self::Nobody,
+        if !is_held(lock_file) {
+            return Self::Nobody;
         }
+
+        // Readers and guests both share `LOCK`, but only readers also lock the directory.
+        if is_held(dir) { Self::Readers } else { Self::Guests }
     }
 
     /// Returns whether the occupant may change the directory's files.
@@ -80,13 +80,16 @@ pub(super) fn is_host_file_locked(base: &BaseDir, dir: &Path) -> bool {
 /// Readers and guests do not record their ids, so the id is stale unless a writer is present. And the caller asks about
 /// another process, so an id equal to its own must come from another PID namespace.
 pub(super) fn writer_pid(base: &BaseDir, dir: &Path) -> Option<u32> {
-    let recorded = read_holder_pid(base, &dir.join(LOCK)).filter(|pid| *pid != std::process::id());
-    recorded.filter(|_| Occupant::of(base, dir).writes())
+    let pid = read_holder_pid(base, &dir.join(LOCK))?;
+    if pid == std::process::id() || !Occupant::of(base, dir).writes() {
+        return None;
+    }
+    Some(pid)
 }
 
 /// Returns whether the latest writer of `dir` was a host that took `RAFTMAP-HOST`. Only that kind of writer records the
 /// same id in both lock files.
 pub(super) fn has_latest_writer_taken_host_file(base: &BaseDir, dir: &Path) -> bool {
-    let recorded = |name| read_holder_pid(base, &dir.join(name));
-    recorded(HOST_LOCK_FILE).is_some_and(|host| recorded(LOCK) == Some(host))
+    let Some(host_pid) = read_holder_pid(base, &dir.join(HOST_LOCK_FILE)) else { return false };
+    read_holder_pid(base, &dir.join(LOCK)) == Some(host_pid)
 }

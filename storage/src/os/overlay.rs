@@ -20,6 +20,12 @@ use crate::fs::{File, MappedFile, read_exact_at};
 
 /// The unit in which a file's changes are stored. A write of a single byte copies a whole page.
 const OVERLAY_PAGE_BYTES: usize = 4096;
+/// The size of a page, in the type of file offsets.
+const PAGE_LEN: u64 = OVERLAY_PAGE_BYTES as u64;
+/// The content of a page that is stored as `None`.
+const ZERO_PAGE: Page = [0; OVERLAY_PAGE_BYTES];
+
+type Page = [u8; OVERLAY_PAGE_BYTES];
 
 /// Locks `mutex`, ignoring poison.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -49,7 +55,9 @@ impl WriteOverlay {
         for (path, file) in lock(&self.files).iter().filter(|(path, _)| parent_directory(path) == dir) {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             names.retain(|other| *other != name);
-            names.extend(file.as_ref().map(|_| name.into_owned()));
+            if file.is_some() {
+                names.push(name.into_owned());
+            }
         }
 
         names.sort();
@@ -65,17 +73,15 @@ impl WriteOverlay {
 
         let file = base.open(path, false)?;
         let len = file.len()?;
-        let shadow = OverlayFile(Arc::new(Mutex::new(OverlayFileContent {
-            below: Some((file, len)),
-            len,
-            ..OverlayFileContent::default()
-        })));
+        let content =
+            OverlayFileContent { on_disk: Some(DiskFile { file, len }), pages: BTreeMap::new(), len };
+        let view = OverlayFile(Arc::new(Mutex::new(content)));
 
         // Later opens must see the writes through this handle.
         if writable || self.keeps_opened_files {
-            files.insert(path.into(), Some(shadow.clone()));
+            files.insert(path.into(), Some(view.clone()));
         }
-        Ok(shadow)
+        Ok(view)
     }
 
     /// Gives the in-memory file `temp` the name `to`, replacing any file of that name.
@@ -103,12 +109,19 @@ pub(super) struct OverlayFile(Arc<Mutex<OverlayFileContent>>);
 
 #[derive(Default)]
 struct OverlayFileContent {
-    /// The file on disk that underlies the pages, and its length when it was opened. `None` for a new file.
-    below: Option<(OsFile, u64)>,
+    /// The file that supplies all bytes outside `pages`. `None` for a new file.
+    on_disk: Option<DiskFile>,
     /// The pages that were written, by page number. `None` stands for a page of zeros, which saves memory because a new
     /// log segment is mostly zeros.
-    pages: BTreeMap<u64, Option<Box<[u8; OVERLAY_PAGE_BYTES]>>>,
+    pages: BTreeMap<u64, Option<Box<Page>>>,
     /// The file's length in bytes, including the writes.
+    len: u64,
+}
+
+/// A file on disk that is open for reading.
+struct DiskFile {
+    file: OsFile,
+    /// The file's length when it was opened.
     len: u64,
 }
 
@@ -124,29 +137,30 @@ impl OverlayFileContent {
     fn read(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         // Start with the bytes on disk.
         buf.fill(0);
-        if let Some((file, len)) = &self.below {
-            let there = len.saturating_sub(offset).min(buf.len() as u64) as usize;
-            read_exact_at(file, &mut buf[..there], offset)?;
+        if let Some(DiskFile { file, len }) = &self.on_disk {
+            let available = len.saturating_sub(offset).min(buf.len() as u64) as usize;
+            read_exact_at(file, &mut buf[..available], offset)?;
         }
 
         // Copy each written page over the part of the buffer that it overlaps.
         let end = offset + buf.len() as u64;
-        for (number, page) in
-            self.pages.range(offset / OVERLAY_PAGE_BYTES as u64..end.div_ceil(OVERLAY_PAGE_BYTES as u64))
-        {
-            let start = number * OVERLAY_PAGE_BYTES as u64;
-            let from = start.max(offset);
-            let to = (start + OVERLAY_PAGE_BYTES as u64).min(end);
-            let page = page.as_deref().unwrap_or(&[0; OVERLAY_PAGE_BYTES]);
-            buf[(from - offset) as usize..(to - offset) as usize]
-                .copy_from_slice(&page[(from - start) as usize..(to - start) as usize]);
+        let page_numbers = offset / PAGE_LEN..end.div_ceil(PAGE_LEN);
+        for (number, page) in self.pages.range(page_numbers) {
+            let page_start = number * PAGE_LEN;
+            let overlap_start = page_start.max(offset);
+            let overlap_end = (page_start + PAGE_LEN).min(end);
+
+            let in_buf = (overlap_start - offset) as usize..(overlap_end - offset) as usize;
+            let in_page = (overlap_start - page_start) as usize..(overlap_end - page_start) as usize;
+            let page = page.as_deref().unwrap_or(&ZERO_PAGE);
+            buf[in_buf].copy_from_slice(&page[in_page]);
         }
         Ok(())
     }
 
     /// Returns the file on disk, if there is one and no page has been written over it.
     fn file_if_unchanged(&self) -> Option<&OsFile> {
-        if self.pages.is_empty() { self.below.as_ref().map(|(file, _)| file) } else { None }
+        if self.pages.is_empty() { self.on_disk.as_ref().map(|on_disk| &on_disk.file) } else { None }
     }
 }
 
@@ -158,23 +172,26 @@ impl File for OverlayFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         let content = lock(&self.0);
         let length = content.len.saturating_sub(offset).min(buf.len() as u64) as usize;
-        content.read(&mut buf[..length], offset.min(content.len)).map(|()| length)
+        content.read(&mut buf[..length], offset.min(content.len))?;
+        Ok(length)
     }
 
     /// Writes as much of `buf` as fits into the page at `offset`.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
-        let number = offset / OVERLAY_PAGE_BYTES as u64;
-        let from = (offset % OVERLAY_PAGE_BYTES as u64) as usize;
-        let (mut content, mut page, length) =
-            (lock(&self.0), [0; OVERLAY_PAGE_BYTES], buf.len().min(OVERLAY_PAGE_BYTES - from));
+        let number = offset / PAGE_LEN;
+        let start_in_page = (offset % PAGE_LEN) as usize;
+        let length = buf.len().min(OVERLAY_PAGE_BYTES - start_in_page);
+        let mut content = lock(&self.0);
 
         // A partial write keeps the rest of the page.
+        let mut page = ZERO_PAGE;
         if length < OVERLAY_PAGE_BYTES {
-            content.read(&mut page, number * OVERLAY_PAGE_BYTES as u64)?;
+            content.read(&mut page, number * PAGE_LEN)?;
         }
-        page[from..from + length].copy_from_slice(&buf[..length]);
+        page[start_in_page..start_in_page + length].copy_from_slice(&buf[..length]);
 
-        content.pages.insert(number, (page != [0; OVERLAY_PAGE_BYTES]).then(|| Box::new(page)));
+        let stored = if page == ZERO_PAGE { None } else { Some(Box::new(page)) };
+        content.pages.insert(number, stored);
         content.len = content.len.max(offset + length as u64);
         Ok(length)
     }
@@ -185,8 +202,10 @@ impl File for OverlayFile {
         let content = lock(&self.0);
         let Some(OsFile(file)) = content.file_if_unchanged() else { return Ok(()) };
 
-        sync::sync_file_data(file.get()?)
-            .or_else(|error| if sync::is_read_only_mount(file, &error) { Ok(()) } else { Err(error) })
+        match sync::sync_file_data(file.get()?) {
+            Err(error) if sync::is_read_only_mount(file, &error) => Ok(()),
+            synced => synced,
+        }
     }
 
     fn map(&self) -> io::Result<Bytes> {
@@ -210,7 +229,8 @@ impl MappedFile for OverlayFile {
 
     fn read(&self, offset: usize, length: usize) -> io::Result<Bytes> {
         let mut bytes = vec![0; length.min(MappedFile::len(self).saturating_sub(offset))];
-        read_exact_at(self, &mut bytes, offset as u64).map(|()| bytes.into())
+        read_exact_at(self, &mut bytes, offset as u64)?;
+        Ok(bytes.into())
     }
 }
 
@@ -291,7 +311,10 @@ mod tests {
         let pipe = OsFile(raftmap_process::ParentOnly::adopt(
             std::os::fd::OwnedFd::from(io::pipe().unwrap().0).into(),
         ));
-        let content = OverlayFileContent { below: Some((pipe, 0)), ..OverlayFileContent::default() };
+        let content = OverlayFileContent {
+            on_disk: Some(DiskFile { file: pipe, len: 0 }),
+            ..OverlayFileContent::default()
+        };
         let file = OverlayFile(Arc::new(Mutex::new(content)));
         assert_eq!(file.sync_data().unwrap_err().kind(), io::ErrorKind::InvalidInput);
         write_all_at(&file, b"changed", 0).unwrap();

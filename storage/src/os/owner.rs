@@ -33,19 +33,20 @@ pub(super) fn explain_permission_error(base: BorrowedFd<'_>, path: &Path, error:
         return error;
     }
 
-    let found = |path| Some((path, statat(base, path, AtFlags::empty()).ok()?));
-    let Some((path, found)) = ancestors(path).find_map(found) else { return error };
+    let reached = ancestors(path).find_map(|path| Some((path, statat(base, path, AtFlags::empty()).ok()?)));
+    let Some((path, found)) = reached else { return error };
 
-    let name = if path == Path::new(".") { "the directory".into() } else { path.display().to_string() };
-    let own = geteuid().as_raw();
-    let mode = found.st_mode & 0o7777;
-    let advice = match found.st_uid == own {
-        true => "correct the mode",
-        false => "run as the owner, or make this user the owner of all the files (chown)",
+    let own_uid = geteuid().as_raw();
+    let advice = if found.st_uid == own_uid {
+        "correct the mode"
+    } else {
+        "run as the owner, or make this user the owner of all the files (chown)"
     };
 
+    let name = if path == Path::new(".") { "the directory".into() } else { path.display().to_string() };
+    let mode = found.st_mode & 0o7777; // the permissions, without the file type
     let owner = user_name(found.st_uid);
-    let own = user_name(own);
+    let own = user_name(own_uid);
     let why = format!(
         "{error}: {name} has the owner {owner} and the mode {mode:04o}, and this process runs as {own}; {advice}"
     );
@@ -112,12 +113,12 @@ impl ChownTargetUser {
             return None;
         }
 
-        (geteuid().is_root() && found.uid() != ROOT_UID && found.mode() & STICKY_BIT == 0).then(|| Self {
-            uid: found.uid(),
-            gid: found.gid(),
-            home: home.into(),
-            below,
-        })
+        let is_owned_by_root = found.uid() == ROOT_UID;
+        let is_shared_by_all = found.mode() & STICKY_BIT != 0;
+        if !geteuid().is_root() || is_owned_by_root || is_shared_by_all {
+            return None;
+        }
+        Some(Self { uid: found.uid(), gid: found.gid(), home: home.into(), below })
     }
 
     /// Gives the user the directories that were created since [`Self::of`], and raftmap's files in the data directory.
@@ -135,11 +136,10 @@ impl ChownTargetUser {
             base = BaseDir::from(dir);
         }
 
-        for name in base
-            .list(Path::new("."))?
-            .iter()
-            .filter(|name| *name == LOCK || crate::names::is_data_dir_file_name(name))
-        {
+        let names = base.list(Path::new("."))?;
+        let raftmap_names =
+            names.iter().filter(|name| *name == LOCK || crate::names::is_data_dir_file_name(name));
+        for name in raftmap_names {
             let file = base.open_with(name.as_ref(), flags, Mode::empty())?;
             // A file with a second hard link could be any file on the system.
             if file.metadata()?.nlink() == 1 {
@@ -151,7 +151,8 @@ impl ChownTargetUser {
 
     /// Changes the owner of `file` to the user, and makes the change durable.
     fn chown(&self, file: &fs::File) -> io::Result<()> {
-        fchown(file, Some(self.uid), Some(self.gid)).and_then(|()| super::sync::sync_data_and_metadata(file))
+        fchown(file, Some(self.uid), Some(self.gid))?;
+        super::sync::sync_data_and_metadata(file)
     }
 }
 

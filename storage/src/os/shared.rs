@@ -31,7 +31,6 @@ use std::sync::Arc;
 use rustix::fs::{AtFlags, Mode, OFlags, fcntl_getfl, fstat, statat};
 use rustix::process::geteuid;
 
-use super::base::BaseDir;
 use super::file_lock::{FileLock, LockMode};
 use super::holders::LockHolderRegistration;
 use super::interruption::Interruption;
@@ -62,7 +61,8 @@ impl Presence {
     /// # Errors
     /// The file system has refused the shared lock.
     pub fn admit_others(&self) -> io::Result<()> {
-        if self.0.try_lock(LockMode::Shared)? { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
+        let is_locked = self.0.try_lock(LockMode::Shared)?;
+        if is_locked { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
     }
 }
 
@@ -160,7 +160,8 @@ impl SharedDir {
         }
 
         let directory = FileLock::new(base.open_dir(Path::new(HERE))?);
-        Ok(directory.try_lock(LockMode::Exclusive)?.then_some(directory))
+        let is_locked = directory.try_lock(LockMode::Exclusive)?;
+        Ok(is_locked.then_some(directory))
     }
 
     /// Completes the host's locks: adds the two lock files to the lock from [`Self::try_lock`], and creates them if
@@ -176,7 +177,8 @@ impl SharedDir {
 
         // Exclude every other host, by whatever path it comes.
         let host_file = PidFile::open_or_create(base, Path::new(HOST_LOCK_FILE))?;
-        if !host_file.lock.try_lock(LockMode::Exclusive)? {
+        let is_only_host = host_file.lock.try_lock(LockMode::Exclusive)?;
+        if !is_only_host {
             return Ok(None);
         }
         mounts::check_locks_reach_other_mounts(host_file.lock.file())?;
@@ -186,10 +188,11 @@ impl SharedDir {
         let lock_file = PidFile::open_or_create(base, Path::new(LOCK))?;
         let is_only_holder = lock_file.lock.try_lock(LockMode::Exclusive)?;
         if !is_only_holder {
-            // If the latest writer is a host that came by this path, holding the directory proves that it has ended.
-            let follows_known_host = known_host.is_some() && known_host == self.latest_writer_pid();
-            let is_beside_guests = follows_known_host || !self.may_have_old_host_by_other_path();
-            if !is_beside_guests || !lock_file.lock.try_lock(LockMode::Shared)? {
+            if !self.are_lock_holders_guests(known_host) {
+                return Ok(None);
+            }
+            let is_shared = lock_file.lock.try_lock(LockMode::Shared)?;
+            if !is_shared {
                 return Ok(None);
             }
         }
@@ -203,6 +206,16 @@ impl SharedDir {
             _directory: directory,
             is_alone: had_lock_file && is_only_holder,
         }))
+    }
+
+    /// Returns whether the processes that share `LOCK` can only be guests. The caller must hold the directory's lock.
+    /// `known_host` is as in [`Self::try_host`].
+    fn are_lock_holders_guests(&self, known_host: Option<u32>) -> bool {
+        // If the latest writer is a host that came by this path, holding the directory proves that it has ended.
+        if known_host.is_some() && known_host == self.latest_writer_pid() {
+            return true;
+        }
+        !self.may_have_old_host_by_other_path()
     }
 
     /// Returns whether a process that holds `LOCK` might be a host of release 0.5.0, writing through another path.
@@ -225,7 +238,8 @@ impl SharedDir {
     /// The file cannot be opened or locked.
     pub fn try_join(&self) -> io::Result<Option<Presence>> {
         let lock = FileLock::open_existing(self.0.base()?, Path::new(LOCK))?;
-        Ok(lock.try_lock(LockMode::Shared)?.then(|| Presence(Arc::new(lock))))
+        let is_locked = lock.try_lock(LockMode::Shared)?;
+        Ok(is_locked.then(|| Presence(Arc::new(lock))))
     }
 
     /// Returns the directory's device and inode numbers, which distinguish it from all other directories on this
@@ -238,7 +252,8 @@ impl SharedDir {
 
     /// Returns who has the directory open at this moment. Changes no file.
     pub fn occupant(&self) -> Occupant {
-        self.0.base().map_or(Occupant::Nobody, |base| Occupant::of(base, Path::new(HERE)))
+        let Ok(base) = self.0.base() else { return Occupant::Nobody };
+        Occupant::of(base, Path::new(HERE))
     }
 
     /// Returns the id of the process that last locked the directory for writing. That process may have ended, or have
@@ -250,12 +265,14 @@ impl SharedDir {
     /// Returns whether the client sessions and leases in the map may belong to processes that are still running.
     /// Changes no file.
     pub fn may_have_clients(&self) -> bool {
-        let was_hosted = |base: &BaseDir| occupant::has_latest_writer_taken_host_file(base, Path::new(HERE));
         match self.occupant() {
             Occupant::Host | Occupant::HostByOtherPath | Occupant::Guests => true,
             // Readers share `LOCK` as guests do, and so hide any guests. Guests can exist only if the latest writer was
             // a host.
-            Occupant::Readers => self.0.base().is_ok_and(was_hosted),
+            Occupant::Readers => {
+                let Ok(base) = self.0.base() else { return false };
+                occupant::has_latest_writer_taken_host_file(base, Path::new(HERE))
+            }
             Occupant::UnsharedWriter | Occupant::Nobody => false,
         }
     }
@@ -290,8 +307,8 @@ impl SharedDir {
         // Anybody can open a file with `O_PATH`, without any permission. A read fails on that kind of descriptor.
         rustix::io::pread(proof, &mut [0], 0).ok()?;
 
-        let is_writable = fcntl_getfl(proof).ok()? & OFlags::RWMODE == OFlags::RDWR;
-        Some(if is_writable { Access::Write } else { Access::Read })
+        let access_mode = fcntl_getfl(proof).ok()? & OFlags::RWMODE;
+        Some(if access_mode == OFlags::RDWR { Access::Write } else { Access::Read })
     }
 }
 

@@ -83,7 +83,8 @@ impl SharedDir {
         // A copy of a directory that is made of hard links shares the original's socket. A guest that connected through
         // the copy would later take over from the copy's stale files. A host's welcome identifies its directory, except
         // in release 0.5.0, so also check that somebody holds this directory exclusively.
-        if !is_blocked(base, Path::new("."), LockMode::Shared) {
+        let is_held_exclusively = is_blocked(base, Path::new("."), LockMode::Shared);
+        if !is_held_exclusively {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         Ok(stream)
@@ -93,15 +94,17 @@ impl SharedDir {
 /// Sends [`KNOCK`] to the directory's host, if it has one. `dir` is the directory's path relative to `base`, and
 /// `named` is the path by which it was opened.
 pub(super) fn knock(base: &BaseDir, named: &Path, dir: &Path) {
-    let send_knock = || {
-        let directory = BaseDir::from(base.open_dir(dir)?);
-        send(connect_to(&directory, named)?.as_fd(), KNOCK)
-    };
-
     // Without a host, a socket of that name may belong to another program.
     if is_host_file_locked(base, dir) {
-        let _sent_again_later = send_knock();
+        let _sent_again_later = send_knock(base, named, dir);
     }
+}
+
+/// Connects to the directory's socket, sends [`KNOCK`], and disconnects. Returns the number of bytes sent.
+fn send_knock(base: &BaseDir, named: &Path, dir: &Path) -> io::Result<usize> {
+    let directory = BaseDir::from(base.open_dir(dir)?);
+    let stream = connect_to(&directory, named)?;
+    send(stream.as_fd(), KNOCK)
 }
 
 /// Connects to the socket in `directory`, which was opened by the path `named`.
@@ -132,14 +135,17 @@ fn with_socket_address(
 /// Returns a path that currently leads to `directory`: the path that the system reports for the descriptor, or else
 /// `named`, by which the directory was opened.
 fn current_path(directory: &BaseDir, named: &Path) -> io::Result<PathBuf> {
-    let held = fstat(directory.fd())?;
+    let opened = fstat(directory.fd())?;
     #[allow(clippy::unnecessary_cast, reason = "these types differ between systems")]
-    let is_held =
-        |found: std::fs::Metadata| found.dev() == held.st_dev as u64 && found.ino() == held.st_ino as u64;
+    let is_same_directory =
+        |found: std::fs::Metadata| found.dev() == opened.st_dev as u64 && found.ino() == opened.st_ino as u64;
 
-    let mut paths = [path_of_descriptor(directory), named.into()].into_iter();
-    let found = paths.find(|path| path.metadata().is_ok_and(is_held));
-    found.ok_or_else(|| io::Error::other("the directory was moved, and this system cannot tell where to"))
+    for path in [path_of_descriptor(directory), named.to_path_buf()] {
+        if path.metadata().is_ok_and(is_same_directory) {
+            return Ok(path);
+        }
+    }
+    Err(io::Error::other("the directory was moved, and this system cannot tell where to"))
 }
 
 /// Returns the path that the system reports for `base`, or an empty path if it reports none.

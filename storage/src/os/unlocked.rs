@@ -45,7 +45,8 @@ impl UnlockedReading {
                 return Ok(());
             }
 
-            if !request.pause() {
+            let may_retry = request.pause();
+            if !may_retry {
                 return Err(LockError::Held { pid: occupant::writer_pid(base, dir) });
             }
         }
@@ -55,7 +56,8 @@ impl UnlockedReading {
     ///
     /// Call this whenever recovery opens a file for writing. The first time that it does, it has read the whole log.
     pub(super) fn confirm_log(&self, base: &BaseDir, dir: &Path) -> io::Result<()> {
-        if *self.is_log_consistent.get_or_init(|| !self.was_overtaken(base, dir)) {
+        let is_consistent = *self.is_log_consistent.get_or_init(|| !self.was_overtaken(base, dir));
+        if is_consistent {
             return Ok(());
         }
         Err(io::Error::other("a program has opened the directory while its log was read"))
@@ -63,7 +65,8 @@ impl UnlockedReading {
 
     /// Returns whether a writer has opened `dir` since the reading began.
     pub(super) fn was_overtaken(&self, base: &BaseDir, dir: &Path) -> bool {
-        self.began_with.get().is_some_and(|before| *before != DirectoryState::of(base, dir).ok())
+        let Some(before) = self.began_with.get() else { return false };
+        *before != DirectoryState::of(base, dir).ok()
     }
 }
 
@@ -86,15 +89,18 @@ struct FileState {
 impl DirectoryState {
     /// Reads the current state of `dir`, a path relative to `base`.
     fn of(base: &BaseDir, dir: &Path) -> io::Result<Self> {
-        let state_of = |name: String| {
+        let mut files = Vec::new();
+        for name in base.list(dir)? {
+            // The directory may also contain the application's own files, whose changes do not matter.
+            if !names::is_reserved_name(&name) {
+                continue;
+            }
+
             let found = statat(base.fd(), dir.join(&name), AtFlags::empty())?;
             let changed_at = (found.st_mtime.into(), found.st_mtime_nsec.into());
-            Ok(FileState { name, length: found.st_size.into(), changed_at })
-        };
-
-        // The directory may also contain the application's own files, whose changes do not matter.
-        let own_names = base.list(dir)?.into_iter().filter(|name| names::is_reserved_name(name));
-        own_names.map(state_of).collect::<io::Result<_>>().map(Self)
+            files.push(FileState { name, length: found.st_size.into(), changed_at });
+        }
+        Ok(Self(files))
     }
 }
 
