@@ -1,4 +1,13 @@
 //! Writes the recovered state as the data directory of a new cluster with one member.
+//!
+//! A crash must not leave a directory that a node takes for a new one, and in which it would bootstrap an empty
+//! cluster. The order of the steps prevents that:
+//!
+//! 1. Put a marker file into the directory, and create an empty log.
+//! 2. Write the state files `CLUSTER`, with a new random cluster id, and `LINEAGE`, which records what was restored. A
+//!    node that has `CLUSTER` never bootstraps, so the marker can then be removed.
+//! 3. Write the map as a snapshot, with a configuration in which this node is the only voter.
+//! 4. Record the snapshot in the log, and sync. Only this step makes the directory valid.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,11 +34,13 @@ use crate::raft::Version;
 use crate::raft::entry::CONFIGURATION;
 use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration, Member, Role};
 
-/// The number of log indexes that the new cluster skips. Versions and session ids are log indexes, and those that the lost
-/// members may have assigned after the end of the sources must never be reused.
+/// The number of log indexes that the new cluster skips. Key versions and session ids are log indexes. The lost members
+/// may have assigned further indexes after the end of the sources, and those must never be reused.
 pub(super) const RESTORE_INDEX_GAP: u64 = 1 << 32;
 
 impl<F: Fs> Found<F> {
+    /// Creates the data directory of `config` from the recovered state. `address` is where peers will reach the new
+    /// member.
     pub(super) fn create(self, config: &NodeConfig, address: Address) -> Result<Restored, RestoreError> {
         let Self(left, fs) = self;
         let dir = &absolute_path_if_accessible(&config.dir);
@@ -38,6 +49,7 @@ impl<F: Fs> Found<F> {
         let payload_max = u32::try_from(sizes::entry_payload_max(left.map.limits())).unwrap_or(u32::MAX);
         let log = WalOptions::new(config.max_raft_state, payload_max);
         let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
+
         target::check_target_directory(&fs, &left, dir)?;
         let failed = |source| OpenError::Io { op: "begin the restore in", path: dir.clone(), source };
         mark_unless_used(&fs, dir).map_err(failed)?;
@@ -49,20 +61,24 @@ impl<F: Fs> Found<F> {
         if recovered.last != Position::ZERO || recovered.snapshot.is_some() {
             return Err(not_empty());
         }
+
         let RecoveredState { mut map, in_file, configuration, term, progress, .. } = left;
         let index = Index(map.applied().index.0.saturating_add(RESTORE_INDEX_GAP));
         let term = term.next();
         let base = Position { index, term: map.applied().term };
         map.jump_to_position(Position { index, term });
+
         let incarnation = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
         let configuration = restored_cluster_configuration(&fs, configuration, node, incarnation, dir)?;
         let cluster_id = ClusterUuid::from_origin(&configuration.origin);
         let source_cluster_id = left.cluster_id;
         let configuration =
             Configuration { origin: cluster_id.concat_with_parent_id(source_cluster_id), ..configuration };
+
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
         record_cluster_id(&files, cluster_id, RestoreLineage::for_restore(&configuration, base), dir)?;
         remove_marker(&fs, dir).map_err(failed)?;
+
         let target = save::SnapshotWriteDestination {
             fs: &fs,
             dir,
@@ -85,11 +101,13 @@ impl<F: Fs> Found<F> {
                 writing(map.pair_records_bytes()),
             ),
         };
+
         let snapshot = Some(SnapshotMark { snapshot: written.map_err(RestoreError::Snapshot)?, reset: true });
         let hard_state = Some(HardState { term, vote: None });
         wal.push(1, Batch { hard_state, snapshot, ..Batch::default() })?;
         open::sync_all_queued(&mut wal)?;
         wal.close()?;
+
         Ok(Restored {
             era: configuration.era,
             index: index.0,
@@ -100,16 +118,19 @@ impl<F: Fs> Found<F> {
     }
 }
 
-/// Keeps a node from taking `dir` for a new directory, if it has no file of a node yet.
+/// Creates `dir`, and puts the marker of an unfinished restore into it unless it already has a node's files. The marker
+/// keeps a node from taking `dir` for a new directory.
 fn mark_unless_used(fs: &impl Fs, dir: &Path) -> io::Result<()> {
     fs.create_dir_all(dir)?;
     if fs.list(dir)?.iter().any(|name| is_data_dir_file_name(name)) {
         return Ok(());
     }
+
     fs.persist(fs.temp(dir)?, &dir.join(RESTORE_MARKER_FILE))?;
     fs.sync_dir(dir)
 }
 
+/// Durably removes the marker of an unfinished restore, if `dir` has that marker.
 fn remove_marker(fs: &impl Fs, dir: &Path) -> io::Result<()> {
     match fs.remove(&dir.join(RESTORE_MARKER_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -117,7 +138,8 @@ fn remove_marker(fs: &impl Fs, dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Writes `CLUSTER` and `LINEAGE` ahead of the log: a data directory with an empty log may already have those of the old cluster.
+/// Writes `CLUSTER` and `LINEAGE`. This must precede the log, because a data directory with an empty log may still have
+/// these files from the old cluster.
 fn record_cluster_id<F: Fs>(
     files: &StateFiles<F>,
     id: ClusterUuid,
@@ -137,10 +159,12 @@ fn record_cluster_id<F: Fs>(
         })
 }
 
-/// The address at which peers will reach the new member.
+/// Returns the address at which peers will reach the new member. Fails if the options are invalid, or if no peer could
+/// dial the address.
 pub(super) fn advertised_address(options: &NodeOptions) -> Result<Address, StartError> {
     options.validate()?;
     let address = options.advertised_address();
+
     let nowhere = |address: &SocketAddr| address.ip().is_unspecified() || address.port() == 0;
     match address.socket().filter(nowhere) {
         Some(address) => Err(OptionsError::Unreachable { address }.into()),
@@ -148,7 +172,9 @@ pub(super) fn advertised_address(options: &NodeOptions) -> Result<Address, Start
     }
 }
 
-/// The first configuration of the new cluster: a new cluster id and one member. Closed ids and revoked keys stay.
+/// Builds the first configuration of the new cluster from the old configuration `before`. It has a new cluster id, the
+/// next restore epoch, and `node` as its only member. Removed node ids and revoked keys stay banned, except for `node`
+/// itself.
 fn restored_cluster_configuration(
     fs: &impl Fs,
     before: Configuration,
@@ -158,6 +184,7 @@ fn restored_cluster_configuration(
 ) -> Result<Configuration, OpenError> {
     let failed = |source| OpenError::Io { op: "generate a cluster id for", path: dir.to_path_buf(), source };
     let origin = ClusterUuid::from_bytes(fs.entropy().map_err(failed)?).concat_with_parent_id(None);
+
     let mut configuration = Configuration {
         cluster_version: before.cluster_version.max(Version::V2),
         era: before.era.saturating_add(1),

@@ -1,4 +1,5 @@
-//! The error of a restore.
+//! The ways in which a restore can fail, from reading its *sources* (backups and the data directories of stopped
+//! members) to writing the new data directory. Most messages tell the operator what to do next.
 
 use std::path::PathBuf;
 
@@ -15,7 +16,7 @@ use crate::source::{OpenSourceError, SourceError};
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// Nothing to restore from.
+    /// The list of sources is empty.
     #[error("there is no source to restore from: name a backup, or the data directory of a stopped member")]
     NoSource,
     /// A member's data directory cannot be read.
@@ -46,7 +47,7 @@ pub enum RestoreError {
         "no source has a whole snapshot, or the log from its first entry on: name a backup, or more members' directories"
     )]
     NoBeginning,
-    /// An intact entry that this release cannot apply.
+    /// An entry is intact, but this release cannot apply it.
     #[error("entry {index} cannot be executed: {what}")]
     Entry {
         /// The entry's index.
@@ -57,7 +58,7 @@ pub enum RestoreError {
     /// The new member's settings are invalid, or its disk is full.
     #[error(transparent)]
     Node(#[from] StartError),
-    /// The new directory has a log.
+    /// The directory that should be created already has a log.
     #[error("{} has a log already: name an empty directory, or one that is not there yet", dir.display())]
     NotEmpty {
         /// The directory.
@@ -93,7 +94,7 @@ pub enum RestoreError {
     )]
     #[non_exhaustive]
     Unidentified {
-        /// The source without an id.
+        /// The source without a cluster id.
         path: PathBuf,
         /// The newest of the other sources.
         other: PathBuf,
@@ -101,14 +102,15 @@ pub enum RestoreError {
     /// A source is neither a backup nor a data directory, or cannot be opened, received or decompressed.
     #[error(transparent)]
     Source(SourceError),
-    /// A source is the snapshot file of a map that is larger than memory, without its directory.
+    /// A source is the snapshot file of a map that is larger than memory. The pairs of such a map are in separate table
+    /// files, so the whole data directory is needed.
     #[error("cannot restore from {}: {}", path.display(), kv::SnapshotDecodeError::NeedsTables)]
     #[non_exhaustive]
     NeedsTables {
         /// The file.
         path: PathBuf,
     },
-    /// Damage has left no source a whole snapshot, or the log from its first entry on.
+    /// Because of damage, no source has a whole snapshot, and no log goes back to its first entry.
     #[error(
         "{what}; no source has a whole snapshot, or the log from its first entry on: name a backup, or more members' directories{}",
         if *is_in_tables { "; `restore::look_past_damage` tells whether the tables have anything left" } else { "" }
@@ -117,7 +119,8 @@ pub enum RestoreError {
     Damaged {
         /// The damage of each source, with the name of the file.
         what: String,
-        /// Whether a table is damaged or missing. [`look_past_damage`](super::look_past_damage) then reads its directory.
+        /// Whether a table is damaged or missing. [`look_past_damage`](super::look_past_damage) can then read what is
+        /// left in that directory.
         is_in_tables: bool,
     },
 }

@@ -1,13 +1,17 @@
-//! What one source shows of the cluster that it belongs to. Damage may have destroyed any part of it.
+//! Collects what one source of a restore shows about the cluster that it belongs to.
 //!
-//! The cluster id is taken from the first of these that the source has:
+//! A *source* is a backup or a data directory. Before sources are combined, [`lineage`](super::lineage) compares the
+//! facts collected here to make sure that they hold one history. Damage may have destroyed any of these facts.
 //!
-//! | where                                          | the id is known to be committed                           |
-//! |------------------------------------------------|-----------------------------------------------------------|
-//! | a snapshot's header, also of a corrupt file    | always                                                    |
-//! | the newest configuration in the log            | if `CLUSTER` or an earlier configuration has the same id  |
-//! | the file `CLUSTER`                             | always                                                    |
-//! | the id entry, the first command at version 1   | never                                                     |
+//! The main fact is the *cluster id*, which is random for each cluster. It is taken from the first of these places that
+//! the source has:
+//!
+//! | place                                            | is the id known to be committed?                         |
+//! |--------------------------------------------------|----------------------------------------------------------|
+//! | a snapshot's header, even that of a corrupt file | always                                                   |
+//! | the newest configuration in the log              | if `CLUSTER` or an earlier configuration has the same id |
+//! | the state file `CLUSTER`                         | always                                                   |
+//! | the *id entry*, the first command at version 1   | never                                                    |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -28,13 +32,14 @@ use crate::raft::membership::configuration::{
     ClusterUuid, Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, WILDCARD_DISK_ID,
 };
 
-/// What one source shows of its cluster.
+/// What one source shows about its cluster.
 pub(super) struct RestoreSourceFacts {
     pub(super) path: PathBuf,
-    /// The last entry that the source has, or had.
+    /// The last entry that the source has, or had before it was damaged.
     pub(super) last: Position,
-    /// The certificate authority.
+    /// The cluster name, which comes from the certificate authority.
     pub(super) authority: Option<ClusterId>,
+    /// The cluster id that the source shows, if any.
     pub(super) claim: Option<SourceClusterId>,
     /// The id that the cluster had at cluster version 1, if it differs from that of `claim`.
     pub(super) earlier_id: Option<ClusterUuid>,
@@ -42,11 +47,12 @@ pub(super) struct RestoreSourceFacts {
     pub(super) has_configuration: bool,
     /// Whether a snapshot or a client's write can be read.
     pub(super) has_data: bool,
-    /// The disk id of the source, and all disk ids in its configurations.
+    /// The id of the source's own data directory, and the ids of all data directories in its configurations.
     pub(super) disks: BTreeSet<DiskId>,
-    /// The entries that can be read, under each of their indexes.
+    /// The entries that can be read. An entry with several writes spans several indexes, and is listed under each of
+    /// them.
     pub(super) entries: BTreeMap<Index, EntryFingerprint>,
-    /// Entries that the source knows to be committed.
+    /// The positions of entries that the source knows to be committed.
     pub(super) committed: Vec<Position>,
 }
 
@@ -54,11 +60,12 @@ pub(super) struct RestoreSourceFacts {
 #[derive(Clone, Copy)]
 pub(super) struct SourceClusterId {
     pub(super) id: ClusterUuid,
-    /// The term of the entry that carries the id, unless that entry is known to be committed.
+    /// The term of the entry that carries the id, or `None` if that entry is known to be committed.
     pub(super) pending: Option<Term>,
-    /// The id is in a configuration.
+    /// Whether the id comes from a configuration, as it does from cluster version 2 on.
     pub(super) configured: bool,
-    /// The configuration's leader did not know the id used at cluster version 1: [`Configuration::origin_ignores_v1_id`].
+    /// Whether the configuration's leader drew a new id, unaware of the id used at cluster version 1. See
+    /// [`Configuration::origin_ignores_v1_id`].
     pub(super) replaces: bool,
 }
 
@@ -66,18 +73,22 @@ pub(super) struct SourceClusterId {
 #[derive(Clone, Copy)]
 pub(super) struct EntryFingerprint {
     pub(super) term: Term,
+    /// The checksum of the entry's payload.
     pub(super) checksum: u32,
-    /// The entry holds random numbers, so no other cluster has an equal one. No-ops, the bootstrap entry and a session's
-    /// opening may be equal everywhere.
+    /// Whether the entry holds random numbers, so that no other cluster has an equal entry. No-ops, the bootstrap entry
+    /// and the opening of a session may be equal in every cluster.
     pub(super) is_unique: bool,
 }
 
 impl RestoreSourceFacts {
+    /// Collects the facts about a source.
+    ///
     /// # Errors
-    /// [`RestoreError::OtherCluster`]: a snapshot file of another cluster was put into the data directory.
+    /// Returns [`RestoreError::OtherCluster`] if a snapshot file of another cluster was put into the data directory.
     pub(super) fn of<F: Fs>(fs: &F, source: &mut OpenedSource<F>) -> Result<Self, RestoreError> {
         let bootstrap = source.initial_state().map(|(bootstrap, _)| bootstrap.cluster);
         let named = source.log.as_ref().and_then(SalvagedLog::identity).map(|identity| identity.cluster);
+
         let kept = source.log.iter().flat_map(SalvagedLog::kept);
         let logged: Vec<(Position, Configuration)> = kept
             .filter_map(|entry| Some((entry.position, Configuration::decode(&entry.payload).ok()?)))
@@ -88,6 +99,7 @@ impl RestoreSourceFacts {
             .flat_map(Configuration::members_and_leaving_voters)
             .map(|(_, member)| member.disk);
         let disks = disks.chain(source.log.as_ref().and_then(SalvagedLog::disk));
+
         let mut evidence = Self {
             path: source.path.clone(),
             last: source.last_entry_position(),
@@ -102,6 +114,8 @@ impl RestoreSourceFacts {
             entries: BTreeMap::new(),
             committed: source.headers.iter().map(|header| header.position).collect(),
         };
+
+        // Only a data directory has a log and state files.
         let mut recorded = None;
         let mut in_entry = None;
         if let Some(log) = &mut source.log {
@@ -110,19 +124,23 @@ impl RestoreSourceFacts {
             evidence.fingerprint_log_entries(log);
             evidence.read_commit_mark(fs, &source.path);
         }
+
         check_snapshot_cluster_ids(source, &logged, recorded)?;
         evidence.find_cluster_id_claim(source, &logged, recorded, in_entry);
         Ok(evidence)
     }
 
+    /// Records a fingerprint of every readable entry, and notes whether any entry is a client's write.
     fn fingerprint_log_entries<F: Fs>(&mut self, log: &mut SalvagedLog<F>) {
         let mut read = Index(0);
         for index in log.indexes() {
             let Some(entry) = (index > read).then(|| log.entry(index)).flatten() else { continue };
+
             let is_write = is_write(&entry);
             let is_unique = is_write || entry::entry_kind(&entry.payload) == Ok(EntryKind::Configuration);
             let fingerprint =
                 EntryFingerprint { term: entry.position.term, checksum: entry.payload_crc, is_unique };
+
             self.entries
                 .extend(entry::spanned_positions(&entry).map(|position| (position.index, fingerprint)));
             read = entry.position.index;
@@ -130,7 +148,8 @@ impl RestoreSourceFacts {
         }
     }
 
-    /// `COMMIT` counts only if the log has the very entry that it names.
+    /// Adds the committed entry that the file `COMMIT` names to `committed`, provided that the log has exactly that
+    /// entry.
     fn read_commit_mark(&mut self, fs: &impl Fs, dir: &Path) {
         let read = || {
             let file = fs.open(&dir.join(COMMIT), false).ok()?;
@@ -140,10 +159,16 @@ impl RestoreSourceFacts {
             let found = self.entries.get(&mark.position.index)?;
             (found.term == mark.position.term && found.checksum == mark.checksum).then_some(mark.position)
         };
+
         let mark = read();
         self.committed.extend(mark);
     }
 
+    /// Determines the source's cluster id by the table in the module documentation, and notes which entries are thereby
+    /// known to be committed.
+    ///
+    /// `logged` holds the configurations in the log, oldest first. `recorded` is the id in `CLUSTER`, and `in_entry` is
+    /// the id entry's position and id.
     fn find_cluster_id_claim<F: Fs>(
         &mut self,
         source: &OpenedSource<F>,
@@ -157,6 +182,7 @@ impl RestoreSourceFacts {
             Some(SourceClusterId { id, pending, configured: true, replaces })
         };
         let plain = |id, pending| SourceClusterId { id, pending, configured: false, replaces: false };
+
         let in_header = source.headers.iter().find_map(|header| configured(&header.configuration, None));
         let in_log = logged.split_last().and_then(|((position, newest), before)| {
             // A leader appends a configuration only after the one before it is committed.
@@ -166,22 +192,25 @@ impl RestoreSourceFacts {
             self.committed.extend(committed);
             configured(newest, committed.is_none().then_some(position.term))
         });
+
         self.committed.extend(in_entry.filter(|(_, id)| Some(*id) == recorded).map(|(position, _)| position));
         self.claim = in_header
             .or(in_log)
             .or(recorded.map(|id| plain(id, None)))
             .or(in_entry.map(|(position, id)| plain(id, Some(position.term))));
+
         let mut ids = recorded.into_iter().chain(in_entry.map(|(_, id)| id));
         self.earlier_id = ids.find(|id| self.claim.is_some_and(|claim| claim.id != *id));
     }
 
-    /// Every id that the source's cluster has or had.
+    /// Returns every id that the source's cluster has or had.
     pub(super) fn known_cluster_ids(&self) -> impl Iterator<Item = ClusterUuid> {
         self.claim.map(|claim| claim.id).into_iter().chain(self.earlier_id)
     }
 }
 
-/// A snapshot's cluster id is committed, so everything later in the same data directory must have it too.
+/// Fails if a snapshot in a data directory belongs to another cluster than the rest of the directory. A snapshot's
+/// cluster id is committed, so the other snapshots, any later configuration and `CLUSTER` must have the same id.
 fn check_snapshot_cluster_ids<F: Fs>(
     source: &OpenedSource<F>,
     logged: &[(Position, Configuration)],
@@ -189,9 +218,12 @@ fn check_snapshot_cluster_ids<F: Fs>(
 ) -> Result<(), RestoreError> {
     for header in &source.headers {
         let Some(id) = header.configuration.cluster_id() else { continue };
+
         let newest = logged.last().filter(|(position, _)| position.index > header.position.index);
         let others = source.headers.iter().map(|it| &it.configuration).chain(newest.map(|(_, it)| it));
+        // `CLUSTER` may rightly still hold an id of cluster version 1 that the snapshot's id has replaced.
         let recorded = if header.configuration.origin_ignores_v1_id() { None } else { recorded };
+
         if others.filter_map(Configuration::cluster_id).chain(recorded).any(|other| other != id) {
             return Err(RestoreError::OtherCluster { one: source.path.clone(), other: header.path.clone() });
         }
@@ -199,14 +231,16 @@ fn check_snapshot_cluster_ids<F: Fs>(
     Ok(())
 }
 
-/// The id entry counts only as the log's first command, so all entries before it must be readable.
+/// Returns the position of the log's id entry, and the id in it. An id entry counts only as the log's first command, so
+/// all entries before it must be readable.
 fn cluster_id_in_log<F: Fs>(log: &mut SalvagedLog<F>) -> Option<(Position, ClusterUuid)> {
     let mut entries = (1..).map_while(|index| log.entry(Index(index)));
     let (position, body) = entries.find_map(|it| Some((it.position, entry::command_body(&it.payload)?)))?;
     Some((position, id_entry::cluster_id_in_command(&StateMachine::new(Limits::default()), &body)?))
 }
 
-/// A client's write has a random sequence number.
+/// Returns whether an entry holds a client's write, or a span of several writes. A write has a random sequence number,
+/// which makes the entry unique.
 fn is_write(entry: &Entry) -> bool {
     let proposal =
         entry::command_body(&entry.payload).and_then(|it| Proposal::decode(&it, &Limits::WIDEST).ok());

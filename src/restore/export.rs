@@ -1,4 +1,9 @@
-//! All pairs that were found, in key order, and what damaged tables have left of them.
+//! Lists the recovered pairs in key order, as an alternative to restoring them into a new data directory.
+//!
+//! An export can also read a data directory that a restore refuses, because some of its *tables* are damaged or
+//! missing. Tables are the sorted files that hold a map which is larger than memory. [`look_past_damage`] opens such a
+//! directory. Its export then yields the pairs that are still certain, and names the keys and key ranges that may be
+//! lost.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,40 +16,44 @@ use super::{Found, RestoreError, recovered};
 use crate::kv::{Limits, Pair, Scan};
 use crate::progress::{Progress, ProgressReporter};
 
-/// A pair, or keys that damage has made uncertain.
+/// One item of an export: a pair, or keys that damage has made uncertain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ExportedItem<'a> {
     /// A pair that is certain.
     #[non_exhaustive]
     Pair {
-        /// Its key.
+        /// The pair's key.
         key: &'a [u8],
-        /// Its value.
+        /// The pair's value.
         value: &'a [u8],
-        /// Its version.
+        /// The pair's version: the log index of its last change.
         version: u64,
-        /// Its remaining TTL, if it has one.
+        /// The pair's remaining TTL, if it has a TTL.
         ttl: Option<Duration>,
     },
-    /// This key may be left out.
+    /// A key whose pair may be missing from the export.
     LostKey(&'a [u8]),
-    /// So may each key of a range that is not passed as a pair.
+    /// A range of keys whose pairs may be missing from the export. A pair that is exported from within the range is
+    /// still certain.
     #[non_exhaustive]
     LostKeys {
-        /// The lowest.
+        /// The lowest key of the range.
         from: &'a [u8],
-        /// All are below this. `None`: the range has no end.
+        /// The exclusive upper bound of the range, or `None` if the range has no end.
         below: Option<&'a [u8]>,
     },
 }
 
 impl<'a> ExportedItem<'a> {
+    /// Returns the item for a lost range of keys. A bound that is longer than any key or its successor means that the
+    /// range has no end.
     pub(super) fn lost_keys(from: &'a [u8], below: &'a [u8]) -> Self {
         let is_key = below.len() <= Limits::WIDEST.key_bytes as usize + 1;
         Self::LostKeys { from, below: is_key.then_some(below) }
     }
 
+    /// Returns whether the item covers any key that starts with `prefix`.
     fn may_have_prefix(self, prefix: &[u8]) -> bool {
         match self {
             Self::Pair { key, .. } | Self::LostKey(key) => key.starts_with(prefix),
@@ -55,7 +64,8 @@ impl<'a> ExportedItem<'a> {
     }
 }
 
-/// What a data directory with damaged or missing tables has left. The directory stays locked until this value is dropped.
+/// What is left of a data directory with damaged or missing tables. The directory stays locked until this value is
+/// dropped.
 #[derive(Debug)]
 pub struct Remains(Found);
 
@@ -81,16 +91,17 @@ pub struct Remains(Found);
 /// ```
 ///
 /// # Errors
-/// As [`look`](super::look). [`RestoreError::Snapshot`]: the log clears a range after an entry that needs a damaged block.
+/// The same as for [`look`](super::look). Also [`RestoreError::Snapshot`] if the log clears a range of keys after an
+/// entry that needs a damaged block.
 #[doc(alias("salvage", "skip_damaged"))]
 pub fn look_past_damage(dir: impl AsRef<Path>) -> Result<Remains, RestoreError> {
     look_past_damage_with_progress(dir.as_ref(), drop)
 }
 
-/// As [`look_past_damage`], and calls `progress` often.
+/// Like [`look_past_damage`], but calls `progress` often.
 ///
 /// # Errors
-/// As [`look_past_damage`].
+/// The same as for [`look_past_damage`].
 pub fn look_past_damage_with_progress(
     dir: &Path,
     progress: impl Fn(Progress) + Send + Sync + 'static,
@@ -103,18 +114,18 @@ pub fn look_past_damage_with_progress(
 }
 
 impl Remains {
-    /// As [`Found::unlocked`].
+    /// Releases the lock on the directory, like [`Found::unlocked`].
     #[doc(hidden)]
     #[must_use]
     pub fn unlocked(self) -> Self {
         Self(self.0.unlocked())
     }
 
-    /// Passes the pairs with this prefix to `visit` in key order, and the keys that may be left out. No pair has an older value,
-    /// and none was deleted.
+    /// Passes the pairs with this prefix to `visit` in key order, along with the keys that may be missing. Every pair
+    /// that is passed has its latest value, and no deleted pair comes back.
     ///
     /// # Errors
-    /// The directory can no longer be read. The inner error is the first of `visit`.
+    /// The outer error means that the directory can no longer be read. The inner error is the first error of `visit`.
     pub fn for_each<E>(
         &self,
         prefix: &[u8],
@@ -123,19 +134,20 @@ impl Remains {
         self.0.for_each(prefix, visit)
     }
 
-    /// The last entry of the log that was read.
+    /// Returns the index of the last log entry that was read.
     pub fn index(&self) -> u64 {
         self.0.index()
     }
 
-    /// The damage outside the tables, such as in the log. The pairs may then be older than the node's.
+    /// Describes the damage outside the tables, such as in the log, if there is any. The pairs may then be older than
+    /// those that the node had.
     pub fn other_damage(&self) -> Option<&str> {
         self.0.sources().iter().find_map(|source| source.damage.as_deref())
     }
 }
 
 impl Found {
-    /// For an export, whose reader may be slow: lets nodes start from the sources.
+    /// Releases the locks on the sources, so that nodes can start from them while a slow reader consumes the export.
     #[doc(hidden)]
     #[must_use]
     pub fn unlocked(mut self) -> Self {
@@ -143,7 +155,8 @@ impl Found {
         self
     }
 
-    /// Passes the pairs with this prefix to `visit`, until that fails with the inner error.
+    /// Passes the pairs with this prefix to `visit` in key order. The outer error means that a source can no longer be
+    /// read, and the inner error is the first error of `visit`.
     #[doc(hidden)]
     pub fn for_each<E>(
         &self,
@@ -153,16 +166,22 @@ impl Found {
         let left = &self.0;
         let mut visit =
             |item: ExportedItem<'_>| if item.may_have_prefix(prefix) { visit(item) } else { Ok(()) };
+
+        // The pairs of a large snapshot are streamed from its file.
         if let Some(file) = &left.in_file {
             return file.for_each(|TableRecord { key, value, version, .. }, ttl| {
                 visit(ExportedItem::Pair { key, value, version, ttl })
             });
         }
+
+        // Tables that may be damaged need a merge that tolerates gaps.
         if let Some(past_damage) = left.past_damage.as_ref()
             && left.map.has_tables()
         {
             return past_damage.for_each(&left.map, visit);
         }
+
+        // Any other map is scanned page by page.
         let mut rest = Some(Scan::prefix(prefix));
         while let Some(scan) = rest {
             let page = self.scan(&scan)?;

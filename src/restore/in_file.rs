@@ -1,5 +1,9 @@
-//! A large snapshot that no log entry follows. Its pairs go from its file straight to the restored directory, through neither
-//! memory nor a temporary table.
+//! Restores a large snapshot without loading it.
+//!
+//! If no log entry follows a snapshot, nothing has to be replayed, and its pairs can be streamed from its file straight
+//! to the restored directory. They need neither memory nor a temporary table. Only the snapshot's *outline* is loaded:
+//! the map without its pairs. The restore moves that map to a new log position, which changes only the *head*, the
+//! first bytes of the snapshot's content.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -12,9 +16,14 @@ use super::RestoreError;
 use super::snapshot::SourceSnapshot;
 use crate::kv::{SnapshotWithoutPairs, StateMachine};
 
+/// A snapshot whose pairs stay in its file.
 pub(super) struct FileBackedSnapshot {
+    /// The snapshot file.
     reader: SnapshotFileReader,
+    /// The snapshot's map without its pairs.
     outline: SnapshotWithoutPairs,
+    /// The same snapshot, for callers that need lookups. It is locked because the first lookup copies the pairs to a
+    /// table.
     snapshot: Mutex<SourceSnapshot>,
 }
 
@@ -23,7 +32,7 @@ impl FileBackedSnapshot {
         Self { reader: snapshot.reader.clone(), outline, snapshot: snapshot.into() }
     }
 
-    /// A map that can be scanned. The first call copies the pairs to a table.
+    /// Returns the whole map, which can be scanned. The first call copies the pairs to a temporary table.
     pub(super) fn to_state_machine(&self) -> Result<StateMachine, RestoreError> {
         self.snapshot
             .lock()
@@ -32,23 +41,29 @@ impl FileBackedSnapshot {
             .ok_or(RestoreError::NoBeginning)
     }
 
-    /// The content with the head of `outline`, which is this snapshot's map without its pairs, at any position.
+    /// Returns the snapshot's content in chunks, with the head replaced by that of `outline`. `outline` must be this
+    /// snapshot's map without its pairs, and may be at any log position.
     pub(super) fn content_with_replaced_head(
         &self,
         outline: &StateMachine,
     ) -> impl Iterator<Item = Result<Bytes, SnapshotError>> {
         let head = Bytes::from(outline.snapshot_image().encoded_head());
-        // The first chunk holds the whole head.
+
+        // The first chunk holds the whole old head, which is as long as the new head. Cut it off, and leave later
+        // chunks as they are.
         let mut replaced = head.len();
         let rest = self.reader.content().map(move |chunk| Ok(chunk?.slice(std::mem::take(&mut replaced)..)));
+
         std::iter::once(Ok(head)).chain(rest)
     }
 
+    /// Returns the size of the snapshot's content in bytes.
     pub(super) fn content_bytes(&self) -> u64 {
         self.reader.content_len()
     }
 
-    /// Passes each pair and its remaining TTL to `visit`, until that fails with the inner error.
+    /// Passes each pair and its remaining TTL to `visit`. The outer error means that the file cannot be read, and the
+    /// inner error is the first error of `visit`.
     pub(super) fn for_each<E>(
         &self,
         visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), E>,

@@ -1,14 +1,18 @@
 //! Disaster recovery: creates a new cluster from backups and from the data directories of stopped members, after a cluster has
 //! permanently lost its quorum. [`Found::restore_alone`] does the same for a private map, from its backup or its damaged directory.
 //!
-//! The new cluster has one member; the others start with empty data directories and join it. Acknowledged writes that are in no
-//! source are lost, so nothing is written without [`AcceptLostWrites`]. The sources are not changed.
+//! A restore takes two steps. [`look`] reads the *sources*, the backups and directories, and reports what it has found.
+//! [`Found::restore`] then writes the result as a new data directory.
+//!
+//! The new cluster has one member; the others start with empty data directories and join it. Acknowledged writes that
+//! are in no source are lost, so nothing is written without [`AcceptLostWrites`]. The sources are not changed.
 //!
 //! The result is one history. Sources of different clusters are refused, and so are sources whose logs contradict each other.
 //! The new cluster gets a random cluster id, and its configuration records the id of the sources' cluster.
 //!
-//! If several nodes are restored and list each other in [`NodeOptions::join`], one goes on and the others join it. One that has
-//! already started by then stops with [`StopReason::GaveWay`](crate::StopReason::GaveWay), and joins when it is started again.
+//! If several nodes are restored and list each other in [`NodeOptions::join`], one of them goes on and the others join
+//! its cluster. A joining node that has already started by then stops with
+//! [`StopReason::GaveWay`](crate::StopReason::GaveWay), and joins when it is started again.
 //!
 //! ```
 //! use raftmap::restore::{self, AcceptLostWrites};
@@ -36,20 +40,20 @@
 //! # }
 //! ```
 
-// | file            | its job                                                     |
-// |-----------------|-------------------------------------------------------------|
-// | `source`        | one backup or data directory, opened for reading            |
-// | `snapshot`      | a source's snapshot and its map, in memory or in tables     |
-// | `in_file`       | a large snapshot that is restored as it is read             |
-// | `evidence`      | what one source shows of the cluster that it belongs to     |
-// | `lineage`       | whether the sources hold one history, and which may be used |
-// | `lineage_tests` | sources of several clusters, sound and damaged              |
-// | `table_tests`   | sources that are larger than memory                         |
-// | `recovered`     | the newest snapshot and the log after it, put together      |
-// | `create`        | the data directory of the new cluster                       |
-// | `target`        | whether the new data directory may be created               |
-// | `export`        | all pairs that were found                                   |
-// | `past_damage`   | those that are certain beside damaged blocks of tables      |
+// A restore passes through these modules, in this order:
+//
+// | module        | job                                                                    |
+// |---------------|------------------------------------------------------------------------|
+// | `source`      | opens one backup or data directory for reading                         |
+// | `snapshot`    | loads a source's snapshot as a map, in memory or in tables             |
+// | `evidence`    | collects what one source shows about the cluster that it belongs to    |
+// | `lineage`     | checks that the sources hold one history, and picks the sources to use |
+// | `recovered`   | replays the logs on top of the newest snapshot                         |
+// | `in_file`     | streams a large snapshot that needs no replay                          |
+// | `target`      | checks that the new data directory may be created                      |
+// | `create`      | writes the data directory of the new cluster                           |
+// | `export`      | lists the recovered pairs, as an alternative to creating a directory   |
+// | `past_damage` | lists the pairs that are still certain if tables have damaged blocks   |
 mod create;
 mod error;
 mod evidence;
@@ -86,29 +90,30 @@ use crate::raft::membership::configuration::ClusterUuid;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AcceptLostWrites;
 
-/// One source, as it was found.
+/// A backup or a data directory, as [`look`] has found it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Source {
-    /// The backup, or the directory.
+    /// The path of the backup or of the directory.
     pub path: PathBuf,
-    /// The index of its last entry.
+    /// The index of the source's last entry.
     pub index: u64,
-    /// The term of its last entry.
+    /// The term of the source's last entry.
     pub term: u64,
     /// A description of the damage, if any. Other sources replace the damaged parts as far as they can.
     pub damage: Option<String>,
     /// The cluster id that the source shows. There may be none in a backup taken at cluster version 1, in a log that release
     /// 0.2.0 or earlier bootstrapped at that cluster version, or in a damaged source.
     pub cluster_id: Option<ClusterUuid>,
-    /// Nothing is taken from this source, because nothing shows that it belongs to the cluster of the others.
+    /// Whether the source is left unused, because nothing shows that it belongs to the same cluster as the others.
     pub ignored: bool,
 }
 
 /// The state recovered from the sources. Their data directories stay locked until this value is dropped.
 pub struct Found<F: Fs = OsFs>(RecoveredState<F>, F);
 
-// As in 0.3.0. The files and caches inside are only read, so a panic leaves nothing half changed.
+// `Found` was unwind-safe in release 0.3.0, and must stay so. The files and caches inside are only read, so a panic
+// leaves nothing half changed.
 impl<F: Fs> std::panic::UnwindSafe for Found<F> {}
 impl<F: Fs> std::panic::RefUnwindSafe for Found<F> {}
 
@@ -125,9 +130,9 @@ pub struct Restored {
     /// The restore epoch: how often this cluster has been restored. Members of different epochs refuse each other.
     #[doc(alias("epoch"))]
     pub era: u32,
-    /// The index at which its log starts.
+    /// The index at which the new cluster's log starts.
     pub index: u64,
-    /// Pairs in its map.
+    /// The number of pairs in the restored map.
     pub pairs: u64,
     /// The id of the new cluster.
     pub cluster_id: ClusterUuid,
@@ -148,10 +153,10 @@ pub fn look(sources: &[PathBuf]) -> Result<Found, RestoreError> {
     read_sources_on(OsFs, sources)
 }
 
-/// As [`look`], and calls `progress` often: now, and while the result is restored.
+/// Like [`look`], but calls `progress` often, both during this call and while the result is restored.
 ///
 /// # Errors
-/// As [`look`].
+/// The same as for [`look`].
 pub fn look_with_progress(
     sources: &[PathBuf],
     progress: impl Fn(Progress) + Send + Sync + 'static,
@@ -166,7 +171,7 @@ pub fn look_with_progress(
     ))
 }
 
-/// As [`look`], on the given file system.
+/// Like [`look`], but on the given file system.
 #[doc(hidden)]
 pub fn read_sources_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
     Ok(Found(
@@ -175,50 +180,57 @@ pub fn read_sources_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, Re
     ))
 }
 
-/// The folders `damaged` in the data directories among `sources` that are not sources themselves. A node quarantines a corrupt
-/// log there, which may hold writes that no source has.
+/// Returns the folders named `damaged` that lie in the data directories among `sources`, and are not listed as sources
+/// themselves. A node moves a corrupt log to such a folder, so the folder may hold writes that no source has.
 pub fn unlisted_damaged(sources: &[PathBuf]) -> Vec<PathBuf> {
     let has_files = |folder: &PathBuf| {
         OsFs.list(folder).is_ok_and(|names| names.iter().any(|name| is_data_dir_file_name(name)))
     };
     let is_listed =
         |folder: &PathBuf| sources.iter().any(|source| canonical_path(source) == canonical_path(folder));
+
     sources.iter().map(|source| source.join(DAMAGED)).filter(|it| has_files(it) && !is_listed(it)).collect()
 }
 
+/// Resolves `path`, so that two names of one file compare as equal. A path that cannot be resolved is returned
+/// unchanged.
 fn canonical_path(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.into())
 }
 
 impl<F: Fs> Found<F> {
-    /// The sources, in the order in which they were named.
+    /// Returns the sources, in the order in which they were named.
     pub fn sources(&self) -> &[Source] {
         &self.0.sources
     }
 
-    /// The index of the last entry that would be restored.
+    /// Returns the index of the last entry that would be restored.
     pub fn index(&self) -> u64 {
         self.0.map.applied().index.0
     }
 
-    /// Pairs that would be restored.
+    /// Returns the number of pairs that would be restored.
     pub fn pairs(&self) -> u64 {
         self.0.map.len() as u64
     }
 
-    /// A page of the pairs that would be restored, as [`Clerk::scan`](crate::Clerk::scan) returns it. The first call copies a
-    /// large backup to an unnamed file in the directory for temporary files.
+    /// Returns a page of the pairs that would be restored, as [`Clerk::scan`](crate::Clerk::scan) does. The first call
+    /// copies a large backup to an unnamed file in the directory for temporary files.
     ///
     /// # Errors
-    /// [`RestoreError::Snapshot`]: a source can no longer be read. [`RestoreError::Source`]: that copy has no room.
+    /// [`RestoreError::Snapshot`] if a source can no longer be read, and [`RestoreError::Source`] if the copy does not
+    /// fit on the disk.
     pub fn scan(&self, scan: &Scan) -> Result<Page, RestoreError> {
         let copied =
             self.0.in_file.as_ref().map(in_file::FileBackedSnapshot::to_state_machine).transpose()?;
         copied.as_ref().unwrap_or(&self.0.map).scan(scan).map_err(snapshot::table_read_error)
     }
 
-    /// The remaining TTL with which the key would be restored. `None`: the key has no TTL or is absent, or the source can no
-    /// longer be read, which is logged. A large snapshot is copied as for a [`scan`](Self::scan).
+    /// Returns the remaining TTL with which the key would be restored. A large snapshot is copied as for a
+    /// [`scan`](Self::scan).
+    ///
+    /// Returns `None` if the key has no TTL or is absent. Also returns `None`, and logs an error, if the source can no
+    /// longer be read.
     pub fn ttl(&self, key: &[u8]) -> Option<Duration> {
         let read = || {
             let in_file = if self.0.map.keys_with_ttl_count() > 0 { self.0.in_file.as_ref() } else { None };
@@ -228,18 +240,19 @@ impl<F: Fs> Found<F> {
         read().inspect_err(|error| tracing::error!(%error, "cannot read a TTL from the source")).ok()?
     }
 
-    /// The entry after [`index`](Self::index), if damage is why the result ends there. That entry and all later ones are lost.
+    /// Returns the index of the entry after [`index`](Self::index), if the result ends there because of damage. That
+    /// entry and all later entries are lost.
     pub fn missing(&self) -> Option<u64> {
         self.0.missing.map(|index| index.0)
     }
 
-    /// The id of the cluster that the sources belong to, if they show one.
+    /// Returns the id of the cluster that the sources belong to, if they show an id.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
         self.0.cluster_id
     }
 
-    /// The sources whose last entry lies beyond [`index`](Self::index). Their further entries are damaged, or a log of a later
-    /// term has replaced them; they are not restored, and may have been acknowledged.
+    /// Returns the sources whose last entry lies beyond [`index`](Self::index). Their further entries are damaged, or a
+    /// log of a later term has replaced them. Those entries are not restored, and may have been acknowledged.
     pub fn ends_below(&self) -> Vec<&Source> {
         self.sources().iter().filter(|source| source.index > self.index()).collect()
     }

@@ -1,5 +1,16 @@
-//! The pairs of a map whose tables have damaged blocks. A key is left out whenever its state is not certain, so none has an older
-//! value, and none that was deleted returns.
+//! Exports the pairs of a map whose tables have damaged blocks.
+//!
+//! A map that is larger than memory is a stack of *layers*: the latest changes in memory, and below them *tables*,
+//! which are sorted files. The newest layer that has a key decides its state, either with a value or with a
+//! *tombstone*, the record of a delete. A damaged block may therefore hide a newer value or a delete, and simply
+//! skipping the block would bring old data back.
+//!
+//! Instead, a key is left out and reported as lost whenever its state is not certain:
+//!
+//! 1. The log is replayed until an entry needs a damaged block. Every key that this entry or a later entry may write
+//!    becomes uncertain.
+//! 2. All layers are merged in key order. A damaged block yields a lost range of keys, which makes the records of older
+//!    layers in that range uncertain.
 
 use std::collections::BTreeSet;
 
@@ -13,25 +24,27 @@ use super::snapshot::table_read_error;
 use super::{RestoreError, source};
 use crate::kv::{Command, LogTime, Proposal, Request, StateMachine, TransactionWriteStep};
 
-/// A replay that goes on once an entry has needed a damaged block. The outcome of that entry is unknown, and so is that of each
-/// later one, which may depend on it.
+/// A replay of the log that continues after an entry has needed a damaged block. The outcome of that entry is unknown,
+/// and so is the outcome of every later entry, which may depend on it. All these entries are skipped.
 #[derive(Default)]
 pub(super) struct DamageTolerantReplay {
-    /// Why the first such entry failed.
+    /// The damage that the first skipped entry ran into, or `None` while no entry has been skipped.
     damage: Option<SnapshotError>,
-    /// The keys that they may change.
+    /// The keys that the skipped entries may have changed.
     uncertain: BTreeSet<Bytes>,
-    /// The highest log time among them.
+    /// The highest log time among the skipped entries. Log time is the clock by which TTLs expire.
     log_time: LogTime,
 }
 
 impl DamageTolerantReplay {
-    /// Applies the next entry, or notes its keys and passes over it.
+    /// Applies the next entry to `map`. If this entry or an earlier entry has needed a damaged block, skips the entry
+    /// instead and records its keys as uncertain.
     pub(super) fn apply_or_skip_entry(
         &mut self,
         map: &mut StateMachine,
         entry: &Entry,
     ) -> Result<(), RestoreError> {
+        // Apply the entry to a clone, so that a failure leaves no partial change.
         if self.damage.is_none() {
             let mut after = map.clone();
             match source::apply_entry(&mut after, entry) {
@@ -41,19 +54,23 @@ impl DamageTolerantReplay {
                 applied => return applied.map(|_| *map = after),
             }
         }
+
         for (position, Proposal { at, request }) in source::decode_proposals(map, entry)? {
             self.log_time = self.log_time.max(at);
             let keys = keys_written_by(&request, position.index.0);
+            // A cleared range could affect keys that cannot be listed, so the export fails.
             let Some(keys) = keys else {
                 return self.damage.take().map_or(Ok(()), |damage| Err(RestoreError::Snapshot(damage)));
             };
             self.uncertain.extend(keys);
         }
+
         map.jump_to_position(entry.position);
         Ok(())
     }
 
-    /// Passes the pairs of `map`, and the keys that are left out, to `visit`.
+    /// Passes the certain pairs of `map`, and the keys that are left out, to `visit`. The inner error is the first
+    /// error of `visit`.
     pub(super) fn for_each<E>(
         &self,
         map: &StateMachine,
@@ -62,10 +79,13 @@ impl DamageTolerantReplay {
         if let Err(error) = self.uncertain.iter().try_for_each(|key| visit(ExportedItem::LostKey(key))) {
             return Ok(Err(error));
         }
+
+        // Freezing turns the changes in memory into a layer that can be read like a table.
         let mut map = map.clone();
         map.freeze();
         let map = map.clone_allowing_blocking_reads();
         let mut inputs = layer_cursors(&map).map_err(table_read_error)?;
+
         let mut last: Option<Bytes> = None;
         while let Some(at) = (0..inputs.len())
             .filter_map(|at| Some((inputs[at].merge_order_key()?, at)))
@@ -104,7 +124,8 @@ impl DamageTolerantReplay {
         Ok(Ok(()))
     }
 
-    /// A pair whose TTL is lost is left out: it would never expire. `None`: it has expired.
+    /// Looks up the TTL of a pair, and returns the item to export. Returns `None` if the pair has expired during the
+    /// skipped entries. A pair whose TTL is lost is reported as a lost key, because it would otherwise never expire.
     fn with_ttl<'a>(
         &self,
         map: &StateMachine,
@@ -116,6 +137,7 @@ impl DamageTolerantReplay {
             Err(error) if error.is_damage() => return Ok(Some(ExportedItem::LostKey(key))),
             ttl => ttl.map_err(table_read_error)?,
         };
+
         let time_passed = self.log_time.0.saturating_sub(map.log_time().0);
         let has_expired =
             self.damage.is_some() && ttl.is_some_and(|ttl| ttl.as_millis() <= time_passed.into());
@@ -123,7 +145,7 @@ impl DamageTolerantReplay {
     }
 }
 
-/// The keys that a request at this log index may change. `None`: it clears a range.
+/// Returns the keys that a request at log index `index` may change, or `None` if the request clears a range of keys.
 fn keys_written_by(request: &Request, index: u64) -> Option<Vec<Bytes>> {
     match request {
         Request::Open { .. } | Request::Close { .. } | Request::Tick => Some(Vec::new()),
@@ -144,6 +166,7 @@ fn keys_written_by(request: &Request, index: u64) -> Option<Vec<Bytes>> {
                     | TransactionWriteStep::Add { key, .. }
                     | TransactionWriteStep::Replace { key, .. }
                     | TransactionWriteStep::Touch { key, .. } => keys.push(key.clone()),
+                    // `pushed_keys` has already listed the keys that these steps generate.
                     TransactionWriteStep::Insert { .. } => {}
                     TransactionWriteStep::Clear { .. } => return None,
                 }
@@ -153,21 +176,26 @@ fn keys_written_by(request: &Request, index: u64) -> Option<Vec<Bytes>> {
     }
 }
 
+/// The records and lost ranges that a cursor has yet to read.
 type RemainingRemnants<'a> = Box<dyn Iterator<Item = Result<SalvagedTableItem, TableError>> + 'a>;
 
-/// One part of one layer.
+/// A cursor over either the pairs or the tombstones of one layer.
 struct LayerSalvageCursor<'a> {
+    /// Whether the cursor reads pairs or tombstones.
     part: TablePart,
-    /// 0 for the newest layer.
+    /// The layer's depth in the stack, which is 0 for the newest layer.
     age: usize,
+    /// The cursor's next item, or `None` at the end.
     first: Option<SalvagedTableItem>,
+    /// The items after `first`.
     rest: RemainingRemnants<'a>,
-    /// The end of the last range that it has lost.
+    /// The exclusive end of the last lost range that the cursor has passed, or empty if it has passed none.
     lost_below: Bytes,
 }
 
 impl LayerSalvageCursor<'_> {
-    /// The lowest key comes first. Of equal keys a loss does, and then the newest record.
+    /// Returns the sort key of the cursor's next item, or `None` at the end. The lowest key comes first. Among equal
+    /// keys a lost range comes first, and then the records from newest to oldest.
     fn merge_order_key(&self) -> Option<(&Bytes, bool, usize)> {
         Some(match self.first.as_ref()? {
             SalvagedTableItem::Lost { from, .. } => (from, false, self.age),
@@ -175,12 +203,14 @@ impl LayerSalvageCursor<'_> {
         })
     }
 
+    /// Returns the cursor's next item, and reads the item after it.
     fn advance(&mut self) -> Result<Option<SalvagedTableItem>, TableError> {
         Ok(std::mem::replace(&mut self.first, self.rest.next().transpose()?))
     }
 }
 
-/// The inputs of a map whose tree is empty.
+/// Opens two cursors on each layer of `map`, for its pairs and its tombstones. The map must have been frozen, so that
+/// it has no newer changes.
 fn layer_cursors(map: &StateMachine) -> Result<Vec<LayerSalvageCursor<'_>>, TableError> {
     let mut inputs = Vec::new();
     for part in [TablePart::Pairs, TablePart::Tombstones] {
@@ -194,11 +224,13 @@ fn layer_cursors(map: &StateMachine) -> Result<Vec<LayerSalvageCursor<'_>>, Tabl
                 })
             },
         );
+
         let tables = map
             .tables()
             .iter()
             .rev()
             .map(|table| Box::new(table.salvage_cursor(part)) as RemainingRemnants<'_>);
+
         for (age, mut rest) in
             std::iter::once(Box::new(frozen) as RemainingRemnants<'_>).chain(tables).enumerate()
         {
@@ -211,6 +243,7 @@ fn layer_cursors(map: &StateMachine) -> Result<Vec<LayerSalvageCursor<'_>>, Tabl
             });
         }
     }
+
     Ok(inputs)
 }
 

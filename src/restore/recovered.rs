@@ -1,8 +1,18 @@
-//! Recovers a cluster's state: the newest intact snapshot among all sources and the log after it, each entry taken from any
-//! source that has it intact.
+//! Recovers a cluster's state from its *sources*, which are backups and the data directories of stopped members.
 //!
-//! Two logs that share an entry agree on all earlier entries (the Log Matching property, Raft paper 5.3). Walking back from the
-//! last entry of the most up-to-date log therefore shows which logs, and which pieces of damaged logs, have the right entries.
+//! 1. Open the sources, and check that they hold one history ([`lineage`](super::lineage)).
+//! 2. Load the newest intact snapshot among all sources. Without a snapshot, start from an empty map.
+//! 3. Find the log entries that belong to the history.
+//! 4. Apply those entries in order, taking each from any source that has it intact. Stop at the first entry that no
+//!    source has.
+//!
+//! Step 3 is needed because a log may hold entries that a later leader has overwritten, and because damage splits a log
+//! into *pieces*, each without gaps. The most up-to-date log defines the history. Two logs that share an entry agree on
+//! all earlier entries (the Log Matching property, Raft paper 5.3), so walking back from the last entry shows which
+//! pieces have the right entries.
+//!
+//! For example, log A has entries 1 to 4 and 7 to 9, and has lost 5 and 6. Log B has entries 1 to 8. If B has the same
+//! term as A at index 8, then B belongs to the history up to that index, and supplies entries 5 and 6.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -23,36 +33,41 @@ use crate::node::io::snapshot::load;
 use crate::progress::ProgressReporter;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
-/// The recovered state.
+/// The state that was recovered from the sources, ready to be restored or exported.
 pub(super) struct RecoveredState<F: Fs> {
+    /// A description of each source, in the order in which they were named.
     pub(super) sources: Vec<Source>,
+    /// The cluster name, which the restored directory keeps.
     pub(super) cluster: ClusterId,
     /// The id of the cluster whose history this is.
     pub(super) cluster_id: Option<ClusterUuid>,
-    /// With `in_file`, it lacks its pairs.
+    /// The recovered map. If `in_file` is set, the map lacks its pairs.
     pub(super) map: StateMachine,
+    /// The snapshot file that holds the pairs, if the snapshot is large and no entry follows it.
     pub(super) in_file: Option<FileBackedSnapshot>,
-    /// Only for an export of tables that may be damaged.
+    /// The record of uncertain keys. Set only for an export from tables that may be damaged.
     pub(super) past_damage: Option<DamageTolerantReplay>,
+    /// Receives the progress of writing the restored directory.
     pub(super) progress: ProgressReporter,
     /// The newest configuration among the applied entries.
     pub(super) configuration: Configuration,
     /// The highest term in any source.
     pub(super) term: Term,
-    /// The index after the map's, if damage is why the replay ended.
+    /// The index after the map's last entry, if the replay ended because of damage.
     pub(super) missing: Option<Index>,
     /// Keeps the sources locked, so that no node starts from one while it is read or restored.
     _held: Vec<OpenedSource<F>>,
 }
 
 impl<F: Fs> RecoveredState<F> {
-    /// Lets nodes start from the sources. The state stays readable: it is in memory, or in files that are held open and never changed.
+    /// Releases the locks on the sources, so that nodes can start from them. The state stays readable, because it is in
+    /// memory or in files that are held open and never changed.
     pub(super) fn unlock_sources(&mut self) {
         self._held.clear();
     }
 }
 
-/// Reads the sources and merges their content.
+/// Opens the sources at `paths`, and merges their content. A source that is named twice counts once.
 pub(super) fn recover_from_sources<F: Fs>(
     fs: &F,
     paths: &[PathBuf],
@@ -64,16 +79,22 @@ pub(super) fn recover_from_sources<F: Fs>(
     if opened.is_empty() {
         return Err(RestoreError::NoSource);
     }
+
     let merged = merge_restore_sources(fs, &mut opened, reading);
-    // An entry that was not read is not lost, and whatever was concluded without it is void.
+
+    // A read may have failed for another reason than damage. The entry is then not lost, so any conclusion drawn
+    // without it is void, even an error.
     for source in &mut opened {
         if let Some(failure) = source.log.as_mut().and_then(SalvagedLog::take_non_corruption_error) {
             return Err(RestoreError::Directory { path: source.path.clone(), source: failure });
         }
     }
+
     Ok(RecoveredState { _held: opened, ..merged? })
 }
 
+/// Compares the opened sources, and replays their logs on top of the newest snapshot. The result does not hold the
+/// sources' locks yet.
 fn merge_restore_sources<F: Fs>(
     fs: &F,
     opened: &mut [OpenedSource<F>],
@@ -97,6 +118,7 @@ fn merge_restore_sources<F: Fs>(
             false => RestoreError::Damaged { what: damage.join("; "), is_in_tables },
         });
     };
+
     let mut left = RecoveredState {
         sources,
         cluster,
@@ -110,6 +132,7 @@ fn merge_restore_sources<F: Fs>(
         missing: None,
         _held: Vec::new(),
     };
+
     left.replay(&mut used)?;
     lineage.check_ignored_sources(left.map.applied())?;
     left.cluster_id = left.configuration.cluster_id().or(lineage.cluster_id());
@@ -118,12 +141,14 @@ fn merge_restore_sources<F: Fs>(
 
 type StartingState = (ClusterId, Configuration, StateMachine, Option<FileBackedSnapshot>);
 
-/// The starting state: the newest intact snapshot, or else an empty map if a log has its first entry.
+/// Returns the state from which the replay starts: the newest intact snapshot, or else an empty map if a log has its
+/// first entry. Returns `None` if there is neither.
 fn starting_state_for_replay<F: Fs>(
     opened: &mut [&mut OpenedSource<F>],
 ) -> Result<Option<StartingState>, RestoreError> {
     let logs = opened.iter().filter_map(|source| source.log.as_ref());
     let log_end = logs.map(|log| log.last(Index(u64::MAX)).index).max().unwrap_or_default();
+
     let mut snapshots: Vec<&mut SourceSnapshot> =
         opened.iter_mut().filter_map(|source| source.snapshot.as_mut()).collect();
     snapshots.sort_by_key(|snapshot| std::cmp::Reverse(up_to_date_rank(snapshot.position())));
@@ -140,20 +165,23 @@ fn starting_state_for_replay<F: Fs>(
             return Ok(Some((snapshot.reader.header().cluster, configuration, map, in_file)));
         }
     }
+
     let bootstrap = opened.iter_mut().find_map(|source| source.initial_state());
     Ok(bootstrap.map(|(bootstrap, map)| {
         (bootstrap.cluster, Configuration::from_bootstrap_voters(&bootstrap.voters), map, None)
     }))
 }
 
-/// For each piece of each log, the highest entry that belongs to the recovered history. All earlier entries of the piece do too.
+/// The log pieces that belong to the recovered history. The key is the log's number and the piece, and the value is the
+/// highest index up to which that piece belongs.
 type PieceLimits = BTreeMap<(usize, ContiguousLogRun), Index>;
 
 impl<F: Fs> RecoveredState<F> {
-    /// Applies the entries after the map's position, stopping at the first that no source has intact.
+    /// Applies the entries after the map's position, stopping at the first entry that no source has intact.
     fn replay(&mut self, opened: &mut [&mut OpenedSource<F>]) -> Result<(), RestoreError> {
         let mut logs: Vec<&mut SalvagedLog<F>> =
             opened.iter_mut().filter_map(|source| source.log.as_mut()).collect();
+
         let base = self.map.applied();
         let mut limit = Index(u64::MAX);
         let mut is_cut_short = false;
@@ -166,6 +194,7 @@ impl<F: Fs> RecoveredState<F> {
                 }
             }
         };
+
         while self.map.applied().index < last {
             let index = self.map.applied().index.next();
             let whole = logs.iter_mut().enumerate().find_map(|(at, log)| {
@@ -181,6 +210,7 @@ impl<F: Fs> RecoveredState<F> {
                 }
             }
         }
+
         // A lost header takes the first index of its span with it, and at a log's end the last one too.
         let end = self.map.applied();
         let mut ending_here = logs.iter().filter(|log| log.last(Index(u64::MAX)) == end).peekable();
@@ -190,10 +220,12 @@ impl<F: Fs> RecoveredState<F> {
         Ok(())
     }
 
+    /// Applies the next entry to the map, and keeps track of the newest configuration.
     fn execute(&mut self, entry: &Entry) -> Result<(), RestoreError> {
         if let Some(past_damage) = &mut self.past_damage {
             return past_damage.apply_or_skip_entry(&mut self.map, entry);
         }
+
         if let Some(configuration) = source::apply_entry(&mut self.map, entry)? {
             self.configuration = configuration;
         }
@@ -201,10 +233,11 @@ impl<F: Fs> RecoveredState<F> {
     }
 }
 
-/// Finds the log pieces that belong to the history, from the most up-to-date last entry at or below `limit` down to `base`.
+/// Finds the log pieces that belong to the history, walking from the most up-to-date entry at or below `limit` down to
+/// `base`. Returns the index of that entry, and the pieces.
 ///
 /// # Errors
-/// The highest index at which the sources do not determine the right entry.
+/// Returns the highest index at which the sources do not determine the right entry.
 fn select_log_pieces<F: Fs>(
     logs: &[&mut SalvagedLog<F>],
     base: Position,
@@ -212,17 +245,23 @@ fn select_log_pieces<F: Fs>(
 ) -> Result<(Index, PieceLimits), Index> {
     let best = logs.iter().map(|log| log.last(limit)).fold(base, more_up_to_date);
     let mut belongs = PieceLimits::new();
+
     for index in (base.index.0 + 1..=best.index.0).rev().map(Index) {
         let places = || logs.iter().enumerate().filter_map(|(at, log)| Some((at, log.place(index)?)));
+
+        // A piece that belongs to the history at a higher index has the right term here too.
         let known = places().find(|(at, (_, piece))| belongs.contains_key(&(*at, *piece)));
         let term = match known {
             Some((_, (term, _))) => term,
             None if index == best.index => best.term,
             None => return Err(index),
         };
+
+        // Every other piece with the same term belongs to the history from here down.
         for (at, (_, piece)) in places().filter(|(_, (found, _))| *found == term).collect::<Vec<_>>() {
             belongs.entry((at, piece)).or_insert(index);
         }
     }
+
     Ok((best.index, belongs))
 }

@@ -1,5 +1,13 @@
-//! A source's snapshot and its map: in memory, on the tables of its data directory, or on a temporary table if it is large.
-//! The map's reads wait for the disk.
+//! Loads the snapshot of one *source* of a restore (a backup or a data directory) as a map.
+//!
+//! A restore must work for a map that is larger than memory, so the pairs can be in three places:
+//!
+//! - A small snapshot is loaded into memory.
+//! - A large snapshot is copied to a temporary *table*, a sorted file on disk, when its map is first needed.
+//! - A node whose map had already outgrown memory keeps its pairs in tables beside the snapshot file. Those tables are
+//!   verified, and then read where they lie.
+//!
+//! Unlike the map of a running node, the resulting map blocks on disk reads.
 
 use std::path::{Path, PathBuf};
 
@@ -18,33 +26,40 @@ use crate::node::start::memory;
 use crate::progress::{ProgressReporter, Step};
 use crate::source::SourceError;
 
-/// The block cache of each source, for the lookups of a replay.
+/// The size of each source's block cache, which serves the lookups of a replay.
 const RESTORE_BLOCK_CACHE_BYTES: u64 = 8 << 20;
-/// No larger snapshot is loaded into memory, however much there is.
+
+/// The size of the largest snapshot that is loaded into memory, however much memory there is. A larger snapshot is
+/// loaded only if no temporary table can be written.
 const IN_MEMORY_SNAPSHOT_BYTES_MAX: u64 = 16 << 20;
-/// A snapshot of this size fits in the memory of any process.
+
+/// The size up to which a snapshot is assumed to fit in the memory of any process.
 const SMALL_SNAPSHOT_BYTES: u64 = 1 << 20;
-/// The verification of tables is reported in pieces of this size.
+
+/// The bytes of tables that are verified between two progress reports.
 const BYTES_PER_PROGRESS_REPORT: usize = 64 << 10;
 
 /// How the sources are read.
 #[derive(Clone)]
 pub(super) struct SourceReadOptions {
-    /// Whether a snapshot of this many bytes is loaded into memory.
+    /// Decides whether a snapshot of the given size in bytes is loaded into memory. Tests replace this function.
     pub(super) is_loaded: fn(u64) -> bool,
-    /// Whether tables are used without being verified: see [`past_damage`](super::past_damage).
+    /// Whether tables are used without being verified, to export what is left of them. See
+    /// [`past_damage`](super::past_damage).
     pub(super) passes_damage: bool,
+    /// Receives the progress of reading and verifying.
     pub(super) progress: ProgressReporter,
 }
 
 impl SourceReadOptions {
+    /// Returns the options of an ordinary restore, which verifies all tables.
     pub(super) fn new(progress: ProgressReporter) -> Self {
         let is_loaded = |bytes| bytes <= IN_MEMORY_SNAPSHOT_BYTES_MAX && fits_in_memory(bytes);
         Self { is_loaded, passes_damage: false, progress }
     }
 }
 
-/// The rule that a node in this process would follow.
+/// Returns whether a node in this process would keep a map of this size in memory.
 fn fits_in_memory(bytes: u64) -> bool {
     bytes <= SMALL_SNAPSHOT_BYTES
         || bytes <= TableSizeLimits::for_memory(memory::usable_memory(None)).map_bytes
@@ -54,26 +69,28 @@ fn fits_in_memory(bytes: u64) -> bool {
 #[derive(Clone)]
 pub(super) struct SourceSnapshot {
     pub(super) reader: SnapshotFileReader,
-    /// The source that it belongs to.
+    /// The path of the source that the snapshot belongs to, for error messages.
     source: PathBuf,
     pairs: SnapshotPairStorage,
     progress: ProgressReporter,
 }
 
+/// Where the pairs of a snapshot are.
 #[derive(Clone)]
 enum SnapshotPairStorage {
-    /// In the file, from which each use loads them.
+    /// The pairs are in the snapshot file, and each use loads them into memory.
     Small,
-    /// In the file, until the first use copies them to a table.
+    /// The pairs are in the snapshot file, and the first use copies them to a temporary table.
     Large,
-    /// Oldest first.
+    /// The pairs are in these tables of the data directory, oldest first.
     InTables(Vec<Table>),
-    /// They were copied, and this is the map.
+    /// The pairs were copied to a temporary table, which this map reads.
     Copied(Box<StateMachine>),
 }
 
 impl SourceSnapshot {
-    /// A file that was given as a backup.
+    /// Wraps a snapshot file that must hold all its pairs itself, as a backup does. `source` is the path for error
+    /// messages.
     pub(super) fn from_backup(
         reader: SnapshotFileReader,
         source: &Path,
@@ -82,6 +99,7 @@ impl SourceSnapshot {
         if tables::snapshot_needs_tables(&reader).map_err(RestoreError::Snapshot)? {
             return Err(RestoreError::NeedsTables { path: source.into() });
         }
+
         let pairs = if (reading.is_loaded)(reader.id().length) {
             SnapshotPairStorage::Small
         } else {
@@ -90,7 +108,8 @@ impl SourceSnapshot {
         Ok(Self { reader, source: source.into(), pairs, progress: reading.progress.clone() })
     }
 
-    /// A snapshot in the data directory `dir`, whose id is `disk` unless that is lost. Reads every byte of its tables.
+    /// Wraps a snapshot file in the data directory `dir`. `disk` is the directory's id, or `None` if damage has
+    /// destroyed the id. If the snapshot has tables, every byte of them is verified, unless `reading` tolerates damage.
     pub(super) fn in_directory<F: Fs>(
         reader: SnapshotFileReader,
         (fs, dir, disk): (&F, &Path, Option<DiskId>),
@@ -99,6 +118,7 @@ impl SourceSnapshot {
         if !tables::snapshot_needs_tables(&reader).map_err(RestoreError::Snapshot)? {
             return Self::from_backup(reader, dir, reading);
         }
+
         let table_dir = table_dir(fs, dir, disk);
         let index = reader.id().position.index.0;
         let tables = match reading.passes_damage {
@@ -108,6 +128,7 @@ impl SourceSnapshot {
                 .and_then(|tables| verify_source_tables(&tables, &reading.progress).map(|()| tables)),
         };
         let tables = tables.map_err(RestoreError::Snapshot)?;
+
         Ok(Self {
             reader,
             source: dir.into(),
@@ -116,12 +137,13 @@ impl SourceSnapshot {
         })
     }
 
-    /// Whether [`map`](Self::load_state_machine) would copy its pairs to a table.
+    /// Returns whether [`Self::load_state_machine`] would copy the pairs to a temporary table.
     pub(super) fn needs_copy_to_table(&self) -> bool {
         matches!(self.pairs, SnapshotPairStorage::Large)
     }
 
-    /// The map without its pairs. `None`: the content is no valid map.
+    /// Reads the whole snapshot, and returns its map without the pairs. Returns `None` if the content is not a valid
+    /// map.
     pub(super) fn outline(&self) -> Result<Option<SnapshotWithoutPairs>, RestoreError> {
         let mut restore = SnapshotDecoder::without_keeping_ttls();
         match self.read(|chunk| _ = restore.feed(chunk)) {
@@ -129,26 +151,30 @@ impl SourceSnapshot {
             Err(_) => return Ok(None),
             Ok(()) => {}
         }
+
         Ok(restore
             .finish_without_pairs()
             .ok()
             .filter(|outline| outline.to_map().applied() == self.position()))
     }
 
+    /// Passes the snapshot's content to `feed` in chunks, and reports the progress.
     fn read(&self, mut feed: impl FnMut(&[u8])) -> Result<(), SnapshotError> {
         let mut has_read = self.progress.byte_counter(Step::Reading, self.reader.content_len());
         self.reader.content().try_for_each(|chunk| chunk.inspect(|it| has_read(it.len())).map(|it| feed(&it)))
     }
 
+    /// Returns the position of the last log entry that the snapshot covers.
     pub(super) fn position(&self) -> Position {
         self.reader.id().position
     }
 
-    /// `None`: the content is no valid map.
+    /// Returns the snapshot's map, or `None` if the content is not a valid map.
     pub(super) fn load_state_machine(&mut self) -> Result<Option<StateMachine>, RestoreError> {
         let loaded = match &self.pairs {
             SnapshotPairStorage::Small => load::read_map_from_snapshot(&self.reader),
             SnapshotPairStorage::Large => match self.copy_to_table() {
+                // The temporary table could not be written, so fall back on memory.
                 Err(RestoreError::Source(_)) if fits_in_memory(self.reader.id().length) => {
                     self.pairs = SnapshotPairStorage::Small;
                     load::read_map_from_snapshot(&self.reader)
@@ -160,6 +186,8 @@ impl SourceSnapshot {
             }
             SnapshotPairStorage::Copied(map) => Ok((**map).clone()),
         };
+
+        // Damage only makes this snapshot unusable, but an I/O error ends the restore.
         match loaded {
             Ok(map) => Ok(Some(map.clone_allowing_blocking_reads())),
             Err(SnapshotLoadError::File(error @ SnapshotError::Io { .. })) => {
@@ -169,15 +197,18 @@ impl SourceSnapshot {
         }
     }
 
-    /// The outer error is that of the temporary file, which says nothing about the snapshot.
+    /// Copies the pairs to a temporary table, and returns a map that reads it. The outer error concerns the temporary
+    /// file, and says nothing about the snapshot. The inner error means that the snapshot could not be loaded.
     fn copy_to_table(&self) -> Result<Result<StateMachine, SnapshotLoadError>, RestoreError> {
         let dir = std::env::temp_dir();
         let tables =
             TableDir::new(UnnamedFileFs, &dir, DiskId([0; 16]), BlockCache::new(RESTORE_BLOCK_CACHE_BYTES));
+
         let mut spilling = TableConverter::new(&tables, self.position().index.0, TableFormat::Second);
         if let Err(error) = self.read(|chunk| spilling.feed(chunk)) {
             return Ok(Err(error.into()));
         }
+
         match spilling.finish(&self.reader) {
             Err(SnapshotLoadError::File(
                 SnapshotError::NoSpace { source, .. } | SnapshotError::Io { source, .. },
@@ -188,22 +219,29 @@ impl SourceSnapshot {
     }
 }
 
+/// Opens the tables' directory of a source. Tables carry the id of their data directory, and `disk` is that id if it is
+/// known.
 fn table_dir<F: Fs>(fs: &F, dir: &Path, disk: Option<DiskId>) -> TableDir<F> {
     let cache = BlockCache::new(RESTORE_BLOCK_CACHE_BYTES);
     let of = |disk| TableDir::new(fs.clone(), dir, disk, cache.clone());
-    // Without NODE and the segments, the tables can only agree with each other.
+
+    // If damage has destroyed the directory's id, take the id from the first readable table. The tables can then only
+    // be checked against each other.
     let of_a_table = || {
         of(DiskId([0; 16])).list().ok()?.into_iter().find_map(|name| {
             let path = dir.join(name.to_string());
             Some(Table::open(fs.open(&path, false).ok()?, &path, &cache).ok()?.disk())
         })
     };
+
     of(disk.or_else(of_a_table).unwrap_or(DiskId([0; 16])))
 }
 
+/// Reads all `tables` to check them for damage, and reports the progress.
 fn verify_source_tables(tables: &[Table], progress: &ProgressReporter) -> Result<(), SnapshotError> {
     let mut report = progress.byte_counter(Step::Verifying, tables.iter().map(Table::record_bytes).sum());
     let mut unreported = 0;
+
     for table in tables {
         table.verify_with_progress(|bytes| {
             unreported += bytes;
@@ -212,11 +250,12 @@ fn verify_source_tables(tables: &[Table], progress: &ProgressReporter) -> Result
             }
         })?;
     }
+
     report(unreported);
     Ok(())
 }
 
-/// A table that was intact a moment ago cannot be read.
+/// Converts the failure to read a table, which was intact when it was verified, into an error of the restore.
 pub(super) fn table_read_error(error: TableError) -> RestoreError {
     RestoreError::Snapshot(error.into())
 }

@@ -1,4 +1,13 @@
-//! One source of a restore, opened for reading: a backup, or the data directory of a stopped member. Either may be damaged.
+//! Opens one *source* of a restore for reading: a backup, or the data directory of a stopped member.
+//!
+//! A backup is a single snapshot file. A data directory has a log and any number of snapshots. Either may be damaged,
+//! which is not an error here, because another source may supply the missing parts. An [`OpenedSource`] holds whatever
+//! is still readable, and a description of the damage.
+//!
+//! Damage can split a log into several *pieces*, each without gaps. An earlier piece may hold entries that the node has
+//! since overwritten, so entries of different pieces cannot simply be combined.
+//!
+//! The module also applies log entries to a map, as a running node would.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -18,28 +27,37 @@ use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION, EntryKind};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::source::{self, SourceKind};
 
+/// The readable parts of one backup or data directory.
 pub(super) struct OpenedSource<F: Fs> {
     pub(super) path: PathBuf,
     /// The backup itself, or the newest intact snapshot in a data directory.
     pub(super) snapshot: Option<SourceSnapshot>,
-    /// The readable headers of all its snapshot files, intact or not, newest first.
+    /// The readable headers of all the source's snapshot files, intact or not, newest first.
     pub(super) headers: Vec<SnapshotHeader>,
+    /// What is left of the log, or `None` for a backup. This value holds the lock on the directory.
     pub(super) log: Option<SalvagedLog<F>>,
+    /// A description of the first damage that was found, if any.
     pub(super) damage: Option<String>,
-    /// Whether a snapshot was passed over for one of its tables.
+    /// Whether a snapshot was skipped because one of its tables is damaged or missing.
     pub(super) has_damaged_table: bool,
-    /// Why a node would refuse to start from this source as a stale copy. Its content is intact.
+    /// The reason why a node would refuse to start from this source as a stale copy, if it would. The content is still
+    /// intact.
     pub(super) outdated: Option<String>,
 }
 
+/// The header of a snapshot file, which may be readable even if the content is damaged.
 pub(super) struct SnapshotHeader {
     pub(super) path: PathBuf,
+    /// The last log entry that the snapshot covers.
     pub(super) position: Position,
+    /// The cluster name, which comes from the certificate authority.
     pub(super) authority: ClusterId,
+    /// The cluster's configuration at `position`.
     pub(super) configuration: Configuration,
 }
 
 impl<F: Fs> OpenedSource<F> {
+    /// Opens the backup or the data directory at `path`.
     pub(super) fn new(fs: &F, path: &Path, reading: &SourceReadOptions) -> Result<Self, RestoreError> {
         match source::identify_restore_source(fs, path, &reading.progress)? {
             SourceKind::InPlace(_) => Self::open_in_place(fs, path, reading),
@@ -47,6 +65,7 @@ impl<F: Fs> OpenedSource<F> {
         }
     }
 
+    /// Opens a backup that first had to be received from a pipe or decompressed.
     fn from_received_backup(
         path: &Path,
         backup: SnapshotFileReader,
@@ -55,6 +74,7 @@ impl<F: Fs> OpenedSource<F> {
         let headers =
             SnapshotHeader::new(path.into(), backup.header(), backup.roster()).into_iter().collect();
         reject_later_format(&backup, path)?;
+
         let snapshot = Some(SourceSnapshot::from_backup(backup, path, reading)?);
         Ok(Self {
             path: path.into(),
@@ -67,6 +87,7 @@ impl<F: Fs> OpenedSource<F> {
         })
     }
 
+    /// Opens a data directory, or a backup file that can be read where it lies.
     fn open_in_place(fs: &F, path: &Path, reading: &SourceReadOptions) -> Result<Self, RestoreError> {
         let unread = |source| RestoreError::Directory { path: path.into(), source };
         let is_file = fs
@@ -75,6 +96,7 @@ impl<F: Fs> OpenedSource<F> {
         let log = (!is_file).then(|| salvage(fs.clone(), path, CONFIGURATION)).transpose().map_err(unread)?;
         let files =
             log.as_ref().map_or_else(|| Ok(vec![path.into()]), SalvagedLog::snapshots).map_err(unread)?;
+
         let mut damage = log.as_ref().and_then(SalvagedLog::damage).map(ToString::to_string);
         let mut snapshot = None;
         let mut has_damaged_table = false;
@@ -91,6 +113,7 @@ impl<F: Fs> OpenedSource<F> {
                 None => SourceSnapshot::from_backup(reader, path, reading),
             }
         };
+
         for file in &files {
             match open(file) {
                 Ok(opened) => {
@@ -112,36 +135,40 @@ impl<F: Fs> OpenedSource<F> {
                 Err(error) => return Err(error),
             }
         }
+
         let headers = files.into_iter().filter_map(|file| SnapshotHeader::read(fs, file)).collect();
         let outdated = raftmap_storage::forgot::read_stale_marker_reason(fs, path).ok().flatten();
         Ok(Self { path: path.into(), snapshot, headers, log, damage, has_damaged_table, outdated })
     }
 
-    /// The last entry that the source has, or had before it was damaged.
+    /// Returns the position of the last entry that the source has, or had before it was damaged.
     pub(super) fn last_entry_position(&self) -> Position {
         let log = self.log.as_ref().map_or(Position::ZERO, |log| log.last(Index(u64::MAX)));
         self.headers.iter().map(|header| header.position).fold(log, more_up_to_date)
     }
 
-    /// The highest term that the source has seen.
+    /// Returns the highest term that the source has seen.
     pub(super) fn highest_term_seen(&self) -> Term {
         self.log.as_ref().map_or(Term(0), SalvagedLog::term).max(self.last_entry_position().term)
     }
 
-    /// The log's first entry, and the empty map that it describes.
+    /// Returns the log's first entry, and an empty map with the limits in that entry. Returns `None` if the entry
+    /// cannot be read.
     pub(super) fn initial_state(&mut self) -> Option<(BootstrapEntry, StateMachine)> {
         let bootstrap = BootstrapEntry::decode(&self.log.as_mut()?.entry(Index(1))?.payload).ok()?;
         let limits = Limits::decode(&bootstrap.limits).ok()?;
         Some((bootstrap, StateMachine::new(limits)))
     }
 
-    /// Whether the source's own history has another entry at this index, or ends before it in a later term.
+    /// Returns whether the source's own history rules out an entry at position `entry`: the history has another term at
+    /// that index, or ends before that index in a later term.
     pub(super) fn contradicts(&self, entry: Position) -> bool {
         let last = self.last_entry_position();
         if last.index < entry.index {
             return last.term > entry.term;
         }
-        // An earlier piece of a damaged log may hold entries that have since been overwritten.
+
+        // Only the log's last piece counts. An earlier piece may hold entries that have since been overwritten.
         let term = self.log.as_ref().and_then(|log| {
             let (term, piece) = log.place(entry.index)?;
             (log.place(last.index)?.1 == piece).then_some(term)
@@ -149,11 +176,13 @@ impl<F: Fs> OpenedSource<F> {
         term.is_some_and(|term| term != entry.term)
     }
 
-    /// The map after the entry at `position`, if this source alone is enough to compute it.
+    /// Computes the map as it was after the entry at `position`. Returns `None` if this source alone is not enough for
+    /// that.
     pub(super) fn map_at(&mut self, position: Position) -> Result<Option<StateMachine>, RestoreError> {
         let snapshot = self.snapshot.as_mut().filter(|it| it.position().index <= position.index);
         let place = self.log.as_ref().and_then(|log| log.place(position.index));
         let piece = place.filter(|(term, _)| *term == position.term).map(|(_, piece)| piece);
+
         let map = match snapshot {
             Some(snapshot) if snapshot.position() == position => return snapshot.load_state_machine(),
             _ if piece.is_none() => None,
@@ -161,6 +190,7 @@ impl<F: Fs> OpenedSource<F> {
             None => self.initial_state().map(|(_, map)| map),
         };
         let Some((mut map, log)) = map.zip(self.log.as_mut()) else { return Ok(None) };
+
         while map.applied().index < position.index {
             let index = map.applied().index.next();
             let place =
@@ -171,16 +201,20 @@ impl<F: Fs> OpenedSource<F> {
                 Some(Err(error)) => return Err(error),
             }
         }
+
         Ok((map.applied() == position).then_some(map))
     }
 }
 
 impl SnapshotHeader {
+    /// Reads the header of the snapshot file at `path`, or returns `None` if the header is unreadable.
     fn read(fs: &impl Fs, path: PathBuf) -> Option<Self> {
         let (header, configuration) = read_header(fs, &path).ok()?;
         Self::new(path, &header, &configuration)
     }
 
+    /// Decodes a header and its encoded configuration. An empty `configuration` means cluster version 1, at which the
+    /// header lists only the voters.
     fn new(path: PathBuf, header: &SnapshotFileHeader, configuration: &[u8]) -> Option<Self> {
         let configuration = match configuration.is_empty() {
             true => Configuration::from_bootstrap_voters(&header.membership.voters),
@@ -190,10 +224,13 @@ impl SnapshotHeader {
     }
 }
 
-/// An intact snapshot that this release cannot decode must not be passed over as if it were damaged.
+/// Fails if a snapshot has a format from a later release. Such a snapshot is intact, and must not be skipped as if it
+/// were damaged.
 fn reject_later_format(snapshot: &SnapshotFileReader, path: &Path) -> Result<(), RestoreError> {
+    // The first byte of the content is its format version.
     let first = snapshot.content().next().transpose().map_err(RestoreError::Snapshot)?.unwrap_or_default();
     let content = kv::SnapshotDecoder::new().feed(first.get(..1).unwrap_or_default());
+
     let what = match (load::read_snapshot_configuration(snapshot), content) {
         (Err(ConfigurationError::Version(_)), _) => "a configuration format",
         (_, Err(kv::SnapshotDecodeError::Version { .. })) => "a content format",
@@ -202,7 +239,7 @@ fn reject_later_format(snapshot: &SnapshotFileReader, path: &Path) -> Result<(),
     Err(RestoreError::Snapshot(SnapshotError::Unsupported { path: path.into(), what }))
 }
 
-/// Applies the next entry to the map. Returns the configuration, if the entry is one.
+/// Applies the next entry to the map. If the entry is a configuration, returns that configuration.
 pub(super) fn apply_entry(
     map: &mut StateMachine,
     entry: &Entry,
@@ -210,9 +247,12 @@ pub(super) fn apply_entry(
     for (position, proposal) in decode_proposals(map, entry)? {
         map.apply(position, proposal).map_err(table_read_error)?;
     }
+
+    // Raft's own entries hold no proposals, but still advance the map's position.
     if map.applied() != entry.position {
         map.skip_entry(entry.position);
     }
+
     let is_configuration = matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Configuration));
     is_configuration
         .then(|| Configuration::decode(&entry.payload))
@@ -220,7 +260,8 @@ pub(super) fn apply_entry(
         .map_err(|it| unsupported_entry(entry, it))
 }
 
-/// The proposals in the map's next entry. Raft's own entries have none.
+/// Decodes the proposals in `entry`, each with its position. The entry must be the next entry of `map`. Raft's own
+/// entries hold no proposals.
 pub(super) fn decode_proposals(
     map: &StateMachine,
     entry: &Entry,
@@ -228,6 +269,7 @@ pub(super) fn decode_proposals(
     if entry::first_index(entry) != map.applied().index.next() {
         return Err(unsupported_entry(entry, format!("it does not follow entry {}", map.applied())));
     }
+
     Ok(match entry::entry_kind(&entry.payload).map_err(|error| unsupported_entry(entry, error))? {
         EntryKind::NoOp | EntryKind::Bootstrap | EntryKind::Configuration => Vec::new(),
         EntryKind::Command => {
@@ -243,16 +285,18 @@ pub(super) fn decode_proposals(
     })
 }
 
+/// Returns the error for an intact entry that cannot be applied.
 fn unsupported_entry(entry: &Entry, what: impl ToString) -> RestoreError {
     RestoreError::Entry { index: entry.position.index.0, what: what.to_string() }
 }
 
-/// Orders last entries as an election does: by term, and within a term by index (Raft paper 5.4.1).
+/// Returns the key by which an election compares the last entries of two logs: the term, and then the index (Raft paper
+/// 5.4.1).
 pub(super) fn up_to_date_rank(position: Position) -> (Term, Index) {
     (position.term, position.index)
 }
 
-/// The position with the higher [`up_to_date_rank`].
+/// Returns the position with the higher [`up_to_date_rank`].
 pub(super) fn more_up_to_date(one: Position, other: Position) -> Position {
     if up_to_date_rank(one) < up_to_date_rank(other) { other } else { one }
 }

@@ -1,4 +1,7 @@
-//! Whether a restore may create its data directory, found out without a change.
+//! Checks that a restore may create its data directory, the *target*, without changing anything.
+//!
+//! A restore must never overwrite data. The target therefore cannot be one of the sources, hold a log, or hold another
+//! program's file under a name that the log needs. Both the dry run and the restore itself use these checks.
 
 use std::path::Path;
 
@@ -13,18 +16,23 @@ use super::{Found, RestoreError, canonical_path};
 use crate::node::{NodeOptions, StartError};
 
 impl Found {
-    /// The dry run of [`restore`](Self::restore): checks the address and the data directory of `options`, and changes nothing.
+    /// Makes a dry run of [`restore`](Self::restore): checks the address and the data directory of `options`, and
+    /// changes nothing.
     ///
     /// # Errors
-    /// What the restore would return for them.
+    /// Returns the error that the restore would return for this address and directory.
     pub fn check(&self, options: &NodeOptions) -> Result<(), RestoreError> {
         advertised_address(options)?;
+
         let dir = &absolute_path_if_accessible(&options.config.dir);
         let kind = check_target_directory(&OsFs, &self.0, dir)?;
         check_writable(dir).map_err(|source| OpenError::Io { op: "write to", path: dir.clone(), source })?;
         if kind != Some(PathKind::DataDirectory) {
             return Ok(());
         }
+
+        // An existing data directory is acceptable only if it is this node's and has no log, as after an interrupted
+        // restore.
         let identity = DataDirIdentity { cluster: self.0.cluster, node: NodeId(options.config.id) };
         match raftmap_storage::verify(OsFs, dir, drop) {
             Ok(log) if log.identity == identity && log.last == Position::ZERO => Ok(()),
@@ -35,7 +43,8 @@ impl Found {
     }
 }
 
-/// Refuses a source, a file, and a directory in which the log would replace another program's file. Returns what `dir` is.
+/// Refuses `dir` if it is a file, is one of the sources, or holds another program's file that the log would replace.
+/// Returns the kind of `dir`, or `None` if it does not exist or cannot be examined.
 pub(super) fn check_target_directory<F: Fs>(
     fs: &F,
     left: &RecoveredState<F>,
@@ -45,9 +54,11 @@ pub(super) fn check_target_directory<F: Fs>(
     if let Some(kind) = kind.as_ref().filter(|kind| !kind.is_directory()) {
         return Err(kind.wrong_kind_error("create a data directory at", dir).into());
     }
+
     if left.sources.iter().any(|source| canonical_path(&source.path) == canonical_path(dir)) {
         return Err(RestoreError::NotEmpty { dir: dir.into() });
     }
+
     match raftmap_storage::find_conflicting_foreign_file(fs, dir)? {
         Some(path) => Err(StartError::ForeignFile { path }.into()),
         None => Ok(kind),

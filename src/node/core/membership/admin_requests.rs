@@ -1,4 +1,11 @@
 //! The leader's checks of an admin request, before the Raft core gets it.
+//!
+//! An *admin request* asks for a change of the configuration, such as adding a member or setting a quota. The Raft core
+//! checks what it can see in the log. This module adds the checks that depend on connections and on the node's own
+//! state: whether the cluster is still forming, whether all members can read the change, and whether a joining node is
+//! really at the address that it claims.
+//!
+//! A request is not stored. [`AdminError::UnderWay`] tells the sender to repeat the request later.
 
 use super::Membership;
 use crate::raft::membership::configuration::Role;
@@ -15,9 +22,13 @@ impl Membership {
         admin_request: &AdminRequest,
         raft: &mut Raft,
     ) -> Result<(), AdminError> {
+        // Raft itself redirects the sender to the leader.
         if raft.soft_state().role != RoleKind::Leader {
             return raft.admin_request(admin_request);
         }
+
+        // The members do not change while `init` is still adding the initial members, or while several restored
+        // clusters decide which of them goes on.
         if self.awaits_initial_promotions(raft) {
             return Err(AdminError::UnderWay { waits_for: "the initial members to catch up".into() });
         }
@@ -25,9 +36,11 @@ impl Membership {
             let waits_for = "the other restored nodes to answer or to give way".into();
             return Err(AdminError::UnderWay { waits_for });
         }
+
         if matches!(admin_request, AdminRequest::Quota(Some(_))) && raft.configuration().quota.is_none() {
             self.check_members_support_quota(raft)?;
         }
+
         if let AdminRequest::Join(joiner) = admin_request {
             let is_member = raft.configuration().contains_incarnation(joiner.incarnation);
             let advertised =
@@ -39,14 +52,19 @@ impl Membership {
                     waits_for: format!("its other process, at {first}, to stop"),
                 });
             }
+
             self.check_joiner_address(joiner)?;
             self.record_own_address(raft)?;
         }
+
         raft.admin_request(admin_request)
     }
 
-    /// Writes this leader's address into the configuration before it adds a member. Otherwise the new members of a copied cluster
-    /// would dial the original node, and fence it.
+    /// Writes this leader's current address into the configuration, which must happen before it adds a member.
+    /// Otherwise the new members of a copied cluster would dial the original node, which would then stop as a stale
+    /// copy.
+    ///
+    /// Returns `Ok` if the configuration needs no change, or no further step.
     pub(super) fn record_own_address(&self, raft: &mut Raft) -> Result<(), AdminError> {
         let own = raft.configuration().members.get(&self.admission.incarnation().id);
         let is_recorded =
@@ -54,6 +72,9 @@ impl Membership {
         if is_recorded {
             return Ok(());
         }
+
+        // If the advertised address is wrong, fall back on the address at which `init` reached this node, or keep a
+        // recorded address that still works.
         let listed_by_init = self.pending_init().and_then(|init| init.members.first());
         let address = match (self.check_own_address(), listed_by_init) {
             (Ok(()), _) => self.admission.local.process.address.clone(),
@@ -61,6 +82,7 @@ impl Membership {
             (Err(AdminError::Refused(_)), None) if self.is_listed_at_own_socket() => return Ok(()),
             (Err(error), _) => return Err(error),
         };
+
         raft.admin_request(&AdminRequest::Join(JoinRequest { address, ..self.own_join_request(raft) }))
     }
 }

@@ -1,7 +1,23 @@
-//! The handshake that this node sends, and which handshakes it admits.
+//! Builds the handshake that this node sends, and decides which peers' handshakes it admits.
 //!
-//! An [`PeerAdmission`] is a value. The replica keeps it up to date and gives the network a copy, which answers handshakes from it
-//! without waiting; the replica then checks each handshake again against its current state.
+//! Two members exchange handshakes before any Raft message. A handshake consists of a *hello*, which every release
+//! reads, and an *extension*, which release 0.3.0 added. It names the sender's cluster and its *incarnation*: its node
+//! id together with the random id of its data directory, the *disk id*. It also says what the sender knows about the
+//! receiver.
+//!
+//! A handshake must pass these checks, in this order:
+//!
+//! 1. It must not prove that this node's own log is wrong. If it does, this node is *fenced*: it stops and refuses to
+//!    start again (`fencing`).
+//! 2. The peer's release must be able to read this cluster's log.
+//! 3. The peer must belong to the same cluster. Cluster ids decide that, or weaker evidence if an id is missing
+//!    (`legacy`).
+//! 4. A node without a log admits only the cluster that it is meant to join (`callers`).
+//! 5. The peer must not be connected to another process that runs from a copy of this node's data directory.
+//!
+//! A [`PeerAdmission`] is a plain value with everything that these checks need. The replica keeps it up to date and
+//! gives the network a copy, so that the network answers handshakes without waiting. The replica then checks each
+//! handshake again against its current state.
 
 mod callers;
 pub(super) mod dialling;
@@ -26,47 +42,51 @@ use crate::wire::handshake::{
 };
 use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
-/// The facts that are constant for one run of a node.
+/// The parts of a node's handshake that come from its settings and its process, and not from its log.
 #[derive(Clone, Debug)]
 pub struct LocalHandshake {
-    /// Its hello, without what depends on its log or on the receiver.
+    /// The node's hello, without the fields that depend on its log or on the receiver.
     pub hello: MemberHello,
     /// The id and address of this process.
     pub process: NodeProcess,
-    /// The members on its command line, including itself.
+    /// The members that the command line lists, including this node.
     pub peers: BTreeMap<NodeId, Address>,
-    /// The addresses after `--join`.
+    /// The addresses given with `--join`.
     pub join: Vec<Address>,
 }
 
 impl LocalHandshake {
-    /// Whether the command line has this address, after `--join` or `--peers`.
+    /// Returns whether the command line lists this address, with `--join` or `--peers`.
     pub(super) fn lists(&self, address: &Address) -> bool {
         self.join.contains(address) || self.peers.values().any(|listed| listed == address)
     }
 }
 
-/// What admission needs to know of the log and of Raft.
+/// The facts about the log and about Raft on which admission depends.
 #[derive(Clone, Debug)]
 pub(super) struct AdmissionLogSummary {
     /// The newest configuration, committed or not.
     pub(super) newest: Arc<Configuration>,
     /// The newest configuration that is known to be committed.
     pub(super) committed: Arc<Configuration>,
-    /// The log positions of `newest` and `settled`.
+    /// The log positions of `newest` and `committed`, in that order.
     pub(super) configuration_positions: [Position; 2],
     /// The cluster id, once it is known to be committed.
     pub(super) cluster_id: Option<ClusterUuid>,
+    /// Whether the log is known to hold a client's command.
     pub(super) has_writes: bool,
-    /// The log is empty, and this node has heard of a cluster.
+    /// Whether the log is empty, and this node has heard of a cluster.
     pub(super) awaits_leader: bool,
-    /// This run bootstrapped the log, as the only voter.
+    /// Whether this run has bootstrapped the log, as the only voter.
     pub(super) bootstrapped_alone: bool,
+    /// The current leader, if this node knows it.
     pub(super) leader: Option<NodeId>,
+    /// Whether this node is still asking the voters if its data directory is stale, as it does after each start.
     pub(super) is_in_startup_check: bool,
 }
 
 impl AdmissionLogSummary {
+    /// Returns whether the log has an entry or a snapshot. Only an empty log has a configuration without members.
     pub(super) fn has_log(&self) -> bool {
         !self.newest.members.is_empty()
     }
@@ -75,24 +95,26 @@ impl AdmissionLogSummary {
         self.leader.is_some()
     }
 
-    /// Whether nothing has changed. Configurations are compared by pointer, which is cheap.
+    /// Returns whether the two summaries are equal. Configurations are compared by pointer, which is cheap.
     pub(super) fn is_same_as(&self, other: &Self) -> bool {
         let flags = |view: &Self| {
             [view.has_writes, view.awaits_leader, view.bootstrapped_alone, view.is_in_startup_check]
         };
         let is_same =
             Arc::ptr_eq(&self.newest, &other.newest) && Arc::ptr_eq(&self.committed, &other.committed);
+
         is_same
             && self.cluster_id == other.cluster_id
             && self.leader == other.leader
             && flags(self) == flags(other)
     }
 
-    /// The cluster id, even if this node does not know yet that its configuration is committed.
+    /// Returns the cluster id, even if this node does not know yet that the configuration with the id is committed.
     pub(super) fn tentative_cluster_id(&self) -> Option<ClusterUuid> {
         self.cluster_id.or(self.newest.cluster_id())
     }
 
+    /// Returns the committed cluster id, and where the log stores it.
     fn cluster_id_with_source(&self) -> Option<(ClusterUuid, ClusterIdLocation)> {
         let source = match self.newest.cluster_id() == self.cluster_id {
             false => ClusterIdLocation::Entry,
@@ -115,25 +137,30 @@ pub struct HandshakeRefusal {
 /// The consequence of a refusal for the node that refuses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HandshakeRefusalCause {
-    /// Nothing: the peer differs in version, certificate authority or settings.
+    /// The peer differs in version, certificate authority or settings. This has no consequence for this node.
     Incompatible,
-    /// An error is logged: the peer is of another cluster.
+    /// The peer belongs to another cluster. This node logs an error.
     OtherCluster,
-    /// This node stops: the peer may be of another cluster, whose other members could not be told apart from this cluster's.
+    /// The peer may belong to another cluster, whose other members could not be told apart from this cluster's members.
+    /// This node stops.
     Indistinguishable,
-    /// This node is fenced: it bootstrapped or led because no peer responded, and this peer proves that wrong.
+    /// This node bootstrapped or led because no peer responded, and the peer proves that decision wrong. This node is
+    /// fenced.
     Fenced,
-    /// This node is fenced once it has no leader: the peer's cluster was restored from this one.
+    /// The peer's cluster was restored from this node's cluster. This node is fenced once it has no leader.
     Successor,
-    /// This node stands back (takes no part in Raft): the peer is connected to another process of this data directory.
+    /// The peer is connected to another process of this node's data directory. This node is *suspended*: it takes no
+    /// part in Raft.
     SecondProcess,
-    /// Nothing more: this node stands back already, and leaves the peer to the other process.
+    /// This node is already suspended, and leaves the peer to the other process. This has no further consequence.
     Suspended,
-    /// This node never bootstraps: it is empty, and a cluster that does not have it as a member has dialled it.
+    /// This node is empty, and was dialled by a cluster that does not list it as a member. This node never bootstraps
+    /// afterwards.
     Uninvited,
 }
 
 impl HandshakeRefusalCause {
+    /// Returns a refusal with this cause.
     pub(super) fn with_message(self, message: impl Into<String>) -> HandshakeRefusal {
         HandshakeRefusal { cause: self, message: message.into() }
     }
@@ -142,35 +169,46 @@ impl HandshakeRefusalCause {
 /// The state from which handshakes are built and checked.
 #[derive(Clone, Debug)]
 pub struct PeerAdmission {
+    /// This node's identity and command line.
     pub(super) local: Arc<LocalHandshake>,
+    /// The current facts about the log.
     pub(super) log: AdmissionLogSummary,
+    /// What this node knows about each peer.
     pub(super) peers: PeerTable,
-    /// Bytes of memory that this node may use, if it knows of a limit.
+    /// The bytes of memory that this node may use, if it knows of a limit.
     pub(super) memory: Option<u64>,
-    /// The addresses that are dialled whichever node is there: `--join`, and `--peers` if the log at the start was a restored one.
+    /// The addresses that are dialled whichever node is there. They are those of `--join`, and also those of `--peers`
+    /// if the node started with a restored log.
     pub(super) seed_addresses: Arc<[Address]>,
+    /// The clusters that this node has found at its addresses while its log was empty.
     pub(super) dialled_clusters: DialledClusters,
-    /// The content of `LINEAGE`, brought up to date with the applied entries.
+    /// What is known about the restore that this log began with: the file `LINEAGE`, brought up to date with the
+    /// applied entries.
     pub(super) lineage: Option<RestoreLineage>,
+    /// What a restored node waits for before it serves.
     pub(super) restore_wait: SiblingWait,
-    /// This cluster was restored, and another restored one has dialled this node lately.
+    /// Whether this cluster was restored, and another restored cluster has dialled this node recently.
     pub(super) has_restored_caller: bool,
-    /// This node has had no leader for longer than elections take, so its configuration may be out of date.
+    /// Whether this node has had no leader for longer than elections take, so that its configuration may be out of
+    /// date.
     pub(super) is_stranded: bool,
 }
 
 impl PeerAdmission {
+    /// Creates the admission state of a starting node.
     pub(super) fn new(
         local: LocalHandshake,
         log: AdmissionLogSummary,
         peers: PeerTable,
         lineage: Option<RestoreLineage>,
     ) -> Self {
+        // A restored node also dials its listed peers, which may have been restored too.
         let is_sought = |(id, address): &(&NodeId, &Address)| {
             log.newest.era > 0 && **id != local.hello.node && !local.join.contains(address)
         };
         let others = local.peers.iter().filter(is_sought).map(|(_, address)| address);
         let seed_addresses = local.join.iter().chain(others).cloned().collect();
+
         let local = Arc::new(local);
         let dialled_clusters = DialledClusters::new();
         let restore_wait = SiblingWait::Nothing;
@@ -191,29 +229,34 @@ impl PeerAdmission {
 
 /// Outgoing handshakes.
 impl PeerAdmission {
-    /// Whether an operator has removed this node, and has not allowed it since.
+    /// Returns whether an operator has removed node `id`, and has not allowed it back since.
     pub fn is_removed(&self, id: NodeId) -> bool {
         self.log.newest.closed.contains(&id)
     }
 
-    /// The hello for `peer`.
+    /// Builds the hello for `peer`.
     pub fn hello_for(&self, peer: NodeId) -> MemberHello {
         let mut hello = self.local.hello.clone().with_log_state(&self.log.newest, &self.log.committed);
         if self.log.awaits_leader {
             // No peer may count this node among those that bootstrap with it.
             hello.protocol_min = hello.protocol_min.max(Version::V2);
         }
+
         let hello = self.restored_info().into_iter().fold(hello, MemberHello::with_restored_info);
+
+        // Tell the peer by which disk id it is known: that in the configuration, or else that of its last start.
         let named = self.log.newest.disk_of(peer).filter(|disk| *disk != WILDCARD_DISK_ID);
         hello.with_receiver_disk(named.or_else(|| Some(self.peers.get(peer)?.last_start?.disk)))
     }
 
-    /// The hello for `peer` with its extension, for a peer at `socket` that can read one.
+    /// Builds the handshake for `peer`, whose connection comes from `socket`. The peer must be able to read an
+    /// extension.
     pub fn handshake_for(&self, peer: NodeId, socket: SocketAddr) -> Handshake {
         let log = &self.log;
         let member = self.log.newest.member(peer);
         let process =
             |contact: &PeerHandshake| Some((contact.extension()?.process.clone(), contact.hello().disk));
+
         let extension = self.uses_handshake_extension().then(|| HandshakeExtension {
             process: self.local.process.clone(),
             cluster_id: log.cluster_id_with_source(),
@@ -233,11 +276,14 @@ impl PeerAdmission {
             },
             memory: self.memory,
         });
+
         Handshake { hello: self.hello_for(peer), extension }
     }
 
-    /// The handshake with which this node opens a connection. A restored sole voter may be a trial, and leaves out what would fence a
-    /// member of version 0.3.0, which believes callers.
+    /// Builds the handshake with which this node opens a connection.
+    ///
+    /// The only voter of a restored cluster may be a mere test of a backup. It leaves out the fields that would fence a
+    /// member of release 0.3.0, because that release trusts any caller.
     pub fn outbound_handshake_for(&self, peer: NodeId, socket: SocketAddr) -> Handshake {
         let mut handshake = self.handshake_for(peer, socket);
         if let Some(extension) = handshake.extension.as_mut()
@@ -249,17 +295,19 @@ impl PeerAdmission {
         handshake
     }
 
-    /// Whether this node uses the handshake extension. Limited to protocol 1, it behaves like version 0.1.0.
+    /// Returns whether this node uses the handshake extension. A node that is limited to protocol 1 does not, and
+    /// behaves like release 0.1.0.
     pub fn uses_handshake_extension(&self) -> bool {
         self.local.hello.protocol_max.has_dynamic_membership()
     }
 
-    /// Whether the membership may change: the node supports protocol 2, or its log requires it.
+    /// Returns whether the membership may change: this node supports protocol 2, or its log requires that protocol.
     pub fn members_may_change(&self) -> bool {
         self.uses_handshake_extension() || self.log.committed.cluster_id().is_some()
     }
 
-    /// Wraps a peer's handshake, without the extension if this node does not use one.
+    /// Combines a peer's handshake with the details of its connection. Drops the extension if this node does not use
+    /// extensions.
     pub fn wrap_peer_handshake(
         &self,
         id: NodeId,
@@ -274,22 +322,24 @@ impl PeerAdmission {
 
 /// Incoming handshakes.
 impl PeerAdmission {
-    /// Whether a peer may be connected.
+    /// Checks whether the peer of a new connection is admitted.
     ///
     /// # Errors
-    /// The reason for the refusal, and its consequence.
+    /// Returns the reason for the refusal, and its consequence for this node.
     pub fn check_new_connection(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         self.recheck_peer(contact)?;
         if contact.dialled_address.is_some() { Ok(()) } else { self.check_listed_by_caller(contact) }
     }
 
-    /// Whether a peer may stay connected, whichever side has dialled.
+    /// Checks whether a peer may stay connected. These checks apply whichever side has dialled.
     pub(super) fn recheck_peer(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let ours = self.hello_for(contact.id);
         let theirs = contact.hello();
+
         if theirs.node == contact.id && theirs.cluster == ours.cluster {
             self.check_not_fenced_by(contact)?;
         }
+
         ours.check_compatible(theirs, contact.id)
             .map_err(|message| HandshakeRefusalCause::Incompatible.with_message(message))?;
         if self.log.newest.quota.is_some() && contact.extension().is_none() {
@@ -298,6 +348,7 @@ impl PeerAdmission {
                 contact.id
             )));
         }
+
         // Releases 0.2.0 and 0.3.0 claim any cluster version that they find in their logs.
         let version = self.log.committed.cluster_version;
         if version.has_multi_write_spans() && contact.extension().is_none()
@@ -308,6 +359,7 @@ impl PeerAdmission {
                 contact.id
             )));
         }
+
         match (self.is_same_cluster(contact), self.log.cluster_id.zip(contact.handshake.cluster_id())) {
             (Some(false), Some((our_id, their_id))) if self.has_same_parent(contact) => {
                 return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
@@ -326,18 +378,22 @@ impl PeerAdmission {
             (Some(_), _) => {}
             (None, _) => legacy::check_same_cluster(self, &ours, theirs)?,
         }
+
         self.check_cluster_was_dialled(contact)?;
         self.check_not_duplicate_process(contact)
     }
 
-    /// Whether the peer's cluster id is this node's. `None`: one of the two has none, or does not send it.
+    /// Returns whether the peer's cluster id is that of this node. Returns `None` if either side has no id, or does not
+    /// send it.
     pub(super) fn is_same_cluster(&self, contact: &PeerHandshake) -> Option<bool> {
         let extension = contact.extension()?;
         let (ours, our_source) = self.log.cluster_id_with_source()?;
         let (theirs, their_source) = extension.cluster_id?;
+
         Some(match (our_source, their_source) {
             _ if ours == theirs => true,
-            // The new id holds for every data directory that its configuration names.
+            // A leader of release 0.2.0 replaces the id of cluster version 1 with a new id. The two ids then mean the
+            // same cluster, if the new configuration lists the data directory that still has the old id.
             (ClusterIdLocation::Entry, ClusterIdLocation::Replacement) => {
                 extension.receiver.disk == Some(self.local.hello.disk)
             }
@@ -351,11 +407,15 @@ impl PeerAdmission {
         })
     }
 
-    /// A process that a voter refuses as the second one of its data directory holds no other voter's connection: the first
-    /// process may be cut off from that voter for a moment, and then both would have a quorum.
+    /// Refuses the peer if another process runs from a copy of this node's data directory, and that process takes
+    /// precedence.
+    ///
+    /// Once one voter is connected to the other process, this process gives up its connections to all voters. The other
+    /// process may be cut off from one of them for a moment, and then both processes could have a quorum.
     fn check_not_duplicate_process(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let id = self.local.hello.node;
         let log = &self.log;
+
         if let Some(first) = self.prevailing_rival(contact) {
             return Err(HandshakeRefusalCause::SecondProcess.with_message(format!(
                 "node {id} runs twice, from one data directory and its copy: node {} is connected to the process at {first}, which \
@@ -363,6 +423,7 @@ impl PeerAdmission {
                 contact.id
             )));
         }
+
         let refuses = |(other, peer): (NodeId, &Peer)| {
             other != contact.id && peer.is_refused_for(HandshakeRefusalCause::SecondProcess)
         };
@@ -378,14 +439,16 @@ impl PeerAdmission {
         Ok(())
     }
 
-    /// The address of another process of this data directory that is connected to this voter, if this process must stand back: it
-    /// has only just started, or its address is not the one in the voter's configuration.
+    /// Returns the address of another process of this node's data directory, if the peer is a voter that is connected
+    /// to that process, and that process takes precedence. It does if this process has only just started, or is not at
+    /// the address in the voter's configuration.
     fn prevailing_rival<'a>(&self, contact: &'a PeerHandshake) -> Option<&'a Address> {
         let own = &self.local.process;
         let receiver = &contact.extension()?.receiver;
         let (first, disk) = receiver.connected.as_ref()?;
         let is_other = *disk == self.local.hello.disk && first.id != own.id;
         let has_moved = receiver.address.as_ref().is_some_and(|listed| *listed != own.address);
+
         // The peer may itself be the second process of its data directory, and be reporting this node's copy.
         let is_admissible = self
             .connected_peer(contact.id)
@@ -394,11 +457,11 @@ impl PeerAdmission {
         (is_other && counts && (has_moved || self.log.is_in_startup_check)).then_some(&first.address)
     }
 
-    /// Whether `newer`, which has the id of a connected peer, is another process that replaces the existing connection
-    /// `standing`.
+    /// Decides between two connections with the same node id. Returns `true` if `newer` comes from another process that
+    /// replaces `existing`, and `false` if both come from the same process.
     ///
     /// # Errors
-    /// Why the existing connection is kept.
+    /// Returns the reason why `existing` is kept and `newer` is refused.
     pub fn replaces_connection(
         &self,
         existing: &PeerHandshake,
@@ -407,8 +470,11 @@ impl PeerAdmission {
         let peer = existing.id;
         let at = existing.socket;
         let disk = DiskIdPrefix::of(existing.hello().disk);
+
         // Protocol 1 identifies members by node id only.
         let by_id_alone = self.local.hello.protocol_max.has_static_membership();
+
+        // The connections come from two data directories.
         if existing.incarnation() != newer.incarnation() {
             if by_id_alone || self.prefers_incarnation(newer, existing) {
                 return Ok(true);
@@ -418,22 +484,26 @@ impl PeerAdmission {
                  of the two"
             ));
         }
+
+        // The connections come from one data directory, or from a directory and its copy.
         let process = |contact: &PeerHandshake| contact.extension().map(|extension| extension.process.id);
         let is_same_process = match process(existing).zip(process(newer)) {
             Some((one, other)) => one == other,
             None => existing.hello().is_from_same_process(newer.hello()),
         };
-        // Two processes cannot have one socket address: the standing one is gone.
+        // Two processes cannot share a socket address, so an earlier process at the same address is gone.
         if is_same_process || by_id_alone || existing.socket == newer.socket {
             return Ok(!is_same_process);
         }
+
         Err(format!(
             "node {peer} runs twice, from one data directory and its copy: the process that is connected from {at} keeps its \
              place; stop one of the two"
         ))
     }
 
-    /// The connected peers that have a log, in another data directory than the one that the configuration names for their id.
+    /// Returns the connected peers that have a log, but in another data directory than the configuration lists for
+    /// their node id.
     pub(super) fn peers_on_unlisted_disks(&self) -> impl Iterator<Item = NodeId> {
         let newest = &self.log.newest;
         let is_replaced = |peer: &&PeerHandshake| {
@@ -444,7 +514,8 @@ impl PeerAdmission {
         self.peers.connected().filter(is_replaced).map(|peer| peer.id)
     }
 
-    /// Whether a voter refuses this node as the second process of its data directory.
+    /// Returns whether a voter is connected to another process of this node's data directory, so that this node is
+    /// suspended.
     pub fn is_refused_duplicate(&self) -> bool {
         self.peers.iter().any(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::SecondProcess))
     }
@@ -452,6 +523,7 @@ impl PeerAdmission {
 
 /// Connected peers.
 impl PeerAdmission {
+    /// Returns the handshake of `peer`, or `None` if the peer is not connected.
     pub(super) fn connected_peer(&self, peer: NodeId) -> Option<&PeerHandshake> {
         self.peers.get(peer)?.handshake_if_connected()
     }
@@ -459,17 +531,17 @@ impl PeerAdmission {
 
 /// Facts from this node's log.
 impl PeerAdmission {
-    /// The cluster id, once this node knows that it is committed.
+    /// Returns the cluster id, or `None` until this node knows that the id is committed.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
         self.log.cluster_id
     }
 
-    /// The restore epoch: how often the cluster was restored. `None`: the log is empty.
+    /// Returns the restore epoch, which counts how often the cluster was restored. Returns `None` if the log is empty.
     pub fn restore_epoch(&self) -> Option<u32> {
         self.log.has_log().then_some(self.log.committed.era)
     }
 
-    /// This node's id and disk id.
+    /// Returns this node's id and disk id.
     pub fn incarnation(&self) -> Incarnation {
         Incarnation { id: self.local.hello.node, disk: self.local.hello.disk }
     }

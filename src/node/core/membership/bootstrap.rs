@@ -1,17 +1,26 @@
-//! How an empty log is bootstrapped from the node's command line. See [`init`](super::init) for a node with `--join`.
+//! Decides whether a node with an empty log *bootstraps*: writes the first entry of a new cluster's log.
 //!
-//! A node that was started without `--join` learns from its peers' handshakes under which disk id they know it. A late initial
-//! member writes the same first entry as the others and is an ordinary follower. A node that replaces an earlier data directory
-//! must not: the earlier one may have voted or acknowledged entries.
+//! This module is for a node that was started without `--join`, and whose command line lists the cluster's *initial
+//! members*. See [`init`](super::init) for a node with `--join`.
 //!
-//! | the peers                                                                   | so this node           |
-//! |-----------------------------------------------------------------------------|------------------------|
-//! | one knows it by another directory, or has a configuration that names some   | joins, and records that |
-//! | one is empty, and has heard of a cluster                                    | waits                  |
-//! | all have said hello                                                         | bootstraps             |
-//! | a majority with this node has, for [`MISSING_MEMBER_WAIT_TIMEOUTS`]                     | bootstraps             |
-//! | either, but only with those of 0.1.0, which remembers no directories        | joins                  |
-//! | none is listed, and none has called within [`SOLE_MEMBER_BOOTSTRAP_WAIT`]                | bootstraps             |
+//! An empty log can mean two things. The node may be an initial member on its first start. It then writes the same
+//! first entry as the others and is an ordinary voter, even if it is late. Or the node has lost an earlier data
+//! directory, which may have voted or acknowledged entries. It then must not bootstrap, and joins as a new member
+//! instead.
+//!
+//! The peers' handshakes tell these cases apart, because each peer reports the *disk id*, the random id of a data
+//! directory, under which it knows this node. The first row that matches decides:
+//!
+//! | what the handshakes show                                                      | this node               |
+//! |-------------------------------------------------------------------------------|-------------------------|
+//! | a peer knows this node by another disk id, or has a log that records disk ids | joins, and records that |
+//! | a peer is empty, and has heard of a cluster                                   | waits                   |
+//! | all initial members have answered                                             | bootstraps              |
+//! | a majority has answered, and [`MISSING_MEMBER_WAIT_TIMEOUTS`] have passed     | bootstraps              |
+//! | no peer is listed, and none has called within [`SOLE_MEMBER_BOOTSTRAP_WAIT`]  | bootstraps              |
+//!
+//! Release 0.1.0 remembers no disk ids. If the majority depends on peers of that release, the node does not bootstrap,
+//! and joins once they are upgraded.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,27 +38,29 @@ use crate::raft::entry::BootstrapEntry;
 use crate::wire::cluster::BootstrapState;
 use crate::wire::hello::DiskIdPrefix;
 
-/// How long the initial members wait for a missing one, in longest election timeouts: 5 s by default. Programs that start a
-/// majority wait 10 s for a leader.
+/// How long the initial members wait for a missing member, in longest election timeouts. The default of 5 s leaves time
+/// for an election: a program that starts only a majority waits 10 s for a leader.
 const MISSING_MEMBER_WAIT_TIMEOUTS: u32 = 10;
-/// How long a node without peers listens for members that joined an earlier data directory of its id. Two of them dial every
-/// second; a client's first call times out after 5 s by default.
+
+/// How long a node without listed peers listens for members that have joined an earlier data directory of this node.
+/// Such members dial every second, and a client's first call times out after 5 s by default.
 const SOLE_MEMBER_BOOTSTRAP_WAIT: Duration = Duration::from_secs(3);
 
-/// What becomes of an empty log whose node was started without `--join`.
+/// What a node does about its empty log, if it was started without `--join`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum BootstrapDecision {
-    /// Undecided so far.
+    /// Wait for more handshakes, or for the deadline.
     Wait,
-    /// Write the bootstrap entry, although these initial members have not sent a hello.
+    /// Write the bootstrap entry. `missing` lists the initial members that have not sent a handshake.
     Bootstrap { missing: Vec<NodeId> },
-    /// A cluster exists, and its leader sends this node a snapshot.
+    /// Wait for a snapshot from the leader, because a cluster exists.
     Join,
-    /// A cluster may exist: these members of version 0.1.0 cannot tell.
+    /// Do not bootstrap. A cluster may exist, and the `older` members, of release 0.1.0, cannot tell.
     AwaitUpgrade { older: Vec<NodeId> },
 }
 
-/// The tick from which a majority of the initial members is enough.
+/// Returns the tick from which a majority of the initial members is enough to bootstrap. `wait_unit_ticks` is the
+/// longest election timeout.
 pub(super) fn majority_bootstrap_tick(bootstrap: &BootstrapEntry, wait_unit_ticks: u32) -> u64 {
     match bootstrap.voters.len() {
         1 => duration_to_ticks(SOLE_MEMBER_BOOTSTRAP_WAIT).into(),
@@ -57,7 +68,8 @@ pub(super) fn majority_bootstrap_tick(bootstrap: &BootstrapEntry, wait_unit_tick
     }
 }
 
-/// Implements the table in the module documentation.
+/// Decides whether to bootstrap, by the table in the module documentation. `is_late` says whether the wait for missing
+/// initial members is over.
 pub(super) fn decide_bootstrap(
     admission: &PeerAdmission,
     bootstrap: &BootstrapEntry,
@@ -65,11 +77,13 @@ pub(super) fn decide_bootstrap(
 ) -> BootstrapDecision {
     let own = admission.incarnation();
     let contacts = || admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref());
+
     // A node that can only join does not count as the initial member with its id.
     let bootstraps = |contact: &&PeerHandshake| {
         bootstrap.voters.contains(&contact.id) && contact.hello().protocol_min.has_static_membership()
     };
     let initial_members = || contacts().filter(bootstraps);
+
     let names_directories = |contact: &PeerHandshake| {
         contact.hello().has_log() && contact.hello().protocol_min.has_dynamic_membership()
     };
@@ -79,6 +93,7 @@ pub(super) fn decide_bootstrap(
     if contacts().any(names_directories) || initial_members().any(knows_another) {
         return BootstrapDecision::Join;
     }
+
     if admission
         .peers
         .connected()
@@ -86,6 +101,7 @@ pub(super) fn decide_bootstrap(
     {
         return BootstrapDecision::Wait;
     }
+
     let is_missing = |id: &NodeId| *id != own.id && initial_members().all(|contact| contact.id != *id);
     let without: Vec<NodeId> = bootstrap.voters.iter().copied().filter(is_missing).collect();
     let is_majority = |others: usize| 2 * (others + 1) > bootstrap.voters.len();
@@ -101,7 +117,7 @@ pub(super) fn decide_bootstrap(
     }
 }
 
-/// The peers that support only protocol 1: they cannot send a snapshot to an empty log.
+/// Returns the peers that support only protocol 1. They cannot send a snapshot to a node with an empty log.
 fn protocol_1_peers(admission: &PeerAdmission) -> Vec<NodeId> {
     let contacts = admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref());
     contacts
@@ -111,18 +127,23 @@ fn protocol_1_peers(admission: &PeerAdmission) -> Vec<NodeId> {
 }
 
 impl Membership {
-    /// Bootstraps an empty log, or records that this node never will, once that is decided.
+    /// Bootstraps an empty log, or records that this node never will, as soon as the peers' handshakes allow a
+    /// decision.
     pub(super) fn apply_bootstrap_decision(&mut self, raft: &mut Raft, host: &mut impl MembershipEffects) {
         if raft.is_bootstrapped() {
             self.bootstrap_deadline_tick = None;
             return;
         }
-        // This also covers a crash between writing `CLUSTER` and writing the log.
+
+        // `init` has chosen this node as the first voter. This also covers a crash between writing `CLUSTER` and
+        // writing the log.
         if self.pending_init().is_some() {
             return self.bootstrap_log([self.admission.incarnation().id].into(), raft, host);
         }
+
         let Some(deadline) = self.bootstrap_deadline_tick else {
-            // Version 0.1.0 has a log from its first start on, whether or not a cluster has formed.
+            // This node only joins, but it still records that a cluster exists. A peer of release 0.1.0 is no evidence:
+            // it has a log from its first start on, whether or not a cluster has formed.
             if self
                 .admission
                 .peers
@@ -133,6 +154,7 @@ impl Membership {
             }
             return;
         };
+
         match decide_bootstrap(&self.admission, &self.bootstrap, self.now_tick >= deadline) {
             BootstrapDecision::Wait => return,
             BootstrapDecision::Bootstrap { missing } => {
@@ -153,9 +175,12 @@ impl Membership {
                 format_node_ids(&older)
             ),
         }
+
+        // From here on, this node can only join.
         self.bootstrap_deadline_tick = None;
     }
 
+    /// Writes the first log entry, with `voters` as the initial members.
     fn bootstrap_log(
         &mut self,
         voters: BTreeSet<NodeId>,
@@ -167,12 +192,14 @@ impl Membership {
         if let Err(error) = raft.bootstrap(&BootstrapEntry { voters, ..self.bootstrap.clone() }) {
             self.fault = Some(StopReason::Storage(chain(&error)));
         }
-        // Peers do not remember an empty directory. Without new handshakes this node could be wiped and bootstrap again.
+
+        // Peers remember only a data directory that has a log, so they need new handshakes. Otherwise this node could
+        // be wiped and bootstrap again.
         self.refresh_from_raft(raft, host);
         host.reconnect_peers();
     }
 
-    /// This node's progress in bootstrapping or joining.
+    /// Returns this node's progress in bootstrapping or joining.
     pub(super) fn bootstrap_state(&self, raft: &Raft) -> BootstrapState {
         if self.pending_init().is_some() {
             BootstrapState::Initializing
@@ -188,6 +215,7 @@ impl Membership {
     }
 }
 
+/// Formats node ids as a comma-separated list.
 fn format_node_ids(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
 }

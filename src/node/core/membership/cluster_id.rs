@@ -1,4 +1,14 @@
-//! How this node learns its cluster's id from the log or from a snapshot, and records it in `CLUSTER`.
+//! How this node learns its cluster's id from the log or from a snapshot, and records it in the file `CLUSTER`.
+//!
+//! The *cluster id* is a random number that tells the logs of separately bootstrapped clusters apart. Every new node
+//! draws an id in case it becomes the first leader, and the id that commits first counts. A node can learn that id in
+//! three ways:
+//!
+//! - From cluster version 2 on, every configuration holds the id.
+//! - At cluster version 1, the log's first command holds the id (see [`id_entry`]).
+//! - If a snapshot has replaced that command, the node takes the id from the leader's handshake.
+//!
+//! `CLUSTER` keeps the id across restarts and log compaction.
 
 use raftmap_storage::types::{Entry, NodeId};
 
@@ -12,17 +22,19 @@ use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::cluster::CommittedEntryFingerprint;
 
 impl Membership {
-    /// The cluster id, once this node knows that it is committed.
+    /// Returns the cluster id, or `None` until this node knows that the id is committed.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
         self.admission.log.cluster_id
     }
 
-    /// The cluster id that this node would propose, while the log has none and no command either.
+    /// Returns the cluster id that this node would propose as leader, or `None` if the log already has an id or a
+    /// command.
     pub fn cluster_id_to_propose(&self) -> Option<ClusterUuid> {
         if self.cluster_id().is_none() { self.proposed_cluster_id } else { None }
     }
 
-    /// This command is applied to `map` next: it may be the one that gives the cluster its id.
+    /// Inspects a committed command just before it is applied to `map`. The command either gives the cluster its id, or
+    /// shows that the log has a client's command.
     pub fn learn_cluster_id(
         &mut self,
         entry: &Entry,
@@ -33,9 +45,12 @@ impl Membership {
         if self.admission.has_no_writes_since_restore() {
             self.note_client_write(entry, map);
         }
+
+        // The usual case: the log's first command lies in the past, so there is nothing more to learn.
         if self.has_writes && self.proposed_cluster_id.is_none() && !id_entry::has_applied_nothing(map) {
             return;
         }
+
         match crate::raft::entry::command_body(&entry.payload)
             .and_then(|body| id_entry::cluster_id_in_command(map, &body))
         {
@@ -48,12 +63,15 @@ impl Membership {
             Some(_) => {}
             None => self.has_writes = true,
         }
+
+        // Only the first command can carry an id, so this node's own proposal is obsolete.
         self.proposed_cluster_id = None;
         self.refresh_from_raft(raft, host);
         raft.set_cluster_id(self.cluster_id());
     }
 
-    /// A snapshot from this leader has replaced the map. At cluster version 1 it has no cluster id, so the leader's is adopted.
+    /// Updates the cluster id after a snapshot from `leader` has replaced the map. A snapshot at cluster version 1
+    /// holds no cluster id, so this node adopts the id in the leader's handshake.
     pub fn adopt_snapshot_cluster_id(
         &mut self,
         leader: NodeId,
@@ -62,6 +80,7 @@ impl Membership {
         host: &mut impl MembershipEffects,
     ) {
         self.has_writes |= id_entry::has_applied_client_command(map);
+
         let theirs = self.admission.connected_peer(leader).and_then(|contact| contact.handshake.cluster_id());
         if !id_entry::has_applied_nothing(map) {
             self.proposed_cluster_id = None;
@@ -70,15 +89,18 @@ impl Membership {
                 self.update_cluster_record(host, |record| record.id = theirs);
             }
         }
+
         self.refresh_from_raft(raft, host);
         raft.set_cluster_id(self.cluster_id().or(self.proposed_cluster_id));
     }
 
+    /// Returns whether the data directory shows that a cluster exists: it has the file `CLUSTER`, or the files of an
+    /// earlier log that were set aside.
     pub(super) fn has_heard_of_cluster(&self) -> bool {
         self.cluster_record.is_some() || self.quarantine.is_some()
     }
 
-    /// Updates or creates `CLUSTER`.
+    /// Applies `change` to the content of `CLUSTER`, and writes the file if it is new or has changed.
     pub(super) fn update_cluster_record(
         &mut self,
         host: &mut impl MembershipEffects,
@@ -86,6 +108,7 @@ impl Membership {
     ) {
         let mut record = self.cluster_record.clone().unwrap_or_default();
         change(&mut record);
+
         if self.cluster_record.as_ref() != Some(&record) {
             self.cluster_record = Some(record);
             self.record_needs_storing = true;
@@ -93,11 +116,13 @@ impl Membership {
         }
     }
 
+    /// Writes `CLUSTER` if the file is out of date. After a full disk, a later tick tries again.
     pub(super) fn store_cluster_record(&mut self, host: &mut impl MembershipEffects) {
         let Some(record) = self.cluster_record.clone() else { return };
         if !self.record_needs_storing {
             return;
         }
+
         match host.store_state_file(StateFileWrite::Cluster(record)) {
             Ok(()) => self.record_needs_storing = false,
             // A full disk is no reason to stop: the log has the same id.

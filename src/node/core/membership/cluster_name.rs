@@ -1,8 +1,12 @@
 //! How an empty node takes the name of the cluster that it finds at its addresses.
 //!
-//! Members admit each other only under one cluster name. Certificates carry that name, so no handshake shows another. But all of a
-//! user's nodes share the development identity, and their logs have names of their own: that of a private map, of a restored
-//! backup, or of an earlier identity. An empty node that starts before its cluster cannot know which, and is told by a handshake.
+//! Members admit each other only if they have the same *cluster name*, which is compared before the cluster id.
+//! Normally the name comes from the certificate, so all nodes that can connect have the same name.
+//!
+//! The exception is the development identity, which all of a user's nodes share. Their logs can have names of their
+//! own: the name of a private map, of a restored backup, or of an earlier identity. An *empty* node, which has no log
+//! yet, cannot know that name if it starts before its cluster. It therefore refuses the first handshake, adopts the
+//! name in that handshake, and is admitted on the next attempt.
 
 use std::sync::Arc;
 
@@ -16,9 +20,10 @@ use crate::node::core::stop::StopReason;
 use crate::raft::Raft;
 
 impl PeerAdmission {
-    /// The cluster name of a peer, if this node is to take it in place of its own.
+    /// Returns the cluster name of a peer if this node should adopt that name, or `None` if the node keeps its own.
     fn name_to_adopt(&self, contact: &PeerHandshake) -> Option<ClusterId> {
-        // As for the cluster id, only what this node finds at its own addresses counts, and the first cluster keeps its place.
+        // Any stray node can call, so only a peer that was dialled at a configured address counts. The first cluster
+        // found there wins.
         let dialled = contact.dialled_address.as_ref()?;
         let is_listed =
             self.local.join.contains(dialled) || self.local.peers.get(&contact.id) == Some(dialled);
@@ -32,23 +37,25 @@ impl PeerAdmission {
 }
 
 impl Membership {
-    /// Takes the cluster name of a refused peer, if that is due. The next handshake with the peer then has the same name.
+    /// Adopts the cluster name of a refused peer, if this node is empty and has found its cluster in that peer. The
+    /// next handshake with the peer then succeeds.
     pub(super) fn adopt_cluster_name(
         &mut self,
         contact: &PeerHandshake,
         raft: &Raft,
         host: &mut impl MembershipEffects,
     ) {
-        // The admission learns of a first snapshot later than the core does.
+        // Ask Raft directly, because the admission state learns of a first snapshot later.
         if raft.is_bootstrapped() {
             return;
         }
         let Some(name) = self.admission.name_to_adopt(contact) else { return };
+
         match host.rename_cluster(name) {
             Ok(true) => {
                 tracing::info!(peer = %contact.id, %name, "this empty node takes the name of its peer's cluster")
             }
-            // The next dial of the peer leads here again.
+            // The disk may be full. The next dial of the peer tries again.
             Ok(false) => return,
             Err(why) => {
                 self.fault = Some(StopReason::Storage(why));
@@ -56,7 +63,7 @@ impl Membership {
             }
         }
 
-        // A late initial member must write the same first entry as the others, and that has the name.
+        // A late initial member must write the same first entry as the others, and that entry contains the name.
         self.bootstrap.cluster = name;
         let bootstrap_hash = self.bootstrap.hash();
         let hello = &mut Arc::make_mut(&mut self.admission_mut().local).hello;

@@ -1,9 +1,15 @@
-//! The commit mark: an entry that this node knew to be committed is not truncated after a restart.
+//! The *commit mark*: keeps an entry that this node knew to be committed from being truncated after a restart.
 //!
-//! Raft does not persist the commit index, and need not while data directories keep what they have synced. If one was rolled
-//! back, a leader can be elected that lacks a committed entry, or has another one under the same index and term. So the node
-//! writes a recent committed entry's position and checksum to `COMMIT`, and after a restart follows a leader only once it has
-//! confirmed the entry. If the leader lacks the entry, this node may hold the last copy, and is fenced.
+//! Raft does not persist the commit index. It has no need to, as long as data directories keep what they have synced.
+//! But if an operator rolls a directory back, a leader can be elected that lacks a committed entry, or that has another
+//! entry under the same index and term. That leader would overwrite the remaining copies. The mark prevents this:
+//!
+//! 1. While the node runs, it regularly writes the position and checksum of a recent committed entry to the file
+//!    `COMMIT`.
+//! 2. After a restart, the node holds back a leader's messages, and asks the leader whether its log has that entry.
+//! 3. If the leader has the entry, the node follows it.
+//! 4. If the leader lacks the entry, this node may hold the last copy. It is then *fenced*: it stops, keeps its files,
+//!    and refuses to start again.
 //!
 //! The mark has two limits. A leader that has compacted the entry can compare only its term. And once the node has applied the
 //! entry again, later leaders are compared by terms alone, as in any run.
@@ -18,63 +24,70 @@ use crate::raft::{EntryLookup, EvictedEntries, Incarnation, Message, MessageBody
 use crate::wire::cluster::CommittedEntryFingerprint;
 use crate::wire::handshake::PeerNote;
 
-/// Ticks between two writes of `COMMIT`. None is synced, and no client waits for one.
+/// The ticks between two writes of `COMMIT` (0.1 s). These writes are not synced, and no client waits for them.
 const COMMIT_FILE_WRITE_INTERVAL_TICKS: u64 = 10;
 
-/// The marks of one run.
+/// The commit marks of one run of a node: the mark that it started with, and the marks on their way to `COMMIT`.
 #[derive(Debug, Default)]
 pub(super) struct CommitMarkTracker {
     /// The mark that this run started with, until this node knows again that the entry is committed.
     unconfirmed: Option<CommittedEntryFingerprint>,
-    /// The latest append from a leader that has not confirmed the mark yet.
+    /// The latest append from a leader that has not confirmed the mark yet, with its sender.
     held_append: Option<(Incarnation, Message)>,
-    /// The latest entry that was applied.
+    /// The latest entry that was applied in its own term. This entry is the candidate for the next mark.
     applied: Option<CommittedEntryFingerprint>,
-    /// An applied entry to record once it is durable here. Under load the latest applied entry may never be durable in time.
+    /// An earlier candidate, which is recorded once it is durable on this node. Under load, the latest applied entry
+    /// may never be durable at the time of a write.
     awaiting_sync: Option<CommittedEntryFingerprint>,
     /// The mark that this run last wrote to `COMMIT`.
     written: Option<CommittedEntryFingerprint>,
 }
 
 impl CommitMarkTracker {
-    /// The marks of a run that starts with this one, whose entry is in the log.
+    /// Creates the tracker for a run that starts with `mark`, whose entry must be in the log.
     pub(super) fn new(mark: Option<CommittedEntryFingerprint>) -> Self {
         Self { unconfirmed: mark, ..Self::default() }
     }
 
-    /// Whether `COMMIT` has the latest mark.
+    /// Returns whether `COMMIT` has the latest mark.
     pub(super) fn is_latest_mark_stored(&self) -> bool {
         self.written == self.applied
     }
 
-    /// The latest entry that was applied in its own term.
+    /// Returns the index of the latest entry that was applied in its own term during this run.
     pub(super) fn own_term_applied_index(&self) -> Option<Index> {
         self.applied.map(|mark| mark.position.index)
     }
 }
 
 impl Membership {
-    /// Records the last entry just applied, while this node is in `term`.
+    /// Records that entries up to `last` were just applied, while this node is in `term`.
     pub fn advance_commit_mark(&mut self, last: &Entry, term: Term) {
         let marks = &mut self.commit_marks;
+
+        // Once the marked entry is applied again, Raft itself knows that the entry is committed.
         marks.unconfirmed.take_if(|mark| mark.position.index <= last.position.index);
-        // An entry of an earlier term may be missing from a deposed leader of a term in between (Raft paper, Figure 8).
+
+        // An entry of an earlier term is no reliable mark: a deposed leader of a term in between may rightly lack it
+        // (Raft paper, Figure 8).
         if last.position.term == term {
             marks.applied = Some(CommittedEntryFingerprint::of(last));
         }
     }
 
+    /// Writes the latest mark to `COMMIT`, if a periodic write is due.
     pub(super) fn maybe_store_commit_mark(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
         if self.now_tick.is_multiple_of(COMMIT_FILE_WRITE_INTERVAL_TICKS) {
             self.store_commit_mark(false, raft, host);
         }
     }
 
-    /// Syncs the mark at a graceful shutdown.
+    /// Writes and syncs `COMMIT` at a graceful shutdown.
     pub fn sync_commit_mark(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
         self.store_commit_mark(true, raft, host);
     }
 
+    /// Writes the latest durable mark to `COMMIT`. Without `sync`, a mark that the file already has is skipped.
     fn store_commit_mark(&mut self, sync: bool, raft: &Raft, host: &mut impl MembershipEffects) {
         let marks = &mut self.commit_marks;
         let is_durable = |mark: &CommittedEntryFingerprint| mark.position.index <= raft.durable_index();
@@ -82,11 +95,13 @@ impl Membership {
         if durable.is_some() || marks.awaiting_sync.is_none() {
             marks.awaiting_sync = marks.applied;
         }
+
         let due = if sync {
             durable.or(marks.written)
         } else {
             durable.filter(|mark| marks.written != Some(*mark))
         };
+
         if let Some(mark) = due
             && self.admission.uses_handshake_extension()
         {
@@ -95,7 +110,8 @@ impl Membership {
         }
     }
 
-    /// The mark, if `peer` can confirm it and has not yet.
+    /// Returns the mark that `peer` has yet to confirm. Returns `None` if no mark needs confirming, if the peer has
+    /// confirmed it, or if the peer's release cannot answer the question.
     fn commit_mark_unconfirmed_by(&self, peer: NodeId) -> Option<CommittedEntryFingerprint> {
         let mark = self.commit_marks.unconfirmed?;
         let peer = self.admission.peers.get(peer).filter(|peer| !peer.has_confirmed_mark)?;
@@ -111,7 +127,8 @@ impl Membership {
         mark.is_some()
     }
 
-    /// The message, unless it is from a leader that has yet to confirm the mark.
+    /// Returns `message` for Raft to process, or `None` if it comes from a leader that has yet to confirm the mark.
+    /// Such a leader is asked for its confirmation.
     pub(super) fn hold_until_confirmed(
         &mut self,
         from: Incarnation,
@@ -119,18 +136,22 @@ impl Membership {
         host: &mut impl MembershipEffects,
     ) -> Option<Message> {
         let Some(mark) = self.commit_marks.unconfirmed else { return Some(message) };
+
         let leads = matches!(message.body, MessageBody::Append(_) | MessageBody::Heartbeat { .. })
             && message.term >= mark.position.term;
         if !leads || !self.request_commit_mark_confirmation(from.id, host) {
             return Some(message);
         }
+
+        // Keep an append, so that it can be processed as soon as the confirmation arrives. A heartbeat is dropped.
         if matches!(message.body, MessageBody::Append(_)) {
             self.commit_marks.held_append = Some((from, message));
         }
         None
     }
 
-    /// Responds to peers that asked to confirm a mark, unless the entry is still being read from disk.
+    /// Responds to the peers that have asked this node to confirm their marks. A peer whose entry is still being read
+    /// from disk gets its response from a later call.
     pub fn confirm_commit_marks(
         &mut self,
         raft: &Raft,
@@ -146,6 +167,7 @@ impl Membership {
                 Ok(EntryLookup::Compacted) => false,
                 Err(error) => return self.fault = Some(StopReason::Storage(chain(&error))),
             };
+
             let state = raft.soft_state();
             let leads = (state.role == RoleKind::Leader).then_some(state.term);
             self.peer_mut(peer).mark_to_compare = None;
@@ -156,7 +178,7 @@ impl Membership {
         }
     }
 
-    /// A peer's log has the entry of `mark`.
+    /// Handles a peer's confirmation that its log has the entry of `mark`, and passes the peer's held append to Raft.
     pub(super) fn on_commit_mark_confirmed(
         &mut self,
         peer: NodeId,
@@ -166,13 +188,14 @@ impl Membership {
         if self.commit_mark_unconfirmed_by(peer) != Some(mark) {
             return;
         }
+
         self.peer_mut(peer).has_confirmed_mark = true;
         if let Some((from, message)) = self.commit_marks.held_append.take_if(|(from, _)| from.id == peer) {
             raft.step(from, message);
         }
     }
 
-    /// The leader of `term` lacks the entry of `mark`.
+    /// Handles the response that the leader of `term` lacks the entry of `mark`, by fencing this node.
     pub(super) fn on_commit_mark_contradicted(
         &mut self,
         leader: NodeId,
@@ -180,10 +203,13 @@ impl Membership {
         mark: CommittedEntryFingerprint,
         host: &mut impl MembershipEffects,
     ) {
+        // A leader of an earlier term is out of date, and rightly lacks the entry.
         if self.commit_mark_unconfirmed_by(leader) != Some(mark) || term < mark.position.term {
             return;
         }
-        // A cluster that is still bootstrapping is refused once it has its own id. Until then its leader is not followed.
+
+        // A leader without a cluster id may be bootstrapping another cluster. It is refused once it has its own id, and
+        // is not followed until then, so this node need not stop.
         let has_id = self
             .admission
             .connected_peer(leader)

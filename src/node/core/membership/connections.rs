@@ -1,4 +1,16 @@
-//! Handles handshakes, notes and disconnects of peers.
+//! Handles what the network reports about peers: handshakes, notes and disconnects.
+//!
+//! The network checks each handshake against its own copy of the [admission state](super::admission), and reports the
+//! result as a [`PeerEvent`]. That copy may be out of date, so a connection takes these steps:
+//!
+//! 1. The network admits the peer, and reports [`PeerEvent::Connected`].
+//! 2. This module checks the handshake again against the current state, and closes the connection if the check fails.
+//! 3. It records the peer's data directory in the file `PEERS`, and tells Raft that the peer is connected.
+//! 4. Whenever either side's state changes, that side sends a new handshake as a *note*, a message outside of Raft, and
+//!    the check is repeated.
+//!
+//! A refusal is evidence too. Depending on its [cause](HandshakeRefusalCause), this node logs an error, stops, or is
+//! *suspended*: it takes no part in Raft while another process runs from a copy of its data directory.
 
 use std::sync::Arc;
 
@@ -15,23 +27,26 @@ use crate::raft::{EvictedEntries, Incarnation, Message, Raft};
 use crate::wire::handshake::PeerNote;
 use crate::wire::table_report::MemberTableReport;
 
-/// Ticks after which a refusal expires, unless another handshake renews it. The longest pause between two dials is 16 s.
+/// The ticks after which a refusal expires unless another handshake renews it (20 s). This exceeds the longest pause
+/// between two dials, which is 16 s.
 const HANDSHAKE_REFUSAL_TTL_TICKS: u64 = 2_000;
-/// Ticks before the same error about one peer is logged again.
+
+/// The ticks before the same error about one peer is logged again (1 min).
 const PEER_ERROR_LOG_INTERVAL_TICKS: u64 = 6_000;
 
-/// What the network reports of a peer.
+/// What the network reports about a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerEvent {
     /// Both sides have admitted each other. The peer's messages follow.
     Connected(PeerHandshake),
-    /// The network has refused this handshake, by its copy of the admission.
+    /// The network has refused this handshake, based on its copy of the admission state.
     Refused(PeerHandshake, HandshakeRefusal),
     /// This node has dialled a peer that it would admit. A connection may follow.
     Dialled(PeerHandshake),
-    /// A node has answered at this address after `--join`. The event for its handshake, if there was one, came before.
+    /// A node has answered at this *seed* address, an address from the command line that is dialled whichever node is
+    /// there. If the node sent a handshake, the event for that handshake came first.
     SeedAnswered(Address),
-    /// A node with this node's own id has answered at this address after `--join`.
+    /// A node with this node's own id has answered at this seed address.
     SeedAnsweredWithOwnId(Address),
     /// The connection to this peer has ended.
     Disconnected(NodeId),
@@ -53,6 +68,7 @@ impl Membership {
         {
             self.record_separately_restored_cluster(contact);
         }
+
         match event {
             PeerEvent::Dialled(contact) => self.record_dialled_cluster(&contact, host),
             PeerEvent::SeedAnswered(address) => self.on_seed_answered(&address),
@@ -68,12 +84,14 @@ impl Membership {
             PeerEvent::Disconnected(_) => {}
             PeerEvent::Note(id, note) => self.on_peer_control_message(id, note, raft, evicted, host),
         }
+
+        // The event may have settled whether this node bootstraps, or whether a restored node serves.
         self.apply_bootstrap_decision(raft, host);
         self.resolve_restored_sibling_conflicts(raft, host);
         self.refresh_from_raft(raft, host);
     }
 
-    /// The message, if it may be passed to Raft.
+    /// Returns `message` if it may be passed to Raft now, or `None` if it is dropped or held back.
     pub fn filter_message(
         &mut self,
         from: Incarnation,
@@ -87,7 +105,8 @@ impl Membership {
         }
     }
 
-    /// Whether messages from this peer are accepted.
+    /// Returns whether messages from `peer` are accepted. They are dropped while this node is suspended, and after this
+    /// node has closed the connection.
     pub fn accepts_messages_from(&self, peer: NodeId) -> bool {
         !self.is_suspended_as_duplicate
             && self
@@ -97,23 +116,30 @@ impl Membership {
                 .is_none_or(|peer| peer.connection != ConnectionState::ClosedByUs)
     }
 
-    /// Whether a leader's messages for this member would reach a replaced incarnation. That node would follow forever and hold
-    /// the connection; without messages it asks the leader, and learns that it was replaced.
+    /// Returns whether the process that is connected as `member` runs from a data directory that has been replaced.
+    ///
+    /// A leader must send that process nothing, or the process would follow for ever and keep the connection. Without
+    /// messages it asks the leader about its membership, and learns that it was replaced.
     pub fn is_replaced_incarnation_connected(&self, member: NodeId) -> bool {
         self.replaced_peers.contains(&member)
     }
 
+    /// Handles a new connection that the network has admitted.
     fn on_connected(&mut self, contact: PeerHandshake, raft: &mut Raft, host: &mut impl MembershipEffects) {
         let id = contact.id;
         let hello = contact.hello();
         let max_protocol = hello.protocol_max;
+
+        // Nothing carries over from the peer's previous connection.
         let peer = self.peer_mut(id);
         peer.connection = ConnectionState::Down;
         peer.has_confirmed_mark = false;
         peer.mark_to_compare = None;
+
         if !self.admit_connection(&contact, host) {
             return;
         }
+
         raft.on_peer_connected(contact.incarnation(), max_protocol, contact.socket);
         raft.set_peer_declines_leadership(id, hello.declines_leadership());
         if contact.extension().is_some() {
@@ -133,6 +159,7 @@ impl Membership {
         }
     }
 
+    /// Handles a note from peer `id`. A note from a peer that is no longer connected is ignored.
     fn on_peer_control_message(
         &mut self,
         id: NodeId,
@@ -142,6 +169,7 @@ impl Membership {
         host: &mut impl MembershipEffects,
     ) {
         let Some(contact) = self.admission.connected_peer(id) else { return };
+
         match note {
             PeerNote::Handshake(handshake) if handshake.hello.disk == contact.hello().disk => {
                 self.admit_connection(
@@ -165,7 +193,8 @@ impl Membership {
         }
     }
 
-    /// Checks the handshake of an established connection, and records it or closes the connection.
+    /// Checks the handshake of an established connection against the current state. Records the handshake and returns
+    /// `true` if it is admitted, and otherwise closes the connection.
     fn admit_connection(&mut self, contact: &PeerHandshake, host: &mut impl MembershipEffects) -> bool {
         if let Err(refusal) = self.admission.recheck_peer(contact) {
             self.peer_mut(contact.id).connection = ConnectionState::ClosedByUs;
@@ -173,8 +202,10 @@ impl Membership {
             self.on_handshake_refused(contact, refusal, host);
             return false;
         }
+
         self.record_peer_start(contact, host);
         self.learn_restore_base(contact, host);
+
         let peer = self.peer_mut(contact.id);
         peer.contact = Some(contact.clone());
         peer.connection = ConnectionState::Up;
@@ -182,33 +213,41 @@ impl Membership {
         true
     }
 
-    /// Checks every established connection again: this node's log has changed, or it now stands back.
+    /// Checks every established connection again, after a change that may make this node refuse a peer.
     pub(super) fn recheck_connections(&mut self, host: &mut impl MembershipEffects) {
         for contact in self.admission.peers.connected().cloned().collect::<Vec<_>>() {
             self.admit_connection(&contact, host);
         }
     }
 
-    /// Records the peer's data directory. An empty one is not recorded: the peer must learn, also after a restart, that it had
-    /// another one before.
+    /// Records a peer's data directory in `PEERS`, and logs an error if the directory has changed in a way that risks
+    /// data.
+    ///
+    /// A directory without a log is not recorded. A wiped peer must still learn, even after a restart, that it had
+    /// another directory before.
     fn record_peer_start(&mut self, contact: &PeerHandshake, host: &mut impl MembershipEffects) {
         let theirs = contact.hello();
         if !theirs.has_log() {
             return;
         }
+
         let is_confirmed = contact.extension().is_none() || self.admission.is_same_cluster(contact).is_some();
         let memory = contact.extension().and_then(|extension| extension.memory);
         let peer = self.peer_mut(contact.id);
-        // Until the peer reports it anew, or each of its restarts would lower the quota for a moment.
+
+        // Keep the known disk capacity until the peer reports it anew. Otherwise each restart of the peer would briefly
+        // lower the quota.
         let is_same =
             |before: &PeerStartRecord| before.disk == theirs.disk && theirs.protocol_max.allows_tables();
         let disk_space = peer.last_start.filter(is_same).and_then(|before| before.disk_space);
+
         let last_start = PeerStartRecord { disk: theirs.disk, boot: theirs.boot, memory, disk_space };
         let before = peer.last_start.replace(last_start);
         peer.is_unconfirmed = !is_confirmed && (before.is_none() || peer.is_unconfirmed);
         if before == Some(last_start) {
             return;
         }
+
         let before = before.filter(|before| PeerStartRecord { memory, disk_space, ..*before } != last_start);
         if let Some(message) = before.and_then(|before| {
             legacy::directory_change_warning(before, &self.admission.hello_for(contact.id), theirs)
@@ -218,7 +257,8 @@ impl Membership {
         self.store_peers_file(host);
     }
 
-    /// Records the space on a peer's disk. A peer that may move to tables, and has not measured its disk yet, keeps the last figure.
+    /// Records the disk capacity in a peer's table report. If the peer may use tables but has not measured its disk
+    /// yet, the previous figure stays.
     fn record_peer_disk_space(
         &mut self,
         contact: &PeerHandshake,
@@ -227,6 +267,7 @@ impl Membership {
     ) {
         let last_start = self.admission.peers.get(contact.id).and_then(|peer| peer.last_start);
         let Some(before) = last_start.filter(|before| before.disk == contact.hello().disk) else { return };
+
         let disk_space = report.map_bytes.and(report.disk_space.or(before.disk_space));
         if disk_space != before.disk_space {
             self.peer_mut(contact.id).last_start = Some(PeerStartRecord { disk_space, ..before });
@@ -234,12 +275,14 @@ impl Membership {
         }
     }
 
+    /// Writes the file `PEERS` in the background.
     fn store_peers_file(&self, host: &mut impl MembershipEffects) {
         let last_starts = self.admission.peers.last_peer_start_records(&self.admission.log.newest);
         // If the file is lost, the next handshake with each peer records it again.
         let _best_effort = host.store_state_file(StateFileWrite::Peers(last_starts));
     }
 
+    /// Records a refused handshake in the peer table, and carries out its consequence for this node.
     fn on_handshake_refused(
         &mut self,
         contact: &PeerHandshake,
@@ -278,6 +321,7 @@ impl Membership {
                 Some((if is_caller { HandshakeRefusalCause::Uninvited } else { cause }, self.now_tick));
             self.peer_mut(contact.id).last_refused_socket = Some(contact.socket);
         }
+
         match cause {
             HandshakeRefusalCause::Incompatible
                 if self.admission.log.awaits_leader
@@ -309,7 +353,7 @@ impl Membership {
         }
     }
 
-    /// Forgets refusals that no handshake has renewed: the peer may be gone.
+    /// Forgets the refusals that no handshake has renewed lately, because the refused peer may be gone.
     pub(super) fn expire_handshake_refusals(&mut self) {
         let is_over = |refused: Option<(HandshakeRefusalCause, u64)>| {
             refused.is_some_and(|(_, at)| self.now_tick >= at + HANDSHAKE_REFUSAL_TTL_TICKS)
@@ -321,18 +365,22 @@ impl Membership {
             .filter(|(_, peer)| is_over(peer.last_refusal))
             .map(|(id, _)| id)
             .collect();
+
         for id in over {
             self.peer_mut(id).last_refusal = None;
         }
     }
 
-    /// Logs an error about a peer, with a rate limit: a refused peer keeps dialling.
+    /// Logs an error about a peer. A refused peer keeps dialling, so repeats of the same error are rate-limited.
     fn log_peer_error(&mut self, contact: &PeerHandshake, message: String) {
         let now = self.now_tick;
         let Peer { last_error, previous_error, .. } = self.peer_mut(contact.id);
+
+        // Two errors may alternate. Compare a different message with the error before the last.
         if last_error.as_ref().is_some_and(|(latest, _)| *latest != message) {
             std::mem::swap(last_error, previous_error);
         }
+
         if last_error
             .as_ref()
             .is_none_or(|(before, at)| *before != message || now >= at + PEER_ERROR_LOG_INTERVAL_TICKS)

@@ -1,4 +1,12 @@
-//! The way back to an earlier release, which stays open while a member holds the cluster version down by its protocol limit.
+//! Guards the option of downgrading a cluster to an earlier release.
+//!
+//! Each node supports protocol versions up to some maximum. The leader raises the *cluster version*, which enables new
+//! log formats, once every member supports the higher version. The rise cannot be undone, because earlier releases
+//! cannot read the new formats. An operator who wants to keep a downgrade possible therefore leaves one member on the
+//! earlier release, or limits its protocol with `NodeOptions::max_protocol`.
+//!
+//! This module finds the member that holds the version down, and logs when a downgrade becomes impossible. It also
+//! refuses a quota, which release 0.2.0 cannot read, while a member keeps the downgrade to that release open.
 
 use raftmap_storage::types::NodeId;
 
@@ -8,7 +16,7 @@ use crate::raft::membership::request::AdminError;
 use crate::raft::{Raft, Version};
 
 impl Membership {
-    /// A member's newest protocol version, if it was met in this run.
+    /// Returns the newest protocol version that node `id` supports, or `None` if the node has not been met in this run.
     fn max_protocol_of(&self, id: NodeId) -> Option<Version> {
         let own = &self.admission.local.hello;
         let hello =
@@ -16,14 +24,17 @@ impl Membership {
         Some(hello.protocol_max)
     }
 
-    /// The newest protocol version of each other member that was met in this run, even if it is down now.
+    /// Returns the newest protocol version of each other member that was met in this run, even if that member is down
+    /// now.
     pub fn known_peer_protocols(&self, raft: &Raft) -> impl Iterator<Item = (NodeId, Version)> {
         let members = raft.configuration().members_and_leaving_voters().map(|(id, _)| *id);
         members.filter(|id| *id != self.node_id()).filter_map(|id| Some((id, self.max_protocol_of(id)?)))
     }
 
-    /// Logs a cluster version that is new to this node's log. An earlier release refuses the directory as soon as the log has
-    /// that configuration, so this does not wait for the commit, which a restart would also repeat.
+    /// Logs a cluster version that is new to this node's log.
+    ///
+    /// This does not wait for the configuration to commit. An earlier release refuses the directory as soon as the log
+    /// has that configuration, and every restart would see the commit anew.
     pub(super) fn log_version_rise(&mut self, raft: &Raft) {
         let version = raft.configuration().cluster_version;
         if version > self.highest_version {
@@ -34,13 +45,15 @@ impl Membership {
         }
     }
 
-    /// The one member without which the cluster version would rise. `None`: there are several, or none.
+    /// Returns the one member without which the cluster version would rise, or `None` if there are several such members
+    /// or none.
     pub fn sole_member_blocking_upgrade(&self, raft: &Raft) -> Option<NodeId> {
         let configuration = raft.configuration();
         let version = configuration.cluster_version;
         if version >= Version::NEWEST {
             return None;
         }
+
         let members = configuration.members_and_leaving_voters().map(|(id, _)| *id);
         let mut holders =
             members.filter(|id| self.max_protocol_of(*id).is_some_and(|protocol| protocol <= version));
@@ -60,9 +73,11 @@ impl Membership {
         }
     }
 
-    /// Whether the configuration may get its first quota, which release 0.2.0 cannot read.
+    /// Checks that the configuration may get its first quota, which release 0.2.0 cannot read.
     pub(super) fn check_members_support_quota(&self, raft: &Raft) -> Result<(), AdminError> {
         let members = || raft.configuration().members_and_leaving_voters().map(|(id, _)| *id);
+
+        // Every member must be able to read the quota.
         let is_older = |id: &NodeId| {
             *id != self.admission.incarnation().id
                 && !self.admission.peers.get(*id).is_some_and(Peer::supports_quota)
@@ -71,9 +86,13 @@ impl Membership {
         if !ids.is_empty() {
             return Err(AdminError::Older { ids });
         }
+
+        // From the cluster version with multi-write entries on, release 0.2.0 cannot read the log anyway.
         if raft.configuration().cluster_version.has_multi_write_spans() {
             return Ok(());
         }
+
+        // A member with a protocol limit shows that the operator still wants to be able to downgrade.
         let keeps_it_open = |id| match self.max_protocol_of(id) {
             Some(protocol) if protocol.has_multi_write_spans() => None,
             Some(protocol) => Some(format!(

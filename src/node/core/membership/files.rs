@@ -1,7 +1,20 @@
-//! The state files beside the log, and their encoding. `storage/FORMAT.md` has their layout.
+//! The small state files beside the log, and their encoding.
 //!
-//! `CLUSTER`, `COMMIT`, `FENCED`, `LINEAGE` and `SCRUB` contain a disk id, and are ignored in any other data directory: released versions leave them
-//! behind when they quarantine a log.
+//! | file      | what it records                                                                  |
+//! |-----------|----------------------------------------------------------------------------------|
+//! | `CLUSTER` | that this node knows of a cluster, and the id of that cluster                    |
+//! | `COMMIT`  | the *commit mark*: a recent entry that is known to be committed                  |
+//! | `FENCED`  | why this node must not start again                                               |
+//! | `LINEAGE` | what a restored data directory was made from                                     |
+//! | `PEERS`   | the data directory that each peer last used                                      |
+//! | `SCRUB`   | the position of the *scrub*, which reads all tables in the background for damage |
+//!
+//! This module only converts between values and bytes. `FENCED` is text. Each other file begins with a magic and ends
+//! with a BLAKE3 hash. `storage/FORMAT.md` has the layouts.
+//!
+//! All files but `PEERS` contain the *disk id*, the random id of their data directory, and are ignored under any other
+//! disk id. This is needed because earlier releases leave the files behind when they set a damaged log aside and start
+//! afresh.
 
 use std::collections::BTreeMap;
 
@@ -16,25 +29,31 @@ use crate::node::core::tables::damage::{ScrubResumeMark, TableFileOffset};
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::cluster::{ClusterInitRequest, CommittedEntryFingerprint};
 
-/// Maximum size of any of these files.
+/// The maximum size of a state file in bytes.
 pub const STATE_FILE_BYTES_MAX: usize = 32 * 1024;
 
-/// Magic and format version.
+// Each magic ends with the file's format version.
 const CLUSTER_FILE_MAGIC: &[u8] = b"RAFTCLUS\x01\0\0\0";
 const COMMIT_FILE_MAGIC: &[u8] = b"RAFTCOMM\x01\0\0\0";
 const PEERS_FILE_MAGIC: &[u8] = b"RAFTPEER\x01\0\0\0";
 const SCRUB_FILE_MAGIC: &[u8] = b"RAFTSCRB\x01\0\0\0";
-/// Only once a peer has reported its disk, at a cluster version that no earlier release runs.
+
+/// The second format of `PEERS`, which adds each peer's disk capacity. It is written only once a peer has reported its
+/// capacity, which happens at a cluster version that no earlier release runs.
 const PEERS_WITH_DISK_MAGIC: &[u8] = b"RAFTPEER\x02\0\0\0";
-/// `FENCED` is text, for the operator who decides whether to delete it.
+
+/// The start of `FENCED`. The file is text, because an operator reads it and decides whether to delete it.
 const FENCED_FILE_PREFIX: &str = "raftmap fenced 1, data directory ";
-/// Bytes of `COMMIT`: it is overwritten in place, within one sector.
+
+/// The size of `COMMIT` in bytes. The file is overwritten in place, and fits within one sector.
 const COMMIT_FILE_BYTES: usize = 80;
-/// The magic of `PEERS` and the bytes of one peer in it: of release 0.2.0, of 0.3.0, and of the second version.
+
+/// The layouts of `PEERS`, each as its magic and the bytes per peer. Release 0.2.0 wrote the first layout. The second
+/// adds the memory limit (release 0.3.0), and the third adds the disk capacity.
 const PEERS_FILE_LAYOUTS: [(&[u8], usize); 3] =
     [(PEERS_FILE_MAGIC, 32), (PEERS_FILE_MAGIC, 40), (PEERS_WITH_DISK_MAGIC, 48)];
 
-/// New content for one of the files.
+/// New content for one of the state files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StateFileWrite {
     /// `CLUSTER`: durable before the node goes on.
@@ -45,14 +64,14 @@ pub enum StateFileWrite {
     Lineage(RestoreLineage),
     /// `COMMIT`: written in the background.
     Commit {
-        /// The entry.
+        /// The committed entry to record.
         mark: CommittedEntryFingerprint,
         /// Whether the file is synced, as it is at a graceful shutdown.
         sync: bool,
     },
     /// `PEERS`: written in the background.
     Peers(PeerStartRecords),
-    /// `SCRUB`: written in the background, and synced if it has a suspect.
+    /// `SCRUB`: written in the background, and synced if it names a block that may be damaged.
     Scrub(ScrubResumeMark),
 }
 
@@ -70,44 +89,46 @@ pub enum StateFileError {
 pub struct ClusterRecord {
     /// The cluster id, once it is known to be committed.
     pub id: Option<ClusterUuid>,
-    /// The entry that carried the id, at cluster version 1: the fallback commit mark.
+    /// The entry that carried the id at cluster version 1. It serves as the commit mark if `COMMIT` has none.
     pub id_entry: Option<CommittedEntryFingerprint>,
-    /// The initial members, from the request of `init` until they all vote.
+    /// The request of `init` with the initial members, which is kept until they all vote.
     pub init: Option<ClusterInitRequest>,
 }
 
 /// A peer's data directory at one of its starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerStartRecord {
-    /// The data directory.
+    /// The id of the data directory.
     pub disk: DiskId,
     /// The boot counter: how often the peer had been started from that directory.
     pub boot: u64,
-    /// The peer's memory limit. Versions before 0.3.0 do not report it.
+    /// The peer's memory limit in bytes. Releases before 0.3.0 do not report a limit.
     pub memory: Option<u64>,
     /// The bytes that the peer's disk has for tables, if it has reported them.
     pub disk_space: Option<u64>,
 }
 
-/// The content of `PEERS`: the latest incarnation of each peer that had a log.
+/// The content of `PEERS`: for each peer, its latest start at which it had a log.
 pub type PeerStartRecords = BTreeMap<NodeId, PeerStartRecord>;
 
 impl CommittedEntryFingerprint {
-    /// The mark of an entry.
+    /// Returns the position and the checksum of `entry`.
     pub fn of(entry: &Entry) -> Self {
         Self { position: entry.position, checksum: entry.payload_crc }
     }
 }
 
 impl ClusterRecord {
-    /// The bytes of the file in the data directory `disk`.
+    /// Encodes `CLUSTER` for the data directory whose id is `disk`.
     pub fn encode(&self, disk: DiskId) -> Vec<u8> {
-        // A list of members is far below the limit. An empty body would be refused at the next start.
+        // A list of members is far below the size limit. If encoding failed anyway, the next start would refuse the
+        // empty body.
         let body = codec::encode(self, STATE_FILE_BYTES_MAX).unwrap_or_default();
         append_hash([CLUSTER_FILE_MAGIC, &disk.0, &body].concat())
     }
 
-    /// The data directory that the file names, and the record. `None`: the file is corrupt.
+    /// Decodes `CLUSTER` into the disk id that it was written for, and the record. Returns `None` if the file is
+    /// corrupt.
     pub fn decode(bytes: &[u8]) -> Option<(DiskId, Self)> {
         let (disk, body) = strip_magic_and_hash(bytes, CLUSTER_FILE_MAGIC)?.split_first_chunk()?;
         Some((DiskId(*disk), decode_state_file_body(body)?))
@@ -118,7 +139,7 @@ fn decode_state_file_body<T: Serialize + DeserializeOwned>(body: &[u8]) -> Optio
     codec::decode(body, STATE_FILE_BYTES_MAX).ok()
 }
 
-/// The bytes of `COMMIT` in the data directory `disk`.
+/// Encodes `COMMIT` for the data directory whose id is `disk`.
 pub fn encode_commit_file(disk: DiskId, mark: CommittedEntryFingerprint) -> Vec<u8> {
     let CommittedEntryFingerprint { position: Position { index, term }, checksum } = mark;
     let index = index.0.to_le_bytes();
@@ -126,12 +147,14 @@ pub fn encode_commit_file(disk: DiskId, mark: CommittedEntryFingerprint) -> Vec<
     append_hash([COMMIT_FILE_MAGIC, &disk.0, &index, &term, &checksum.to_le_bytes()].concat())
 }
 
-/// The data directory that `COMMIT` names, and the mark. `None`: the file is torn or corrupt.
+/// Decodes `COMMIT` into the disk id that it was written for, and the mark. Returns `None` if the file is torn or
+/// corrupt.
 pub fn decode_commit_file(bytes: &[u8]) -> Option<(DiskId, CommittedEntryFingerprint)> {
     let (disk, rest) =
         strip_magic_and_hash(bytes.get(..COMMIT_FILE_BYTES)?, COMMIT_FILE_MAGIC)?.split_first_chunk()?;
     let (index, rest) = rest.split_first_chunk()?;
     let (term, checksum) = rest.split_first_chunk()?;
+
     let position = Position::new(u64::from_le_bytes(*index), u64::from_le_bytes(*term));
     Some((
         DiskId(*disk),
@@ -139,7 +162,8 @@ pub fn decode_commit_file(bytes: &[u8]) -> Option<(DiskId, CommittedEntryFingerp
     ))
 }
 
-/// The bytes of `SCRUB` in the data directory `disk`.
+/// Encodes `SCRUB` for the data directory whose id is `disk`. The file holds seven numbers: the index at which the pass
+/// ends, three for the next location to read, and three for the suspect location, or zeros if there is none.
 pub fn encode_scrub_file(disk: DiskId, mark: &ScrubResumeMark) -> Vec<u8> {
     let numbers = |TableFileOffset { table, offset }| [table.after, table.through, offset];
     let all = [mark.through_index]
@@ -149,11 +173,13 @@ pub fn encode_scrub_file(disk: DiskId, mark: &ScrubResumeMark) -> Vec<u8> {
     append_hash([SCRUB_FILE_MAGIC, &disk.0, &all.flat_map(u64::to_le_bytes).collect::<Vec<_>>()].concat())
 }
 
-/// The data directory that `SCRUB` names, and the mark. `None`: the file is torn or corrupt.
+/// Decodes `SCRUB` into the disk id that it was written for, and the scrub's position. Returns `None` if the file is
+/// torn or corrupt.
 pub fn decode_scrub_file(bytes: &[u8]) -> Option<(DiskId, ScrubResumeMark)> {
     let (disk, rest) = strip_magic_and_hash(bytes, SCRUB_FILE_MAGIC)?.split_first_chunk()?;
     let (numbers, []) = rest.as_chunks() else { return None };
     let numbers = <[[u8; 8]; 7]>::try_from(numbers).ok()?.map(u64::from_le_bytes);
+
     let location = |at: usize| TableFileOffset {
         table: TableName { after: numbers[at], through: numbers[at + 1] },
         offset: numbers[at + 2],
@@ -162,12 +188,13 @@ pub fn decode_scrub_file(bytes: &[u8]) -> Option<(DiskId, ScrubResumeMark)> {
     Some((DiskId(*disk), ScrubResumeMark { through_index: numbers[0], next: location(1), suspect }))
 }
 
-/// The bytes of `FENCED` in the data directory `disk`.
+/// Encodes `FENCED` for the data directory whose id is `disk`.
 pub fn encode_fenced_file(disk: DiskId, reason: &str) -> Vec<u8> {
     format!("{FENCED_FILE_PREFIX}{disk}\n{reason}\n").into_bytes()
 }
 
-/// The reason in `FENCED`, unless the file names another data directory than `disk`. A corrupt file counts.
+/// Returns the reason in `FENCED`, or `None` if the file was written for another data directory than `disk`. A corrupt
+/// file still fences the node.
 pub fn decode_fenced_file(bytes: &[u8], disk: DiskId) -> Option<String> {
     let text = String::from_utf8_lossy(bytes);
     let named = text.strip_prefix(FENCED_FILE_PREFIX).and_then(|text| text.split_once('\n'));
@@ -177,31 +204,39 @@ pub fn decode_fenced_file(bytes: &[u8], disk: DiskId) -> Option<String> {
     }
 }
 
-/// The bytes of `PEERS`.
+/// Encodes `PEERS`, in the first format unless a peer has reported its disk capacity. An unknown number is written
+/// as 0.
 pub fn encode_peers_file(peers: &PeerStartRecords) -> Vec<u8> {
     let has_disks = peers.values().any(|peer| peer.disk_space.is_some());
     let mut bytes = if has_disks { PEERS_WITH_DISK_MAGIC } else { PEERS_FILE_MAGIC }.to_vec();
+
     for (node, PeerStartRecord { disk, boot, memory, disk_space }) in peers {
         bytes.extend(node.0.to_le_bytes().into_iter().chain(disk.0).chain(boot.to_le_bytes()));
         bytes.extend(memory.unwrap_or(0).to_le_bytes());
         bytes.extend(has_disks.then(|| disk_space.unwrap_or(0).to_le_bytes()).into_iter().flatten());
     }
+
     append_hash(bytes)
 }
 
-/// The content of `PEERS`. `None`: the file is corrupt.
+/// Decodes `PEERS` in any of its layouts. Returns `None` if the file is corrupt.
 pub fn decode_peers_file(bytes: &[u8]) -> Option<PeerStartRecords> {
     PEERS_FILE_LAYOUTS.into_iter().find_map(|(magic, length)| {
         let records = strip_magic_and_hash(bytes, magic).filter(|records| records.len() % length == 0)?;
         let peers: Vec<_> = records.chunks(length).map(decode_peer_record).collect::<Option<_>>()?;
-        // Five records of 0.2.0 are as long as four of 0.3.0. Those four, misread, have a memory limit and then a boot count as ids.
+
+        // The first two layouts share a magic, and five records of the first are as long as four of the second. The
+        // order of the ids tells them apart: misread, those four records have a memory limit and then a boot count as
+        // ids.
         peers.is_sorted_by(|(one, _), (next, _)| one < next).then(|| peers.into_iter().collect())
     })
 }
 
+/// Decodes one peer of `PEERS`. The memory limit and the disk capacity are unknown if they are absent or 0.
 fn decode_peer_record(record: &[u8]) -> Option<(NodeId, PeerStartRecord)> {
     let (node, rest) = record.split_first_chunk()?;
     let (disk, rest) = rest.split_first_chunk()?;
+
     let mut numbers = rest.as_chunks().0.iter().copied().map(u64::from_le_bytes);
     let boot = numbers.next()?;
     let mut known = || numbers.next().filter(|number| *number > 0);
@@ -209,14 +244,14 @@ fn decode_peer_record(record: &[u8]) -> Option<(NodeId, PeerStartRecord)> {
     Some((NodeId(u64::from_le_bytes(*node)), start))
 }
 
-/// The bytes, followed by their BLAKE3.
+/// Returns `bytes`, followed by their BLAKE3 hash.
 pub(in crate::node) fn append_hash(mut bytes: Vec<u8>) -> Vec<u8> {
     let hash = blake3::hash(&bytes);
     bytes.extend(hash.as_bytes());
     bytes
 }
 
-/// The bytes between the magic and the hash, if both are valid.
+/// Returns the bytes between the magic and the hash, or `None` if the magic or the hash is wrong.
 pub(in crate::node) fn strip_magic_and_hash<'a>(bytes: &'a [u8], magic: &[u8]) -> Option<&'a [u8]> {
     let (content, hash) = bytes.split_last_chunk::<{ blake3::OUT_LEN }>()?;
     if blake3::hash(content) == *hash { content.strip_prefix(magic) } else { None }

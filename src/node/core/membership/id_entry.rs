@@ -1,15 +1,19 @@
-//! The log entry that gives a cluster its id at cluster version 1, whose configuration has no field for one.
+//! The *id entry*: the log entry that gives a cluster its random id at cluster version 1, whose configuration has no
+//! field for an id.
 //!
-//! The entry closes session 0, which never exists, with the id as the session's owner: released versions apply it without
-//! effect. It counts only as the first command of a log, so that all members agree on one of several.
+//! Earlier releases must be able to apply the entry, so it is an ordinary command without effect. It closes client
+//! session 0, which never exists, and carries the cluster id in place of the session's owner.
+//!
+//! Several leaders may each append an id entry. Only the first command of a log counts, so all members agree on the id.
 
 use crate::kv::{LogTime, Proposal, Request, SessionId, SessionOwner, StateMachine};
 use crate::raft::membership::configuration::ClusterUuid;
 
-/// The log time of the entry. It is not 0, so that a map shows that the entry was applied, also in a snapshot.
+/// The log time of the id entry. Applying the entry moves the map's clock from 0 to this value, so a map or its
+/// snapshot shows that the entry was applied.
 const CLUSTER_ID_ENTRY_LOG_TIME: LogTime = LogTime(1);
 
-/// The entry's content.
+/// Returns the command that gives a cluster the id `id`.
 pub fn cluster_id_proposal(id: ClusterUuid) -> Proposal {
     Proposal {
         at: CLUSTER_ID_ENTRY_LOG_TIME,
@@ -17,11 +21,13 @@ pub fn cluster_id_proposal(id: ClusterUuid) -> Proposal {
     }
 }
 
-/// The id that the command with this `body` gives its cluster, if it is applied to `map` next.
+/// Returns the id that the encoded command `body` gives its cluster if it is applied to `map` next. Returns `None` if
+/// the command is not an id entry, or not the log's first command.
 pub fn cluster_id_in_command(map: &StateMachine, body: &[u8]) -> Option<ClusterUuid> {
     if !has_applied_nothing(map) {
         return None;
     }
+
     let Ok(Proposal {
         at: CLUSTER_ID_ENTRY_LOG_TIME,
         request: Request::Close { owner, session: SessionId(0) },
@@ -32,12 +38,12 @@ pub fn cluster_id_in_command(map: &StateMachine, body: &[u8]) -> Option<ClusterU
     Some(ClusterUuid::from_bytes(owner.0))
 }
 
-/// Whether no command was applied to the map, not even this entry.
+/// Returns whether the map has yet to apply its first command. The id entry counts as a command.
 pub fn has_applied_nothing(map: &StateMachine) -> bool {
     map.log_time() < CLUSTER_ID_ENTRY_LOG_TIME && !has_applied_client_command(map)
 }
 
-/// Whether a client's command was applied to the map.
+/// Returns whether a client's command was applied to the map.
 pub fn has_applied_client_command(map: &StateMachine) -> bool {
     map.log_time() > CLUSTER_ID_ENTRY_LOG_TIME || map.sessions_len() > 0 || !map.is_empty()
 }

@@ -1,5 +1,12 @@
-//! Bootstrap by the request of `raftmap init`, the only way for a node that was started with `--join`. The node is the only voter
-//! at first, adds the other initial members as learners, and serves once they all vote.
+//! Bootstraps a cluster at the request of `raftmap init`. A node that was started with `--join` bootstraps in no other
+//! way.
+//!
+//! 1. `init` sends the list of initial members to the node with the lowest id.
+//! 2. That node syncs the list to its file `CLUSTER`, and starts a log with itself as the only voter.
+//! 3. It adds the other initial members as learners, one at a time.
+//! 4. Once they have all caught up, Raft promotes them in a single change, and the node drops the list.
+//!
+//! The node refuses writes until all initial members vote, because an earlier write would be on only one disk.
 
 use super::Membership;
 use super::files::{ClusterRecord, StateFileError, StateFileWrite};
@@ -13,7 +20,7 @@ impl Membership {
     /// Bootstraps a cluster for `raftmap init`. The list of members is durable when this returns.
     ///
     /// # Errors
-    /// Why nothing was done.
+    /// Returns the reason why nothing was done.
     pub fn handle_init_request(
         &mut self,
         init: ClusterInitRequest,
@@ -24,6 +31,7 @@ impl Membership {
         if self.bootstrap_state(raft) != BootstrapState::AwaitsInit {
             return Err(format!("node {} does not wait for init", own.id));
         }
+
         let ids = || init.members.iter().map(|member| member.incarnation.id);
         if !ids().is_sorted_by(|one, next| one < next)
             || init.members.first().is_none_or(|first| first.incarnation != own)
@@ -33,6 +41,7 @@ impl Membership {
                 own.id, own.disk
             ));
         }
+
         let record = ClusterRecord { init: Some(init), ..ClusterRecord::default() };
         match host.store_state_file(StateFileWrite::Cluster(record.clone())) {
             Ok(()) => self.cluster_record = Some(record),
@@ -42,19 +51,20 @@ impl Membership {
                 return Err(why);
             }
         }
+
         tracing::info!("bootstrapping a new cluster for `admin::init`");
         self.apply_bootstrap_decision(raft, host);
-        // The core must know of the other members before it chooses a cluster version.
+        // Raft must know of the other members before it chooses a cluster version.
         self.add_initial_members(raft, host);
         Ok(())
     }
 
-    /// The request of `init`, until all initial members vote.
+    /// Returns the request of `init` that this node is carrying out. Returns `None` once all initial members vote.
     pub(super) fn pending_init(&self) -> Option<&ClusterInitRequest> {
         self.cluster_record.as_ref()?.init.as_ref()
     }
 
-    /// Whether this node has bootstrapped a cluster for `init`, and is still its only voter.
+    /// Returns whether this node has bootstrapped a cluster for `init`, and some initial member has no vote yet.
     pub(super) fn awaits_initial_promotions(&self, raft: &Raft) -> bool {
         self.pending_init().is_some_and(|init| {
             !init.members.iter().all(|member| raft.configuration().has_vote(member.incarnation))
@@ -65,15 +75,21 @@ impl Membership {
     pub(super) fn add_initial_members(&mut self, raft: &mut Raft, host: &mut impl MembershipEffects) {
         let Some(init) = self.pending_init() else { return };
         let own = self.admission.incarnation();
+
+        // The request is complete once the cluster id and the promotion are committed.
         let settled = raft.newest_irrevocable_configuration();
         let has_others = settled.voters().any(|voter| voter.id != own.id);
         if self.cluster_id().is_some() && !settled.is_joint() && (has_others || init.members.len() == 1) {
             raft.defer_promotions(Vec::new());
             return self.update_cluster_record(host, |record| record.init = None);
         }
+
+        // The promotion has been appended, and only needs to commit.
         if raft.configuration().voters().count() > 1 {
             return raft.defer_promotions(Vec::new());
         }
+
+        // Hold back promotions until all initial members can be promoted together, and add the next missing member.
         raft.defer_promotions(init.members.iter().map(|member| member.incarnation).collect());
         let missing = init
             .members
@@ -86,7 +102,8 @@ impl Membership {
             let wanted_role = JoinerWantedRole::Vote { replacing: None };
             let joiner = JoinRequest {
                 incarnation: member.incarnation,
-                // Its handshake was checked against the cluster version, and is again at each connection.
+                // The member's handshake is checked against the cluster version at each connection, so no check is
+                // needed here.
                 max_protocol: Version::NEWEST,
                 address: member.address,
                 wanted_role,

@@ -1,8 +1,20 @@
 //! How a node joins a cluster, and how it learns that it was removed.
 //!
-//! A node whose incarnation is not in its newest configuration asks the leader to add it, once a second. So does a node that has
-//! had no leader for a while, because a removed member never sees the configuration that removes it, and a node that has moved,
-//! so that the configuration gets its new address. A permanent refusal stops the node.
+//! Once a second, a node checks its place in its newest configuration. It sends the leader a join request in these
+//! cases:
+//!
+//! - The configuration lacks the node's *incarnation*, its node id together with the random id of its data directory.
+//! - The node has had no leader for a while. It may have been removed, because a removed member never sees the
+//!   configuration that removes it.
+//! - The node has moved, and the configuration needs its new address.
+//!
+//! A request states a goal, so the node simply repeats it until the goal is reached. A new node joins in these steps:
+//!
+//! 1. It asks for the member list, to learn whether it replaces an earlier incarnation of itself.
+//! 2. It sends join requests until the leader adds it as a learner.
+//! 3. The leader sends it the log, and promotes it to a voter once it has caught up.
+//!
+//! A temporary refusal is logged. A permanent refusal stops the node.
 
 use std::net::SocketAddr;
 
@@ -18,24 +30,31 @@ use crate::wire::cluster::BootstrapState;
 use crate::wire::hello::DiskIdPrefix;
 use crate::wire::members::{AdminError, JoinRequest, JoinerWantedRole, MemberRole, Members};
 
-/// Ticks between two checks of this node's membership.
+/// The ticks between two checks of this node's membership (1 s).
 const MEMBERSHIP_CHECK_INTERVAL_TICKS: u64 = 100;
-/// Ticks until the first check, for a node that was started empty and with `--join`.
+
+/// The ticks until the first check of a node that was started empty and with `--join`. Such a node has nothing else to
+/// do.
 const FIRST_MEMBERSHIP_CHECK_TICKS: u64 = 10;
-/// Checks without a leader after which a node asks whether it is still a member.
+
+/// The number of consecutive checks without a leader after which a node asks whether it is still a member.
 const LEADERLESS_MEMBERSHIP_CHECKS_MAX: u32 = 5;
-/// Checks between two requests of a node that has no other reason to ask: at cluster version 1 others may know a configuration
-/// with disk ids, and a learner may have been restarted with other flags.
+
+/// The number of checks between two requests of a node that has no other reason to ask. At cluster version 1, the
+/// others may know a later configuration that has disk ids. A learner may have been restarted with other options.
 const CHECKS_PER_LIST_REQUEST: u32 = 10;
-/// Ticks for which a refusal counts as evidence of which node is at a peer's address.
+
+/// The ticks for which a refused handshake counts as evidence of which node is at a peer's address.
 const RECENT_HANDSHAKE_REFUSAL_TICKS: u64 = 300;
-/// Ticks between two log lines on the same topic.
+
+/// The minimum ticks between two log lines on the same topic (10 s).
 const JOIN_PROGRESS_LOG_INTERVAL_TICKS: u64 = 1_000;
 
-/// A request to the current leader. The response, if any, arrives as [`ReplicaInput::LeaderResponded`](crate::node::core::effects::ReplicaInput::LeaderResponded).
+/// A request to the current leader. The response, if any, arrives as
+/// [`ReplicaInput::LeaderResponded`](crate::node::core::effects::ReplicaInput::LeaderResponded).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestToLeader {
-    /// The request to add this node, or to update its entry. `None` asks for the members.
+    /// The request to add this node, or to update its entry. `None` asks only for the member list.
     pub joiner: Option<JoinRequest>,
     /// More addresses at which to look for the leader: the command line may list no members, or only removed ones.
     pub peer_sockets: Vec<SocketAddr>,
@@ -44,9 +63,9 @@ pub struct RequestToLeader {
 /// The leader's response to a [`RequestToLeader`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaderResponse {
-    /// The members.
+    /// The request has succeeded. The list holds the current members.
     Members(Box<Members>),
-    /// Why the request was refused, permanently or for now.
+    /// The request was refused, permanently or temporarily.
     Refused(AdminError),
 }
 
@@ -55,15 +74,18 @@ pub enum LeaderResponse {
 pub(super) struct JoinState {
     /// The role that the command line asks for.
     pub(super) configured_role: JoinerWantedRole,
-    /// The role that this node requests: `asked`, without the member to replace once that replacement is complete.
+    /// The role that this node requests: `configured_role`, without the member to replace once that replacement is
+    /// complete.
     wanted_role: JoinerWantedRole,
+    /// The tick at which the next check is due.
     next_check_tick: u64,
+    /// The number of checks so far.
     checks: u32,
-    /// Consecutive checks without a leader.
+    /// The number of consecutive checks without a leader.
     leaderless_checks: u32,
-    /// The leader has answered this node, which has no vote yet.
+    /// Whether a join is under way: the leader has sent this node the member list, and the node has no vote yet.
     is_joining: bool,
-    /// This node has had the role that it asked for.
+    /// Whether this node has had the role that it asked for.
     has_reached_role: bool,
     /// The latest log line: its topic, text and tick.
     last_logged: Option<(JoinLogTopic, String, u64)>,
@@ -71,12 +93,18 @@ pub(super) struct JoinState {
     pub(super) waits_for: Option<String>,
 }
 
+/// The kind of a log line about the join. A change of topic is logged at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum JoinLogTopic {
+    /// The leader was found, and the join begins.
     Started,
+    /// The leader will accept the request later, without an operator's help.
     Waiting,
+    /// The join is blocked, and may need an operator.
     Failure,
+    /// A snapshot is arriving.
     Snapshot,
+    /// The node has become a voter.
     Finished,
 }
 
@@ -89,6 +117,8 @@ enum OwnMemberRole {
 }
 
 impl JoinState {
+    /// Creates the state of a node that has not checked its membership yet. `is_in_a_hurry` brings the first check
+    /// forward.
     pub(super) fn new(wanted_role: JoinerWantedRole, is_in_a_hurry: bool) -> Self {
         Self {
             configured_role: wanted_role,
@@ -107,16 +137,19 @@ impl JoinState {
         }
     }
 
-    /// Logs a line, with a rate limit.
+    /// Records what blocks the join, and logs `message` unless it repeats the previous line or follows that line too
+    /// soon.
     fn log_progress(&mut self, now: u64, topic: JoinLogTopic, message: String) {
         self.waits_for =
             matches!(topic, JoinLogTopic::Waiting | JoinLogTopic::Failure).then(|| message.clone());
+
         let is_known = |(logged_topic, before, at): &(JoinLogTopic, String, u64)| {
             *logged_topic == topic && (*before == message || now < at + JOIN_PROGRESS_LOG_INTERVAL_TICKS)
         };
         if self.last_logged.as_ref().is_some_and(is_known) {
             return;
         }
+
         match topic {
             JoinLogTopic::Failure => tracing::warn!("{message}"),
             JoinLogTopic::Started
@@ -131,7 +164,8 @@ impl JoinState {
 }
 
 impl Membership {
-    /// Checks this node's membership, if a check is due.
+    /// Checks this node's place in the configuration if a check is due, and sends the leader the request that it calls
+    /// for.
     pub(super) fn check_own_membership(
         &mut self,
         raft: &Raft,
@@ -140,11 +174,13 @@ impl Membership {
         if self.now_tick < self.join.next_check_tick || !self.admission.uses_handshake_extension() {
             return;
         }
+
         if self.join.checks == 0 && self.bootstrap_state(raft) == BootstrapState::AwaitsInit {
             tracing::info!(
                 "this node joins the cluster at its `NodeOptions::join` addresses; to bootstrap a new one, run `admin::init`"
             );
         }
+
         let id = self.admission.incarnation().id;
         let own_role = self.own_role(raft);
         let join = &mut self.join;
@@ -155,16 +191,19 @@ impl Membership {
         if own_role != OwnMemberRole::NonMember {
             join.waits_for = None;
         }
+
         let is_leaderless = self.join.leaderless_checks >= LEADERLESS_MEMBERSHIP_CHECKS_MAX;
         if self.admission.is_stranded != is_leaderless {
             self.admission_mut().is_stranded = is_leaderless;
         }
+
         if self.admission.is_refused_duplicate() {
             return;
         }
         if is_leaderless && self.foreign_peers_prevent_quorum(raft) {
             return self.stop_for_wrong_cluster();
         }
+
         if own_role == OwnMemberRole::NonMember && !self.join.is_joining {
             // Other nodes do answer if handshakes fail, and the advice to bootstrap or restore would then do harm.
             if self.join.leaderless_checks > 0 && host.failed_handshakes().is_some() {
@@ -178,6 +217,7 @@ impl Membership {
             }
             return self.poll_leader(None, host);
         }
+
         let is_due = (raft.configuration().cluster_version.has_static_membership()
             || own_role == OwnMemberRole::Learner)
             && self.join.checks.is_multiple_of(CHECKS_PER_LIST_REQUEST);
@@ -190,6 +230,7 @@ impl Membership {
         } else if own_role == OwnMemberRole::Voter && self.join.is_joining {
             self.poll_leader(None, host);
         }
+
         if let Some((here, of)) = host.snapshot_receive_progress()
             && own_role != OwnMemberRole::Voter
         {
@@ -197,6 +238,7 @@ impl Membership {
                 format!("node {id} is receiving a snapshot: {} of {} MiB", here >> 20, of.div_ceil(1 << 20));
             self.join.log_progress(self.now_tick, JoinLogTopic::Snapshot, message);
         }
+
         let wanted = if self.join.wanted_role == JoinerWantedRole::Copy {
             OwnMemberRole::Learner
         } else {
@@ -210,6 +252,7 @@ impl Membership {
         }
     }
 
+    /// Returns this node's role in its newest configuration.
     fn own_role(&self, raft: &Raft) -> OwnMemberRole {
         match (raft.configuration().has_vote(self.admission.incarnation()), raft.is_in_configuration()) {
             (true, _) => OwnMemberRole::Voter,
@@ -218,6 +261,7 @@ impl Membership {
         }
     }
 
+    /// Builds the request that asks the leader to add this node, or to update its entry.
     pub(super) fn own_join_request(&self, raft: &Raft) -> JoinRequest {
         JoinRequest {
             incarnation: self.admission.incarnation(),
@@ -228,6 +272,8 @@ impl Membership {
         }
     }
 
+    /// Sends the leader a join request, or asks for the member list if `joiner` is `None`. A node outside the
+    /// configuration also looks for the leader among its connected peers.
     fn poll_leader(&self, joiner: Option<JoinRequest>, host: &mut impl MembershipEffects) {
         let connected = self.admission.peers.connected().map(|contact| contact.socket);
         let is_outside = !self.admission.log.newest.contains_incarnation(self.admission.incarnation());
@@ -237,7 +283,7 @@ impl Membership {
         });
     }
 
-    /// The leader has answered a [`RequestToLeader`].
+    /// Handles the leader's response to a [`RequestToLeader`].
     pub fn on_leader_response(
         &mut self,
         response: LeaderResponse,
@@ -250,16 +296,19 @@ impl Membership {
         }
     }
 
+    /// Handles the member list, which begins the join of a non-member and ends the join of a new voter.
     fn on_member_list(&mut self, members: &Members, raft: &Raft, host: &mut impl MembershipEffects) {
         let id = self.admission.incarnation().id.0;
         let own_role = self.own_role(raft);
         let join = &mut self.join;
+
         if own_role == OwnMemberRole::NonMember && !join.is_joining {
             join.is_joining = true;
             // This id is already a voter, so the replacement is complete: a node that has the other id now joined later.
             if has_vote(members, id) && join.wanted_role != JoinerWantedRole::Copy {
                 join.wanted_role = JoinerWantedRole::Vote { replacing: None };
             }
+
             join.log_progress(
                 self.now_tick,
                 JoinLogTopic::Started,
@@ -274,6 +323,7 @@ impl Membership {
                 JoinLogTopic::Finished,
                 format!("node {id} votes{}", tolerates.unwrap_or_default()),
             );
+
             if let JoinerWantedRole::Vote { replacing: Some(NodeId(other)) } = join.configured_role
                 && other != id
                 && has_vote(members, other)
@@ -285,10 +335,12 @@ impl Membership {
         }
     }
 
+    /// Handles the leader's refusal of a request. Logs a temporary refusal, and stops the node on a permanent refusal.
     fn on_join_refused(&mut self, error: &AdminError, raft: &Raft) {
         let id = self.admission.incarnation().id;
         let dir = &self.dir;
         let now = self.now_tick;
+
         let over = match error {
             AdminError::NotLeader { .. } => return,
             AdminError::Older { ids } if ids.is_empty() => return,
@@ -312,7 +364,8 @@ impl Membership {
                 "node {id} was removed by an operator; to add it again, use `Clerk::allow_member` for {id}, then start it with a new \
                  directory in place of {dir}, and with `NodeOptions::join`"
             ),
-            // A leader that sends its cluster id would be in the peer table.
+            // A leader that sends its cluster id would be in the peer table, and its handshake would decide whether
+            // this node stops.
             AdminError::Foreign
                 if self
                     .admission
@@ -322,7 +375,7 @@ impl Membership {
             {
                 return self.stop_for_wrong_cluster();
             }
-            // A running member is heard from several times a second.
+            // A running member is heard from several times a second, so the earlier incarnation is probably gone.
             AdminError::Taken { heard_ms, .. } if *heard_ms > 1_000 => {
                 let message = format!(
                     "node {id} can join once the node with its previous data directory has been silent for 20 of the longest election timeouts: \
@@ -343,10 +396,11 @@ impl Membership {
                 );
             }
         };
+
         self.fault = Some(StopReason::Removed(over));
     }
 
-    /// Whether nodes of another cluster respond in place of so many voters that the rest are not a quorum.
+    /// Returns whether nodes of another cluster respond in place of so many voters that the rest are not a quorum.
     fn foreign_peers_prevent_quorum(&self, raft: &Raft) -> bool {
         let is_stranger = |id| match self.admission.peers.get(id).and_then(|peer| peer.last_refusal) {
             Some((HandshakeRefusalCause::OtherCluster, at)) => {
@@ -357,6 +411,7 @@ impl Membership {
         raft.is_bootstrapped() && !raft.configuration().is_quorum(|voter| !is_stranger(voter.id))
     }
 
+    /// Stops this node because its data directory belongs to another cluster than its peers.
     fn stop_for_wrong_cluster(&mut self) {
         self.fault = Some(StopReason::WrongCluster(format!(
             "{} belongs to another cluster than the nodes at the addresses that this one was given, and nothing was touched: keep \
@@ -365,7 +420,8 @@ impl Membership {
         )));
     }
 
-    /// Deletes the files that a repair has quarantined, if this node has the same cluster's log again.
+    /// Deletes the files that were set aside (*quarantined*) before the leader rebuilt this node, provided that the
+    /// node has the log of the same cluster again.
     fn maybe_delete_quarantine(&self, host: &mut impl MembershipEffects) {
         match self.quarantine {
             Some(quarantine) if quarantine.cluster_id == self.cluster_id() => host.delete_quarantine(),
@@ -378,6 +434,7 @@ impl Membership {
     }
 }
 
+/// Returns whether `members` lists node `id` as a voter.
 fn has_vote(members: &Members, id: u64) -> bool {
     members.get(id).is_some_and(|member| member.role == MemberRole::Voter)
 }

@@ -1,7 +1,14 @@
-//! The file `LINEAGE`: what a restored data directory was made from, and whether it holds anything else yet.
+//! The file `LINEAGE`: records what a restored data directory was made from, and whether clients have written to it
+//! since.
 //!
-//! The file never vouches for the log after [`RestoreLineage::no_writes_through`]. So no write waits for it, and a release that does not
-//! know the file may write to the log.
+//! If one backup is restored on several machines, the resulting clusters are [*siblings*](super::siblings), and only
+//! one of them may go on. The others *give way*: they set their data aside and join the remaining cluster. That is safe
+//! only for a node without writes of its own, and whose source was no newer than the source of the remaining cluster.
+//! `LINEAGE` keeps both facts across restarts.
+//!
+//! The file makes no claim about the log after [`RestoreLineage::no_writes_through`], and a starting node checks those
+//! entries itself. A write therefore never waits for the file, and a release that does not know the file may safely
+//! write to the log.
 
 use raftmap_storage::types::{DiskId, Entry, Index, Position};
 use serde::{Deserialize, Serialize};
@@ -12,28 +19,31 @@ use crate::kv::{Limits, Proposal, Request};
 use crate::raft::entry::{self, EntryKind};
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
-/// Magic and format version.
+/// The first bytes of the file: its magic and its format version.
 const LINEAGE_FILE_MAGIC: &[u8] = b"RAFTLINE\x01\0\0\0";
 
 /// The content of `LINEAGE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreLineage {
-    /// The cluster of the sources, if they showed one.
+    /// The id of the cluster that the sources of the restore belonged to, if they showed an id.
     pub parent: Option<ClusterUuid>,
-    /// See [`RestoredClusterInfo::base`](crate::wire::restored::RestoredClusterInfo::base).
+    /// The index at which the restored log starts, and the term of the sources' last entry. See
+    /// [`RestoredClusterInfo::base`](crate::wire::restored::RestoredClusterInfo::base).
     pub base: Position,
-    /// No entry up to this index is a write. `None`: one is, or the cluster has grown, or the directory has only joined it.
+    /// The index up to which the log is known to hold no client write. `None` if the log has a write, if the cluster
+    /// has gained voters, or if this directory was not restored itself but joined the restored cluster.
     pub no_writes_through: Option<Index>,
-    /// A checksum of what operators had set in the configuration: a change of that counts as a write.
+    /// A checksum of the operators' settings in the restored configuration. A change of these settings counts as a
+    /// write.
     settings_checksum: u32,
-    /// The node's wait for siblings has ended once.
+    /// Whether the node has ever finished its wait for siblings, and so may have served clients.
     pub has_served: bool,
-    /// The node has stopped for a sibling, and its next start sets this directory's files aside.
+    /// Whether the node has given way to a sibling. Its next start then sets this directory's files aside.
     pub has_yielded: bool,
 }
 
 impl RestoreLineage {
-    /// Of a directory that a restore has just made, with this first configuration.
+    /// Returns the lineage of a directory that a restore has just created with this first configuration.
     pub fn for_restore(configuration: &Configuration, base: Position) -> Self {
         Self {
             parent: configuration.restored_from_cluster_id(),
@@ -45,47 +55,52 @@ impl RestoreLineage {
         }
     }
 
-    /// Of a directory that has joined a restored cluster.
+    /// Returns the lineage of a directory that has joined a restored cluster.
     pub(super) fn for_joined_cluster(configuration: &Configuration, base: Position) -> Self {
         Self { no_writes_through: None, ..Self::for_restore(configuration, base) }
     }
 
-    /// Whether the newest configuration has one voter, and the removed nodes, the revoked keys and the quota of the restore.
+    /// Returns whether `newest` is still as the restore left it: it has one voter, and the same removed nodes, revoked
+    /// keys and quota.
     pub fn has_restored_configuration(&self, newest: &Configuration) -> bool {
         newest.voters().count() == 1 && !newest.is_joint() && admin_checksum(newest) == self.settings_checksum
     }
 
-    /// Whether this restore has every committed entry that `other` has.
+    /// Returns whether this restore has every committed entry that the restore `other` has.
     pub(super) fn includes_entries_of(&self, other: &Self) -> bool {
-        // Sources without a cluster id may be of any cluster.
+        // Sources without a cluster id may belong to any cluster, so a later position proves nothing for them.
         let is_later = self.parent.is_some() && log_recency_key(self.base) > log_recency_key(other.base);
         self.parent == other.parent && (self.base == other.base || is_later)
     }
 
-    /// The bytes of the file in the data directory `disk`.
+    /// Encodes the file for the data directory whose id is `disk`.
     pub fn encode(&self, disk: DiskId) -> Vec<u8> {
-        // Far below the limit. An empty body would be ignored at the next start.
+        // The content is far below the size limit. If encoding failed anyway, the next start would ignore the empty
+        // body.
         let body = codec::encode(self, STATE_FILE_BYTES_MAX).unwrap_or_default();
         append_hash([LINEAGE_FILE_MAGIC, &disk.0, &body].concat())
     }
 
-    /// The data directory that the file names, and its content. `None`: the file is corrupt.
+    /// Decodes the file into the id of the data directory that it was written for, and its content. Returns `None` if
+    /// the file is corrupt.
     pub fn decode(bytes: &[u8]) -> Option<(DiskId, Self)> {
         let (disk, body) = strip_magic_and_hash(bytes, LINEAGE_FILE_MAGIC)?.split_first_chunk()?;
         Some((DiskId(*disk), codec::decode(body, STATE_FILE_BYTES_MAX).ok()?))
     }
 }
 
+/// Returns a checksum of what operators can set in a configuration: the removed nodes, the revoked keys and the quota.
 fn admin_checksum(configuration: &Configuration) -> u32 {
     codec::checksum(&(&configuration.closed, &configuration.revoked, configuration.quota))
 }
 
-/// The key by which elections compare logs (Raft paper 5.4.1).
+/// Returns the term and the index of `base`, which is the order in which elections compare logs (Raft paper 5.4.1).
 pub(super) fn log_recency_key(base: Position) -> (u64, u64) {
     (base.term.0, base.index.0)
 }
 
-/// Whether an entry is, or may be, a client's write. Sessions and the passing of log time are none.
+/// Returns whether an entry is, or may be, a client's write. Opening or closing a session is not a write, nor is an
+/// entry that only advances log time. An entry that cannot be decoded counts as a write.
 pub fn is_client_write(entry: &Entry, limits: &Limits) -> bool {
     match entry::entry_kind(&entry.payload) {
         Ok(EntryKind::NoOp | EntryKind::Bootstrap | EntryKind::Configuration) => false,

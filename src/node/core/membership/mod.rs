@@ -1,10 +1,27 @@
-//! Admission, bootstrap and join: which cluster this node belongs to, and which peers it talks to. No I/O: the replica calls it,
-//! it acts through [`MembershipEffects`], and the simulator runs it unchanged.
+//! Decides which cluster this node belongs to, and which peers it talks to.
+//!
+//! Raft assumes that every peer belongs to the same cluster and never loses its log. Operators break these assumptions:
+//! they wipe, copy and restore data directories, and mistype addresses. [`Membership`] stands between the network and
+//! the Raft core, and keeps such mistakes from costing data. It does no I/O. The replica calls it on ticks and network
+//! events, it acts through [`MembershipEffects`], and the simulator runs it unchanged.
+//!
+//! A node takes these steps:
+//!
+//! 1. *Admission*: the node exchanges handshakes with each peer, and refuses peers of other clusters (`admission`).
+//! 2. *Bootstrap*: if the node is *empty*, which means that it has no log, and no cluster exists, it writes the first
+//!    entry of a new log (`bootstrap`, `init`). The new cluster gets a random *cluster id* (`cluster_id`).
+//! 3. *Join*: if a cluster exists, the node asks the leader to add it instead (`join`).
+//! 4. If a peer proves that this node's log conflicts with the cluster's log, the node is *fenced*: it stops, keeps its
+//!    files, and refuses to start again.
+//!
+//! Names in capitals, such as `CLUSTER`, are small state files beside the log (`files`). `docs/internals/membership.md`
+//! has the whole design.
 //!
 //! # The invariant
-//! Every acknowledged write belongs to one cluster id, and no node truncates, overwrites or deletes it because of another cluster
-//! or a second process of one member. So a node that knows of a log never bootstraps, and in doubt a node stops and keeps its
-//! files.
+//!
+//! Every acknowledged write belongs to one cluster id, and no node truncates, overwrites or deletes that write because
+//! of another cluster or a second process of one member. A node that knows of an existing log therefore never
+//! bootstraps, and a node in doubt stops and keeps its files.
 
 mod addresses;
 mod admin_requests;
@@ -57,22 +74,23 @@ use crate::raft::membership::request::JoinerWantedRole;
 use crate::raft::{Raft, Version};
 use crate::wire::cluster::{ClusterInfo, CommittedEntryFingerprint};
 
-/// Ticks between two tries to write `CLUSTER` on a full disk.
+/// The ticks between two attempts to write `CLUSTER` or `LINEAGE` on a full disk (1 s). Other periodic upkeep runs at
+/// the same interval.
 const CLUSTER_FILE_RETRY_TICKS: u64 = 100;
 
-/// Ticks between two checks of this node's memory limit, which may change while it runs.
+/// The ticks between two checks of this node's memory limit (3 s). The limit may change while the node runs.
 const MEMORY_CHECK_INTERVAL_TICKS: u64 = 300;
 
 /// The membership settings that a node starts with.
 #[derive(Clone, Debug)]
 pub struct MembershipSettings {
-    /// The node's own hello, process and addresses.
+    /// The parts of this node's handshake that come from its settings.
     pub local: LocalHandshake,
-    /// The address of its socket. `None`: it has no network.
+    /// The address of this node's socket, or `None` if the node has no network.
     pub listen: Option<SocketAddr>,
     /// The data directory's path, for messages.
     pub dir: String,
-    /// The role that it asks for.
+    /// The role that this node requests when it joins: voter or learner.
     pub wanted_role: JoinerWantedRole,
     /// The first log entry, if the node bootstraps from its command line.
     pub bootstrap: BootstrapEntry,
@@ -80,35 +98,36 @@ pub struct MembershipSettings {
     pub wait_unit_ticks: u32,
     /// A random cluster id, in case this node is the one to propose it.
     pub random_cluster_id: ClusterUuid,
-    /// How long a restored sole voter waits for an answer from its addresses.
+    /// The ticks for which the only voter of a restored cluster waits for answers from its peers' addresses before it
+    /// serves.
     pub startup_wait_ticks: u32,
 }
 
 /// The state that a node finds in its data directory at startup, besides the log.
 #[derive(Clone, Debug, Default)]
 pub struct RecoveredMembership {
-    /// The content of `CLUSTER`.
+    /// The content of `CLUSTER`, which exists once the node has heard of a cluster.
     pub cluster_record: Option<ClusterRecord>,
     /// The committed entry that the file `COMMIT` names, if the log has that entry.
     pub commit_mark: Option<CommittedEntryFingerprint>,
-    /// The content of `PEERS`.
+    /// The content of `PEERS`: the data directory that each peer used when it was last met.
     pub last_starts: PeerStartRecords,
-    /// The files that a repair has quarantined.
+    /// The files that were set aside so that the leader could rebuild this node, if any.
     pub quarantine: Option<QuarantinedFiles>,
-    /// The entries that are not applied yet hold a client's command.
+    /// Whether the entries that are not applied yet hold a client's command.
     pub has_writes: bool,
-    /// This start has bootstrapped the log, with no other voter.
+    /// Whether this start has bootstrapped the log, with no other voter.
     pub bootstrapped_alone: bool,
-    /// The content of `LINEAGE`, brought up to date with the log.
+    /// The content of `LINEAGE`, brought up to date with the log. Only a member of a restored cluster has this file.
     pub lineage: Option<RestoreLineage>,
 }
 
-/// The files in `damaged/`.
+/// The files of a corrupt or stale log that were *quarantined*: moved to the folder `damaged`.
 #[derive(Clone, Copy, Debug)]
 pub struct QuarantinedFiles {
     /// The cluster id in the quarantined files, if it can still be read.
     pub cluster_id: Option<ClusterUuid>,
-    /// Their `LINEAGE`, if they are of a restored cluster.
+    /// The quarantined `LINEAGE`, if the files belong to a restored cluster.
     pub lineage: Option<RestoreLineage>,
 }
 
@@ -126,42 +145,55 @@ pub enum NotServing {
 /// One node's state for admission, bootstrap and join.
 #[derive(Debug)]
 pub struct Membership {
+    /// The state from which handshakes are built and checked. The network shares this value, so a change makes a copy.
     admission: Arc<PeerAdmission>,
-    /// The host's copy of the admission is out of date.
+    /// Whether the network's copy of `admission` is out of date.
     admission_needs_publishing: bool,
     /// [`PeerAdmission::is_refused_duplicate`], cached because every message needs it.
     is_suspended_as_duplicate: bool,
     /// [`PeerAdmission::peers_on_unlisted_disks`], cached because every message of a leader needs it.
     replaced_peers: Vec<NodeId>,
+    /// The data directory's path, for messages.
     dir: String,
-    /// Ticks since the start.
+    /// The ticks since this node started.
     now_tick: u64,
     /// The content of `CLUSTER`.
     cluster_record: Option<ClusterRecord>,
-    /// The file lacks the latest change: the disk is full.
+    /// Whether `CLUSTER` lacks the latest change of `cluster_record`, because the disk was full.
     record_needs_storing: bool,
+    /// The files that the folder `damaged` held at startup, if any.
     quarantine: Option<QuarantinedFiles>,
+    /// The first log entry, in case this node bootstraps.
     bootstrap: BootstrapEntry,
-    /// While this node may bootstrap by its command line: the tick from which a majority is enough.
+    /// The tick from which a majority of the initial members is enough to bootstrap. `None` if this node may not
+    /// bootstrap from its command line.
     bootstrap_deadline_tick: Option<u64>,
+    /// Whether this run has bootstrapped the log, with no other voter.
     bootstrapped_alone: bool,
-    /// The cluster id that this node proposes, until the log has an id or any other command.
+    /// The cluster id that this node would propose as leader. `None` once the log has any command.
     proposed_cluster_id: Option<ClusterUuid>,
+    /// Whether the log is known to hold a client's command.
     has_writes: bool,
+    /// Whether the advice to start with `--join` has been logged.
     has_advised_join: bool,
     /// The result of [`Self::sole_member_blocking_upgrade`] at the latest tick.
     version_holder: Option<NodeId>,
-    /// The highest cluster version that the log has had since the start, or had at the start.
+    /// The highest cluster version that the log has had during this run.
     highest_version: Version,
+    /// This node's progress in joining its cluster.
     join: JoinState,
+    /// The probes that find out which node answers at each member's address.
     addresses: AddressProbeTracker,
+    /// The committed entries that this node protects from truncation after a restart.
     commit_marks: CommitMarkTracker,
+    /// What this node knows of other restored clusters.
     siblings: Siblings,
+    /// The reason why this node must stop, once there is such a reason.
     fault: Option<StopReason>,
 }
 
 impl Membership {
-    /// The membership of a node that starts with this log and this map.
+    /// Creates the membership state of a starting node from its settings, its state files, its log and its map.
     pub fn new(
         settings: MembershipSettings,
         found: RecoveredMembership,
@@ -187,9 +219,12 @@ impl Membership {
             bootstrapped_alone,
             lineage,
         } = found;
+
+        // A node that has ever heard of a cluster must not start a second cluster.
         let is_empty = !raft.is_bootstrapped();
         let joins = !local.join.is_empty();
         let may_bootstrap = is_empty && !joins && cluster_record.is_none() && quarantine.is_none();
+
         let has_id = cluster_record.as_ref().is_some_and(|cluster_record| cluster_record.id.is_some());
         let peers = PeerTable::new(legacy::initial_start_records(last_starts, has_id, raft));
         let log = AdmissionLogSummary {
@@ -204,6 +239,7 @@ impl Membership {
             is_in_startup_check: false,
         };
         let admission = PeerAdmission::new(local, log, peers, lineage);
+
         let mut membership = Self {
             admission_needs_publishing: true,
             is_suspended_as_duplicate: false,
@@ -230,42 +266,47 @@ impl Membership {
             fault: None,
             admission: Arc::new(admission),
         };
+
         Arc::make_mut(&mut membership.admission).log = membership.admission_log_summary(raft);
         membership.update_restore_wait();
         raft.set_cluster_id(membership.cluster_id().or(membership.proposed_cluster_id));
-        // A log of release 0.1.0 gets no cluster id once it has writes. Any other is still at version 1 because its first start was
-        // cut short, and was not upgraded.
+
+        // A sole member normally waits before it raises the cluster version, so that an upgrade can be rolled back.
+        // Only a log of release 0.1.0 needs that wait, and such a log has writes but no cluster id. Any other log is
+        // still at version 1 because its first start was cut short.
         if raft.configuration().cluster_version.has_static_membership() && (has_id || !membership.has_writes)
         {
             raft.skip_upgrade_wait(Version::NEWEST);
         }
+
         membership
     }
 
-    /// The admission from which the network answers handshakes.
+    /// Returns the state from which the network answers handshakes.
     pub fn admission(&self) -> &Arc<PeerAdmission> {
         &self.admission
     }
 
-    /// Why the node must stop, if it must.
+    /// Returns the reason why the node must stop, or `None` if it may keep running.
     pub fn stop_reason(&self) -> Option<&StopReason> {
         self.fault.as_ref()
     }
 
-    /// Whether this node stays in its startup check, regardless of timeouts.
+    /// Returns whether Raft must not be ticked. While another process runs from a copy of this data directory, no
+    /// timeout may end the *startup check*, in which a starting node asks the voters whether its directory is stale.
     pub fn is_held_at_startup(&self, raft: &Raft) -> bool {
         self.is_suspended_as_duplicate && raft.is_in_startup_check()
     }
 
-    /// Whether the next tick may do something.
+    /// Returns whether the next tick may have work to do, so that the replica must not skip it.
     pub fn needs_next_tick(&self) -> bool {
         self.bootstrap_deadline_tick.is_some()
             || self.pending_init().is_some()
             || self.siblings.waits_for.is_some()
     }
 
-    /// Whether no tick has an effect before the next input: no other node is known, and the configuration and the state files
-    /// are up to date.
+    /// Returns whether ticks have no effect until the next input: no other node is known, and the configuration and the
+    /// state files are up to date.
     pub fn is_quiescent(&self) -> bool {
         (self.commit_marks.is_latest_mark_stored() || !self.admission.uses_handshake_extension())
             && self.admission.peers.iter().next().is_none()
@@ -276,7 +317,7 @@ impl Membership {
             && !self.record_needs_storing
     }
 
-    /// What keeps this node out of its cluster, as it was logged.
+    /// Describes what keeps this node out of its cluster, for its status. Returns `None` if nothing does.
     pub fn reason_not_in_cluster(&self, raft: &Raft) -> Option<String> {
         let refusing = self
             .admission
@@ -284,6 +325,7 @@ impl Membership {
             .iter()
             .find(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::SecondProcess));
         let second = refusing.and_then(|(_, peer)| Some(peer.last_error.as_ref()?.0.clone()));
+
         let init = || {
             self.pending_init()?;
             if !self.awaits_initial_promotions(raft) {
@@ -291,13 +333,14 @@ impl Membership {
             }
             Some(format!("init waits for {}", raft.describe_membership_change_wait()?))
         };
+
         second
             .or_else(|| self.siblings.waits_for.clone())
             .or_else(init)
             .or_else(|| self.join.waits_for.clone())
     }
 
-    /// Why this node, if it leads, answers no write and no confirmed read yet.
+    /// Returns why this node, if it leads, answers no write and no confirmed read yet. Returns `None` if it may serve.
     pub fn why_not_serving(&self, raft: &Raft) -> Option<NotServing> {
         if self.awaits_initial_promotions(raft) {
             return Some(NotServing::Initializing);
@@ -308,24 +351,25 @@ impl Membership {
         self.cluster_id_to_propose().map(|_| NotServing::NoClusterId)
     }
 
-    /// This node's id.
+    /// Returns this node's id.
     pub fn node_id(&self) -> NodeId {
         self.admission.local.hello.node
     }
 
-    /// The boot counter of a peer when it was last met in this run; 0 if it was not.
+    /// Returns how often a peer had been started when it was last met in this run, or 0 if it has not been met.
     pub fn boot_count_of(&self, peer: NodeId) -> u64 {
         let contact = self.admission.peers.get(peer).and_then(|peer| peer.contact.as_ref());
         contact.map_or(0, |contact| contact.hello().boot)
     }
 
-    /// Which cluster this node belongs to.
+    /// Reports which cluster this node belongs to, and how far it is in bootstrapping or joining.
     pub fn cluster_info(&self, raft: &Raft) -> ClusterInfo {
         let incarnation = self.admission.incarnation();
         let cluster_id = self.cluster_id();
         let state = self.bootstrap_state(raft);
         let advises_join = self.should_recommend_join_option();
         let is_learner = self.join.configured_role == JoinerWantedRole::Copy;
+
         ClusterInfo {
             node: incarnation.id.0,
             disk: incarnation.disk,
@@ -336,11 +380,12 @@ impl Membership {
         }
     }
 
-    /// One tick has passed.
+    /// Advances time by one tick, and runs the checks that are due.
     pub fn tick(&mut self, raft: &mut Raft, host: &mut (impl MembershipEffects + HostMeasurements)) {
         if self.now_tick.is_multiple_of(MEMORY_CHECK_INTERVAL_TICKS) {
             self.set_own_memory_limit(host.usable_memory(), host);
         }
+
         self.now_tick += 1;
         if self.now_tick.is_multiple_of(CLUSTER_FILE_RETRY_TICKS) {
             self.expire_handshake_refusals();
@@ -354,6 +399,7 @@ impl Membership {
                 );
             }
         }
+
         self.warn_of_unblocked_upgrade(raft);
         self.apply_bootstrap_decision(raft, host);
         self.refresh_from_raft(raft, host);
@@ -364,22 +410,28 @@ impl Membership {
         self.maybe_store_commit_mark(raft, host);
     }
 
-    /// Takes in what has changed in Raft: the configuration, the leader, the end of the startup check.
+    /// Catches up with changes in Raft, such as a new configuration or leader, and gives the network the updated
+    /// admission state.
     pub fn refresh_from_raft(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
         let before = &self.admission.log;
         let view = self.admission_log_summary(raft);
         let has_other_log = (before.cluster_id, before.has_log(), before.awaits_leader)
             != (view.cluster_id, view.has_log(), view.awaits_leader);
-        // A member that has just started learns only now that it must not replicate to an older release.
+        // A member that has just started learns its committed cluster version only now, and may have admitted a peer of
+        // a release that cannot read the log.
         let is_raised = view.committed.cluster_version.has_multi_write_spans()
             && view.committed.cluster_version > before.committed.cluster_version;
         if !before.is_same_as(&view) {
             self.admission_mut().log = view;
         }
+
+        // Record a committed cluster id in `CLUSTER`.
         let recorded = self.cluster_record.as_ref().and_then(|record| record.id);
         if let Some(id) = self.cluster_id().filter(|id| recorded != Some(*id)) {
             self.update_cluster_record(host, |record| (record.id, record.id_entry) = (Some(id), None));
         }
+
+        // Some connected peers may no longer be admissible, and the others need this node's new handshake.
         let stood_back = self.is_suspended_as_duplicate;
         if self.admission_needs_publishing {
             self.is_suspended_as_duplicate = self.admission.is_refused_duplicate();
@@ -392,18 +444,21 @@ impl Membership {
                 self.resend_handshake(peer, host);
             }
         }
+
         if std::mem::take(&mut self.admission_needs_publishing) {
             self.replaced_peers = self.admission.peers_on_unlisted_disks().collect();
             host.publish_handshake_admission_state(&self.admission);
         }
+
         self.log_version_rise(raft);
     }
 
-    /// Stops this node, and keeps it from starting again.
+    /// Fences this node: stops it, and writes the file `FENCED`, which keeps it from starting again.
     pub fn fence(&mut self, why: &str, host: &mut impl MembershipEffects) {
         if self.fault.is_some() {
             return;
         }
+
         let outcome = match host.store_state_file(StateFileWrite::Fenced(why.into())) {
             Ok(()) => format!("it does not start again while {}/FENCED exists", self.dir),
             Err(_) => "the file FENCED could not be written, so do not start it again".into(),
@@ -413,6 +468,7 @@ impl Membership {
         )));
     }
 
+    /// Collects the facts about the log and about Raft on which admission depends.
     fn admission_log_summary(&self, raft: &Raft) -> AdmissionLogSummary {
         let newest = raft.configuration();
         let settled = raft.newest_irrevocable_configuration();
@@ -420,6 +476,7 @@ impl Membership {
         let before = &self.admission.log;
         let is_same = Arc::ptr_eq(&before.newest, newest) && Arc::ptr_eq(&before.committed, settled);
         let recorded = self.cluster_record.as_ref().and_then(|record| record.id);
+
         AdmissionLogSummary {
             newest: newest.clone(),
             committed: settled.clone(),
@@ -437,7 +494,8 @@ impl Membership {
         }
     }
 
-    /// Whether the command line would bootstrap, and a member is on another host.
+    /// Returns whether to advise `--join`: this node's command line would bootstrap a second cluster if its data
+    /// directory were lost, and a member runs on another machine.
     fn should_recommend_join_option(&self) -> bool {
         let own = &self.admission.local;
         let host = |address: &Address| address.as_str().rsplit_once(':').map(|(host, _)| host.to_owned());
@@ -450,11 +508,13 @@ impl Membership {
         could_join && others().any(|(_, addresses)| addresses.iter().any(is_elsewhere))
     }
 
+    /// Returns the admission state for a change, and notes that the network needs a new copy.
     fn admission_mut(&mut self) -> &mut PeerAdmission {
         self.admission_needs_publishing = true;
         Arc::make_mut(&mut self.admission)
     }
 
+    /// Returns a peer's record for a change. Adds the record if the peer is unknown.
     fn peer_mut(&mut self, id: NodeId) -> &mut Peer {
         let PeerAdmission { peers, log, .. } = self.admission_mut();
         peers.get_or_insert(id, &log.newest)

@@ -1,4 +1,11 @@
-//! The peer table: each peer's connection state, latest handshake and previous data directory.
+//! The peer table: what this node knows about each other node id.
+//!
+//! The table holds each peer's connection state, its latest handshake, why it was last refused, and the data directory
+//! that it last used. Admission reads the table to check new handshakes, and `connections` updates it on each network
+//! event.
+//!
+//! Each data directory has a random *disk id*. A node id together with a disk id is an *incarnation*, so a node whose
+//! disk was wiped comes back as a new incarnation.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,34 +21,35 @@ use crate::wire::cluster::CommittedEntryFingerprint;
 use crate::wire::handshake::{Handshake, HandshakeExtension};
 use crate::wire::hello::MemberHello;
 
-/// Maximum size of the table. At the limit, peers that are neither members nor connected are dropped.
+/// The size of the table at which peers that are neither members nor connected are dropped, so that stray nodes cannot
+/// make the table grow without bound.
 const TRACKED_PEERS_MAX: usize = 4 * MEMBERS_MAX;
 
-/// One handshake of a peer.
+/// A handshake received from a peer, with the connection on which it arrived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerHandshake {
-    /// The peer's node id, by its certificate.
+    /// The peer's node id, taken from its certificate.
     pub id: NodeId,
     /// The socket address at the other end of the connection.
     pub socket: SocketAddr,
-    /// The address that this node dialled. `None`: the connection is inbound.
+    /// The address that this node dialled, or `None` if the peer opened the connection.
     pub dialled_address: Option<Address>,
     /// The peer's handshake.
     pub handshake: Arc<Handshake>,
 }
 
 impl PeerHandshake {
-    /// The part of the handshake that every version sends.
+    /// Returns the part of the handshake that every release sends.
     pub fn hello(&self) -> &MemberHello {
         &self.handshake.hello
     }
 
-    /// The part that members of version 0.3.0 add.
+    /// Returns the part of the handshake that release 0.3.0 added, or `None` if either side does not use it.
     pub fn extension(&self) -> Option<&HandshakeExtension> {
         self.handshake.extension.as_ref()
     }
 
-    /// The peer's node id and disk id.
+    /// Returns the peer's node id and disk id.
     pub fn incarnation(&self) -> Incarnation {
         Incarnation { id: self.id, disk: self.hello().disk }
     }
@@ -50,44 +58,50 @@ impl PeerHandshake {
 /// What this node knows of one other node id.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peer {
-    /// Its latest incarnation that had a log. `PEERS` keeps this across restarts.
+    /// The peer's latest incarnation that had a log. The file `PEERS` keeps this record across restarts.
     pub(super) last_start: Option<PeerStartRecord>,
-    /// `last_start` was met before both sides had a cluster id, and may yet turn out to be of another cluster.
+    /// Whether `last_start` was recorded before both sides had a cluster id, and so may yet turn out to belong to
+    /// another cluster.
     pub(super) is_unconfirmed: bool,
     /// The latest handshake that was admitted in this run.
     pub(super) contact: Option<PeerHandshake>,
     pub(super) connection: ConnectionState,
-    /// Why its latest handshake was refused, and at which tick. Cleared when it connects.
+    /// Why the peer's latest handshake was refused, and at which tick. Cleared when the peer connects.
     pub(super) last_refusal: Option<(HandshakeRefusalCause, u64)>,
     /// The socket address of the process whose handshake caused `last_refusal`. Several processes may run under one node id.
     pub(super) last_refused_socket: Option<SocketAddr>,
-    /// The latest error that was logged about it, and at which tick.
+    /// The latest error that was logged about the peer, and at which tick.
     pub(super) last_error: Option<(String, u64)>,
-    /// The error before that: two processes that take turns under one id cause two.
+    /// The error before `last_error`. Two processes that alternate under one node id cause two errors, and each error
+    /// needs its own rate limit.
     pub(super) previous_error: Option<(String, u64)>,
-    /// The peer has confirmed this node's commit mark on this connection.
+    /// Whether the peer has confirmed, on this connection, that it has the entry of this node's [commit
+    /// mark](super::commit_mark).
     pub(super) has_confirmed_mark: bool,
-    /// The mark that the peer asked to confirm, while its entry is read from disk.
+    /// The commit mark that the peer has asked this node to confirm, while the entry is being read from disk.
     pub(super) mark_to_compare: Option<CommittedEntryFingerprint>,
 }
 
 /// The state of the connection to a peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum ConnectionState {
+    /// The peer is not connected.
     #[default]
     Down,
+    /// The peer is connected and admitted.
     Up,
-    /// This node has closed it: messages that are still queued from it are dropped.
+    /// This node has closed the connection. Messages that are still queued from the peer are dropped.
     ClosedByUs,
 }
 
 impl Peer {
-    /// Its handshake, while it is connected.
+    /// Returns the peer's handshake, or `None` if the peer is not connected.
     pub(super) fn handshake_if_connected(&self) -> Option<&PeerHandshake> {
         if self.connection == ConnectionState::Up { self.contact.as_ref() } else { None }
     }
 
-    /// The memory that it may use, by its latest handshake in this run or an earlier one.
+    /// Returns the bytes of memory that the peer may use, according to its latest handshake in this run or an earlier
+    /// run.
     pub(super) fn memory_limit(&self) -> Option<u64> {
         match &self.contact {
             Some(contact) => contact.extension()?.memory,
@@ -95,22 +109,26 @@ impl Peer {
         }
     }
 
-    /// Whether it ran version 0.3.0 or later when it was last met.
+    /// Returns whether the peer ran release 0.3.0 or later when it was last met, and so can read a configuration with a
+    /// quota.
     pub(super) fn supports_quota(&self) -> bool {
         self.contact
             .as_ref()
             .map_or_else(|| self.memory_limit().is_some(), |contact| contact.extension().is_some())
     }
 
+    /// Returns whether the peer's latest handshake was refused for `cause`.
     pub(super) fn is_refused_for(&self, cause: HandshakeRefusalCause) -> bool {
         self.last_refusal.is_some_and(|(found, _)| found == cause)
     }
 }
 
+/// The known peers, by node id.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PeerTable(BTreeMap<NodeId, Peer>);
 
 impl PeerTable {
+    /// Creates a table from the records in `PEERS`. No peer is connected yet.
     pub(super) fn new(last_starts: PeerStartRecords) -> Self {
         let peer = |(id, last_start)| (id, Peer { last_start: Some(last_start), ..Peer::default() });
         Self(last_starts.into_iter().map(peer).collect())
@@ -124,22 +142,24 @@ impl PeerTable {
         self.0.iter().map(|(id, peer)| (*id, peer))
     }
 
-    /// The handshakes of all peers that are connected.
+    /// Returns the handshakes of all connected peers.
     pub(super) fn connected(&self) -> impl Iterator<Item = &PeerHandshake> {
         self.0.values().filter_map(Peer::handshake_if_connected)
     }
 
-    /// The row of a peer, which is added if there is none. The transport bounds how many are connected.
+    /// Returns the record of a peer, and adds it if there is none. Connected peers are never dropped to make way, but
+    /// the transport bounds their number.
     pub(super) fn get_or_insert(&mut self, id: NodeId, configuration: &Configuration) -> &mut Peer {
         if self.0.len() >= TRACKED_PEERS_MAX && !self.0.contains_key(&id) {
             self.0.retain(|id, peer| {
                 configuration.member(*id).is_some() || peer.handshake_if_connected().is_some()
             });
         }
+
         self.0.entry(id).or_default()
     }
 
-    /// The content of `PEERS`: the incarnations of the members, or of all peers while the log is empty.
+    /// Returns the content for `PEERS`: the incarnations of the members, or of all peers while the log is empty.
     pub(super) fn last_peer_start_records(&self, configuration: &Configuration) -> PeerStartRecords {
         let members = self
             .iter()

@@ -1,11 +1,16 @@
-//! Whether a damaged or rolled-back data directory may be quarantined, so that the leader rebuilds this node.
+//! Decides whether a node may give up a damaged or rolled-back data directory, so that the leader rebuilds the node.
+//!
+//! A repair *quarantines* the directory's files: it moves them to the folder `damaged`. The node then joins with an
+//! empty log, and takes over the vote of the member with its node id. That is safe only if the directory really belongs
+//! to that member. Before a repair, the startup code therefore fetches the leader's member list and calls
+//! [`check_may_quarantine`].
 
 use raftmap_storage::types::DiskId;
 
 use super::admission::dialling::can_be_dialled;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 
-/// A member's data directory, address and cluster.
+/// A member's data directory, address and cluster, as either the node itself or the leader knows them.
 #[derive(Clone, Copy, Debug)]
 pub struct MemberRecord<'a> {
     /// The id of the data directory, if it is known.
@@ -16,10 +21,11 @@ pub struct MemberRecord<'a> {
     pub cluster_id: Option<ClusterUuid>,
 }
 
-/// Compares the node's local state with the leader's entry for that member.
+/// Checks that a repair is safe, by comparing what the node has `found` locally with what the leader has `listed` for
+/// that member.
 ///
 /// # Errors
-/// Why the files must stay as they are.
+/// Returns the reason why the files must stay as they are.
 pub fn check_may_quarantine(found: MemberRecord<'_>, listed: MemberRecord<'_>) -> Result<(), String> {
     if found.disk.is_some() && found.disk != listed.disk {
         return Err(
@@ -28,7 +34,9 @@ pub fn check_may_quarantine(found: MemberRecord<'_>, listed: MemberRecord<'_>) -
                 .into(),
         );
     }
-    // A repair would take the member's vote from the original, which may only be down.
+
+    // A directory at another address may be a copy. Its repair would take the vote from the original, which may only be
+    // down.
     let addresses = found.address.filter(|address| can_be_dialled(address)).zip(listed.address);
     if let Some((here, there)) = addresses.filter(|(here, there)| here != there) {
         return Err(format!(
@@ -36,6 +44,8 @@ pub fn check_may_quarantine(found: MemberRecord<'_>, listed: MemberRecord<'_>) -
              member, keep this directory and start this node with a new one"
         ));
     }
+
+    // A repair replaces the files in `damaged`, which may be the last copy of another cluster's data.
     match found.cluster_id.zip(listed.cluster_id) {
         Some((earlier, now)) if earlier != now => Err(format!(
             "`damaged` holds the files of cluster {earlier}, which a repair would replace; nothing was touched: move them elsewhere"

@@ -1,4 +1,9 @@
-//! The memory and the disk space of this node and of its peers, from which the default quota follows.
+//! The memory limits and disk capacities of this node and of its peers.
+//!
+//! Every voter holds the whole map, so the default *quota*, the size up to which the map may grow, follows from the
+//! smallest voter. Peers report their memory limits in their handshakes. They report their disks in *table reports*,
+//! which describe the sorted files (tables) in which a member keeps a map that is larger than memory. The file `PEERS`
+//! keeps both figures, so that a voter still counts while it is down.
 
 use raftmap_storage::types::NodeId;
 
@@ -9,11 +14,13 @@ use crate::node::core::effects::MembershipEffects;
 use crate::raft::Incarnation;
 
 impl Membership {
-    /// The connected peers that take reports of tables.
+    /// Returns the connected peers to which this node can send table reports. Both sides need a protocol version with
+    /// tables.
     pub fn peers_accepting_table_reports(&self) -> impl Iterator<Item = NodeId> {
         let takes_them =
             |peer: &&PeerHandshake| peer.extension().is_some() && peer.hello().protocol_max.allows_tables();
         let own = self.admission.local.hello.protocol_max;
+
         self.admission
             .peers
             .connected()
@@ -22,37 +29,41 @@ impl Membership {
             .map(|peer| peer.id)
     }
 
-    /// Whether `peer` is one of those.
+    /// Returns whether `peer` is connected, and this node can send it table reports.
     pub fn accepts_table_reports(&self, peer: NodeId) -> bool {
         self.peers_accepting_table_reports().any(|connected| connected == peer)
     }
 
-    /// Whether this node has a connection to `peer`.
+    /// Returns whether this node has a connection to `peer`.
     pub fn is_connected_peer(&self, peer: NodeId) -> bool {
         self.admission.peers.connected().any(|connected| connected.id == peer)
     }
 
-    /// The bytes that a peer's disk has for tables, as it has last reported them.
+    /// Returns the bytes that a peer's disk has for tables, according to the peer's last report.
     pub fn peer_table_capacity(&self, peer: NodeId) -> Option<u64> {
         self.admission.peers.get(peer)?.last_start?.disk_space
     }
 
-    /// The smallest memory of a voter, and that voter.
+    /// Returns the smallest memory limit among the voters in bytes, and the voter that has this limit.
     pub fn smallest_voter_memory(&self) -> Option<(u64, NodeId)> {
         self.voter_memory_limits().min()
     }
 
-    /// The memory of each voter that has a limit, as it has last reported it. One that is down must fit when it returns.
+    /// Returns the last reported memory limit and the id of each voter that has a limit. A voter that is down is
+    /// included, because the map must fit when that voter returns.
     pub fn voter_memory_limits(&self) -> impl Iterator<Item = (u64, NodeId)> {
         let admission = &self.admission;
-        // Release 0.3.0 reports any number that it is given, also one in which no member runs, unless this one does.
+
+        // Release 0.3.0 reports any limit that it is given, even a limit too small for a member to run in. Ignore such
+        // limits, unless this node itself runs below the minimum.
         let least =
             if admission.memory.is_some_and(|own| own < MEMBER_MEMORY_MIN) { 0 } else { MEMBER_MEMORY_MIN };
+
         let of = move |voter: Incarnation| self.memory_limit_of(voter.id).filter(|memory| *memory >= least);
         admission.log.newest.voters().filter_map(move |voter| Some((of(voter)?, voter.id)))
     }
 
-    /// The memory limit of this node or of a peer, as it has last reported it.
+    /// Returns the last reported memory limit of this node or of a peer, in bytes.
     pub fn memory_limit_of(&self, node: NodeId) -> Option<u64> {
         if node == self.node_id() {
             self.own_memory_limit()
@@ -61,11 +72,12 @@ impl Membership {
         }
     }
 
-    /// The memory that this node may use, as it was last looked up.
+    /// Returns the bytes of memory that this node may use, as of the last check.
     pub fn own_memory_limit(&self) -> Option<u64> {
         self.admission.memory
     }
 
+    /// Records this node's memory limit, and tells the connected peers if the limit has changed.
     pub(super) fn set_own_memory_limit(&mut self, memory: Option<u64>, host: &mut impl MembershipEffects) {
         if self.admission.memory != memory {
             self.admission_mut().memory = memory;

@@ -1,4 +1,8 @@
-//! Which keys may be revoked: none whose loss would make the cluster unavailable.
+//! Decides whether a certificate's key may be revoked.
+//!
+//! Members refuse every connection that uses a revoked key. If the leader or too many voters still used that key, the
+//! cluster would lose its quorum, and could no longer commit any change. The leader therefore calls
+//! [`check_revocation`] before it adds a key to the configuration's list of revoked keys.
 
 use std::collections::BTreeMap;
 
@@ -6,15 +10,16 @@ use raftmap_net::Fingerprint;
 
 use crate::raft::membership::configuration::Configuration;
 
-/// The refusal for the key of a CA. No connection uses that key, so revoking it would shut nobody out.
+/// The message that refuses to revoke the key of a CA. No connection uses that key, so revoking it would shut nobody
+/// out.
 pub(in crate::node) const SECRET_CANNOT_BE_REVOKED: &str = "this is the key of the cluster's secret, whose holders issue their own \
      keys, so revoking it would have no effect: replace the secret with `identity::new_authority`";
 
-/// Whether the cluster keeps working without this key. `own` is the leader's key; `keys` are those of the connected members,
-/// including the leader.
+/// Checks that the cluster keeps working once `key` is revoked. `own` is the leader's key. `keys` holds the key of each
+/// connected member, including the leader, by node id.
 ///
 /// # Errors
-/// The reason why the key cannot be revoked.
+/// Returns the reason why the key cannot be revoked.
 pub(in crate::node) fn check_revocation(
     key: [u8; 32],
     configuration: &Configuration,
@@ -24,15 +29,19 @@ pub(in crate::node) fn check_revocation(
     if configuration.revoked.contains(&key) {
         return Ok(());
     }
+
     if own.0 == key {
         return Err("the leader uses this key: give it a new identity first, or transfer leadership".into());
     }
+
+    // A disconnected voter does not count, because its key is unknown.
     let is_believed = |other: &Fingerprint| other.0 != key && !configuration.revoked.contains(&other.0);
     if !configuration.is_quorum(|voter| keys.get(&voter.id.0).is_some_and(is_believed)) {
         return Err(
             "no majority of the voters is connected by other keys: give them new identities first".into()
         );
     }
+
     Ok(())
 }
 

@@ -1,24 +1,37 @@
-//! Clusters that were restored from one parent are *siblings*, as when one backup is restored on every machine. Only one may serve.
+//! Makes sure that only one cluster serves if several were restored from the same cluster.
 //!
-//! A restored node that is the only voter keeps dialling the addresses on its command line. It serves once all have answered, or its
-//! startup wait is over. Siblings rank by their [`RestoredClusterStage`], then by the newer source, then by having served, then by the lower node
-//! id. A rank only rises, so two siblings never give way to each other.
+//! Each restore creates a new cluster with a single voter. If an operator restores one backup on every machine, the
+//! resulting clusters are *siblings*, with the lost cluster as their *parent*. If they all served, their data would
+//! diverge. A restored node therefore takes these steps:
 //!
-//! | this node has dialled                                | without writes of its own it     | with writes it |
-//! |------------------------------------------------------|----------------------------------|----------------|
-//! | a sibling that outranks it, and that has dialled it  | sets its copy aside, and joins   | is fenced      |
-//! | the same, from an older source                       | is fenced                        | is fenced      |
-//! | a sibling that outranks it, and does not dial it     | waits                            | waits          |
-//! | a sibling of version 0.3.0, which tells no rank      | waits                            | waits          |
-//! | a sibling that has served, and does not dial it      | waits                            | waits          |
-//! | any other sibling                                    | waits for that one to give way   | serves         |
-//! | another restored cluster, which has dialled it       | waits                            | serves         |
+//! 1. While it is the only voter, it keeps dialling the addresses on its command line. Each restored cluster that
+//!    answers is a *sighting*, and each restored cluster that dials this node is a *caller*.
+//! 2. It does not serve until all addresses have answered, or until its startup wait is over.
+//! 3. It compares its *rank* with that of each sibling: first the [`RestoredClusterStage`], then the newer source, then
+//!    having served, then the lower node id.
+//! 4. The sibling with the lower rank *gives way*: it stops, and at its next start sets its data aside and joins the
+//!    other. If that could lose writes, it is *fenced* instead: it keeps its files and refuses to start.
 //!
-//! A node that waits for a sibling which has served goes on waiting when that one is down, until its own restart: the sibling may
-//! have acknowledged writes. Nodes with one id exchange no handshake, so a probe tells them apart, and the later one waits.
+//! A rank only rises, so two siblings never give way to each other. The full rules are:
 //!
-//! No member lists a trial. So a trial has no effect on them, and is never drawn into their cluster. A sole voter also dials its
-//! learners, whose machines may since run a trial. There only a sibling counts, and only while that dials this node too.
+//! | this node has dialled                                     | without writes, this node       | with writes, it |
+//! |-----------------------------------------------------------|---------------------------------|-----------------|
+//! | a higher-ranked sibling that dials this node              | gives way                       | is fenced       |
+//! | such a sibling, restored from an older source             | is fenced                       | is fenced       |
+//! | a higher-ranked sibling that does not dial this node      | waits                           | waits           |
+//! | a sibling of release 0.3.0, which reports no rank         | waits                           | waits           |
+//! | a sibling that has served, and does not dial this node    | waits                           | waits           |
+//! | any other sibling                                         | waits until the other gives way | serves          |
+//! | a restored cluster of another parent that dials this node | waits                           | serves          |
+//!
+//! A sibling that has served may have acknowledged writes. A node that waits for such a sibling therefore keeps waiting
+//! while the sibling is down, until its own restart. Nodes with the same node id exchange no handshake, so a probe of
+//! the address tells them apart, and the later node waits.
+//!
+//! A *trial* is a restore that an operator makes only to test a backup. No member lists its address, so a trial has no
+//! effect on the members, and is never drawn into their cluster. However, a sole voter also dials its learners, and a
+//! learner's former machine may now run a trial. At such an address only a sibling counts, and only while it dials this
+//! node too.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,47 +52,52 @@ use crate::raft::Raft;
 use crate::raft::membership::configuration::{Address, ClusterUuid, MEMBERS_MAX};
 use crate::wire::restored::{RestoredClusterInfo, RestoredClusterStage};
 
-/// Ticks for which a sibling that no longer answers still counts, unless the startup wait is longer: it may be restarting.
+/// The ticks for which a sibling that no longer answers still counts, because it may be restarting (5 s). A longer
+/// startup wait extends this time for sightings.
 const SIBLING_CLUSTER_TTL_TICKS: u64 = 500;
-/// Ticks within which this node has dialled a new caller, if that is at one of its addresses.
+
+/// The ticks within which this node dials a new caller back, provided that the caller is at one of this node's
+/// addresses (2 s).
 const SIBLING_CALLER_DIAL_BACK_TICKS: u64 = 200;
-/// Maximum of the siblings that are remembered, and of the callers.
+
+/// The maximum number of sightings that are remembered, and likewise of callers.
 const TRACKED_SIBLING_CLUSTERS_MAX: usize = 4 * MEMBERS_MAX;
 
 /// What a restored node waits for before it serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SiblingWait {
-    /// Nothing: it serves.
+    /// The node waits for nothing, and serves.
     #[default]
     Nothing,
-    /// An answer from each address on its command line.
+    /// The node waits for an answer from each address on its command line.
     Answers,
-    /// The end of another restored cluster at one of them.
+    /// The node has found another restored cluster, and waits until only one of the two is left.
     Sibling,
 }
 
 /// What this node knows of other restored clusters.
 #[derive(Debug)]
 pub(super) struct Siblings {
-    /// The startup wait, in ticks.
+    /// The ticks after the start for which this node waits for its addresses to answer.
     startup_wait_ticks: u64,
     /// The addresses that have not answered in this run.
     unanswered: BTreeSet<Address>,
-    /// The addresses at which a node of another cluster has this node's id. No wait ends for these.
+    /// The addresses at which a node of another cluster has this node's id. The end of the startup wait does not clear
+    /// them.
     same_id_addresses: BTreeSet<Address>,
     /// The addresses at which this node's id has answered, while they are probed.
     probing: BTreeSet<Address>,
-    /// The restored nodes that this node has dialled lately.
+    /// The restored nodes that this node has dialled recently, by address and node id.
     dialled: BTreeMap<(Address, NodeId), SiblingClusterSighting>,
-    /// The restored clusters that have dialled this node lately.
+    /// The restored clusters that have dialled this node recently, by cluster id.
     callers: BTreeMap<ClusterUuid, Caller>,
-    /// Why this node does not serve.
+    /// The reason why this node does not serve, or `None` if it serves.
     pub(super) waits_for: Option<String>,
-    /// The tick before which `LINEAGE` is not written again: the disk was full.
+    /// The tick before which `LINEAGE` is not written again, because the disk was full.
     next_store_tick: u64,
 }
 
-/// When a restored cluster has dialled this node.
+/// The ticks at which a restored cluster first and last dialled this node.
 #[derive(Clone, Copy, Debug)]
 struct Caller {
     first_tick: u64,
@@ -89,44 +107,52 @@ struct Caller {
 /// A member of another restored cluster, as it answered a dial.
 #[derive(Clone, Copy, Debug)]
 struct SiblingClusterSighting {
+    /// The id of the other cluster.
     cluster: ClusterUuid,
+    /// Whether the other cluster was restored from the same parent as this node's cluster.
     is_sibling: bool,
+    /// What the member reported about its restore. `None` for release 0.3.0, which reports nothing.
     restored_info: Option<RestoredClusterInfo>,
+    /// The socket address from which the member answered.
     socket: SocketAddr,
+    /// The tick at which the member answered.
     seen_tick: u64,
-    /// Its cluster was dialling this node then, or has since.
+    /// Whether the other cluster was dialling this node at that time, or has dialled it since.
     has_dialled_us: bool,
 }
 
 impl SiblingClusterSighting {
-    /// Whether it is of a sibling that may have acknowledged writes.
+    /// Returns whether the sighting is of a sibling that may have acknowledged writes.
     fn may_have_acknowledged_writes(&self) -> bool {
         self.is_sibling
             && self.restored_info.is_none_or(|account| account.has_served && account.represents_cluster)
     }
 }
 
-/// The consequence of a sighting for this node, the mildest first.
+/// The consequence of a sighting for this node. The variants are ordered from the mildest to the most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum SiblingClusterVerdict {
-    /// The other one is expected to give way.
+    /// This node waits, because the other cluster is expected to give way.
     AwaitOtherYielding,
-    /// An operator must decide.
+    /// This node waits, because an operator must decide.
     AwaitOperator,
-    /// This node has the newer source, and must keep it.
+    /// This node is outranked, but must keep its data because it was restored from the newer source.
     FenceWithNewerSource,
-    /// This node has writes, and must keep them.
+    /// This node is outranked, but must keep its data because it has writes of its own.
     FenceWithWrites,
+    /// This node gives way, and joins the other cluster at its next start.
     Yield,
 }
 
 impl Siblings {
+    /// Creates the state of a starting node. Only the sole voter of a restored cluster waits for answers.
     pub(super) fn new(admission: &PeerAdmission, startup_wait_ticks: u64) -> Self {
         let unanswered = if admission.is_restored_sole_voter() {
             admission.seed_addresses.iter().cloned().collect()
         } else {
             Default::default()
         };
+
         Self {
             startup_wait_ticks,
             unanswered,
@@ -140,7 +166,8 @@ impl Siblings {
     }
 }
 
-/// Implements the table in the module documentation. `is_mutual`: the other cluster has dialled this node.
+/// Judges a sighting of node `peer` by the table in the module documentation. Returns `None` if the sighting lets this
+/// node serve. `is_mutual` says whether the other cluster is dialling this node too.
 fn judge_restored_sibling_cluster(
     own: (RestoredClusterInfo, NodeId),
     peer: NodeId,
@@ -149,10 +176,12 @@ fn judge_restored_sibling_cluster(
 ) -> Option<SiblingClusterVerdict> {
     let ours = own.0;
     let has_writes = own.0.stage >= RestoredClusterStage::Written;
+
     if !sighting.is_sibling {
         return (is_mutual && !has_writes).then_some(SiblingClusterVerdict::AwaitOperator);
     }
     let Some(theirs) = sighting.restored_info else { return Some(SiblingClusterVerdict::AwaitOperator) };
+
     let rank = |(it, id): (RestoredClusterInfo, NodeId)| {
         (it.stage, it.base.map(log_recency_key), it.has_served, Reverse(id))
     };
@@ -163,10 +192,12 @@ fn judge_restored_sibling_cluster(
         }
         return (!has_writes).then_some(SiblingClusterVerdict::AwaitOtherYielding);
     }
+
     // What is left of an earlier restore may have lost its quorum too.
     if !theirs.represents_cluster {
         return (!has_writes).then_some(SiblingClusterVerdict::AwaitOperator);
     }
+
     Some(match ours.base.zip(theirs.base) {
         _ if !is_mutual => SiblingClusterVerdict::AwaitOperator,
         _ if has_writes => SiblingClusterVerdict::FenceWithWrites,
@@ -179,17 +210,18 @@ fn judge_restored_sibling_cluster(
 }
 
 impl PeerAdmission {
-    /// Whether this node is the only voter of a restored cluster.
+    /// Returns whether this node is the only voter of a restored cluster.
     pub(super) fn is_restored_sole_voter(&self) -> bool {
         self.log.newest.era > 0 && self.is_only_voter()
     }
 
-    /// What this node waits for before it serves, if it was restored.
+    /// Returns what this node waits for before it serves. Only a restored node waits.
     pub fn sibling_wait(&self) -> SiblingWait {
         self.restore_wait
     }
 
-    /// What this node tells of its cluster, if that was restored.
+    /// Returns what this node reports about its restored cluster in a handshake, or `None` if the cluster was not
+    /// restored.
     pub(super) fn restored_info(&self) -> Option<RestoredClusterInfo> {
         let newest = &self.log.newest;
         let is_alone = self.is_only_voter();
@@ -202,6 +234,7 @@ impl PeerAdmission {
         } else {
             RestoredClusterStage::Joined
         };
+
         (self.log.committed.era > 0).then(|| RestoredClusterInfo {
             era: newest.era,
             stage,
@@ -211,21 +244,23 @@ impl PeerAdmission {
         })
     }
 
-    /// What is known of the restore that this log began with.
+    /// Returns what is known about the restore that this log began with, if there was a restore.
     pub fn restore_lineage(&self) -> Option<RestoreLineage> {
         self.lineage
     }
 
-    /// Whether the log is known to hold no write since its restore.
+    /// Returns whether the log is known to hold no write since its restore.
     pub(super) fn has_no_writes_since_restore(&self) -> bool {
         self.lineage.is_some_and(|lineage| lineage.no_writes_through.is_some())
     }
 
-    /// The peer's cluster, if both it and this node's were restored, and neither from the other.
+    /// Returns the peer's cluster id if the peer's cluster and this node's cluster were restored separately: both were
+    /// restored, and neither from the other.
     fn sibling_cluster_id(&self, contact: &PeerHandshake) -> Option<ClusterUuid> {
         let ours = &self.log.newest;
         let extension = contact.extension()?;
         let theirs = contact.handshake.cluster_id()?;
+
         let is_restored = extension.parent_id.is_some() || contact.hello().restored_info().is_some();
         let is_in_line = [ours.cluster_id(), ours.restored_from_cluster_id()].contains(&Some(theirs))
             || extension.parent_id == ours.cluster_id();
@@ -233,11 +268,13 @@ impl PeerAdmission {
         (ours.era > 0 && is_restored && !is_in_line && has_our_ca).then_some(theirs)
     }
 
-    /// Whether the peer's cluster is a sibling of this node's. A sole voter tells its parent only when it is dialled.
+    /// Returns whether the peer's cluster is a sibling of this node's cluster. A sole voter names its parent only when
+    /// it is dialled, so a caller without a parent counts too.
     pub(super) fn has_same_parent(&self, contact: &PeerHandshake) -> bool {
         let ours = &self.log.newest;
         let era = contact.hello().restored_info().map(|account| account.era);
         let parent = contact.extension().and_then(|extension| extension.parent_id);
+
         self.sibling_cluster_id(contact).is_some()
             && (parent == ours.restored_from_cluster_id()
                 || parent.is_none() && contact.dialled_address.is_none())
@@ -246,7 +283,7 @@ impl PeerAdmission {
 }
 
 impl Membership {
-    /// Takes in a handshake, whether or not it was admitted.
+    /// Records the sighting or the caller that a handshake shows, whether or not the handshake was admitted.
     pub(super) fn record_separately_restored_cluster(&mut self, contact: &PeerHandshake) {
         let is_sighting = self.is_sighting(contact);
         let siblings = &mut self.siblings;
@@ -257,6 +294,7 @@ impl Membership {
                 !is_sighting && contact.handshake.cluster_id() == Some(sighting.cluster)
             }
         });
+
         let Some(cluster) = self.admission.sibling_cluster_id(contact) else { return };
         match contact.dialled_address.clone() {
             Some(address) if is_sighting && siblings.dialled.len() < TRACKED_SIBLING_CLUSTERS_MAX => {
@@ -284,7 +322,8 @@ impl Membership {
         }
     }
 
-    /// Whether this node has dialled the peer at an address where another restored cluster concerns it.
+    /// Returns whether this node has dialled the peer at an address where another restored cluster matters. That is an
+    /// address on the command line, or any address of a sibling that dials this node too.
     fn is_sighting(&self, contact: &PeerHandshake) -> bool {
         let Some(address) = &contact.dialled_address else { return false };
         let is_caller =
@@ -292,13 +331,14 @@ impl Membership {
         self.admission.local.lists(address) || is_caller && self.admission.has_same_parent(contact)
     }
 
-    /// A node has answered at this address.
+    /// Records that a node has answered at an address from the command line.
     pub(super) fn on_seed_answered(&mut self, address: &Address) {
         self.siblings.unanswered.remove(address);
         self.siblings.same_id_addresses.remove(address);
     }
 
-    /// This node's id has answered at this address: the node itself, or another with the same command line.
+    /// Probes an address at which this node's own id has answered. The responder is either this node itself, or another
+    /// node with the same command line.
     pub(super) fn probe_same_id_seed(&mut self, address: Address, host: &mut impl MembershipEffects) {
         let siblings = &mut self.siblings;
         if (siblings.unanswered.contains(&address) || siblings.same_id_addresses.contains(&address))
@@ -308,24 +348,28 @@ impl Membership {
         }
     }
 
-    /// A probe has ended.
+    /// Handles the result of a probe that [`Self::probe_same_id_seed`] has started. Ignores any other probe.
     pub(super) fn on_same_id_probe(&mut self, address: &Address, responder: &AddressProbeResult) {
         let was_asked = self.siblings.probing.remove(address);
         if !was_asked {
             return;
         }
         let AddressProbeResult::Node { cluster_id, .. } = responder else { return };
-        // A trial finds the cluster that it was restored from.
+
+        // A twin is a node with this node's id in another cluster. The parent cluster does not count, because a trial
+        // is expected to find it.
         let ours = &self.admission.log.newest;
         let is_twin = cluster_id.is_some()
             && ![ours.cluster_id(), ours.restored_from_cluster_id()].contains(cluster_id);
+
         self.on_seed_answered(address);
         if is_twin && self.admission.restore_wait != SiblingWait::Nothing {
             self.siblings.same_id_addresses.insert(address.clone());
         }
     }
 
-    /// A member of a restored cluster learns the base from its peers, so that any of them can tell it to a late sibling.
+    /// Learns from a peer of the same cluster at which position the restored log began, so that any member can report
+    /// that position to a late sibling.
     pub(super) fn learn_restore_base(&mut self, contact: &PeerHandshake, host: &mut impl MembershipEffects) {
         let is_wanted =
             self.admission.lineage.is_none() && self.admission.is_same_cluster(contact) == Some(true);
@@ -338,20 +382,23 @@ impl Membership {
         }
     }
 
-    /// This command is applied next, to a log that has no write so far.
+    /// Inspects a command that is about to be applied to a restored log without writes, and records whether it is the
+    /// first write.
     pub(super) fn note_client_write(&mut self, entry: &Entry, map: &StateMachine) {
         if lineage::is_client_write(entry, map.limits()) {
             self.mark_written();
         }
     }
 
+    /// Records in memory that the restored log has a write. The file `LINEAGE` needs no update, because it only covers
+    /// earlier entries.
     fn mark_written(&mut self) {
         if let Some(lineage) = &mut self.admission_mut().lineage {
             lineage.no_writes_through = None;
         }
     }
 
-    /// Decides whether this node serves, waits or stops.
+    /// Decides whether a restored node serves, waits or stops, given the other restored clusters that it knows of.
     pub(super) fn resolve_restored_sibling_conflicts(
         &mut self,
         raft: &Raft,
@@ -360,11 +407,13 @@ impl Membership {
         if raft.configuration().era == 0 || self.fault.is_some() {
             return;
         }
+
         self.refresh_from_raft(raft, host);
         let is_changed = |lineage: RestoreLineage| !lineage.has_restored_configuration(raft.configuration());
         if self.admission.has_no_writes_since_restore() && self.admission.lineage.is_some_and(is_changed) {
             self.mark_written();
         }
+
         let own = self.admission.restored_info().map(|account| (account, self.admission.incarnation().id));
         let now = self.now_tick;
         let Siblings { startup_wait_ticks, dialled, callers, .. } = &mut self.siblings;
@@ -378,11 +427,13 @@ impl Membership {
                 || local.lists(address) && sighting.may_have_acknowledged_writes() && own.is_some_and(defers)
         });
         callers.retain(|_, caller| now < caller.last_tick + SIBLING_CLUSTER_TTL_TICKS);
+
         // A grown cluster dials only so that a late sibling learns that it is listed.
         let is_called = !callers.is_empty();
         if self.admission.has_restored_caller != is_called {
             self.admission_mut().has_restored_caller = is_called;
         }
+
         self.update_restore_wait();
         // An entry that is not applied yet may be a write.
         let applied =
@@ -397,6 +448,7 @@ impl Membership {
             Some((SiblingClusterVerdict::AwaitOtherYielding | SiblingClusterVerdict::AwaitOperator, _))
             | None => {}
         }
+
         if let Some(mut lineage) = self.unwritten_lineage().filter(|lineage| !lineage.has_served)
             && self.admission.restore_wait == SiblingWait::Nothing
             && self.fault.is_none()
@@ -404,31 +456,39 @@ impl Membership {
             lineage.has_served = true;
             self.store_lineage(lineage, host);
         }
+
         self.refresh_from_raft(raft, host);
     }
 
+    /// Returns the lineage of a restored log that has no write yet, or `None` for any other log.
     fn unwritten_lineage(&self) -> Option<RestoreLineage> {
         self.admission.lineage.filter(|lineage| lineage.no_writes_through.is_some())
     }
 
-    /// A snapshot at `index`, which is applied, is about to replace the entries that show that a restored log has no write. Has
-    /// `LINEAGE` say so first. `false`: the disk has no room for that, and the snapshot must wait.
+    /// Prepares for a snapshot at the applied index `index`. Returns `false` if the disk is full, and the snapshot must
+    /// wait.
+    ///
+    /// The snapshot replaces the entries which show that a restored log has no write, so `LINEAGE` must record that
+    /// fact first.
     pub fn prepare_for_snapshot(&mut self, index: Index, host: &mut impl MembershipEffects) -> bool {
         let Some(mut lineage) = self.unwritten_lineage().filter(|it| it.no_writes_through < Some(index))
         else {
             return true;
         };
+
         lineage.no_writes_through = Some(index);
         self.store_lineage(lineage, host)
     }
 
-    /// The gravest consequence of all sightings, and the node that causes it, in words.
+    /// Returns the most severe verdict among all sightings, and a description of the node that causes it.
     fn most_severe_sibling_verdict(&self) -> Option<(SiblingClusterVerdict, String)> {
         if !self.admission.is_restored_sole_voter() {
             return None;
         }
         let account = self.admission.restored_info()?;
         let own = (account, self.admission.incarnation().id);
+
+        // Among equal verdicts, name the node with the lowest id.
         let siblings = &self.siblings;
         let verdicts = siblings.dialled.iter().filter_map(|((address, id), sighting)| {
             let is_mutual = siblings.callers.contains_key(&sighting.cluster);
@@ -443,7 +503,8 @@ impl Membership {
         Some((verdict, format!("node {id} at {address} was restored too, as cluster {cluster}")))
     }
 
-    /// Whether a restored node has begun to call, and may be a sibling with a newer source that this node is about to dial.
+    /// Returns whether a restored node has just begun to call, and this node has yet to dial it back. The caller may be
+    /// a sibling with a newer source.
     fn has_new_restored_caller(&self) -> bool {
         let Siblings { callers, dialled, .. } = &self.siblings;
         let is_new = |(cluster, caller): (&ClusterUuid, &Caller)| {
@@ -453,18 +514,20 @@ impl Membership {
         self.admission.has_no_writes_since_restore() && callers.iter().any(is_new)
     }
 
-    /// Whether a change of members must wait: it would make this node outrank a sibling that should go on.
+    /// Returns whether a change of members must wait, because the change could make this node outrank a sibling that
+    /// should go on.
     pub(super) fn siblings_delay_change(&self) -> bool {
         self.siblings.waits_for.is_some() || self.has_new_restored_caller()
     }
 
-    /// Decides whether this node serves, and logs each new reason why not.
+    /// Decides whether this node serves, and logs each new reason why it does not.
     pub(super) fn update_restore_wait(&mut self) {
         let wait = self.siblings.startup_wait_ticks
             + if self.has_new_restored_caller() { SIBLING_CALLER_DIAL_BACK_TICKS } else { 0 };
         if self.now_tick >= wait || !self.admission.is_restored_sole_voter() {
             self.siblings.unanswered.clear();
         }
+
         let own = self.admission.incarnation().id;
         let (awaits, waits_for) = match self.most_severe_sibling_verdict() {
             Some((SiblingClusterVerdict::AwaitOperator, sibling)) => (
@@ -501,6 +564,7 @@ impl Membership {
                 (SiblingWait::Answers, Some(message))
             }
         };
+
         let before = self.admission.restore_wait;
         let is_new = waits_for != self.siblings.waits_for;
         match (&waits_for, awaits) {
@@ -509,12 +573,15 @@ impl Membership {
             (None, _) if awaits != before => tracing::info!("node {own} was restored, and serves now"),
             _ => {}
         }
+
         self.siblings.waits_for = waits_for;
         if awaits != before {
             self.admission_mut().restore_wait = awaits;
         }
     }
 
+    /// Stops this node in favour of the sibling that `sibling` describes. The node gives way if the verdict allows
+    /// that, and is fenced otherwise. `applied` is the log's last index.
     fn stop_for_sibling(
         &mut self,
         verdict: SiblingClusterVerdict,
@@ -552,6 +619,7 @@ impl Membership {
                 format!("node {own} has writes of its own, which the other cluster lacks")
             }
         };
+
         self.fence(
             &format!(
                 "{sibling}, and goes on, but {why}; to join that cluster, keep this data directory, and start node {own} with a new one \
@@ -561,11 +629,13 @@ impl Membership {
         );
     }
 
-    /// Writes `LINEAGE`, and only then tells others what it says. Returns whether it did.
+    /// Writes `LINEAGE`, and returns whether that succeeded. Handshakes report the new content only after it is
+    /// durable.
     fn store_lineage(&mut self, lineage: RestoreLineage, host: &mut impl MembershipEffects) -> bool {
         if self.now_tick < self.siblings.next_store_tick {
             return false;
         }
+
         let stored = host.store_state_file(StateFileWrite::Lineage(lineage));
         match &stored {
             Ok(()) => self.admission_mut().lineage = Some(lineage),
@@ -577,7 +647,8 @@ impl Membership {
         stored.is_ok()
     }
 
-    /// Whether the quarantined files are a restored copy that has given way, and this node's cluster has all that it had.
+    /// Returns whether the files in the folder `damaged` are a restored copy that has given way, and this node's
+    /// cluster has every entry of that copy.
     pub(super) fn cluster_covers_quarantine(&self) -> bool {
         let copy = self.quarantine.and_then(|quarantine| quarantine.lineage).filter(|copy| copy.has_yielded);
         self.admission.lineage.zip(copy).is_some_and(|(ours, copy)| ours.includes_entries_of(&copy))

@@ -1,8 +1,12 @@
-//! Which callers an empty node admits. It has no cluster id to compare, and the first process to connect under a node id keeps that
-//! place. So a trial restore or a stray node could shut a member out, or fill this node with its own log.
+//! Decides which callers a node admits while it is *empty*, which means that it has no log.
 //!
-//! What the node finds by dialling its own addresses counts first. A caller is believed only if it has this node's id as a member,
-//! and only while no dial has found another cluster.
+//! A *caller* is a peer that has dialled this node. An empty node has no cluster id to compare, and the first process
+//! to connect under a node id keeps the connection. A trial restore or a stray node could therefore shut a real member
+//! out, or fill this node with the wrong log. Two rules prevent that:
+//!
+//! 1. A caller's cluster must list this node's id as a member.
+//! 2. Once this node has found a cluster by dialling its own configured addresses, it refuses callers of other
+//!    clusters.
 
 use std::collections::BTreeMap;
 
@@ -12,19 +16,20 @@ use crate::node::core::membership::Membership;
 use crate::node::core::membership::peers::PeerHandshake;
 use crate::raft::membership::configuration::{ClusterUuid, MEMBERS_MAX};
 
-/// Ticks after which a cluster that was not dialled again may be gone.
+/// The ticks after which a cluster that was not reached again is forgotten (20 s).
 const DIALLED_CLUSTER_TTL_TICKS: u64 = 2_000;
 
-/// The clusters that an empty node has dialled lately, and at which tick.
+/// The clusters that an empty node has recently reached by dialling, each with the tick of the latest dial.
 pub(in crate::node::core::membership) type DialledClusters = BTreeMap<ClusterUuid, u64>;
 
 impl PeerAdmission {
-    /// Refuses a call to this node, if that is empty, from a cluster that does not have it as a member.
+    /// Refuses a caller if this node is empty, and the caller's cluster does not list this node as a member.
     pub(super) fn check_listed_by_caller(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let is_unlisted = contact.extension().is_some_and(|extension| extension.receiver.disk.is_none());
         if self.log.has_log() || contact.hello().cluster_id_fingerprint().is_none() || !is_unlisted {
             return Ok(());
         }
+
         Err(HandshakeRefusalCause::Uninvited.with_message(format!(
             "node {} is empty, and no member of the cluster of node {}: it joins that cluster only if it finds it at an address in \
              `NodeOptions::join`",
@@ -32,7 +37,8 @@ impl PeerAdmission {
         )))
     }
 
-    /// Refuses a peer of this node, if that is empty, whose cluster is not the one at this node's own addresses.
+    /// Refuses a caller if this node is empty, and has found only other clusters than the caller's at its own
+    /// addresses.
     pub(super) fn check_cluster_was_dialled(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let is_decided =
             !self.log.has_log() && !self.dialled_clusters.is_empty() && contact.dialled_address.is_none();
@@ -45,14 +51,15 @@ impl PeerAdmission {
         }
     }
 
-    /// Whether this node must learn who answers each dial, also where it makes no connection of it.
+    /// Returns whether the network must report the peer that answers each dial, even if no connection results. An empty
+    /// node needs this to find its cluster, and a restored node to find other restored clusters.
     pub fn must_identify_peers(&self) -> bool {
         !self.log.has_log() || self.is_restored_sole_voter() || self.has_restored_caller
     }
 }
 
 impl Membership {
-    /// This node has dialled a peer that it would admit.
+    /// Records the cluster of a peer that this node has dialled and would admit. Does nothing once this node has a log.
     pub(in crate::node::core::membership) fn record_dialled_cluster(
         &mut self,
         contact: &PeerHandshake,
@@ -63,13 +70,15 @@ impl Membership {
         if !has_room {
             return;
         }
+
+        // A newly found cluster may displace callers that were admitted earlier.
         let now = self.now_tick;
         if self.admission_mut().dialled_clusters.insert(id, now).is_none() {
             self.recheck_connections(host);
         }
     }
 
-    /// Forgets the clusters that were neither dialled lately nor are connected.
+    /// Forgets each cluster that was not dialled recently and has no connected member.
     pub(in crate::node::core::membership) fn expire_dialled_clusters(&mut self) {
         let is_gone = |id: &ClusterUuid, at: u64| {
             let is_of_it = |peer: &PeerHandshake| peer.handshake.cluster_id() == Some(*id);
@@ -82,6 +91,7 @@ impl Membership {
             .filter(|(id, at)| is_gone(id, **at))
             .map(|(id, _)| *id)
             .collect();
+
         for id in gone.iter() {
             _ = self.admission_mut().dialled_clusters.remove(id);
         }

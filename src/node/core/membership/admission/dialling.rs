@@ -1,4 +1,9 @@
-//! The addresses that this node dials, and their order.
+//! Tells the network which addresses to dial, and in which order.
+//!
+//! There are two kinds of address. A *member's address* is dialled to reach one particular node, and comes from the
+//! configuration in the log or from `--peers`. A *seed address* is dialled to reach whichever node is there, and
+//! usually comes from `--join`. Seed addresses let a node find its cluster before it has a configuration, or after the
+//! members have moved.
 
 use std::collections::BTreeMap;
 
@@ -8,20 +13,25 @@ use super::PeerAdmission;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{Address, WILDCARD_DISK_ID};
 
+/// Returns whether a peer could dial `address`. That rules out a wildcard IP address and port 0, but allows any DNS
+/// name.
 pub(in crate::node::core::membership) fn can_be_dialled(address: &Address) -> bool {
     address.socket().is_none_or(|socket| !socket.ip().is_unspecified() && socket.port() > 0)
 }
 
 impl PeerAdmission {
-    /// The addresses of each member, in the order in which they are dialled. Without a log: those of the command line.
+    /// Returns the addresses of each member, in the order in which they are dialled. A node without a log has only the
+    /// addresses on its command line.
     pub fn addresses_to_dial(&self) -> BTreeMap<NodeId, Vec<&Address>> {
         let configured = &self.local.peers;
         let configuration = &self.log.newest;
         if !self.log.has_log() {
             return configured.iter().map(|(id, address)| (*id, vec![address])).collect();
         }
+
         let of_member = |id: &NodeId, logged: Option<_>| {
-            // A node that has moved may be a copy, whose log lists the addresses of the original cluster.
+            // A node that has moved may be a copy, whose log lists the addresses of the original cluster. Its command
+            // line then comes first.
             let ordered = if self.advertises_new_address() {
                 [configured.get(id), logged]
             } else {
@@ -31,24 +41,26 @@ impl PeerAdmission {
             addresses.dedup();
             addresses
         };
+
         configuration
             .members_and_leaving_voters()
             .map(|(id, member)| (*id, of_member(id, member.address.as_ref())))
             .collect()
     }
 
-    /// Whether to dial all `--join` addresses even though a peer is connected: that peer may be unable to lead, or a restored
-    /// sibling may be at another.
+    /// Returns whether to dial all seed addresses even though a peer is connected. The connected peer may be unable to
+    /// lead, or another restored cluster may be at one of the other addresses.
     pub fn dials_all_seed_addresses(&self) -> bool {
         !self.log.has_leader() || self.is_restored_sole_voter() || self.has_restored_caller
     }
 
-    /// The addresses to dial whichever node is there.
+    /// Returns the addresses to dial whichever node is there.
     pub fn seed_addresses(&self) -> &[Address] {
         &self.seed_addresses
     }
 
-    /// The address that a connected peer advertises, if that can be dialled.
+    /// Returns the address that a peer advertises in its handshake. Returns `None` if the peer is not connected from
+    /// this data directory, or advertises no address that can be dialled.
     pub(in crate::node::core::membership) fn advertised_address_of(
         &self,
         peer: Incarnation,
@@ -59,7 +71,7 @@ impl PeerAdmission {
         Some(&contact.extension()?.process.address).filter(|address| can_be_dialled(address))
     }
 
-    /// Whether the configuration has another address for this node than the one that it advertises.
+    /// Returns whether this node has moved: it advertises another address than the configuration lists for it.
     pub(in crate::node::core::membership) fn advertises_new_address(&self) -> bool {
         let own = &self.local.process.address;
         let listed = self.log.newest.member(self.local.hello.node);

@@ -1,10 +1,22 @@
-//! The handshakes that fence this node: it exits, keeps its files, and does not start again while `FENCED` is there.
+//! Recognizes the handshakes that *fence* this node: it exits, keeps its files, and does not start again while the file
+//! `FENCED` exists.
 //!
-//! A node bootstraps, or leads alone, because no peer responds. These handshakes prove that decision wrong. The list is short on
-//! purpose: any other foreign peer is only refused, or a stray process could stop a working cluster.
+//! A node may bootstrap, or lead alone, because no peer responds. A later handshake can prove that decision wrong, and
+//! the node must then stop before it accepts more writes. There are four cases:
 //!
-//! The address in a handshake is only a claim. So a peer stands in a voter's place only if this node has dialled it there. The two
-//! cases that need no dial concern a sole voter, which has no address to dial.
+//! 1. This node's cluster was restored elsewhere, and the restored cluster answers at a voter's address. The node is
+//!    fenced only once it has no leader.
+//! 2. This node is the only voter by its own log, but its cluster has since gained voters. Its data directory is a
+//!    stale copy.
+//! 3. This node bootstrapped without one of the initial members, and that member belongs to another cluster with
+//!    writes.
+//! 4. This node bootstrapped alone, but another cluster knows it as a member with another data directory.
+//!
+//! The list is short on purpose. Any other foreign peer is only refused, because otherwise a stray process could stop a
+//! working cluster.
+//!
+//! A peer can claim any address in its handshake, so cases 1 and 3 require that this node has dialled the peer at a
+//! voter's address. Cases 2 and 4 concern a sole voter, which has no address to dial.
 
 use raftmap_storage::types::NodeId;
 
@@ -14,15 +26,17 @@ use crate::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
 use crate::wire::hello::DiskIdPrefix;
 
 impl PeerAdmission {
-    /// Refuses a handshake that fences this node, or would if it had no leader.
+    /// Refuses a handshake that fences this node, or that would fence it if it had no leader.
     pub(super) fn check_not_fenced_by(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let own = self.local.hello.node;
         let peer = contact.id;
+
         if self.is_restored_successor(contact) {
             return Err(
                 HandshakeRefusalCause::Successor.with_message(self.superseded_by_restore_message(peer))
             );
         }
+
         let why = if self.is_stale_sole_voter(contact) {
             format!(
                 "node {own} is the only voter by its own log, but node {peer} has a later configuration with other voters: the \
@@ -47,7 +61,8 @@ impl PeerAdmission {
         Err(HandshakeRefusalCause::Fenced.with_message(why))
     }
 
-    /// Why this node is fenced for a member of the cluster that was restored from its own.
+    /// Explains that this node is fenced because `peer` belongs to a cluster that was restored from this node's
+    /// cluster.
     fn superseded_by_restore_message(&self, peer: NodeId) -> String {
         let own = self.local.hello.node;
         format!(
@@ -56,7 +71,7 @@ impl PeerAdmission {
         )
     }
 
-    /// Whether the peer's log is known to be another cluster's.
+    /// Returns whether the peer's log is known to belong to another cluster.
     fn is_of_other_cluster(&self, contact: &PeerHandshake) -> bool {
         // If a cluster id is missing: the peer's configuration names data directories, and not this one.
         let by_hello = || {
@@ -74,8 +89,8 @@ impl PeerAdmission {
         self.is_same_cluster(contact).map_or_else(by_hello, |is_same| !is_same)
     }
 
-    /// Whether the peer is an initial member that this cluster was bootstrapped without and has not met since, and the peer's own
-    /// cluster has writes and expects this node.
+    /// Returns whether the peer is an initial member that was missing at the bootstrap and has not been met since, and
+    /// whose own cluster has writes and expects this node.
     fn has_rival_cluster(&self, contact: &PeerHandshake) -> bool {
         let configuration = &self.log.newest;
         let was_met = || {
@@ -85,6 +100,7 @@ impl PeerAdmission {
             Some(_) if configuration.cluster_version.has_static_membership() => !was_met(),
             disk => disk == Some(LOST_MEMBER_PLACEHOLDER_DISK_ID),
         };
+
         let expects_this_node = match contact.extension() {
             Some(extension) => {
                 extension.has_writes
@@ -92,11 +108,13 @@ impl PeerAdmission {
             }
             None => contact.hello().receiver_disk().is_some(),
         };
+
         let is_missing = is_missing && self.was_dialled_at_voter_address(contact);
         is_missing && expects_this_node
     }
 
-    /// Whether this run began the log alone, and the peer's cluster knows this node by another data directory.
+    /// Returns whether this run has bootstrapped the log alone, although the peer's cluster knows this node by another
+    /// data directory.
     fn bootstrapped_alone_by_mistake(&self, contact: &PeerHandshake) -> bool {
         let own = DiskIdPrefix::of(self.local.hello.disk);
         self.log.bootstrapped_alone
@@ -104,12 +122,16 @@ impl PeerAdmission {
             && contact.hello().receiver_disk().is_some_and(|disk| disk != own)
     }
 
-    /// Whether this node is the only voter, and a peer of its cluster has a later configuration with more voters and with this
-    /// node at its present address. A copy that has grown elsewhere has recorded another address first.
+    /// Returns whether this node is the only voter by its own log, but a peer of its cluster has a later configuration
+    /// with more voters.
+    ///
+    /// That configuration must list this node at its present address. A copy of the cluster that has grown elsewhere
+    /// has recorded another address first, and must not fence the original.
     fn is_stale_sole_voter(&self, contact: &PeerHandshake) -> bool {
         let (Some(extension), Some(id)) = (contact.extension(), contact.handshake.cluster_id()) else {
             return false;
         };
+
         let ours = self.log.configuration_positions[0];
         let is_later = extension
             .multi_voter_configuration
@@ -118,11 +140,12 @@ impl PeerAdmission {
         self.is_only_voter() && self.log.tentative_cluster_id() == Some(id) && is_later && is_here
     }
 
-    /// Whether the peer's cluster was restored from this one, and the peer is at a voter's address.
+    /// Returns whether the peer's cluster was restored from this node's cluster, and the peer is at a voter's address.
     fn is_restored_successor(&self, contact: &PeerHandshake) -> bool {
         self.is_parent_cluster_of(contact) && self.was_dialled_at_voter_address(contact)
     }
 
+    /// Returns whether the peer's cluster was restored from this node's cluster.
     fn is_parent_cluster_of(&self, contact: &PeerHandshake) -> bool {
         contact
             .extension()
@@ -130,18 +153,23 @@ impl PeerAdmission {
             .is_some_and(|id| Some(id) == self.log.tentative_cluster_id())
     }
 
-    /// Whether this node has reached the peer by dialling a voter's address.
+    /// Returns whether this node has reached the peer by dialling a voter's address.
     fn was_dialled_at_voter_address(&self, contact: &PeerHandshake) -> bool {
         let Some(dialled) = &contact.dialled_address else { return false };
-        // The `--join` addresses do not count: they outlast their members. At cluster version 1 only `--peers` has addresses.
+
+        // The `--join` addresses do not count, because they may stay on the command line after their members are gone.
+        // At cluster version 1, only `--peers` has addresses.
         let voters = self.log.newest.incoming_voters();
         voters.iter().any(|(id, voter)| voter.address.as_ref().or(self.local.peers.get(id)) == Some(dialled))
     }
 
+    /// Returns whether this node is the only voter in its newest configuration.
     pub(in crate::node::core::membership) fn is_only_voter(&self) -> bool {
         let configuration = &self.log.newest;
         let own = self.incarnation();
-        // A new data directory starts from a snapshot, in which an earlier incarnation of its node id may be the only voter.
+
+        // Check the disk id too. A new data directory starts from a snapshot, in which an earlier directory of the same
+        // node id may be the only voter.
         configuration.has_vote(own)
             && configuration.voters().chain(configuration.outgoing()).all(|voter| voter.id == own.id)
     }

@@ -1,12 +1,16 @@
-//! Tells the logs of different clusters apart when one side has no cluster id or cannot send it, using only the fields in the
-//! hello of versions 0.1.0 and 0.2.0. Released versions rely on these checks.
+//! Tells the logs of different clusters apart when one side has no cluster id or cannot send it.
 //!
-//! A hello has 19 bits of its log's origin (the hash of its first entry), and the disk id by which the sender knows the receiver
-//! ([`MemberHello::with_receiver_disk`]). If one side does not know the other's disk id, the other's data directory was replaced. If neither knows
-//! the other's, a data directory of another cluster has come back.
+//! These checks use only the *hello*, the part of the handshake that releases 0.1.0 and 0.2.0 also send. Earlier
+//! releases rely on the checks. A hello offers two kinds of evidence:
 //!
-//! Version 0.1.0 remembered no disk ids. With a log of that version, each initial member counts as last seen with the disk id
-//! [`LOST_MEMBER_PLACEHOLDER_DISK_ID`] until it is met again, so that a wiped member does not mistake itself for a late initial member.
+//! - A *fingerprint*, which is 19 bits of the cluster id, once the sender's committed configuration has an id.
+//! - The *disk id*, the random id of a data directory, by which the sender knows the receiver
+//!   ([`MemberHello::with_receiver_disk`]). If one node knows the other by a different disk id, the other's data
+//!   directory was replaced. If both do, a data directory of another cluster has come back.
+//!
+//! Release 0.1.0 remembered no disk ids. A node with a log of that release therefore assumes that it has met each
+//! initial member before, with the disk id [`LOST_MEMBER_PLACEHOLDER_DISK_ID`]. This keeps a wiped member from
+//! mistaking itself for a late initial member.
 
 use raftmap_storage::types::Index;
 
@@ -16,7 +20,8 @@ use crate::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
 use crate::raft::{Incarnation, Raft};
 use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
-/// Whether both logs may be of one cluster.
+/// Refuses a peer whose hello, `theirs`, shows that its log belongs to another cluster. `ours` is this node's hello for
+/// that peer.
 pub(in crate::node::core::membership) fn check_same_cluster(
     admission: &PeerAdmission,
     ours: &MemberHello,
@@ -25,6 +30,7 @@ pub(in crate::node::core::membership) fn check_same_cluster(
     let peer = theirs.node;
     let log = &admission.log;
     let only_joins = |hello: &MemberHello| !hello.has_log() && hello.protocol_min.has_dynamic_membership();
+
     match (ours.cluster_id_fingerprint(), theirs.cluster_id_fingerprint()) {
         (Some(one), Some(other)) if one == other => return Ok(()),
         (Some(_), Some(_)) => {
@@ -43,11 +49,13 @@ pub(in crate::node::core::membership) fn check_same_cluster(
         // A member that joins later may be started with other settings than the cluster was bootstrapped with.
         (None | Some(_), _) => {}
     }
+
     if theirs.has_log() && theirs.cluster_id_fingerprint().is_none() && log.committed.era > 0 {
         return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
             "this cluster was restored, and node {peer} has a log from before, or of another cluster; nothing of it was touched"
         )));
     }
+
     let before = admission
         .peers
         .get(peer)
@@ -63,31 +71,37 @@ pub(in crate::node::core::membership) fn check_same_cluster(
             DiskIdPrefix::of(theirs.disk)
         )));
     }
+
     conflicting_histories_message(before, ours, theirs)
         .map_or(Ok(()), |message| Err(HandshakeRefusalCause::OtherCluster.with_message(message)))
 }
 
-/// Whether an initial member has bootstrapped a second log in another data directory, while no configuration has disk ids yet.
-/// Under protocol 2 a replacement directory cannot get such a log in any other way.
+/// Returns whether an initial member has bootstrapped a second log in another data directory, while no configuration
+/// has disk ids yet. `before` is the peer's last recorded start.
+///
+/// Under protocol 2, a replacement directory can get a log without a cluster id in no other way.
 fn has_second_log(before: Option<PeerStartRecord>, ours: &MemberHello, theirs: &MemberHello) -> bool {
     let is_level_1 = |hello: &MemberHello| {
         hello.protocol_max.has_dynamic_membership()
             && hello.has_log()
             && hello.cluster_id_fingerprint().is_none()
     };
+
     let has_moved = before.is_some_and(|before| before.disk != theirs.disk);
     is_level_1(ours) && is_level_1(theirs) && theirs.receiver_disk().is_none() && has_moved
 }
 
-/// Whether another log was bootstrapped in a data directory that this node's configuration does not name. After a restart a node
-/// does not know which configuration is committed, so the newest counts.
+/// Returns whether the peer has another cluster's log, in a data directory that this node's configuration does not
+/// list. The newest configuration counts, because after a restart a node does not know which configuration is
+/// committed.
 fn peer_bootstrapped_separately(admission: &PeerAdmission, theirs: &MemberHello) -> bool {
     let newest = &admission.log.newest;
     let is_named = newest.contains_incarnation(Incarnation { id: theirs.node, disk: theirs.disk });
     newest.cluster_id().is_some_and(|id| theirs.has_log() && !is_named && !theirs.matches_cluster_id(id))
 }
 
-/// The refusal's text, if each node knows the other by another disk id: they cannot be members of one cluster.
+/// Returns the text of a refusal if each of the two nodes knows the other by a different disk id. Such nodes cannot be
+/// members of one cluster.
 fn conflicting_histories_message(
     before: Option<PeerStartRecord>,
     ours: &MemberHello,
@@ -98,6 +112,7 @@ fn conflicting_histories_message(
         theirs.receiver_disk().filter(|disk| *disk != DiskIdPrefix::of(LOST_MEMBER_PLACEHOLDER_DISK_ID))?;
     let here = DiskIdPrefix::of(ours.disk);
     let there = DiskIdPrefix::of(theirs.disk);
+
     // An empty log has no history, whichever peers its node has met.
     (ours.has_log() && theirs.has_log() && before != theirs.disk && knows != here).then(|| {
         format!(
@@ -111,19 +126,22 @@ fn conflicting_histories_message(
     })
 }
 
-/// The warning for a peer whose disk id or boot counter has changed in a way that puts data at risk.
+/// Returns a warning if a peer's disk id or boot counter has changed since its start `before`, in a way that puts data
+/// at risk.
 pub(in crate::node::core::membership) fn directory_change_warning(
     before: PeerStartRecord,
     ours: &MemberHello,
     theirs: &MemberHello,
 ) -> Option<String> {
     let known = DiskIdPrefix::of(before.disk);
+
     // The configuration tells each side which data directory of a member is valid.
     if before.disk == LOST_MEMBER_PLACEHOLDER_DISK_ID
         || before.disk != theirs.disk && ours.cluster_id_fingerprint().is_some()
     {
         return None;
     }
+
     if before.disk == theirs.disk {
         return (theirs.boot < before.boot).then(|| {
             format!(
@@ -133,6 +151,7 @@ pub(in crate::node::core::membership) fn directory_change_warning(
             )
         });
     }
+
     Some(if theirs.receiver_disk() == Some(DiskIdPrefix::of(ours.disk)) {
         format!(
             "this member went back from disk {known} to an earlier data directory: the writes that it acknowledged since are missing"
@@ -145,8 +164,8 @@ pub(in crate::node::core::membership) fn directory_change_warning(
     })
 }
 
-/// The peer incarnations to start with. A log at cluster version 1 that has had a leader, remembers no peer and has no cluster id
-/// was written by version 0.1.0.
+/// Returns the peers' start records with which this node begins: the records that `PEERS` has `remembered`, or
+/// placeholders if the log was written by release 0.1.0.
 pub(in crate::node::core::membership) fn initial_start_records(
     remembered: PeerStartRecords,
     has_cluster_id: bool,
@@ -154,6 +173,9 @@ pub(in crate::node::core::membership) fn initial_start_records(
 ) -> PeerStartRecords {
     let configuration = raft.configuration();
     let status = raft.status();
+
+    // A log is of release 0.1.0 if it is at cluster version 1 and has had a leader, but the node remembers no peer and
+    // has no cluster id.
     if !remembered.is_empty()
         || has_cluster_id
         || configuration.cluster_version.has_dynamic_membership()
@@ -161,6 +183,7 @@ pub(in crate::node::core::membership) fn initial_start_records(
     {
         return remembered;
     }
+
     let others = configuration.members.keys().filter(|id| **id != status.id);
     others
         .map(|id| {
