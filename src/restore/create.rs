@@ -10,7 +10,6 @@
 //! 4. Record the snapshot in the log, and sync. Only this step makes the directory valid.
 
 use std::io;
-use std::net::SocketAddr;
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
@@ -42,19 +41,20 @@ impl<F: Fs> Found<F> {
     /// Creates the data directory of `config` from the recovered state. `address` is where peers will reach the new
     /// member.
     pub(super) fn create(self, config: &NodeConfig, address: Address) -> Result<Restored, RestoreError> {
-        let Self(left, fs) = self;
+        let Self(state, fs) = self;
         let dir = &absolute_path_if_accessible(&config.dir);
         let node = NodeId(config.id);
-        let identity = DataDirIdentity { cluster: left.cluster, node };
-        let payload_max = u32::try_from(sizes::entry_payload_max(left.map.limits())).unwrap_or(u32::MAX);
-        let log = WalOptions::new(config.max_raft_state, payload_max);
+        let identity = DataDirIdentity { cluster: state.cluster, node };
+        let payload_max = u32::try_from(sizes::entry_payload_max(state.map.limits())).unwrap_or(u32::MAX);
+        let log_options = WalOptions::new(config.max_raft_state, payload_max);
         let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
 
-        target::check_target_directory(&fs, &left, dir)?;
+        // Create an empty log, and refuse a directory that already has a log.
+        target::check_target_directory(&fs, &state, dir)?;
         let failed = |source| OpenError::Io { op: "begin the restore in", path: dir.clone(), source };
         mark_unless_used(&fs, dir).map_err(failed)?;
         let (mut wal, recovered, _) =
-            match raftmap_storage::open_keeping(fs.clone(), dir, identity, log, CONFIGURATION) {
+            match raftmap_storage::open_keeping(fs.clone(), dir, identity, log_options, CONFIGURATION) {
                 Err(OpenError::WrongIdentity { .. } | OpenError::Damaged(_)) => return Err(not_empty()),
                 opened => opened?,
             };
@@ -62,23 +62,27 @@ impl<F: Fs> Found<F> {
             return Err(not_empty());
         }
 
-        let RecoveredState { mut map, in_file, configuration, term, progress, .. } = left;
+        // The new log starts far beyond the old log, in a higher term than any source has seen.
+        let RecoveredState { mut map, in_file, configuration, term, progress, .. } = state;
         let index = Index(map.applied().index.0.saturating_add(RESTORE_INDEX_GAP));
         let term = term.next();
         let base = Position { index, term: map.applied().term };
         map.jump_to_position(Position { index, term });
 
-        let incarnation = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
-        let configuration = restored_cluster_configuration(&fs, configuration, node, incarnation, dir)?;
+        // The configuration's origin holds the new cluster id, followed by the id of the sources' cluster.
+        let member = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
+        let configuration = restored_cluster_configuration(&fs, configuration, node, member, dir)?;
         let cluster_id = ClusterUuid::from_origin(&configuration.origin);
-        let source_cluster_id = left.cluster_id;
+        let source_cluster_id = state.cluster_id;
         let configuration =
             Configuration { origin: cluster_id.concat_with_parent_id(source_cluster_id), ..configuration };
 
+        // Once `CLUSTER` exists, no node bootstraps in this directory, and the marker can go.
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
         record_cluster_id(&files, cluster_id, RestoreLineage::for_restore(&configuration, base), dir)?;
         remove_marker(&fs, dir).map_err(failed)?;
 
+        // Write the map as a snapshot.
         let target = save::SnapshotWriteDestination {
             fs: &fs,
             dir,
@@ -102,6 +106,7 @@ impl<F: Fs> Found<F> {
             ),
         };
 
+        // Recording the snapshot in the log completes the restore.
         let snapshot = Some(SnapshotMark { snapshot: written.map_err(RestoreError::Snapshot)?, reset: true });
         let hard_state = Some(HardState { term, vote: None });
         wal.push(1, Batch { hard_state, snapshot, ..Batch::default() })?;
@@ -147,16 +152,16 @@ fn record_cluster_id<F: Fs>(
     dir: &Path,
 ) -> Result<(), OpenError> {
     let record = ClusterRecord { id: Some(id), ..ClusterRecord::default() };
-    [StateFileWrite::Cluster(record), StateFileWrite::Lineage(lineage)]
-        .iter()
-        .try_for_each(|file| files.store(file))
-        .map_err(|error| {
-            let source = match error {
-                StateFileError::NoSpace => io::ErrorKind::StorageFull.into(),
-                StateFileError::Failed(why) => io::Error::other(why),
-            };
-            OpenError::Io { op: "record the cluster id in", path: dir.into(), source }
-        })
+    for file in [StateFileWrite::Cluster(record), StateFileWrite::Lineage(lineage)] {
+        let source = match files.store(&file) {
+            Ok(()) => continue,
+            Err(StateFileError::NoSpace) => io::ErrorKind::StorageFull.into(),
+            Err(StateFileError::Failed(why)) => io::Error::other(why),
+        };
+        return Err(OpenError::Io { op: "record the cluster id in", path: dir.into(), source });
+    }
+
+    Ok(())
 }
 
 /// Returns the address at which peers will reach the new member. Fails if the options are invalid, or if no peer could
@@ -165,11 +170,13 @@ pub(super) fn advertised_address(options: &NodeOptions) -> Result<Address, Start
     options.validate()?;
     let address = options.advertised_address();
 
-    let nowhere = |address: &SocketAddr| address.ip().is_unspecified() || address.port() == 0;
-    match address.socket().filter(nowhere) {
-        Some(address) => Err(OptionsError::Unreachable { address }.into()),
-        None => Ok(address),
+    if let Some(socket) = address.socket()
+        && (socket.ip().is_unspecified() || socket.port() == 0)
+    {
+        return Err(OptionsError::Unreachable { address: socket }.into());
     }
+
+    Ok(address)
 }
 
 /// Builds the first configuration of the new cluster from the old configuration `before`. It has a new cluster id, the
@@ -179,7 +186,7 @@ fn restored_cluster_configuration(
     fs: &impl Fs,
     before: Configuration,
     node: NodeId,
-    incarnation: Member,
+    member: Member,
     dir: &Path,
 ) -> Result<Configuration, OpenError> {
     let failed = |source| OpenError::Io { op: "generate a cluster id for", path: dir.to_path_buf(), source };
@@ -189,7 +196,7 @@ fn restored_cluster_configuration(
         cluster_version: before.cluster_version.max(Version::V2),
         era: before.era.saturating_add(1),
         origin,
-        members: [(node, incarnation)].into(),
+        members: [(node, member)].into(),
         outgoing: [].into(),
         ..before
     };

@@ -69,6 +69,19 @@ pub(super) struct SourceClusterId {
     pub(super) replaces: bool,
 }
 
+impl SourceClusterId {
+    /// Returns the cluster id in `configuration`, or `None` at cluster version 1, where configurations have no id.
+    fn in_configuration(configuration: &Configuration, pending: Option<Term>) -> Option<Self> {
+        let id = configuration.cluster_id()?;
+        Some(Self { id, pending, configured: true, replaces: configuration.origin_ignores_v1_id() })
+    }
+
+    /// Wraps an id that was found in `CLUSTER` or in the id entry.
+    fn outside_configuration(id: ClusterUuid, pending: Option<Term>) -> Self {
+        Self { id, pending, configured: false, replaces: false }
+    }
+}
+
 /// Enough of an entry to compare it with another source's.
 #[derive(Clone, Copy)]
 pub(super) struct EntryFingerprint {
@@ -86,31 +99,20 @@ impl RestoreSourceFacts {
     /// # Errors
     /// Returns [`RestoreError::OtherCluster`] if a snapshot file of another cluster was put into the data directory.
     pub(super) fn of<F: Fs>(fs: &F, source: &mut OpenedSource<F>) -> Result<Self, RestoreError> {
-        let bootstrap = source.initial_state().map(|(bootstrap, _)| bootstrap.cluster);
-        let named = source.log.as_ref().and_then(SalvagedLog::identity).map(|identity| identity.cluster);
+        let bootstrap_name = source.initial_state().map(|(bootstrap, _)| bootstrap.cluster);
+        let log_name = source.log.as_ref().and_then(SalvagedLog::identity).map(|identity| identity.cluster);
+        let snapshot_name = source.headers.first().map(|header| header.authority);
+        let logged = logged_configurations(source);
 
-        let kept = source.log.iter().flat_map(SalvagedLog::kept);
-        let logged: Vec<(Position, Configuration)> = kept
-            .filter_map(|entry| Some((entry.position, Configuration::decode(&entry.payload).ok()?)))
-            .collect();
-        let configurations =
-            || source.headers.iter().map(|it| &it.configuration).chain(logged.iter().map(|(_, it)| it));
-        let disks = configurations()
-            .flat_map(Configuration::members_and_leaving_voters)
-            .map(|(_, member)| member.disk);
-        let disks = disks.chain(source.log.as_ref().and_then(SalvagedLog::disk));
-
-        let mut evidence = Self {
+        let mut facts = Self {
             path: source.path.clone(),
             last: source.last_entry_position(),
-            authority: named.or(source.headers.first().map(|header| header.authority)).or(bootstrap),
+            authority: log_name.or(snapshot_name).or(bootstrap_name),
             claim: None,
             earlier_id: None,
-            has_configuration: bootstrap.is_some() || configurations().next().is_some(),
+            has_configuration: bootstrap_name.is_some() || !source.headers.is_empty() || !logged.is_empty(),
             has_data: source.snapshot.is_some(),
-            disks: disks
-                .filter(|disk| ![WILDCARD_DISK_ID, LOST_MEMBER_PLACEHOLDER_DISK_ID].contains(disk))
-                .collect(),
+            disks: known_disk_ids(source, &logged),
             entries: BTreeMap::new(),
             committed: source.headers.iter().map(|header| header.position).collect(),
         };
@@ -121,20 +123,26 @@ impl RestoreSourceFacts {
         if let Some(log) = &mut source.log {
             recorded = read_cluster_id(fs, &source.path);
             in_entry = cluster_id_in_log(log);
-            evidence.fingerprint_log_entries(log);
-            evidence.read_commit_mark(fs, &source.path);
+            facts.fingerprint_log_entries(log);
+
+            let mark = facts.read_commit_mark(fs, &source.path);
+            facts.committed.extend(mark);
         }
 
         check_snapshot_cluster_ids(source, &logged, recorded)?;
-        evidence.find_cluster_id_claim(source, &logged, recorded, in_entry);
-        Ok(evidence)
+        facts.find_cluster_id_claim(source, &logged, recorded, in_entry);
+        Ok(facts)
     }
 
     /// Records a fingerprint of every readable entry, and notes whether any entry is a client's write.
     fn fingerprint_log_entries<F: Fs>(&mut self, log: &mut SalvagedLog<F>) {
-        let mut read = Index(0);
+        let mut read_through = Index(0);
         for index in log.indexes() {
-            let Some(entry) = (index > read).then(|| log.entry(index)).flatten() else { continue };
+            // An entry that spans several indexes is read only once.
+            if index <= read_through {
+                continue;
+            }
+            let Some(entry) = log.entry(index) else { continue };
 
             let is_write = is_write(&entry);
             let is_unique = is_write || entry::entry_kind(&entry.payload) == Ok(EntryKind::Configuration);
@@ -143,25 +151,21 @@ impl RestoreSourceFacts {
 
             self.entries
                 .extend(entry::spanned_positions(&entry).map(|position| (position.index, fingerprint)));
-            read = entry.position.index;
+            read_through = entry.position.index;
             self.has_data |= is_write;
         }
     }
 
-    /// Adds the committed entry that the file `COMMIT` names to `committed`, provided that the log has exactly that
-    /// entry.
-    fn read_commit_mark(&mut self, fs: &impl Fs, dir: &Path) {
-        let read = || {
-            let file = fs.open(&dir.join(COMMIT), false).ok()?;
-            let mut bytes = vec![0; file.len().ok()?.min(STATE_FILE_BYTES_MAX as u64) as usize];
-            read_exact_at(&file, &mut bytes, 0).ok()?;
-            let (_, mark) = decode_commit_file(&bytes)?;
-            let found = self.entries.get(&mark.position.index)?;
-            (found.term == mark.position.term && found.checksum == mark.checksum).then_some(mark.position)
-        };
+    /// Returns the position of the committed entry that the file `COMMIT` names, provided that the log has exactly
+    /// that entry.
+    fn read_commit_mark(&self, fs: &impl Fs, dir: &Path) -> Option<Position> {
+        let file = fs.open(&dir.join(COMMIT), false).ok()?;
+        let mut bytes = vec![0; file.len().ok()?.min(STATE_FILE_BYTES_MAX as u64) as usize];
+        read_exact_at(&file, &mut bytes, 0).ok()?;
+        let (_, mark) = decode_commit_file(&bytes)?;
 
-        let mark = read();
-        self.committed.extend(mark);
+        let found = self.entries.get(&mark.position.index)?;
+        (found.term == mark.position.term && found.checksum == mark.checksum).then_some(mark.position)
     }
 
     /// Determines the source's cluster id by the table in the module documentation, and notes which entries are thereby
@@ -176,37 +180,81 @@ impl RestoreSourceFacts {
         recorded: Option<ClusterUuid>,
         in_entry: Option<(Position, ClusterUuid)>,
     ) {
-        let configured = |configuration: &Configuration, pending| {
-            let id = configuration.cluster_id()?;
-            let replaces = configuration.origin_ignores_v1_id();
-            Some(SourceClusterId { id, pending, configured: true, replaces })
-        };
-        let plain = |id, pending| SourceClusterId { id, pending, configured: false, replaces: false };
+        let in_header = source
+            .headers
+            .iter()
+            .find_map(|header| SourceClusterId::in_configuration(&header.configuration, None));
+        let in_log = self.claim_in_logged_configurations(logged, recorded);
 
-        let in_header = source.headers.iter().find_map(|header| configured(&header.configuration, None));
-        let in_log = logged.split_last().and_then(|((position, newest), before)| {
-            // A leader appends a configuration only after the one before it is committed.
-            let first = before.iter().find(|(_, it)| it.origin == newest.origin).map(|(first, _)| *first);
-            let committed =
-                first.or(recorded.filter(|id| newest.cluster_id() == Some(*id)).map(|_| *position));
-            self.committed.extend(committed);
-            configured(newest, committed.is_none().then_some(position.term))
-        });
+        // `CLUSTER` holds only a committed id, so it proves that an id entry with the same id is committed.
+        if let Some((position, id)) = in_entry
+            && recorded == Some(id)
+        {
+            self.committed.push(position);
+        }
 
-        self.committed.extend(in_entry.filter(|(_, id)| Some(*id) == recorded).map(|(position, _)| position));
-        self.claim = in_header
-            .or(in_log)
-            .or(recorded.map(|id| plain(id, None)))
-            .or(in_entry.map(|(position, id)| plain(id, Some(position.term))));
+        let in_cluster_file = recorded.map(|id| SourceClusterId::outside_configuration(id, None));
+        let in_id_entry =
+            in_entry.map(|(position, id)| SourceClusterId::outside_configuration(id, Some(position.term)));
+        self.claim = in_header.or(in_log).or(in_cluster_file).or(in_id_entry);
 
-        let mut ids = recorded.into_iter().chain(in_entry.map(|(_, id)| id));
-        self.earlier_id = ids.find(|id| self.claim.is_some_and(|claim| claim.id != *id));
+        // A different id in `CLUSTER` or in the id entry dates from cluster version 1.
+        if let Some(claim) = self.claim {
+            let mut other_ids = recorded.into_iter().chain(in_entry.map(|(_, id)| id));
+            self.earlier_id = other_ids.find(|id| *id != claim.id);
+        }
+    }
+
+    /// Returns the cluster id in the newest of the `logged` configurations. If that id is known to be committed, adds
+    /// the entry that carries it to `committed`. `recorded` is the id in `CLUSTER`.
+    fn claim_in_logged_configurations(
+        &mut self,
+        logged: &[(Position, Configuration)],
+        recorded: Option<ClusterUuid>,
+    ) -> Option<SourceClusterId> {
+        let ((position, newest), earlier) = logged.split_last()?;
+
+        // A leader appends a configuration only after the previous configuration is committed.
+        let committed_at =
+            match earlier.iter().find(|(_, configuration)| configuration.origin == newest.origin) {
+                Some((first, _)) => Some(*first),
+                None if recorded.is_some() && recorded == newest.cluster_id() => Some(*position),
+                None => None,
+            };
+        self.committed.extend(committed_at);
+
+        let pending = if committed_at.is_some() { None } else { Some(position.term) };
+        SourceClusterId::in_configuration(newest, pending)
     }
 
     /// Returns every id that the source's cluster has or had.
     pub(super) fn known_cluster_ids(&self) -> impl Iterator<Item = ClusterUuid> {
         self.claim.map(|claim| claim.id).into_iter().chain(self.earlier_id)
     }
+}
+
+/// Returns the readable configurations in a source's log with their positions, oldest first.
+fn logged_configurations<F: Fs>(source: &OpenedSource<F>) -> Vec<(Position, Configuration)> {
+    let entries = source.log.iter().flat_map(SalvagedLog::kept);
+    entries.filter_map(|entry| Some((entry.position, Configuration::decode(&entry.payload).ok()?))).collect()
+}
+
+/// Returns the id of a source's own data directory, and the ids of all data directories that its snapshots and its
+/// `logged` configurations list.
+fn known_disk_ids<F: Fs>(source: &OpenedSource<F>, logged: &[(Position, Configuration)]) -> BTreeSet<DiskId> {
+    let in_snapshots = source.headers.iter().map(|header| &header.configuration);
+    let in_log = logged.iter().map(|(_, configuration)| configuration);
+
+    let mut disks = BTreeSet::new();
+    for configuration in in_snapshots.chain(in_log) {
+        disks.extend(configuration.members_and_leaving_voters().map(|(_, member)| member.disk));
+    }
+    disks.extend(source.log.as_ref().and_then(SalvagedLog::disk));
+
+    // These two ids stand for no particular directory, and occur in any cluster.
+    disks.remove(&WILDCARD_DISK_ID);
+    disks.remove(&LOST_MEMBER_PLACEHOLDER_DISK_ID);
+    disks
 }
 
 /// Fails if a snapshot in a data directory belongs to another cluster than the rest of the directory. A snapshot's
@@ -220,7 +268,8 @@ fn check_snapshot_cluster_ids<F: Fs>(
         let Some(id) = header.configuration.cluster_id() else { continue };
 
         let newest = logged.last().filter(|(position, _)| position.index > header.position.index);
-        let others = source.headers.iter().map(|it| &it.configuration).chain(newest.map(|(_, it)| it));
+        let in_snapshots = source.headers.iter().map(|other| &other.configuration);
+        let others = in_snapshots.chain(newest.map(|(_, configuration)| configuration));
         // `CLUSTER` may rightly still hold an id of cluster version 1 that the snapshot's id has replaced.
         let recorded = if header.configuration.origin_ignores_v1_id() { None } else { recorded };
 
@@ -234,16 +283,23 @@ fn check_snapshot_cluster_ids<F: Fs>(
 /// Returns the position of the log's id entry, and the id in it. An id entry counts only as the log's first command, so
 /// all entries before it must be readable.
 fn cluster_id_in_log<F: Fs>(log: &mut SalvagedLog<F>) -> Option<(Position, ClusterUuid)> {
-    let mut entries = (1..).map_while(|index| log.entry(Index(index)));
-    let (position, body) = entries.find_map(|it| Some((it.position, entry::command_body(&it.payload)?)))?;
-    Some((position, id_entry::cluster_id_in_command(&StateMachine::new(Limits::default()), &body)?))
+    let mut readable = (1..).map_while(|index| log.entry(Index(index)));
+    let (position, body) =
+        readable.find_map(|entry| Some((entry.position, entry::command_body(&entry.payload)?)))?;
+
+    let empty_map = StateMachine::new(Limits::default());
+    let id = id_entry::cluster_id_in_command(&empty_map, &body)?;
+    Some((position, id))
 }
 
 /// Returns whether an entry holds a client's write, or a span of several writes. A write has a random sequence number,
 /// which makes the entry unique.
 fn is_write(entry: &Entry) -> bool {
-    let proposal =
-        entry::command_body(&entry.payload).and_then(|it| Proposal::decode(&it, &Limits::WIDEST).ok());
-    entry::entry_kind(&entry.payload) == Ok(EntryKind::Span)
-        || proposal.is_some_and(|it| matches!(it.request, Request::Write { .. } | Request::Transact { .. }))
+    if entry::entry_kind(&entry.payload) == Ok(EntryKind::Span) {
+        return true;
+    }
+
+    let Some(body) = entry::command_body(&entry.payload) else { return false };
+    let Ok(proposal) = Proposal::decode(&body, &Limits::WIDEST) else { return false };
+    matches!(proposal.request, Request::Write { .. } | Request::Transact { .. })
 }

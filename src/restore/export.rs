@@ -49,8 +49,8 @@ impl<'a> ExportedItem<'a> {
     /// Returns the item for a lost range of keys. A bound that is longer than any key or its successor means that the
     /// range has no end.
     pub(super) fn lost_keys(from: &'a [u8], below: &'a [u8]) -> Self {
-        let is_key = below.len() <= Limits::WIDEST.key_bytes as usize + 1;
-        Self::LostKeys { from, below: is_key.then_some(below) }
+        let has_end = below.len() <= Limits::WIDEST.key_bytes as usize + 1;
+        Self::LostKeys { from, below: has_end.then_some(below) }
     }
 
     /// Returns whether the item covers any key that starts with `prefix`.
@@ -163,22 +163,22 @@ impl Found {
         prefix: &[u8],
         mut visit: impl FnMut(ExportedItem<'_>) -> Result<(), E>,
     ) -> Result<Result<(), E>, RestoreError> {
-        let left = &self.0;
+        let state = &self.0;
         let mut visit =
             |item: ExportedItem<'_>| if item.may_have_prefix(prefix) { visit(item) } else { Ok(()) };
 
         // The pairs of a large snapshot are streamed from its file.
-        if let Some(file) = &left.in_file {
+        if let Some(file) = &state.in_file {
             return file.for_each(|TableRecord { key, value, version, .. }, ttl| {
                 visit(ExportedItem::Pair { key, value, version, ttl })
             });
         }
 
         // Tables that may be damaged need a merge that tolerates gaps.
-        if let Some(past_damage) = left.past_damage.as_ref()
-            && left.map.has_tables()
+        if let Some(past_damage) = state.past_damage.as_ref()
+            && state.map.has_tables()
         {
-            return past_damage.for_each(&left.map, visit);
+            return past_damage.for_each(&state.map, visit);
         }
 
         // Any other map is scanned page by page.
@@ -186,7 +186,7 @@ impl Found {
         while let Some(scan) = rest {
             let page = self.scan(&scan)?;
             for Pair { key, value, version } in &page.pairs {
-                let ttl = left.map.remaining_ttl(key).map_err(table_read_error)?;
+                let ttl = state.map.remaining_ttl(key).map_err(table_read_error)?;
                 if let Err(error) = visit(ExportedItem::Pair { key, value, version: *version, ttl }) {
                     return Ok(Err(error));
                 }

@@ -51,8 +51,12 @@ impl FileBackedSnapshot {
 
         // The first chunk holds the whole old head, which is as long as the new head. Cut it off, and leave later
         // chunks as they are.
-        let mut replaced = head.len();
-        let rest = self.reader.content().map(move |chunk| Ok(chunk?.slice(std::mem::take(&mut replaced)..)));
+        let mut bytes_to_skip = head.len();
+        let rest = self.reader.content().map(move |chunk| {
+            let rest_of_chunk = chunk?.slice(bytes_to_skip..);
+            bytes_to_skip = 0;
+            Ok(rest_of_chunk)
+        });
 
         std::iter::once(Ok(head)).chain(rest)
     }

@@ -29,7 +29,6 @@ use super::evidence::{RestoreSourceFacts, SourceClusterId};
 use super::snapshot::{SourceSnapshot, table_read_error};
 use super::source::{OpenedSource, up_to_date_rank};
 use super::{RestoreError, Source};
-use crate::kv::StateMachine;
 use crate::node::core::membership::id_entry::has_applied_client_command;
 use crate::raft::membership::configuration::ClusterUuid;
 
@@ -47,6 +46,14 @@ pub(super) struct RestoreSourceComparison<'a> {
     anchor: usize,
 }
 
+/// The best evidence of its cluster that a source has, from the weakest to the strongest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Identification {
+    Nothing,
+    Configuration,
+    ClusterId,
+}
+
 impl<'a> RestoreSourceComparison<'a> {
     /// Compares the sources, and fails if they do not hold one history. `sources` must not be empty, and `opened` holds
     /// the same sources in the same order.
@@ -54,24 +61,25 @@ impl<'a> RestoreSourceComparison<'a> {
         sources: &'a [RestoreSourceFacts],
         opened: &mut [OpenedSource<F>],
     ) -> Result<Self, RestoreError> {
+        // Each source starts in a group of its own.
+        let groups = (0..sources.len()).collect();
         let claims = sources.iter().map(|source| source.claim).collect();
-        let mut lineage = Self { sources, groups: (0..sources.len()).collect(), claims, anchor: 0 };
+        let mut comparison = Self { sources, groups, claims, anchor: 0 };
 
-        for (one, other) in lineage
-            .source_index_pairs()
-            .filter(|(one, other)| share_history(&sources[*one], &sources[*other]))
-        {
-            lineage.merge_source_groups(one, other);
+        for (one, other) in comparison.source_index_pairs() {
+            if share_history(&sources[one], &sources[other]) {
+                comparison.merge_source_groups(one, other);
+            }
         }
 
-        lineage.drop_superseded_cluster_ids();
-        lineage.check_cluster_ids_match()?;
-        lineage.check_log_matching()?;
-        lineage.check_snapshot_states(opened)?;
+        comparison.drop_superseded_cluster_ids();
+        comparison.check_cluster_ids_match()?;
+        comparison.check_log_matching()?;
+        comparison.check_snapshot_states(opened)?;
 
-        lineage.choose_reference_source(opened);
-        lineage.check_newest_log(opened)?;
-        Ok(lineage)
+        comparison.choose_anchor(opened);
+        comparison.check_newest_log(opened)?;
+        Ok(comparison)
     }
 
     /// Returns whether the source may contribute to the result.
@@ -100,11 +108,11 @@ impl<'a> RestoreSourceComparison<'a> {
     /// Refuses a result that ends at `end` if an ignored source goes further, because that source may belong to the
     /// cluster that the operator meant to restore.
     pub(super) fn check_ignored_sources(&self, end: Position) -> Result<(), RestoreError> {
-        for source in self
-            .source_indexes()
-            .filter(|source| !self.is_source_used(*source))
-            .map(|source| &self.sources[source])
-        {
+        for (at, source) in self.sources.iter().enumerate() {
+            if self.is_source_used(at) {
+                continue;
+            }
+
             let outranks = !source.entries.is_empty() && up_to_date_rank(source.last) > up_to_date_rank(end);
             let has_more = source.has_data && (source.last.index > end.index || source.last.term > end.term);
             if outranks || has_more {
@@ -141,36 +149,43 @@ impl<'a> RestoreSourceComparison<'a> {
     /// The two logs must be linked, unless the first log holds nothing but its id: at cluster version 1, logs have no
     /// link before their first write.
     fn drop_superseded_cluster_ids(&mut self) {
-        for (at, source) in self.sources.iter().enumerate() {
-            let Some(SourceClusterId { id, pending: Some(term), configured, .. }) = source.claim else {
-                continue;
-            };
-
-            let is_blank = !configured && !source.has_data;
-            let replaces = |(other_at, other): (usize, &RestoreSourceFacts)| {
-                let is_later =
-                    other.last.term > term && up_to_date_rank(other.last) >= up_to_date_rank(source.last);
-                // A log without an id may have lost this very one to damage or compaction.
-                let lacks_id =
-                    other.claim.map_or(is_blank, |_| other.known_cluster_ids().all(|other| other != id));
-                is_later && lacks_id && (is_blank || self.groups[at] == self.groups[other_at])
-            };
-
-            if self.sources.iter().enumerate().any(replaces) {
+        for at in self.source_indexes() {
+            if self.source_indexes().any(|other| self.supersedes_cluster_id(other, at)) {
                 self.claims[at] = None;
             }
         }
+    }
+
+    /// Returns whether the log of source `later_at` shows that the cluster id of source `earlier_at` never committed.
+    fn supersedes_cluster_id(&self, later_at: usize, earlier_at: usize) -> bool {
+        let later = &self.sources[later_at];
+        let earlier = &self.sources[earlier_at];
+        let Some(SourceClusterId { id, pending: Some(term), configured, .. }) = earlier.claim else {
+            return false;
+        };
+
+        let is_later = later.last.term > term && up_to_date_rank(later.last) >= up_to_date_rank(earlier.last);
+        let holds_only_id = !configured && !earlier.has_data;
+        let is_linked = self.groups[earlier_at] == self.groups[later_at];
+        let lacks_id = match later.claim {
+            Some(_) => later.known_cluster_ids().all(|known| known != id),
+            // A log without any id may have lost this very id to damage or compaction.
+            None => holds_only_id,
+        };
+
+        is_later && lacks_id && (holds_only_id || is_linked)
     }
 
     /// Fails if two sources have different certificate authorities, or different cluster ids of which neither replaced
     /// the other.
     fn check_cluster_ids_match(&self) -> Result<(), RestoreError> {
         for (one, other) in self.source_index_pairs() {
-            let authorities = self.sources[one].authority.zip(self.sources[other].authority);
-            let ids_differ = self.claims[one].zip(self.claims[other]).is_some_and(|(a, b)| a.id != b.id)
-                && !self.has_replaced_cluster_id(one, other)
-                && !self.has_replaced_cluster_id(other, one);
-            if ids_differ || authorities.is_some_and(|(one, other)| one != other) {
+            let authorities_differ = match (self.sources[one].authority, self.sources[other].authority) {
+                (Some(first), Some(second)) => first != second,
+                (None, _) | (_, None) => false,
+            };
+
+            if authorities_differ || self.have_conflicting_cluster_ids(one, other) {
                 let one = self.sources[one].path.clone();
                 let other = self.sources[other].path.clone();
                 return Err(RestoreError::OtherCluster { one, other });
@@ -179,12 +194,21 @@ impl<'a> RestoreSourceComparison<'a> {
         Ok(())
     }
 
+    /// Returns whether two sources have different cluster ids, of which neither has replaced the other.
+    fn have_conflicting_cluster_ids(&self, one: usize, other: usize) -> bool {
+        let (Some(first), Some(second)) = (self.claims[one], self.claims[other]) else { return false };
+        first.id != second.id
+            && !self.has_replaced_cluster_id(one, other)
+            && !self.has_replaced_cluster_id(other, one)
+    }
+
     /// Returns whether the id of source `raised` has replaced the id that source `behind` still has at cluster
     /// version 1.
     fn has_replaced_cluster_id(&self, raised: usize, behind: usize) -> bool {
         let (Some(new), Some(old)) = (self.claims[raised], self.claims[behind]) else { return false };
         let is_linked = self.groups[raised] == self.groups[behind];
-        !old.configured && (new.replaces && is_linked || self.sources[raised].earlier_id == Some(old.id))
+        let remembers_old_id = self.sources[raised].earlier_id == Some(old.id);
+        !old.configured && (remembers_old_id || (new.replaces && is_linked))
     }
 
     /// Fails if two sources have different entries at the same index and term. In one cluster that cannot happen (the
@@ -208,7 +232,8 @@ impl<'a> RestoreSourceComparison<'a> {
                 continue;
             };
 
-            let mut digest = None;
+            // The snapshot's own map is loaded at most once, and only if another source can be compared with it.
+            let mut own_summary = None;
             for other in self.source_indexes().filter(|other| *other != one) {
                 // Loading a map is slow, and a later entry in common settles the question.
                 let mut common = common_entries(&self.sources[one], &self.sources[other]);
@@ -216,23 +241,17 @@ impl<'a> RestoreSourceComparison<'a> {
                     continue;
                 }
 
-                let mut summary_of = |source: usize| -> Result<_, RestoreError> {
-                    let summary = |map: StateMachine| {
-                        Ok((has_applied_client_command(&map), map.digest().map_err(table_read_error)?))
-                    };
-                    opened[source].map_at(position)?.map(summary).transpose()
-                };
-                let Some((is_written, theirs)) = summary_of(other)? else { continue };
-                if digest.is_none() {
-                    digest = Some(summary_of(one)?.map(|(_, digest)| digest));
+                let Some(theirs) = summarize_map_at(&mut opened[other], position)? else { continue };
+                if own_summary.is_none() {
+                    own_summary = Some(summarize_map_at(&mut opened[one], position)?);
                 }
+                let Some(Some(ours)) = &own_summary else { continue };
 
-                match digest.flatten() {
-                    Some(ours) if ours != theirs => {
-                        return Err(self.diverged_error(one, other, position.index));
-                    }
-                    Some(_) if is_written => self.merge_source_groups(one, other),
-                    Some(_) | None => {}
+                if ours.digest != theirs.digest {
+                    return Err(self.diverged_error(one, other, position.index));
+                }
+                if theirs.has_writes {
+                    self.merge_source_groups(one, other);
                 }
             }
         }
@@ -240,26 +259,36 @@ impl<'a> RestoreSourceComparison<'a> {
     }
 
     /// Chooses the anchor, and links it to the sources that are assumed to belong to its cluster.
-    fn choose_reference_source<F: Fs>(&mut self, opened: &[OpenedSource<F>]) {
-        let standing = |at: usize| {
-            (self.claims[at].is_some(), self.claims[at].is_some() || self.sources[at].has_configuration)
-        };
+    fn choose_anchor<F: Fs>(&mut self, opened: &[OpenedSource<F>]) {
         let anchor = self
             .source_indexes()
-            .max_by_key(|at| (standing(*at), up_to_date_rank(self.sources[*at].last)))
+            .max_by_key(|at| (self.identification_of(*at), up_to_date_rank(self.sources[*at].last)))
             .unwrap_or_default();
-
-        // An undamaged source needs no other, so two undamaged sources without an id are not assumed to be linked.
-        let is_needed = |at: usize| {
-            self.claims[at].is_some() || [at, anchor].iter().any(|at| opened[*at].damage.is_some())
-        };
-        let peers: Vec<usize> =
-            self.source_indexes().filter(|at| standing(*at) == standing(anchor) && is_needed(*at)).collect();
-        for peer in peers {
-            self.merge_source_groups(anchor, peer);
-        }
-
         self.anchor = anchor;
+
+        for at in self.source_indexes() {
+            if self.identification_of(at) != self.identification_of(anchor) {
+                continue;
+            }
+
+            // All remaining cluster ids are known to match. Sources without an id are assumed to be linked only if
+            // one of them is damaged, because an undamaged source needs no other.
+            let is_either_damaged = opened[at].damage.is_some() || opened[anchor].damage.is_some();
+            if self.claims[at].is_some() || is_either_damaged {
+                self.merge_source_groups(anchor, at);
+            }
+        }
+    }
+
+    /// Returns how well source number `at` identifies its cluster.
+    fn identification_of(&self, at: usize) -> Identification {
+        if self.claims[at].is_some() {
+            Identification::ClusterId
+        } else if self.sources[at].has_configuration {
+            Identification::Configuration
+        } else {
+            Identification::Nothing
+        }
     }
 
     /// Fails if the newest log lacks an entry that another source knew to be committed. The newest log decides the
@@ -270,9 +299,8 @@ impl<'a> RestoreSourceComparison<'a> {
             used().max_by_key(|source| up_to_date_rank(self.sources[*source].last)).unwrap_or(self.anchor);
 
         for other in used().filter(|other| *other != newest) {
-            if let Some(entry) =
-                self.sources[other].committed.iter().find(|it| opened[newest].contradicts(**it))
-            {
+            let committed = &self.sources[other].committed;
+            if let Some(entry) = committed.iter().find(|entry| opened[newest].contradicts(**entry)) {
                 return Err(self.diverged_error(other, newest, entry.index));
             }
         }
@@ -285,6 +313,25 @@ impl<'a> RestoreSourceComparison<'a> {
         let other = self.sources[other].path.clone();
         RestoreError::Diverged { one, other, index: index.0 }
     }
+}
+
+/// What is compared of the maps of two sources.
+struct MapSummary {
+    /// A hash of the map's content.
+    digest: [u8; 32],
+    /// Whether a client has written to the map. Maps without writes are equal in every cluster.
+    has_writes: bool,
+}
+
+/// Summarizes the map of `source` as it was at `position`. Returns `None` if the source cannot compute that map.
+fn summarize_map_at<F: Fs>(
+    source: &mut OpenedSource<F>,
+    position: Position,
+) -> Result<Option<MapSummary>, RestoreError> {
+    let Some(map) = source.map_at(position)? else { return Ok(None) };
+    let has_writes = has_applied_client_command(&map);
+    let digest = map.digest().map_err(table_read_error)?;
+    Ok(Some(MapSummary { digest, has_writes }))
 }
 
 /// Returns whether two sources are linked by a cluster id, by the id of a data directory, or by an entry with random

@@ -161,35 +161,33 @@ pub fn look_with_progress(
     sources: &[PathBuf],
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<Found, RestoreError> {
-    Ok(Found(
-        recovered::recover_from_sources(
-            &OsFs,
-            sources,
-            &SourceReadOptions::new(ProgressReporter::from_callback(progress)),
-        )?,
-        OsFs,
-    ))
+    let options = SourceReadOptions::new(ProgressReporter::from_callback(progress));
+    let state = recovered::recover_from_sources(&OsFs, sources, &options)?;
+    Ok(Found(state, OsFs))
 }
 
 /// Like [`look`], but on the given file system.
 #[doc(hidden)]
 pub fn read_sources_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
-    Ok(Found(
-        recovered::recover_from_sources(&fs, sources, &SourceReadOptions::new(ProgressReporter::default()))?,
-        fs,
-    ))
+    let options = SourceReadOptions::new(ProgressReporter::default());
+    let state = recovered::recover_from_sources(&fs, sources, &options)?;
+    Ok(Found(state, fs))
 }
 
 /// Returns the folders named `damaged` that lie in the data directories among `sources`, and are not listed as sources
 /// themselves. A node moves a corrupt log to such a folder, so the folder may hold writes that no source has.
 pub fn unlisted_damaged(sources: &[PathBuf]) -> Vec<PathBuf> {
-    let has_files = |folder: &PathBuf| {
-        OsFs.list(folder).is_ok_and(|names| names.iter().any(|name| is_data_dir_file_name(name)))
-    };
-    let is_listed =
-        |folder: &PathBuf| sources.iter().any(|source| canonical_path(source) == canonical_path(folder));
+    let mut unlisted = Vec::new();
+    for source in sources {
+        let folder = source.join(DAMAGED);
+        let Ok(names) = OsFs.list(&folder) else { continue };
 
-    sources.iter().map(|source| source.join(DAMAGED)).filter(|it| has_files(it) && !is_listed(it)).collect()
+        let has_data = names.iter().any(|name| is_data_dir_file_name(name));
+        if has_data && sources.iter().all(|listed| canonical_path(listed) != canonical_path(&folder)) {
+            unlisted.push(folder);
+        }
+    }
+    unlisted
 }
 
 /// Resolves `path`, so that two names of one file compare as equal. A path that cannot be resolved is returned
@@ -221,9 +219,11 @@ impl<F: Fs> Found<F> {
     /// [`RestoreError::Snapshot`] if a source can no longer be read, and [`RestoreError::Source`] if the copy does not
     /// fit on the disk.
     pub fn scan(&self, scan: &Scan) -> Result<Page, RestoreError> {
-        let copied =
-            self.0.in_file.as_ref().map(in_file::FileBackedSnapshot::to_state_machine).transpose()?;
-        copied.as_ref().unwrap_or(&self.0.map).scan(scan).map_err(snapshot::table_read_error)
+        let page = match &self.0.in_file {
+            Some(file) => file.to_state_machine()?.scan(scan),
+            None => self.0.map.scan(scan),
+        };
+        page.map_err(snapshot::table_read_error)
     }
 
     /// Returns the remaining TTL with which the key would be restored. A large snapshot is copied as for a
@@ -232,12 +232,18 @@ impl<F: Fs> Found<F> {
     /// Returns `None` if the key has no TTL or is absent. Also returns `None`, and logs an error, if the source can no
     /// longer be read.
     pub fn ttl(&self, key: &[u8]) -> Option<Duration> {
-        let read = || {
-            let in_file = if self.0.map.keys_with_ttl_count() > 0 { self.0.in_file.as_ref() } else { None };
-            let copied = in_file.map(in_file::FileBackedSnapshot::to_state_machine).transpose()?;
-            copied.as_ref().unwrap_or(&self.0.map).remaining_ttl(key).map_err(snapshot::table_read_error)
+        self.read_ttl(key)
+            .inspect_err(|error| tracing::error!(%error, "cannot read a TTL from the source"))
+            .ok()?
+    }
+
+    /// Looks up the remaining TTL of a key. A large snapshot is copied only if it has any TTLs.
+    fn read_ttl(&self, key: &[u8]) -> Result<Option<Duration>, RestoreError> {
+        let ttl = match &self.0.in_file {
+            Some(file) if self.0.map.keys_with_ttl_count() > 0 => file.to_state_machine()?.remaining_ttl(key),
+            Some(_) | None => self.0.map.remaining_ttl(key),
         };
-        read().inspect_err(|error| tracing::error!(%error, "cannot read a TTL from the source")).ok()?
+        ttl.map_err(snapshot::table_read_error)
     }
 
     /// Returns the index of the entry after [`index`](Self::index), if the result ends there because of damage. That

@@ -51,7 +51,11 @@ impl DamageTolerantReplay {
                 Err(RestoreError::Snapshot(
                     damage @ (SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. }),
                 )) => self.damage = Some(damage),
-                applied => return applied.map(|_| *map = after),
+                Err(error) => return Err(error),
+                Ok(_) => {
+                    *map = after;
+                    return Ok(());
+                }
             }
         }
 
@@ -84,44 +88,45 @@ impl DamageTolerantReplay {
         let mut map = map.clone();
         map.freeze();
         let map = map.clone_allowing_blocking_reads();
-        let mut inputs = layer_cursors(&map).map_err(table_read_error)?;
+        let mut cursors = layer_cursors(&map).map_err(table_read_error)?;
 
-        let mut last: Option<Bytes> = None;
-        while let Some(at) = (0..inputs.len())
-            .filter_map(|at| Some((inputs[at].merge_order_key()?, at)))
-            .min()
-            .map(|(_, at)| at)
-        {
-            let part = inputs[at].part;
-            let age = inputs[at].age;
-            let visited = match inputs[at].advance().map_err(table_read_error)? {
-                Some(SalvagedTableItem::Lost { from, below }) => {
-                    let is_one = below == next_possible_key(&from);
-                    let lost = if is_one {
-                        ExportedItem::LostKey(&from)
-                    } else {
-                        ExportedItem::lost_keys(&from, &below)
-                    };
-                    let visited = visit(lost);
-                    inputs[at].lost_below = below;
+        let mut previous_key: Option<Bytes> = None;
+        while let Some(at) = next_cursor(&cursors) {
+            let part = cursors[at].part;
+            let age = cursors[at].age;
+            let Some(item) = cursors[at].advance().map_err(table_read_error)? else { continue };
+
+            let visited = match item {
+                SalvagedTableItem::Lost { from, below } => {
+                    let visited = visit(lost_item(&from, &below));
+                    cursors[at].lost_below = below;
                     visited
                 }
-                Some(SalvagedTableItem::Record { key, value, version }) => {
-                    let is_newest = last.replace(key.clone()).is_none_or(|last| last != key);
-                    let is_in_doubt = self.uncertain.contains(&key)
-                        || inputs.iter().any(|newer| newer.age < age && key < newer.lost_below);
-                    match is_newest && part == TablePart::Pairs && !is_in_doubt {
-                        true => self.with_ttl(&map, &key, &value, version)?.map_or(Ok(()), &mut visit),
-                        false => Ok(()),
+                SalvagedTableItem::Record { key, value, version } => {
+                    // The first record of a key comes from the newest layer, and decides the key's state.
+                    let is_shadowed = previous_key.as_ref() == Some(&key);
+                    previous_key = Some(key.clone());
+                    if is_shadowed || part != TablePart::Pairs || self.is_in_doubt(&key, age, &cursors) {
+                        continue;
                     }
+
+                    let Some(pair) = self.with_ttl(&map, &key, &value, version)? else { continue };
+                    visit(pair)
                 }
-                None => Ok(()),
             };
             if visited.is_err() {
                 return Ok(visited);
             }
         }
+
         Ok(Ok(()))
+    }
+
+    /// Returns whether a record of `key` in the layer at depth `age` may be out of date: a skipped entry may have
+    /// written the key, or a newer layer has lost a range that contains the key.
+    fn is_in_doubt(&self, key: &Bytes, age: usize, cursors: &[LayerSalvageCursor<'_>]) -> bool {
+        self.uncertain.contains(key)
+            || cursors.iter().any(|cursor| cursor.age < age && *key < cursor.lost_below)
     }
 
     /// Looks up the TTL of a pair, and returns the item to export. Returns `None` if the pair has expired during the
@@ -143,6 +148,12 @@ impl DamageTolerantReplay {
             self.damage.is_some() && ttl.is_some_and(|ttl| ttl.as_millis() <= time_passed.into());
         Ok((!has_expired).then_some(ExportedItem::Pair { key, value, version, ttl }))
     }
+}
+
+/// Returns the item that reports the keys from `from` up to `below`, exclusive, as lost.
+fn lost_item<'a>(from: &'a Bytes, below: &'a Bytes) -> ExportedItem<'a> {
+    let is_single_key = *below == next_possible_key(from);
+    if is_single_key { ExportedItem::LostKey(from) } else { ExportedItem::lost_keys(from, below) }
 }
 
 /// Returns the keys that a request at log index `index` may change, or `None` if the request clears a range of keys.
@@ -177,7 +188,7 @@ fn keys_written_by(request: &Request, index: u64) -> Option<Vec<Bytes>> {
 }
 
 /// The records and lost ranges that a cursor has yet to read.
-type RemainingRemnants<'a> = Box<dyn Iterator<Item = Result<SalvagedTableItem, TableError>> + 'a>;
+type SalvagedItems<'a> = Box<dyn Iterator<Item = Result<SalvagedTableItem, TableError>> + 'a>;
 
 /// A cursor over either the pairs or the tombstones of one layer.
 struct LayerSalvageCursor<'a> {
@@ -188,7 +199,7 @@ struct LayerSalvageCursor<'a> {
     /// The cursor's next item, or `None` at the end.
     first: Option<SalvagedTableItem>,
     /// The items after `first`.
-    rest: RemainingRemnants<'a>,
+    rest: SalvagedItems<'a>,
     /// The exclusive end of the last lost range that the cursor has passed, or empty if it has passed none.
     lost_below: Bytes,
 }
@@ -209,10 +220,18 @@ impl LayerSalvageCursor<'_> {
     }
 }
 
+/// Returns the number of the cursor whose item comes next in the merge, or `None` if all cursors are at their end.
+fn next_cursor(cursors: &[LayerSalvageCursor<'_>]) -> Option<usize> {
+    let candidates =
+        cursors.iter().enumerate().filter_map(|(at, cursor)| Some((cursor.merge_order_key()?, at)));
+    let (_, at) = candidates.min()?;
+    Some(at)
+}
+
 /// Opens two cursors on each layer of `map`, for its pairs and its tombstones. The map must have been frozen, so that
 /// it has no newer changes.
 fn layer_cursors(map: &StateMachine) -> Result<Vec<LayerSalvageCursor<'_>>, TableError> {
-    let mut inputs = Vec::new();
+    let mut cursors = Vec::new();
     for part in [TablePart::Pairs, TablePart::Tombstones] {
         let frozen = map.frozen().into_iter().flat_map(|frozen| frozen.records());
         let frozen = frozen.filter(move |record| record.part == part).map(
@@ -225,16 +244,12 @@ fn layer_cursors(map: &StateMachine) -> Result<Vec<LayerSalvageCursor<'_>>, Tabl
             },
         );
 
-        let tables = map
-            .tables()
-            .iter()
-            .rev()
-            .map(|table| Box::new(table.salvage_cursor(part)) as RemainingRemnants<'_>);
+        let tables =
+            map.tables().iter().rev().map(|table| Box::new(table.salvage_cursor(part)) as SalvagedItems<'_>);
 
-        for (age, mut rest) in
-            std::iter::once(Box::new(frozen) as RemainingRemnants<'_>).chain(tables).enumerate()
-        {
-            inputs.push(LayerSalvageCursor {
+        let newest_first = std::iter::once(Box::new(frozen) as SalvagedItems<'_>).chain(tables);
+        for (age, mut rest) in newest_first.enumerate() {
+            cursors.push(LayerSalvageCursor {
                 part,
                 age,
                 first: rest.next().transpose()?,
@@ -244,7 +259,7 @@ fn layer_cursors(map: &StateMachine) -> Result<Vec<LayerSalvageCursor<'_>>, Tabl
         }
     }
 
-    Ok(inputs)
+    Ok(cursors)
 }
 
 #[cfg(test)]

@@ -100,26 +100,22 @@ fn merge_restore_sources<F: Fs>(
     opened: &mut [OpenedSource<F>],
     reading: &SourceReadOptions,
 ) -> Result<RecoveredState<F>, RestoreError> {
-    let evidence =
+    let facts =
         opened.iter_mut().map(|source| RestoreSourceFacts::of(fs, source)).collect::<Result<Vec<_>, _>>()?;
-    let lineage = RestoreSourceComparison::of(&evidence, opened)?;
+    let comparison = RestoreSourceComparison::of(&facts, opened)?;
     let sources =
-        opened.iter().enumerate().map(|(at, source)| lineage.summarize_source(at, source)).collect();
+        opened.iter().enumerate().map(|(at, source)| comparison.summarize_source(at, source)).collect();
     let term = opened.iter().map(OpenedSource::highest_term_seen).max().unwrap_or_default();
 
-    let used = opened.iter_mut().enumerate().filter(|(at, _)| lineage.is_source_used(*at));
+    let used = opened.iter_mut().enumerate().filter(|(at, _)| comparison.is_source_used(*at));
     let mut used: Vec<&mut OpenedSource<F>> = used.map(|(_, source)| source).collect();
-    let Some((cluster, configuration, map, in_file)) = starting_state_for_replay(&mut used)? else {
-        lineage.check_ignored_sources(Position::ZERO)?;
-        let damage: Vec<&str> = used.iter().filter_map(|source| source.damage.as_deref()).collect();
-        let is_in_tables = used.iter().any(|source| source.has_damaged_table);
-        return Err(match damage.is_empty() {
-            true => RestoreError::NoBeginning,
-            false => RestoreError::Damaged { what: damage.join("; "), is_in_tables },
-        });
+    let Some(StartingState { cluster, configuration, map, in_file }) = starting_state_for_replay(&mut used)?
+    else {
+        comparison.check_ignored_sources(Position::ZERO)?;
+        return Err(no_beginning_error(&used));
     };
 
-    let mut left = RecoveredState {
+    let mut state = RecoveredState {
         sources,
         cluster,
         cluster_id: None,
@@ -133,13 +129,30 @@ fn merge_restore_sources<F: Fs>(
         _held: Vec::new(),
     };
 
-    left.replay(&mut used)?;
-    lineage.check_ignored_sources(left.map.applied())?;
-    left.cluster_id = left.configuration.cluster_id().or(lineage.cluster_id());
-    Ok(left)
+    state.replay(&mut used)?;
+    comparison.check_ignored_sources(state.map.applied())?;
+    state.cluster_id = state.configuration.cluster_id().or(comparison.cluster_id());
+    Ok(state)
 }
 
-type StartingState = (ClusterId, Configuration, StateMachine, Option<FileBackedSnapshot>);
+/// Returns the error for sources that have no state to start from, with their damage if they have any.
+fn no_beginning_error<F: Fs>(sources: &[&mut OpenedSource<F>]) -> RestoreError {
+    let damage: Vec<&str> = sources.iter().filter_map(|source| source.damage.as_deref()).collect();
+    if damage.is_empty() {
+        return RestoreError::NoBeginning;
+    }
+
+    let is_in_tables = sources.iter().any(|source| source.has_damaged_table);
+    RestoreError::Damaged { what: damage.join("; "), is_in_tables }
+}
+
+/// The state from which the replay starts. The fields mean the same as in [`RecoveredState`].
+struct StartingState {
+    cluster: ClusterId,
+    configuration: Configuration,
+    map: StateMachine,
+    in_file: Option<FileBackedSnapshot>,
+}
 
 /// Returns the state from which the replay starts: the newest intact snapshot, or else an empty map if a log has its
 /// first entry. Returns `None` if there is neither.
@@ -153,23 +166,28 @@ fn starting_state_for_replay<F: Fs>(
         opened.iter_mut().filter_map(|source| source.snapshot.as_mut()).collect();
     snapshots.sort_by_key(|snapshot| std::cmp::Reverse(up_to_date_rank(snapshot.position())));
     for snapshot in snapshots {
+        // A large snapshot need not be loaded if no entry has to be applied to it.
         let stays_in_file = snapshot.needs_copy_to_table() && log_end <= snapshot.position().index;
         let outline = if stays_in_file { snapshot.outline()? } else { None };
         let map = if stays_in_file {
-            outline.as_ref().map(|it| it.to_map())
+            outline.as_ref().map(|outline| outline.to_map())
         } else {
             snapshot.load_state_machine()?
         };
+
+        // A snapshot that cannot be decoded is skipped in favour of an older snapshot.
         if let (Some(map), Ok(configuration)) = (map, load::read_snapshot_configuration(&snapshot.reader)) {
             let in_file = outline.map(|outline| FileBackedSnapshot::new(snapshot.clone(), outline));
-            return Ok(Some((snapshot.reader.header().cluster, configuration, map, in_file)));
+            let cluster = snapshot.reader.header().cluster;
+            return Ok(Some(StartingState { cluster, configuration, map, in_file }));
         }
     }
 
-    let bootstrap = opened.iter_mut().find_map(|source| source.initial_state());
-    Ok(bootstrap.map(|(bootstrap, map)| {
-        (bootstrap.cluster, Configuration::from_bootstrap_voters(&bootstrap.voters), map, None)
-    }))
+    let Some((bootstrap, map)) = opened.iter_mut().find_map(|source| source.initial_state()) else {
+        return Ok(None);
+    };
+    let configuration = Configuration::from_bootstrap_voters(&bootstrap.voters);
+    Ok(Some(StartingState { cluster: bootstrap.cluster, configuration, map, in_file: None }))
 }
 
 /// The log pieces that belong to the recovered history. The key is the log's number and the piece, and the value is the
@@ -182,6 +200,7 @@ impl<F: Fs> RecoveredState<F> {
         let mut logs: Vec<&mut SalvagedLog<F>> =
             opened.iter_mut().filter_map(|source| source.log.as_mut()).collect();
 
+        // If the history is unclear at some index, it must end below that index. Try again from there.
         let base = self.map.applied();
         let mut limit = Index(u64::MAX);
         let mut is_cut_short = false;
@@ -197,25 +216,23 @@ impl<F: Fs> RecoveredState<F> {
 
         while self.map.applied().index < last {
             let index = self.map.applied().index.next();
-            let whole = logs.iter_mut().enumerate().find_map(|(at, log)| {
-                let (_, piece) = log.place(index)?;
-                belongs.get(&(at, piece)).filter(|highest| **highest >= index)?;
-                log.entry(index).filter(|entry| entry.position.index <= last)
-            });
-            match whole.filter(|entry| entry.position.term >= self.map.applied().term) {
-                Some(entry) => self.execute(&entry)?,
-                None => {
+            match read_entry_of_history(&mut logs, &belongs, index, last) {
+                Some(entry) if entry.position.term >= self.map.applied().term => self.execute(&entry)?,
+                Some(_) | None => {
                     is_cut_short = true;
                     break;
                 }
             }
         }
 
-        // A lost header takes the first index of its span with it, and at a log's end the last one too.
+        // Damage at the end of a log can destroy every trace of further entries. Nothing is missing as long as one
+        // log is known to end here.
         let end = self.map.applied();
-        let mut ending_here = logs.iter().filter(|log| log.last(Index(u64::MAX)) == end).peekable();
-        is_cut_short |=
-            ending_here.peek().is_some() && ending_here.all(|log| log.may_have_lost_tail_entries());
+        let ending_here: Vec<_> = logs.iter().filter(|log| log.last(Index(u64::MAX)) == end).collect();
+        if !ending_here.is_empty() && ending_here.iter().all(|log| log.may_have_lost_tail_entries()) {
+            is_cut_short = true;
+        }
+
         self.missing = is_cut_short.then(|| end.index.next());
         Ok(())
     }
@@ -231,6 +248,28 @@ impl<F: Fs> RecoveredState<F> {
         }
         Ok(())
     }
+}
+
+/// Reads the entry at `index` from the first log that has it intact, in a piece that `belongs` to the history. An entry
+/// that spans several indexes must end at or below `last`.
+fn read_entry_of_history<F: Fs>(
+    logs: &mut [&mut SalvagedLog<F>],
+    belongs: &PieceLimits,
+    index: Index,
+    last: Index,
+) -> Option<Entry> {
+    for (at, log) in logs.iter_mut().enumerate() {
+        let Some((_, piece)) = log.place(index) else { continue };
+        let Some(highest) = belongs.get(&(at, piece)) else { continue };
+
+        if index <= *highest
+            && let Some(entry) = log.entry(index)
+            && entry.position.index <= last
+        {
+            return Some(entry);
+        }
+    }
+    None
 }
 
 /// Finds the log pieces that belong to the history, walking from the most up-to-date entry at or below `limit` down to
@@ -258,8 +297,10 @@ fn select_log_pieces<F: Fs>(
         };
 
         // Every other piece with the same term belongs to the history from here down.
-        for (at, (_, piece)) in places().filter(|(_, (found, _))| *found == term).collect::<Vec<_>>() {
-            belongs.entry((at, piece)).or_insert(index);
+        for (at, (found_term, piece)) in places() {
+            if found_term == term {
+                belongs.entry((at, piece)).or_insert(index);
+            }
         }
     }
 

@@ -39,6 +39,9 @@ const SMALL_SNAPSHOT_BYTES: u64 = 1 << 20;
 /// The bytes of tables that are verified between two progress reports.
 const BYTES_PER_PROGRESS_REPORT: usize = 64 << 10;
 
+/// The id that stands in for that of a data directory, if the real id is lost or the table is only temporary.
+const UNKNOWN_DISK_ID: DiskId = DiskId([0; 16]);
+
 /// How the sources are read.
 #[derive(Clone)]
 pub(super) struct SourceReadOptions {
@@ -112,7 +115,9 @@ impl SourceSnapshot {
     /// destroyed the id. If the snapshot has tables, every byte of them is verified, unless `reading` tolerates damage.
     pub(super) fn in_directory<F: Fs>(
         reader: SnapshotFileReader,
-        (fs, dir, disk): (&F, &Path, Option<DiskId>),
+        fs: &F,
+        dir: &Path,
+        disk: Option<DiskId>,
         reading: &SourceReadOptions,
     ) -> Result<Self, RestoreError> {
         if !tables::snapshot_needs_tables(&reader).map_err(RestoreError::Snapshot)? {
@@ -121,13 +126,13 @@ impl SourceSnapshot {
 
         let table_dir = table_dir(fs, dir, disk);
         let index = reader.id().position.index.0;
-        let tables = match reading.passes_damage {
-            true => table_dir.open_tables_or_placeholders(index),
-            false => table_dir
-                .open_snapshot_tables(index)
-                .and_then(|tables| verify_source_tables(&tables, &reading.progress).map(|()| tables)),
+        let tables = if reading.passes_damage {
+            table_dir.open_tables_or_placeholders(index).map_err(RestoreError::Snapshot)?
+        } else {
+            let tables = table_dir.open_snapshot_tables(index).map_err(RestoreError::Snapshot)?;
+            verify_source_tables(&tables, &reading.progress).map_err(RestoreError::Snapshot)?;
+            tables
         };
-        let tables = tables.map_err(RestoreError::Snapshot)?;
 
         Ok(Self {
             reader,
@@ -145,23 +150,28 @@ impl SourceSnapshot {
     /// Reads the whole snapshot, and returns its map without the pairs. Returns `None` if the content is not a valid
     /// map.
     pub(super) fn outline(&self) -> Result<Option<SnapshotWithoutPairs>, RestoreError> {
-        let mut restore = SnapshotDecoder::without_keeping_ttls();
-        match self.read(|chunk| _ = restore.feed(chunk)) {
+        // The decoder remembers an invalid chunk, and reports it when it is finished.
+        let mut decoder = SnapshotDecoder::without_keeping_ttls();
+        match self.read(|chunk| _ = decoder.feed(chunk)) {
             Err(error @ SnapshotError::Io { .. }) => return Err(RestoreError::Snapshot(error)),
             Err(_) => return Ok(None),
             Ok(()) => {}
         }
 
-        Ok(restore
-            .finish_without_pairs()
-            .ok()
-            .filter(|outline| outline.to_map().applied() == self.position()))
+        let Ok(outline) = decoder.finish_without_pairs() else { return Ok(None) };
+        let has_right_position = outline.to_map().applied() == self.position();
+        Ok(has_right_position.then_some(outline))
     }
 
     /// Passes the snapshot's content to `feed` in chunks, and reports the progress.
     fn read(&self, mut feed: impl FnMut(&[u8])) -> Result<(), SnapshotError> {
-        let mut has_read = self.progress.byte_counter(Step::Reading, self.reader.content_len());
-        self.reader.content().try_for_each(|chunk| chunk.inspect(|it| has_read(it.len())).map(|it| feed(&it)))
+        let mut report = self.progress.byte_counter(Step::Reading, self.reader.content_len());
+        for chunk in self.reader.content() {
+            let chunk = chunk?;
+            report(chunk.len());
+            feed(&chunk);
+        }
+        Ok(())
     }
 
     /// Returns the position of the last log entry that the snapshot covers.
@@ -202,14 +212,14 @@ impl SourceSnapshot {
     fn copy_to_table(&self) -> Result<Result<StateMachine, SnapshotLoadError>, RestoreError> {
         let dir = std::env::temp_dir();
         let tables =
-            TableDir::new(UnnamedFileFs, &dir, DiskId([0; 16]), BlockCache::new(RESTORE_BLOCK_CACHE_BYTES));
+            TableDir::new(UnnamedFileFs, &dir, UNKNOWN_DISK_ID, BlockCache::new(RESTORE_BLOCK_CACHE_BYTES));
 
-        let mut spilling = TableConverter::new(&tables, self.position().index.0, TableFormat::Second);
-        if let Err(error) = self.read(|chunk| spilling.feed(chunk)) {
+        let mut converter = TableConverter::new(&tables, self.position().index.0, TableFormat::Second);
+        if let Err(error) = self.read(|chunk| converter.feed(chunk)) {
             return Ok(Err(error.into()));
         }
 
-        match spilling.finish(&self.reader) {
+        match converter.finish(&self.reader) {
             Err(SnapshotLoadError::File(
                 SnapshotError::NoSpace { source, .. } | SnapshotError::Io { source, .. },
             )) => Err(RestoreError::Source(SourceError::Spool { path: self.source.clone(), dir, source })),
@@ -223,18 +233,20 @@ impl SourceSnapshot {
 /// known.
 fn table_dir<F: Fs>(fs: &F, dir: &Path, disk: Option<DiskId>) -> TableDir<F> {
     let cache = BlockCache::new(RESTORE_BLOCK_CACHE_BYTES);
-    let of = |disk| TableDir::new(fs.clone(), dir, disk, cache.clone());
 
-    // If damage has destroyed the directory's id, take the id from the first readable table. The tables can then only
-    // be checked against each other.
-    let of_a_table = || {
-        of(DiskId([0; 16])).list().ok()?.into_iter().find_map(|name| {
-            let path = dir.join(name.to_string());
-            Some(Table::open(fs.open(&path, false).ok()?, &path, &cache).ok()?.disk())
-        })
-    };
+    // If damage has destroyed the directory's id, the tables can only be checked against each other.
+    let disk = disk.or_else(|| disk_id_of_first_table(fs, dir, &cache)).unwrap_or(UNKNOWN_DISK_ID);
+    TableDir::new(fs.clone(), dir, disk, cache)
+}
 
-    of(disk.or_else(of_a_table).unwrap_or(DiskId([0; 16])))
+/// Returns the id of the data directory that the first readable table in `dir` was written for.
+fn disk_id_of_first_table<F: Fs>(fs: &F, dir: &Path, cache: &BlockCache) -> Option<DiskId> {
+    let names = TableDir::new(fs.clone(), dir, UNKNOWN_DISK_ID, cache.clone()).list().ok()?;
+    names.into_iter().find_map(|name| {
+        let path = dir.join(name.to_string());
+        let file = fs.open(&path, false).ok()?;
+        Some(Table::open(file, &path, cache).ok()?.disk())
+    })
 }
 
 /// Reads all `tables` to check them for damage, and reports the progress.

@@ -89,33 +89,27 @@ impl<F: Fs> OpenedSource<F> {
 
     /// Opens a data directory, or a backup file that can be read where it lies.
     fn open_in_place(fs: &F, path: &Path, reading: &SourceReadOptions) -> Result<Self, RestoreError> {
-        let unread = |source| RestoreError::Directory { path: path.into(), source };
+        let unreadable = |source| RestoreError::Directory { path: path.into(), source };
         let is_file = fs
             .list(path)
             .is_err_and(|error| matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::NotFound));
-        let log = (!is_file).then(|| salvage(fs.clone(), path, CONFIGURATION)).transpose().map_err(unread)?;
-        let files =
-            log.as_ref().map_or_else(|| Ok(vec![path.into()]), SalvagedLog::snapshots).map_err(unread)?;
+
+        // A backup is its own snapshot file. A data directory lists its snapshot files, newest first.
+        let (log, files) = if is_file {
+            (None, vec![path.to_path_buf()])
+        } else {
+            let log = salvage(fs.clone(), path, CONFIGURATION).map_err(unreadable)?;
+            let files = log.snapshots().map_err(unreadable)?;
+            (Some(log), files)
+        };
 
         let mut damage = log.as_ref().and_then(SalvagedLog::damage).map(ToString::to_string);
         let mut snapshot = None;
         let mut has_damaged_table = false;
-        let open = |file| {
-            let reader = SnapshotFileReader::open_file_with_progress(
-                fs,
-                file,
-                reading.progress.verification_callback(),
-            )
-            .map_err(RestoreError::Snapshot)?;
-            reject_later_format(&reader, path)?;
-            match &log {
-                Some(log) => SourceSnapshot::in_directory(reader, (fs, path, log.disk()), reading),
-                None => SourceSnapshot::from_backup(reader, path, reading),
-            }
-        };
 
+        // Take the newest intact snapshot, and note the damage of the newer snapshots.
         for file in &files {
-            match open(file) {
+            match open_snapshot(fs, file, path, log.as_ref(), reading) {
                 Ok(opened) => {
                     snapshot = Some(opened);
                     break;
@@ -169,36 +163,50 @@ impl<F: Fs> OpenedSource<F> {
         }
 
         // Only the log's last piece counts. An earlier piece may hold entries that have since been overwritten.
-        let term = self.log.as_ref().and_then(|log| {
-            let (term, piece) = log.place(entry.index)?;
-            (log.place(last.index)?.1 == piece).then_some(term)
-        });
-        term.is_some_and(|term| term != entry.term)
+        let Some(log) = &self.log else { return false };
+        let (Some((term, piece)), Some((_, last_piece))) = (log.place(entry.index), log.place(last.index))
+        else {
+            return false;
+        };
+        piece == last_piece && term != entry.term
     }
 
     /// Computes the map as it was after the entry at `position`. Returns `None` if this source alone is not enough for
     /// that.
     pub(super) fn map_at(&mut self, position: Position) -> Result<Option<StateMachine>, RestoreError> {
-        let snapshot = self.snapshot.as_mut().filter(|it| it.position().index <= position.index);
-        let place = self.log.as_ref().and_then(|log| log.place(position.index));
-        let piece = place.filter(|(term, _)| *term == position.term).map(|(_, piece)| piece);
+        if let Some(snapshot) = &mut self.snapshot
+            && snapshot.position() == position
+        {
+            return snapshot.load_state_machine();
+        }
 
-        let map = match snapshot {
-            Some(snapshot) if snapshot.position() == position => return snapshot.load_state_machine(),
-            _ if piece.is_none() => None,
-            Some(snapshot) => snapshot.load_state_machine()?,
-            None => self.initial_state().map(|(_, map)| map),
+        // The log must have the entry at `position`.
+        let Some(log) = &self.log else { return Ok(None) };
+        let Some((term, piece)) = log.place(position.index) else { return Ok(None) };
+        if term != position.term {
+            return Ok(None);
+        }
+
+        // Start from an earlier snapshot, or else from the log's first entry.
+        let start = match self.snapshot.as_mut() {
+            Some(snapshot) if snapshot.position().index <= position.index => snapshot.load_state_machine()?,
+            Some(_) | None => self.initial_state().map(|(_, map)| map),
         };
-        let Some((mut map, log)) = map.zip(self.log.as_mut()) else { return Ok(None) };
+        let (Some(mut map), Some(log)) = (start, self.log.as_mut()) else { return Ok(None) };
 
+        // Replay only entries of the piece that holds `position`.
         while map.applied().index < position.index {
             let index = map.applied().index.next();
-            let place =
-                log.place(index).filter(|(term, found)| Some(*found) == piece && *term >= map.applied().term);
-            match place.and_then(|_| log.entry(index)).map(|entry| apply_entry(&mut map, &entry)) {
-                Some(Ok(_)) => {}
-                None | Some(Err(RestoreError::Entry { .. })) => return Ok(None),
-                Some(Err(error)) => return Err(error),
+            let Some((next_term, next_piece)) = log.place(index) else { return Ok(None) };
+            if next_piece != piece || next_term < map.applied().term {
+                return Ok(None);
+            }
+
+            let Some(entry) = log.entry(index) else { return Ok(None) };
+            match apply_entry(&mut map, &entry) {
+                Ok(_) => {}
+                Err(RestoreError::Entry { .. }) => return Ok(None),
+                Err(error) => return Err(error),
             }
         }
 
@@ -216,11 +224,31 @@ impl SnapshotHeader {
     /// Decodes a header and its encoded configuration. An empty `configuration` means cluster version 1, at which the
     /// header lists only the voters.
     fn new(path: PathBuf, header: &SnapshotFileHeader, configuration: &[u8]) -> Option<Self> {
-        let configuration = match configuration.is_empty() {
-            true => Configuration::from_bootstrap_voters(&header.membership.voters),
-            false => Configuration::decode(configuration).ok()?,
+        let configuration = if configuration.is_empty() {
+            Configuration::from_bootstrap_voters(&header.membership.voters)
+        } else {
+            Configuration::decode(configuration).ok()?
         };
         Some(Self { path, position: header.position, authority: header.cluster, configuration })
+    }
+}
+
+/// Opens and verifies the snapshot `file` of the source at `source_path`. `log` is `None` if the source is a backup.
+fn open_snapshot<F: Fs>(
+    fs: &F,
+    file: &Path,
+    source_path: &Path,
+    log: Option<&SalvagedLog<F>>,
+    reading: &SourceReadOptions,
+) -> Result<SourceSnapshot, RestoreError> {
+    let reader =
+        SnapshotFileReader::open_file_with_progress(fs, file, reading.progress.verification_callback())
+            .map_err(RestoreError::Snapshot)?;
+    reject_later_format(&reader, source_path)?;
+
+    match log {
+        Some(log) => SourceSnapshot::in_directory(reader, fs, source_path, log.disk(), reading),
+        None => SourceSnapshot::from_backup(reader, source_path, reading),
     }
 }
 
@@ -254,10 +282,13 @@ pub(super) fn apply_entry(
     }
 
     let is_configuration = matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Configuration));
-    is_configuration
-        .then(|| Configuration::decode(&entry.payload))
-        .transpose()
-        .map_err(|it| unsupported_entry(entry, it))
+    if !is_configuration {
+        return Ok(None);
+    }
+
+    let configuration =
+        Configuration::decode(&entry.payload).map_err(|error| unsupported_entry(entry, error))?;
+    Ok(Some(configuration))
 }
 
 /// Decodes the proposals in `entry`, each with its position. The entry must be the next entry of `map`. Raft's own

@@ -47,15 +47,17 @@ impl Found {
 /// Returns the kind of `dir`, or `None` if it does not exist or cannot be examined.
 pub(super) fn check_target_directory<F: Fs>(
     fs: &F,
-    left: &RecoveredState<F>,
+    state: &RecoveredState<F>,
     dir: &Path,
 ) -> Result<Option<PathKind>, RestoreError> {
     let kind = fs.path_kind(dir).ok().flatten();
-    if let Some(kind) = kind.as_ref().filter(|kind| !kind.is_directory()) {
+    if let Some(kind) = &kind
+        && !kind.is_directory()
+    {
         return Err(kind.wrong_kind_error("create a data directory at", dir).into());
     }
 
-    if left.sources.iter().any(|source| canonical_path(&source.path) == canonical_path(dir)) {
+    if state.sources.iter().any(|source| canonical_path(&source.path) == canonical_path(dir)) {
         return Err(RestoreError::NotEmpty { dir: dir.into() });
     }
 

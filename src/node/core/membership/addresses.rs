@@ -18,9 +18,9 @@
 //! An *incarnation* is a node id together with the random id of one data directory, its *disk id*.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
-use raftmap_storage::types::NodeId;
+use raftmap_storage::types::{DiskId, NodeId};
 
 use super::Membership;
 use super::admission::dialling::can_be_dialled;
@@ -127,11 +127,13 @@ impl AddressProbeTracker {
     /// Returns the state of an address, and adds it if the address is new. A full tracker first forgets another
     /// address.
     fn probe_state_mut(&mut self, address: Address) -> &mut AddressProbeState {
-        if self.probes.len() >= REMEMBERED_ADDRESS_PROBES_MAX && !self.probes.contains_key(&address) {
-            let first = self.probes.iter().min_by_key(|(_, probe)| probe.due_tick).map(|(at, _)| at.clone());
-            if let Some(first) = first {
-                _ = self.probes.remove(&first);
-            }
+        let is_full = self.probes.len() >= REMEMBERED_ADDRESS_PROBES_MAX;
+        if is_full
+            && !self.probes.contains_key(&address)
+            && let Some((due_first, _)) = self.probes.iter().min_by_key(|(_, probe)| probe.due_tick)
+        {
+            let due_first = due_first.clone();
+            self.probes.remove(&due_first);
         }
 
         self.probes.entry(address).or_default()
@@ -141,7 +143,7 @@ impl AddressProbeTracker {
 /// Probing.
 impl Membership {
     /// Starts the probes that are due, and logs the addresses that have turned out wrong.
-    pub(super) fn check_addresses(&mut self, host: &mut impl MembershipEffects) {
+    pub(super) fn check_addresses(&mut self, effects: &mut impl MembershipEffects) {
         if self.now_tick < self.addresses.next_check_tick || self.addresses.listen.is_none() {
             return;
         }
@@ -157,21 +159,21 @@ impl Membership {
         let due: Vec<Address> = due.collect();
         let claimed: Vec<Address> = claims.iter().map(|claim| claim.address.clone()).collect();
 
-        let book = &mut self.addresses;
-        for new in wrong.iter().filter(|new| !book.wrong.contains(new)) {
+        let tracker = &mut self.addresses;
+        for new in wrong.iter().filter(|new| !tracker.wrong.contains(new)) {
             tracing::warn!("{new}");
         }
-        book.wrong = wrong;
-        book.next_check_tick = now + ADDRESS_CHECK_INTERVAL_TICKS;
+        tracker.wrong = wrong;
+        tracker.next_check_tick = now + ADDRESS_CHECK_INTERVAL_TICKS;
 
         // Forget a probe that is due again if nobody claims its address any more.
-        book.probes.retain(|address, probe| now < probe.due_tick || claimed.contains(address));
+        tracker.probes.retain(|address, probe| now < probe.due_tick || claimed.contains(address));
 
         for address in due {
-            let probe = book.probe_state_mut(address.clone());
+            let probe = tracker.probe_state_mut(address.clone());
             if probe.due_tick <= now {
                 probe.due_tick = now + ADDRESS_PROBE_INTERVAL_TICKS;
-                host.probe_address(address);
+                effects.probe_address(address);
             }
         }
     }
@@ -181,27 +183,29 @@ impl Membership {
         &mut self,
         address: Address,
         responder: AddressProbeResult,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) {
         self.on_same_id_probe(&address, &responder);
 
         let probe = self.addresses.probe_state_mut(address);
-        probe.failures = if matches!(responder, AddressProbeResult::Unreachable(_)) {
-            probe.failures.saturating_add(1)
-        } else {
-            0
+        probe.failures = match responder {
+            AddressProbeResult::Unreachable(_) => probe.failures.saturating_add(1),
+            AddressProbeResult::Node { .. } => 0,
         };
-        probe.due_tick = self.now_tick
-            + if probe.failures == 1 { ADDRESS_CHECK_INTERVAL_TICKS } else { ADDRESS_PROBE_INTERVAL_TICKS };
+
+        // One lost probe proves little, so the first failure is retried soon.
+        let pause =
+            if probe.failures == 1 { ADDRESS_CHECK_INTERVAL_TICKS } else { ADDRESS_PROBE_INTERVAL_TICKS };
+        probe.due_tick = self.now_tick + pause;
         probe.result = Some(responder);
 
         self.addresses.next_check_tick = 0;
-        self.check_addresses(host);
+        self.check_addresses(effects);
     }
 
     /// Discards the probes of a peer that has just connected, and repeats all other probes soon. The peer may have
     /// moved, even to an address at which no node answered before.
-    pub fn reprobe_peer(&mut self, peer: NodeId, host: &mut impl MembershipEffects) {
+    pub fn reprobe_peer(&mut self, peer: NodeId, effects: &mut impl MembershipEffects) {
         let of_peer = self.addresses_to_verify().into_iter().filter(|claim| claim.id == peer);
         for address in of_peer.map(|claim| claim.address.clone()).collect::<Vec<_>>() {
             self.addresses.probes.remove(&address);
@@ -212,20 +216,20 @@ impl Membership {
         }
 
         self.addresses.next_check_tick = 0;
-        self.check_addresses(host);
+        self.check_addresses(effects);
     }
 
     /// Returns whether the address of a claim should be probed. The address of an absent member is probed regularly,
     /// and any other address until it is confirmed.
     fn needs_probe(&self, claim: ExpectedNode<'_>) -> bool {
         let is_absent = matches!(claim.liveness, MemberLivenessEvidence::Unknown);
-        let is_open = if is_absent {
+        let is_in_doubt = if is_absent {
             self.now_tick >= ADDRESS_PROBE_INTERVAL_TICKS
         } else {
             self.judge_probed_address(claim) != AddressVerdict::Confirmed
         };
 
-        is_open && self.admission.uses_handshake_extension() && self.node_connected_at(claim).is_none()
+        is_in_doubt && self.admission.uses_handshake_extension() && self.node_connected_at(claim).is_none()
     }
 
     /// Returns the claims for all addresses that clients or the configuration may get, in order of node id.
@@ -249,17 +253,14 @@ impl Membership {
             let incarnation = Incarnation { id: *id, disk: member.disk };
             let address = member.address.as_ref().or(admission.local.peers.get(id))?;
             let claim = ExpectedNode { id: *id, address, liveness: self.liveness_of(incarnation) };
+
             // A member that has moved updates its entry by itself, so its old address needs no check.
-            let is_replaced = match claim.liveness {
-                MemberLivenessEvidence::ThisNode => {
-                    matches!(
-                        self.judge_probed_address(own),
-                        AddressVerdict::Confirmed | AddressVerdict::Pending
-                    )
-                }
-                _ => member.address.is_some() && self.confirmed_address(incarnation).is_some(),
+            let has_better_address = if matches!(claim.liveness, MemberLivenessEvidence::ThisNode) {
+                matches!(self.judge_probed_address(own), AddressVerdict::Confirmed | AddressVerdict::Pending)
+            } else {
+                member.address.is_some() && self.confirmed_address(incarnation).is_some()
             };
-            (!is_replaced).then_some(claim)
+            if has_better_address { None } else { Some(claim) }
         });
 
         let mut claims: Vec<_> = [own].into_iter().chain(advertised).chain(listed).collect();
@@ -281,14 +282,15 @@ impl Membership {
     /// Returns what shows that `member` is running. A process with the same node id and another data directory does not
     /// count.
     fn liveness_of(&self, member: Incarnation) -> MemberLivenessEvidence<'_> {
-        let is_member = |disk| [disk, WILDCARD_DISK_ID].contains(&member.disk);
+        let own = self.admission.incarnation();
+        if member.id == own.id && matches_disk(member, own.disk) {
+            return MemberLivenessEvidence::ThisNode;
+        }
+
         match self.admission.connected_peer(member.id) {
-            _ if member.id == self.admission.local.hello.node
-                && is_member(self.admission.local.hello.disk) =>
-            {
-                MemberLivenessEvidence::ThisNode
+            Some(contact) if matches_disk(member, contact.hello().disk) => {
+                MemberLivenessEvidence::Connected(contact)
             }
-            Some(contact) if is_member(contact.hello().disk) => MemberLivenessEvidence::Connected(contact),
             Some(_) | None => MemberLivenessEvidence::Unknown,
         }
     }
@@ -305,58 +307,58 @@ impl Membership {
             return AddressVerdict::Wrong(AddressFault::Loopback);
         }
 
-        let probe = self.addresses.probes.get(claim.address);
-        let (found, cluster_id) =
-            match (self.node_connected_at(claim), probe.and_then(|probe| probe.result.as_ref())) {
-                (Some(incarnation), _) => (incarnation, None),
-                (None, Some(AddressProbeResult::Node { incarnation, cluster_id })) => {
-                    (*incarnation, *cluster_id)
-                }
-                (None, None) => return AddressVerdict::Pending,
-                (None, Some(AddressProbeResult::Unreachable(_))) => {
-                    return match claim.liveness {
-                        MemberLivenessEvidence::Joining(_) => AddressVerdict::Wrong(AddressFault::NoAnswer),
-                        MemberLivenessEvidence::Connected(_)
-                            if probe.is_some_and(|probe| probe.failures >= FAILED_ADDRESS_PROBES_MAX) =>
-                        {
-                            AddressVerdict::Wrong(AddressFault::NoAnswer)
-                        }
-                        MemberLivenessEvidence::ThisNode
-                        | MemberLivenessEvidence::Connected(_)
-                        | MemberLivenessEvidence::Unknown => AddressVerdict::Inconclusive,
-                    };
-                }
-            };
-
-        let has_disk = |running: Incarnation| [running.disk, WILDCARD_DISK_ID].contains(&found.disk);
-        let is_same = match claim.liveness {
-            MemberLivenessEvidence::ThisNode => has_disk(self.admission.incarnation()),
-            MemberLivenessEvidence::Connected(contact) => has_disk(contact.incarnation()),
-            MemberLivenessEvidence::Joining(joiner) => has_disk(joiner),
-            // An absent member may be about to return with a new data directory.
-            MemberLivenessEvidence::Unknown => {
-                cluster_id.zip(self.cluster_id()).is_none_or(|(theirs, ours)| theirs == ours)
-            }
-        };
-
-        match found.id == claim.id {
-            true if is_same => AddressVerdict::Confirmed,
-            true => AddressVerdict::Wrong(AddressFault::SameId),
-            false => AddressVerdict::Wrong(AddressFault::OtherNode(found.id.0)),
+        // A connection from the address is better evidence than a probe.
+        if let Some(found) = self.node_connected_at(claim) {
+            return self.judge_responder(claim, found, None);
         }
+
+        let Some(probe) = self.addresses.probes.get(claim.address) else { return AddressVerdict::Pending };
+        match &probe.result {
+            None => AddressVerdict::Pending,
+            Some(AddressProbeResult::Node { incarnation, cluster_id }) => {
+                self.judge_responder(claim, *incarnation, *cluster_id)
+            }
+            Some(AddressProbeResult::Unreachable(_)) => judge_silence(claim.liveness, probe.failures),
+        }
+    }
+
+    /// Judges a claim whose address leads to the node `found`. `cluster_id` is that node's cluster id, if known.
+    fn judge_responder(
+        &self,
+        claim: ExpectedNode<'_>,
+        found: Incarnation,
+        cluster_id: Option<ClusterUuid>,
+    ) -> AddressVerdict {
+        if found.id != claim.id {
+            return AddressVerdict::Wrong(AddressFault::OtherNode(found.id.0));
+        }
+
+        // The node id is right, but another data directory may be using it too.
+        let is_same_node = match claim.liveness {
+            MemberLivenessEvidence::ThisNode => matches_disk(found, self.admission.incarnation().disk),
+            MemberLivenessEvidence::Connected(contact) => matches_disk(found, contact.hello().disk),
+            MemberLivenessEvidence::Joining(joiner) => matches_disk(found, joiner.disk),
+            // An absent member may be about to return with a new data directory, so only its cluster must match.
+            MemberLivenessEvidence::Unknown => match (cluster_id, self.cluster_id()) {
+                (Some(theirs), Some(ours)) => theirs == ours,
+                (None, _) | (_, None) => true,
+            },
+        };
+        if is_same_node { AddressVerdict::Confirmed } else { AddressVerdict::Wrong(AddressFault::SameId) }
     }
 
     /// Returns the node whose socket has the claimed address: either this node or a connected peer.
     fn node_connected_at(&self, claim: ExpectedNode<'_>) -> Option<Incarnation> {
-        let plain = |socket: SocketAddr| (socket.ip().to_canonical(), socket.port());
-        let address = plain(claim.address.socket()?);
+        let claimed = canonical_socket(claim.address.socket()?);
 
         let own = self.addresses.listen.map(|listen| (listen, self.admission.incarnation()));
         let peers = self.admission.peers.connected().map(|contact| (contact.socket, contact.incarnation()));
-        let there = own.into_iter().chain(peers).filter(|(socket, _)| plain(*socket) == address);
+        let at_address =
+            own.into_iter().chain(peers).filter(|(socket, _)| canonical_socket(*socket) == claimed);
 
-        // Prefer the claimed node. The connection of a process that had the address before may not have timed out yet.
-        there.map(|(_, incarnation)| incarnation).min_by_key(|incarnation| incarnation.id != claim.id)
+        // Prefer the claimed node, for which the key is `false`. The connection of a process that had the address
+        // before may not have timed out yet.
+        at_address.map(|(_, incarnation)| incarnation).min_by_key(|incarnation| incarnation.id != claim.id)
     }
 
     /// Returns whether the node of a claim talks to another member over an address other than loopback. A loopback
@@ -408,42 +410,65 @@ impl Membership {
         listed: Option<&Address>,
         configured: Option<&Address>,
     ) -> Option<Address> {
-        let admission = &self.admission;
         let liveness = self.liveness_of(member);
-        let verdict = |address| self.judge_probed_address(ExpectedNode { id: member.id, address, liveness });
-        let is_usable = |address: &_| !matches!(verdict(*address), AddressVerdict::Wrong(_));
-        let listen = || self.addresses.listen.map(Address::from).filter(can_be_dialled);
-        let is_found_here = || {
-            self.addresses.listen.is_none()
-                || self.judge_probed_address(self.own_address_claim()) == AddressVerdict::Confirmed
+        let is_usable = |address: &Address| {
+            let verdict = self.judge_probed_address(ExpectedNode { id: member.id, address, liveness });
+            !matches!(verdict, AddressVerdict::Wrong(_))
         };
 
-        // A node that has moved may be a copy, whose clients must not find the originals.
-        let has_moved = admission.advertises_new_address();
+        // A node that has moved may be a copy. Its configuration then lists the originals, which its clients must
+        // not find.
+        let has_moved = self.admission.advertises_new_address();
+
         match liveness {
-            MemberLivenessEvidence::ThisNode if has_moved && is_found_here() => {
-                Some(admission.local.process.address.clone())
-            }
-            MemberLivenessEvidence::ThisNode if has_moved => {
-                listed.filter(|at| verdict(at) == AddressVerdict::Confirmed).cloned().or_else(listen)
-            }
-            MemberLivenessEvidence::ThisNode => {
-                listed.or(configured).filter(is_usable).cloned().or_else(listen)
-            }
+            MemberLivenessEvidence::ThisNode if has_moved => self.own_address_after_move(listed),
+            MemberLivenessEvidence::ThisNode => match listed.or(configured) {
+                Some(address) if is_usable(address) => Some(address.clone()),
+                Some(_) | None => self.own_socket_address(),
+            },
             MemberLivenessEvidence::Connected(contact) => {
-                // At cluster version 1 the addresses are those of the command line.
-                let advertised = listed.and(self.confirmed_address(member));
-                let listed = listed
-                    .filter(|listed| !has_moved || admission.advertised_address_of(member) == Some(listed));
-                let mut others =
-                    listed.into_iter().chain(configured).filter(|address| can_be_dialled(address));
-                Some(advertised.or_else(|| others.find(is_usable)).cloned().unwrap_or(contact.socket.into()))
+                // At cluster version 1 no address is listed, and clients get the addresses of the command line.
+                if listed.is_some()
+                    && let Some(advertised) = self.confirmed_address(member)
+                {
+                    return Some(advertised.clone());
+                }
+
+                let is_listed_trusted = !has_moved || self.admission.advertised_address_of(member) == listed;
+                let listed = if is_listed_trusted { listed } else { None };
+                let mut candidates = listed.into_iter().chain(configured);
+                match candidates.find(|&address| can_be_dialled(address) && is_usable(address)) {
+                    Some(address) => Some(address.clone()),
+                    None => Some(contact.socket.into()),
+                }
             }
             MemberLivenessEvidence::Joining(_) | MemberLivenessEvidence::Unknown => {
                 let listed = if has_moved { None } else { listed };
-                listed.into_iter().chain(configured).find(is_usable).cloned()
+                listed.into_iter().chain(configured).find(|&address| is_usable(address)).cloned()
             }
         }
+    }
+
+    /// Returns the address that clients get for this node, if it advertises another address than `listed`, its
+    /// address in the configuration. Either address is used only if this node was found there.
+    fn own_address_after_move(&self, listed: Option<&Address>) -> Option<Address> {
+        let own = self.own_address_claim();
+        if self.addresses.listen.is_none() || self.judge_probed_address(own) == AddressVerdict::Confirmed {
+            return Some(own.address.clone());
+        }
+
+        if let Some(address) = listed
+            && self.judge_probed_address(ExpectedNode { address, ..own }) == AddressVerdict::Confirmed
+        {
+            return Some(address.clone());
+        }
+
+        self.own_socket_address()
+    }
+
+    /// Returns the address of this node's socket, if the node has a socket that can be dialled.
+    fn own_socket_address(&self) -> Option<Address> {
+        self.addresses.listen.map(Address::from).filter(can_be_dialled)
     }
 
     /// Returns the socket address from which a peer is connected.
@@ -453,31 +478,36 @@ impl Membership {
 
     /// Checks that this node, as the leader, may write the address that it advertises into the configuration.
     pub(super) fn check_own_address(&self) -> Result<(), AdminError> {
-        let own = self.own_address_claim();
-        let configuration = &self.admission.log.newest;
-        let listed = configuration.member(own.id).and_then(|member| member.address.as_ref());
-        let listed = if configuration.members.len() > 1 { listed } else { None };
+        if self.addresses.listen.is_none() {
+            return Ok(());
+        }
 
+        let own = self.own_address_claim();
         let fault = match self.judge_probed_address(own) {
-            _ if self.addresses.listen.is_none() => return Ok(()),
             AddressVerdict::Confirmed => return Ok(()),
             AddressVerdict::Pending => return Err(probe_pending_error(own.address)),
             AddressVerdict::Wrong(fault) => fault,
+            // Silence may be due to NAT. It counts against the address only if the listed address does work.
             AddressVerdict::Inconclusive => {
-                match listed
-                    .map(|address| (address, self.judge_probed_address(ExpectedNode { address, ..own })))
-                {
-                    Some((_, AddressVerdict::Confirmed)) => AddressFault::NoAnswer,
-                    Some((listed, AddressVerdict::Pending)) => return Err(probe_pending_error(listed)),
-                    Some((_, AddressVerdict::Inconclusive | AddressVerdict::Wrong(_))) | None => {
-                        return Ok(());
-                    }
+                let has_other_members = self.admission.log.newest.members.len() > 1;
+                let listed = if has_other_members { self.own_listed_address() } else { None };
+                let Some(address) = listed else { return Ok(()) };
+
+                match self.judge_probed_address(ExpectedNode { address, ..own }) {
+                    AddressVerdict::Confirmed => AddressFault::NoAnswer,
+                    AddressVerdict::Pending => return Err(probe_pending_error(address)),
+                    AddressVerdict::Inconclusive | AddressVerdict::Wrong(_) => return Ok(()),
                 }
             }
         };
 
         let wrong = WrongAddress { node: own.id.0, address: own.address.clone(), is_advertised: true, fault };
         Err(AdminError::Refused(wrong.to_string()))
+    }
+
+    /// Returns this node's address in the newest configuration.
+    fn own_listed_address(&self) -> Option<&Address> {
+        self.admission.log.newest.member(self.node_id())?.address.as_ref()
     }
 
     /// Checks that the leader may write a joining node's address into the configuration. The network probes the
@@ -535,13 +565,9 @@ impl Membership {
 
     /// Returns whether the configuration lists this node at the socket on which it listens.
     pub(super) fn is_listed_at_own_socket(&self) -> bool {
-        let own = self.own_address_claim();
-        let listed = self.admission.log.newest.member(own.id).and_then(|member| member.address.as_ref());
-        listed.is_some_and(|address| {
-            can_be_dialled(address)
-                && self.node_connected_at(ExpectedNode { address, ..own })
-                    == Some(self.admission.incarnation())
-        })
+        let Some(address) = self.own_listed_address() else { return false };
+        let claim = ExpectedNode { address, ..self.own_address_claim() };
+        can_be_dialled(address) && self.node_connected_at(claim) == Some(self.admission.incarnation())
     }
 
     /// Returns the addresses that were wrong at the latest check. This node gives them to no client.
@@ -561,6 +587,27 @@ impl Membership {
     }
 }
 
+/// Judges a claim after `failures` consecutive probes of its address have gone unanswered.
+fn judge_silence(liveness: MemberLivenessEvidence<'_>, failures: u32) -> AddressVerdict {
+    let is_wrong = match liveness {
+        MemberLivenessEvidence::Joining(_) => true,
+        MemberLivenessEvidence::Connected(_) => failures >= FAILED_ADDRESS_PROBES_MAX,
+        MemberLivenessEvidence::ThisNode | MemberLivenessEvidence::Unknown => false,
+    };
+    if is_wrong { AddressVerdict::Wrong(AddressFault::NoAnswer) } else { AddressVerdict::Inconclusive }
+}
+
+/// Returns whether `node` has the disk id `disk`, or the wildcard that matches any disk id.
+fn matches_disk(node: Incarnation, disk: DiskId) -> bool {
+    node.disk == disk || node.disk == WILDCARD_DISK_ID
+}
+
+/// Returns a socket's IP address and port in a form in which an IPv4 address equals its IPv6 mapping.
+fn canonical_socket(socket: SocketAddr) -> (IpAddr, u16) {
+    (socket.ip().to_canonical(), socket.port())
+}
+
+/// Returns the error that tells the sender of a request to try again once `address` has been probed.
 fn probe_pending_error(address: &Address) -> AdminError {
     AdminError::UnderWay { waits_for: format!("an answer at {address}") }
 }

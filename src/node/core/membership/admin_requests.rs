@@ -42,22 +42,31 @@ impl Membership {
         }
 
         if let AdminRequest::Join(joiner) = admin_request {
-            let is_member = raft.configuration().contains_incarnation(joiner.incarnation);
-            let advertised =
-                if is_member { self.admission.advertised_address_of(joiner.incarnation) } else { None };
-            let own = (joiner.incarnation == self.admission.incarnation())
-                .then_some(&self.admission.local.process.address);
-            if let Some(first) = advertised.or(own).filter(|address| **address != joiner.address) {
-                return Err(AdminError::UnderWay {
-                    waits_for: format!("its other process, at {first}, to stop"),
-                });
-            }
-
+            self.check_not_running_twice(joiner, raft)?;
             self.check_joiner_address(joiner)?;
             self.record_own_address(raft)?;
         }
 
         raft.admin_request(admin_request)
+    }
+
+    /// Refuses a join request while another process of the same data directory is running at another address.
+    /// Otherwise a copy of the directory could take over the member's address.
+    fn check_not_running_twice(&self, joiner: &JoinRequest, raft: &Raft) -> Result<(), AdminError> {
+        let mut running_at = None;
+        if raft.configuration().contains_incarnation(joiner.incarnation) {
+            running_at = self.admission.advertised_address_of(joiner.incarnation);
+        }
+        if running_at.is_none() && joiner.incarnation == self.admission.incarnation() {
+            running_at = Some(&self.admission.local.process.address);
+        }
+
+        match running_at {
+            Some(first) if *first != joiner.address => {
+                Err(AdminError::UnderWay { waits_for: format!("its other process, at {first}, to stop") })
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Writes this leader's current address into the configuration, which must happen before it adds a member.
@@ -67,9 +76,9 @@ impl Membership {
     /// Returns `Ok` if the configuration needs no change, or no further step.
     pub(super) fn record_own_address(&self, raft: &mut Raft) -> Result<(), AdminError> {
         let own = raft.configuration().members.get(&self.admission.incarnation().id);
-        let is_recorded =
-            !self.admission.advertises_new_address() || own.is_none_or(|own| own.role != Role::Voter);
-        if is_recorded {
+        let is_voter = own.is_some_and(|own| own.role == Role::Voter);
+        let needs_update = is_voter && self.admission.advertises_new_address();
+        if !needs_update {
             return Ok(());
         }
 

@@ -33,7 +33,7 @@ use raftmap_storage::types::{NodeId, Position};
 
 use self::callers::DialledClusters;
 use super::lineage::RestoreLineage;
-use super::peers::{Peer, PeerHandshake, PeerTable};
+use super::peers::{PeerHandshake, PeerTable};
 use super::siblings::SiblingWait;
 use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration, WILDCARD_DISK_ID};
 use crate::raft::{Incarnation, Version};
@@ -97,16 +97,14 @@ impl AdmissionLogSummary {
 
     /// Returns whether the two summaries are equal. Configurations are compared by pointer, which is cheap.
     pub(super) fn is_same_as(&self, other: &Self) -> bool {
-        let flags = |view: &Self| {
-            [view.has_writes, view.awaits_leader, view.bootstrapped_alone, view.is_in_startup_check]
-        };
-        let is_same =
-            Arc::ptr_eq(&self.newest, &other.newest) && Arc::ptr_eq(&self.committed, &other.committed);
-
-        is_same
+        Arc::ptr_eq(&self.newest, &other.newest)
+            && Arc::ptr_eq(&self.committed, &other.committed)
             && self.cluster_id == other.cluster_id
             && self.leader == other.leader
-            && flags(self) == flags(other)
+            && self.has_writes == other.has_writes
+            && self.awaits_leader == other.awaits_leader
+            && self.bootstrapped_alone == other.bootstrapped_alone
+            && self.is_in_startup_check == other.is_in_startup_check
     }
 
     /// Returns the cluster id, even if this node does not know yet that the configuration with the id is committed.
@@ -116,12 +114,15 @@ impl AdmissionLogSummary {
 
     /// Returns the committed cluster id, and where the log stores it.
     fn cluster_id_with_source(&self) -> Option<(ClusterUuid, ClusterIdLocation)> {
-        let source = match self.newest.cluster_id() == self.cluster_id {
-            false => ClusterIdLocation::Entry,
-            true if self.newest.origin_ignores_v1_id() => ClusterIdLocation::Replacement,
-            true => ClusterIdLocation::Configuration,
+        let id = self.cluster_id?;
+        let location = if self.newest.cluster_id() != Some(id) {
+            ClusterIdLocation::Entry
+        } else if self.newest.origin_ignores_v1_id() {
+            ClusterIdLocation::Replacement
+        } else {
+            ClusterIdLocation::Configuration
         };
-        Some((self.cluster_id?, source))
+        Some((id, location))
     }
 }
 
@@ -203,24 +204,23 @@ impl PeerAdmission {
         lineage: Option<RestoreLineage>,
     ) -> Self {
         // A restored node also dials its listed peers, which may have been restored too.
-        let is_sought = |(id, address): &(&NodeId, &Address)| {
-            log.newest.era > 0 && **id != local.hello.node && !local.join.contains(address)
-        };
-        let others = local.peers.iter().filter(is_sought).map(|(_, address)| address);
-        let seed_addresses = local.join.iter().chain(others).cloned().collect();
+        let mut seed_addresses = local.join.clone();
+        let is_restored = log.newest.era > 0;
+        for (id, address) in &local.peers {
+            if is_restored && *id != local.hello.node && !local.join.contains(address) {
+                seed_addresses.push(address.clone());
+            }
+        }
 
-        let local = Arc::new(local);
-        let dialled_clusters = DialledClusters::new();
-        let restore_wait = SiblingWait::Nothing;
         Self {
-            local,
+            local: Arc::new(local),
             log,
             peers,
             memory: None,
-            seed_addresses,
-            dialled_clusters,
+            seed_addresses: seed_addresses.into(),
+            dialled_clusters: DialledClusters::new(),
             lineage,
-            restore_wait,
+            restore_wait: SiblingWait::Nothing,
             has_restored_caller: false,
             is_stranded: false,
         }
@@ -242,42 +242,55 @@ impl PeerAdmission {
             hello.protocol_min = hello.protocol_min.max(Version::V2);
         }
 
-        let hello = self.restored_info().into_iter().fold(hello, MemberHello::with_restored_info);
+        if let Some(info) = self.restored_info() {
+            hello = hello.with_restored_info(info);
+        }
 
         // Tell the peer by which disk id it is known: that in the configuration, or else that of its last start.
-        let named = self.log.newest.disk_of(peer).filter(|disk| *disk != WILDCARD_DISK_ID);
-        hello.with_receiver_disk(named.or_else(|| Some(self.peers.get(peer)?.last_start?.disk)))
+        let known_disk = match self.log.newest.disk_of(peer) {
+            Some(disk) if disk != WILDCARD_DISK_ID => Some(disk),
+            Some(_) | None => self.peers.get(peer).and_then(|peer| peer.last_start).map(|start| start.disk),
+        };
+        hello.with_receiver_disk(known_disk)
     }
 
     /// Builds the handshake for `peer`, whose connection comes from `socket`. The peer must be able to read an
     /// extension.
     pub fn handshake_for(&self, peer: NodeId, socket: SocketAddr) -> Handshake {
         let log = &self.log;
-        let member = self.log.newest.member(peer);
-        let process =
-            |contact: &PeerHandshake| Some((contact.extension()?.process.clone(), contact.hello().disk));
-
+        let [_, committed_position] = log.configuration_positions;
         let extension = self.uses_handshake_extension().then(|| HandshakeExtension {
             process: self.local.process.clone(),
             cluster_id: log.cluster_id_with_source(),
             parent_id: log.newest.restored_from_cluster_id(),
             has_writes: log.has_writes,
             awaits_leader: log.awaits_leader,
-            multi_voter_configuration: (log.committed.voters().count() > 1)
-                .then_some(log.configuration_positions[1]),
-            receiver: HandshakeReceiverInfo {
-                is_in_command_line: self.local.peers.contains_key(&peer),
-                disk: member.map(|member| member.disk),
-                address: member.and_then(|member| member.address.clone()),
-                connected: self
-                    .connected_peer(peer)
-                    .filter(|existing| existing.socket != socket)
-                    .and_then(process),
-            },
+            multi_voter_configuration: (log.committed.voters().count() > 1).then_some(committed_position),
+            receiver: self.receiver_info(peer, socket),
             memory: self.memory,
         });
 
         Handshake { hello: self.hello_for(peer), extension }
+    }
+
+    /// Returns what this node knows about the node id `peer`, for a handshake with the process at `socket`.
+    fn receiver_info(&self, peer: NodeId, socket: SocketAddr) -> HandshakeReceiverInfo {
+        // If another process is connected under that node id, the receiver may be its copy and needs to know.
+        let mut connected = None;
+        if let Some(existing) = self.connected_peer(peer)
+            && existing.socket != socket
+            && let Some(extension) = existing.extension()
+        {
+            connected = Some((extension.process.clone(), existing.hello().disk));
+        }
+
+        let member = self.log.newest.member(peer);
+        HandshakeReceiverInfo {
+            is_in_command_line: self.local.peers.contains_key(&peer),
+            disk: member.map(|member| member.disk),
+            address: member.and_then(|member| member.address.clone()),
+            connected,
+        }
     }
 
     /// Builds the handshake with which this node opens a connection.
@@ -315,7 +328,9 @@ impl PeerAdmission {
         dialled_address: Option<Address>,
         mut handshake: Handshake,
     ) -> PeerHandshake {
-        handshake.extension.take_if(|_| !self.uses_handshake_extension());
+        if !self.uses_handshake_extension() {
+            handshake.extension = None;
+        }
         PeerHandshake { id, socket, dialled_address, handshake: Arc::new(handshake) }
     }
 }
@@ -336,51 +351,70 @@ impl PeerAdmission {
         let ours = self.hello_for(contact.id);
         let theirs = contact.hello();
 
+        // Only a peer that matches its certificate and has this node's cluster name can fence this node.
         if theirs.node == contact.id && theirs.cluster == ours.cluster {
             self.check_not_fenced_by(contact)?;
         }
 
         ours.check_compatible(theirs, contact.id)
             .map_err(|message| HandshakeRefusalCause::Incompatible.with_message(message))?;
-        if self.log.newest.quota.is_some() && contact.extension().is_none() {
+        self.check_peer_can_read_log(contact)?;
+
+        match self.is_same_cluster(contact) {
+            Some(true) => {}
+            Some(false) => self.refuse_other_cluster(contact)?,
+            None => legacy::check_same_cluster(self, &ours, theirs)?,
+        }
+
+        self.check_cluster_was_dialled(contact)?;
+        self.check_not_duplicate_process(contact)
+    }
+
+    /// Refuses a peer whose release is too old for this cluster's log, whatever protocol version it claims.
+    fn check_peer_can_read_log(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
+        let lacks_extension = contact.extension().is_none();
+        if self.log.newest.quota.is_some() && lacks_extension {
             return Err(HandshakeRefusalCause::Incompatible.with_message(format!(
                 "this cluster has a quota, which node {} is too old to read: upgrade it",
                 contact.id
             )));
         }
 
-        // Releases 0.2.0 and 0.3.0 claim any cluster version that they find in their logs.
+        // Releases 0.2.0 and 0.3.0 claim any cluster version that they find in their logs, so look for other signs.
         let version = self.log.committed.cluster_version;
-        if version.has_multi_write_spans() && contact.extension().is_none()
-            || version.has_transaction_spans() && !theirs.supports_version_4()
-        {
+        let is_too_old = (version.has_multi_write_spans() && lacks_extension)
+            || (version.has_transaction_spans() && !contact.hello().supports_version_4());
+        if is_too_old {
             return Err(HandshakeRefusalCause::Incompatible.with_message(format!(
                 "this cluster has cluster version {version}, for which node {} is too old: upgrade it",
                 contact.id
             )));
         }
 
-        match (self.is_same_cluster(contact), self.log.cluster_id.zip(contact.handshake.cluster_id())) {
-            (Some(false), Some((our_id, their_id))) if self.has_same_parent(contact) => {
-                return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
-                    "node {} (cluster {their_id}) and node {} (cluster {our_id}) were restored separately, and have different logs: \
-                     unless one is a trial, only one of the two clusters may go on",
-                    contact.id, ours.node
-                )));
-            }
-            (Some(false), Some((our_id, their_id))) => {
-                return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
-                    "node {} (cluster {their_id}) has the log of another cluster than node {} (cluster {our_id}), and nothing was \
-                     touched: one of the two was started on the wrong data directory, or with the wrong addresses",
-                    contact.id, ours.node
-                )));
-            }
-            (Some(_), _) => {}
-            (None, _) => legacy::check_same_cluster(self, &ours, theirs)?,
-        }
+        Ok(())
+    }
 
-        self.check_cluster_was_dialled(contact)?;
-        self.check_not_duplicate_process(contact)
+    /// Refuses a peer whose cluster id is known to differ from this node's, with a message that names both ids.
+    fn refuse_other_cluster(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
+        let (Some(our_id), Some(their_id)) = (self.log.cluster_id, contact.handshake.cluster_id()) else {
+            return Ok(());
+        };
+
+        let own = self.local.hello.node;
+        let message = if self.has_same_parent(contact) {
+            format!(
+                "node {} (cluster {their_id}) and node {} (cluster {our_id}) were restored separately, and have different logs: \
+                 unless one is a trial, only one of the two clusters may go on",
+                contact.id, own
+            )
+        } else {
+            format!(
+                "node {} (cluster {their_id}) has the log of another cluster than node {} (cluster {our_id}), and nothing was \
+                 touched: one of the two was started on the wrong data directory, or with the wrong addresses",
+                contact.id, own
+            )
+        };
+        Err(HandshakeRefusalCause::OtherCluster.with_message(message))
     }
 
     /// Returns whether the peer's cluster id is that of this node. Returns `None` if either side has no id, or does not
@@ -424,15 +458,18 @@ impl PeerAdmission {
             )));
         }
 
-        let refuses = |(other, peer): (NodeId, &Peer)| {
+        let is_refused_elsewhere = self.peers.iter().any(|(other, peer)| {
             other != contact.id && peer.is_refused_for(HandshakeRefusalCause::SecondProcess)
-        };
-        // A peer that has also moved is a copy too, or will be once the first process is gone.
+        });
+
+        // A peer that has moved is a copy too, or will be once the first process is gone, so it may stay connected.
         let listed = log.newest.member(contact.id).and_then(|member| member.address.as_ref());
-        let has_moved = listed
-            .zip(contact.extension())
-            .is_some_and(|(listed, extension)| *listed != extension.process.address);
-        if !has_moved && self.peers.iter().any(refuses) {
+        let has_peer_moved = match (listed, contact.extension()) {
+            (Some(listed), Some(extension)) => *listed != extension.process.address,
+            (None, _) | (_, None) => false,
+        };
+
+        if is_refused_elsewhere && !has_peer_moved {
             return Err(HandshakeRefusalCause::Suspended
                 .with_message(format!("another process of node {id} is connected to a voter")));
         }
@@ -445,16 +482,23 @@ impl PeerAdmission {
     fn prevailing_rival<'a>(&self, contact: &'a PeerHandshake) -> Option<&'a Address> {
         let own = &self.local.process;
         let receiver = &contact.extension()?.receiver;
-        let (first, disk) = receiver.connected.as_ref()?;
-        let is_other = *disk == self.local.hello.disk && first.id != own.id;
-        let has_moved = receiver.address.as_ref().is_some_and(|listed| *listed != own.address);
+        let (rival, rival_disk) = receiver.connected.as_ref()?;
+        if *rival_disk != self.local.hello.disk || rival.id == own.id {
+            return None;
+        }
 
         // The peer may itself be the second process of its data directory, and be reporting this node's copy.
-        let is_admissible = self
-            .connected_peer(contact.id)
-            .is_none_or(|existing| self.replaces_connection(existing, contact).is_ok());
-        let counts = is_admissible && self.log.newest.has_vote(contact.incarnation());
-        (is_other && counts && (has_moved || self.log.is_in_startup_check)).then_some(&first.address)
+        if let Some(existing) = self.connected_peer(contact.id)
+            && self.replaces_connection(existing, contact).is_err()
+        {
+            return None;
+        }
+        if !self.log.newest.has_vote(contact.incarnation()) {
+            return None;
+        }
+
+        let has_moved = receiver.address.as_ref().is_some_and(|listed| *listed != own.address);
+        (has_moved || self.log.is_in_startup_check).then_some(&rival.address)
     }
 
     /// Decides between two connections with the same node id. Returns `true` if `newer` comes from another process that
@@ -486,10 +530,9 @@ impl PeerAdmission {
         }
 
         // The connections come from one data directory, or from a directory and its copy.
-        let process = |contact: &PeerHandshake| contact.extension().map(|extension| extension.process.id);
-        let is_same_process = match process(existing).zip(process(newer)) {
-            Some((one, other)) => one == other,
-            None => existing.hello().is_from_same_process(newer.hello()),
+        let is_same_process = match (existing.extension(), newer.extension()) {
+            (Some(one), Some(other)) => one.process.id == other.process.id,
+            (None, _) | (_, None) => existing.hello().is_from_same_process(newer.hello()),
         };
         // Two processes cannot share a socket address, so an earlier process at the same address is gone.
         if is_same_process || by_id_alone || existing.socket == newer.socket {

@@ -25,7 +25,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftmap_storage::types::NodeId;
+use raftmap_storage::types::{DiskId, NodeId};
 
 use super::Membership;
 use super::admission::PeerAdmission;
@@ -76,60 +76,80 @@ pub(super) fn decide_bootstrap(
     is_late: bool,
 ) -> BootstrapDecision {
     let own = admission.incarnation();
-    let contacts = || admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref());
 
     // A node that can only join does not count as the initial member with its id.
-    let bootstraps = |contact: &&PeerHandshake| {
-        bootstrap.voters.contains(&contact.id) && contact.hello().protocol_min.has_static_membership()
-    };
-    let initial_members = || contacts().filter(bootstraps);
+    let initial_members: Vec<&PeerHandshake> = met_peers(admission)
+        .filter(|peer| {
+            bootstrap.voters.contains(&peer.id) && peer.hello().protocol_min.has_static_membership()
+        })
+        .collect();
 
-    let names_directories = |contact: &PeerHandshake| {
-        contact.hello().has_log() && contact.hello().protocol_min.has_dynamic_membership()
-    };
-    let knows_another = |contact: &PeerHandshake| {
-        contact.hello().receiver_disk().is_some_and(|disk| disk != DiskIdPrefix::of(own.disk))
-    };
-    if contacts().any(names_directories) || initial_members().any(knows_another) {
+    // A cluster has already formed, or this node has had another data directory.
+    let has_cluster_formed = met_peers(admission).any(has_log_with_disk_ids);
+    if has_cluster_formed || initial_members.iter().any(|peer| knows_another_disk(peer, own.disk)) {
         return BootstrapDecision::Join;
     }
 
-    if admission
-        .peers
-        .connected()
-        .any(|contact| contact.extension().is_some_and(|extension| extension.awaits_leader))
-    {
+    if admission.peers.connected().any(awaits_leader) {
         return BootstrapDecision::Wait;
     }
 
-    let is_missing = |id: &NodeId| *id != own.id && initial_members().all(|contact| contact.id != *id);
-    let without: Vec<NodeId> = bootstrap.voters.iter().copied().filter(is_missing).collect();
-    let is_majority = |others: usize| 2 * (others + 1) > bootstrap.voters.len();
-    let have_all_come = without.is_empty() && bootstrap.voters.len() > 1;
-    if !(have_all_come || is_late && is_majority(initial_members().count())) {
-        BootstrapDecision::Wait
-    } else if is_majority(
-        initial_members().filter(|contact| contact.hello().remembers_peer_disk_ids()).count(),
-    ) {
-        BootstrapDecision::Bootstrap { missing: without }
+    let mut missing: Vec<NodeId> = bootstrap.voters.iter().copied().collect();
+    missing.retain(|id| *id != own.id && initial_members.iter().all(|peer| peer.id != *id));
+
+    // A sole member always waits for the deadline, in case an unlisted member calls.
+    let have_all_answered = missing.is_empty() && bootstrap.voters.len() > 1;
+    let is_majority_enough = is_late && is_majority_with_this_node(initial_members.len(), bootstrap);
+    if !have_all_answered && !is_majority_enough {
+        return BootstrapDecision::Wait;
+    }
+
+    // Only a peer that remembers disk ids can vouch that this node is new.
+    let vouching = initial_members.iter().filter(|peer| peer.hello().remembers_peer_disk_ids()).count();
+    if is_majority_with_this_node(vouching, bootstrap) {
+        BootstrapDecision::Bootstrap { missing }
     } else {
         BootstrapDecision::AwaitUpgrade { older: protocol_1_peers(admission) }
     }
 }
 
+/// Returns the latest handshake of each peer that was admitted in this run, even if the peer is down now.
+fn met_peers(admission: &PeerAdmission) -> impl Iterator<Item = &PeerHandshake> {
+    admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref())
+}
+
+/// Returns whether the peer has a log whose configuration records disk ids.
+fn has_log_with_disk_ids(peer: &PeerHandshake) -> bool {
+    peer.hello().has_log() && peer.hello().protocol_min.has_dynamic_membership()
+}
+
+/// Returns whether the peer knows this node by another disk id than `own`.
+fn knows_another_disk(peer: &PeerHandshake, own: DiskId) -> bool {
+    peer.hello().receiver_disk().is_some_and(|disk| disk != DiskIdPrefix::of(own))
+}
+
+/// Returns whether the peer has no log, but has heard of a cluster.
+fn awaits_leader(peer: &PeerHandshake) -> bool {
+    peer.extension().is_some_and(|extension| extension.awaits_leader)
+}
+
+/// Returns whether this node and `others` more members are a majority of the initial members.
+fn is_majority_with_this_node(others: usize, bootstrap: &BootstrapEntry) -> bool {
+    2 * (others + 1) > bootstrap.voters.len()
+}
+
 /// Returns the peers that support only protocol 1. They cannot send a snapshot to a node with an empty log.
 fn protocol_1_peers(admission: &PeerAdmission) -> Vec<NodeId> {
-    let contacts = admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref());
-    contacts
-        .filter(|contact| contact.hello().protocol_max.has_static_membership())
-        .map(|contact| contact.id)
+    met_peers(admission)
+        .filter(|peer| peer.hello().protocol_max.has_static_membership())
+        .map(|peer| peer.id)
         .collect()
 }
 
 impl Membership {
     /// Bootstraps an empty log, or records that this node never will, as soon as the peers' handshakes allow a
     /// decision.
-    pub(super) fn apply_bootstrap_decision(&mut self, raft: &mut Raft, host: &mut impl MembershipEffects) {
+    pub(super) fn apply_bootstrap_decision(&mut self, raft: &mut Raft, effects: &mut impl MembershipEffects) {
         if raft.is_bootstrapped() {
             self.bootstrap_deadline_tick = None;
             return;
@@ -138,19 +158,19 @@ impl Membership {
         // `init` has chosen this node as the first voter. This also covers a crash between writing `CLUSTER` and
         // writing the log.
         if self.pending_init().is_some() {
-            return self.bootstrap_log([self.admission.incarnation().id].into(), raft, host);
+            return self.bootstrap_log([self.admission.incarnation().id].into(), raft, effects);
         }
 
         let Some(deadline) = self.bootstrap_deadline_tick else {
             // This node only joins, but it still records that a cluster exists. A peer of release 0.1.0 is no evidence:
             // it has a log from its first start on, whether or not a cluster has formed.
-            if self
+            let has_found_cluster = self
                 .admission
                 .peers
                 .connected()
-                .any(|peer| peer.hello().has_log() && peer.hello().remembers_peer_disk_ids())
-            {
-                self.update_cluster_record(host, |_| {});
+                .any(|peer| peer.hello().has_log() && peer.hello().remembers_peer_disk_ids());
+            if has_found_cluster {
+                self.record_that_cluster_exists(effects);
             }
             return;
         };
@@ -161,10 +181,10 @@ impl Membership {
                 if !missing.is_empty() {
                     tracing::warn!("begins a new, empty cluster without node {}", format_node_ids(&missing));
                 }
-                return self.bootstrap_log(self.bootstrap.voters.clone(), raft, host);
+                return self.bootstrap_log(self.bootstrap.voters.clone(), raft, effects);
             }
             BootstrapDecision::Join => {
-                self.update_cluster_record(host, |_| {});
+                self.record_that_cluster_exists(effects);
                 tracing::info!(
                     "the log is empty, and a cluster exists: this node waits for a snapshot from the leader"
                 );
@@ -185,7 +205,7 @@ impl Membership {
         &mut self,
         voters: BTreeSet<NodeId>,
         raft: &mut Raft,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) {
         self.bootstrap_deadline_tick = None;
         self.bootstrapped_alone = voters.len() == 1;
@@ -195,8 +215,8 @@ impl Membership {
 
         // Peers remember only a data directory that has a log, so they need new handshakes. Otherwise this node could
         // be wiped and bootstrap again.
-        self.refresh_from_raft(raft, host);
-        host.reconnect_peers();
+        self.refresh_from_raft(raft, effects);
+        effects.reconnect_peers();
     }
 
     /// Returns this node's progress in bootstrapping or joining.

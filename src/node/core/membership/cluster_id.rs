@@ -18,6 +18,7 @@ use crate::kv::StateMachine;
 use crate::node::core::effects::MembershipEffects;
 use crate::node::core::stop::StopReason;
 use crate::raft::Raft;
+use crate::raft::entry::command_body;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::cluster::CommittedEntryFingerprint;
 
@@ -40,7 +41,7 @@ impl Membership {
         entry: &Entry,
         map: &StateMachine,
         raft: &mut Raft,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) {
         if self.admission.has_no_writes_since_restore() {
             self.note_client_write(entry, map);
@@ -51,11 +52,10 @@ impl Membership {
             return;
         }
 
-        match crate::raft::entry::command_body(&entry.payload)
-            .and_then(|body| id_entry::cluster_id_in_command(map, &body))
-        {
+        let body = command_body(&entry.payload);
+        match body.and_then(|body| id_entry::cluster_id_in_command(map, &body)) {
             Some(id) if self.cluster_id().is_none() => {
-                self.update_cluster_record(host, |record| {
+                self.update_cluster_record(effects, |record| {
                     record.id = Some(id);
                     record.id_entry = Some(CommittedEntryFingerprint::of(entry));
                 });
@@ -66,7 +66,7 @@ impl Membership {
 
         // Only the first command can carry an id, so this node's own proposal is obsolete.
         self.proposed_cluster_id = None;
-        self.refresh_from_raft(raft, host);
+        self.refresh_from_raft(raft, effects);
         raft.set_cluster_id(self.cluster_id());
     }
 
@@ -77,20 +77,23 @@ impl Membership {
         leader: NodeId,
         map: &StateMachine,
         raft: &mut Raft,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) {
         self.has_writes |= id_entry::has_applied_client_command(map);
 
-        let theirs = self.admission.connected_peer(leader).and_then(|contact| contact.handshake.cluster_id());
+        let leader_cluster_id =
+            self.admission.connected_peer(leader).and_then(|contact| contact.handshake.cluster_id());
+
+        // Once the snapshot covers a command, the log can no longer get an id entry.
         if !id_entry::has_applied_nothing(map) {
             self.proposed_cluster_id = None;
-            if self.cluster_id().is_none() && raft.configuration().cluster_id().is_none() && theirs.is_some()
-            {
-                self.update_cluster_record(host, |record| record.id = theirs);
+            let lacks_id = self.cluster_id().is_none() && raft.configuration().cluster_id().is_none();
+            if lacks_id && leader_cluster_id.is_some() {
+                self.update_cluster_record(effects, |record| record.id = leader_cluster_id);
             }
         }
 
-        self.refresh_from_raft(raft, host);
+        self.refresh_from_raft(raft, effects);
         raft.set_cluster_id(self.cluster_id().or(self.proposed_cluster_id));
     }
 
@@ -100,10 +103,15 @@ impl Membership {
         self.cluster_record.is_some() || self.quarantine.is_some()
     }
 
+    /// Creates `CLUSTER` if the file does not exist yet. A node with this file never bootstraps from its command line.
+    pub(super) fn record_that_cluster_exists(&mut self, effects: &mut impl MembershipEffects) {
+        self.update_cluster_record(effects, |_| {});
+    }
+
     /// Applies `change` to the content of `CLUSTER`, and writes the file if it is new or has changed.
     pub(super) fn update_cluster_record(
         &mut self,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
         change: impl FnOnce(&mut ClusterRecord),
     ) {
         let mut record = self.cluster_record.clone().unwrap_or_default();
@@ -112,18 +120,18 @@ impl Membership {
         if self.cluster_record.as_ref() != Some(&record) {
             self.cluster_record = Some(record);
             self.record_needs_storing = true;
-            self.store_cluster_record(host);
+            self.store_cluster_record(effects);
         }
     }
 
     /// Writes `CLUSTER` if the file is out of date. After a full disk, a later tick tries again.
-    pub(super) fn store_cluster_record(&mut self, host: &mut impl MembershipEffects) {
+    pub(super) fn store_cluster_record(&mut self, effects: &mut impl MembershipEffects) {
         let Some(record) = self.cluster_record.clone() else { return };
         if !self.record_needs_storing {
             return;
         }
 
-        match host.store_state_file(StateFileWrite::Cluster(record)) {
+        match effects.store_state_file(StateFileWrite::Cluster(record)) {
             Ok(()) => self.record_needs_storing = false,
             // A full disk is no reason to stop: the log has the same id.
             Err(StateFileError::NoSpace) => {}

@@ -43,7 +43,7 @@ impl Membership {
         &mut self,
         contact: &PeerHandshake,
         raft: &Raft,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) {
         // Ask Raft directly, because the admission state learns of a first snapshot later.
         if raft.is_bootstrapped() {
@@ -51,7 +51,7 @@ impl Membership {
         }
         let Some(name) = self.admission.name_to_adopt(contact) else { return };
 
-        match host.rename_cluster(name) {
+        match effects.rename_cluster(name) {
             Ok(true) => {
                 tracing::info!(peer = %contact.id, %name, "this empty node takes the name of its peer's cluster")
             }
@@ -72,7 +72,7 @@ impl Membership {
             hello.bootstrap = hash;
         }
 
-        self.record_dialled_cluster(contact, host);
-        self.recheck_connections(host);
+        self.record_dialled_cluster(contact, effects);
+        self.recheck_connections(effects);
     }
 }

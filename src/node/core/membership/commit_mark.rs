@@ -66,7 +66,11 @@ impl Membership {
         let marks = &mut self.commit_marks;
 
         // Once the marked entry is applied again, Raft itself knows that the entry is committed.
-        marks.unconfirmed.take_if(|mark| mark.position.index <= last.position.index);
+        if let Some(mark) = marks.unconfirmed
+            && mark.position.index <= last.position.index
+        {
+            marks.unconfirmed = None;
+        }
 
         // An entry of an earlier term is no reliable mark: a deposed leader of a term in between may rightly lack it
         // (Raft paper, Figure 8).
@@ -76,37 +80,45 @@ impl Membership {
     }
 
     /// Writes the latest mark to `COMMIT`, if a periodic write is due.
-    pub(super) fn maybe_store_commit_mark(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
+    pub(super) fn maybe_store_commit_mark(&mut self, raft: &Raft, effects: &mut impl MembershipEffects) {
         if self.now_tick.is_multiple_of(COMMIT_FILE_WRITE_INTERVAL_TICKS) {
-            self.store_commit_mark(false, raft, host);
+            self.store_commit_mark(false, raft, effects);
         }
     }
 
     /// Writes and syncs `COMMIT` at a graceful shutdown.
-    pub fn sync_commit_mark(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
-        self.store_commit_mark(true, raft, host);
+    pub fn sync_commit_mark(&mut self, raft: &Raft, effects: &mut impl MembershipEffects) {
+        self.store_commit_mark(true, raft, effects);
     }
 
     /// Writes the latest durable mark to `COMMIT`. Without `sync`, a mark that the file already has is skipped.
-    fn store_commit_mark(&mut self, sync: bool, raft: &Raft, host: &mut impl MembershipEffects) {
+    fn store_commit_mark(&mut self, sync: bool, raft: &Raft, effects: &mut impl MembershipEffects) {
         let marks = &mut self.commit_marks;
-        let is_durable = |mark: &CommittedEntryFingerprint| mark.position.index <= raft.durable_index();
-        let durable = marks.applied.filter(is_durable).or(marks.awaiting_sync.filter(is_durable));
+
+        // A mark must name an entry that survives a crash. Prefer the latest candidate to the earlier one.
+        let candidates = [marks.applied, marks.awaiting_sync];
+        let durable =
+            candidates.into_iter().flatten().find(|mark| mark.position.index <= raft.durable_index());
+
+        // Keep waiting for the same candidate until it is durable.
         if durable.is_some() || marks.awaiting_sync.is_none() {
             marks.awaiting_sync = marks.applied;
         }
 
+        // Earlier writes were not synced, so a sync repeats even an unchanged mark.
         let due = if sync {
             durable.or(marks.written)
+        } else if durable == marks.written {
+            None
         } else {
-            durable.filter(|mark| marks.written != Some(*mark))
+            durable
         };
 
         if let Some(mark) = due
             && self.admission.uses_handshake_extension()
         {
             marks.written = Some(mark);
-            let _nothing_depends_on_it = host.store_state_file(StateFileWrite::Commit { mark, sync });
+            let _nothing_depends_on_it = effects.store_state_file(StateFileWrite::Commit { mark, sync });
         }
     }
 
@@ -114,17 +126,20 @@ impl Membership {
     /// confirmed it, or if the peer's release cannot answer the question.
     fn commit_mark_unconfirmed_by(&self, peer: NodeId) -> Option<CommittedEntryFingerprint> {
         let mark = self.commit_marks.unconfirmed?;
-        let peer = self.admission.peers.get(peer).filter(|peer| !peer.has_confirmed_mark)?;
-        peer.contact.as_ref()?.extension().map(|_| mark)
+        let peer = self.admission.peers.get(peer)?;
+        let can_confirm = peer.contact.as_ref()?.extension().is_some();
+        if can_confirm && !peer.has_confirmed_mark { Some(mark) } else { None }
     }
 
     /// Asks a peer to confirm the mark. Returns whether this node needs the response before it follows that peer.
-    pub fn request_commit_mark_confirmation(&self, peer: NodeId, host: &mut impl MembershipEffects) -> bool {
-        let mark = self.commit_mark_unconfirmed_by(peer);
-        if let Some(mark) = mark {
-            host.send_peer_control_message(peer, PeerNote::CompareMark(mark));
-        }
-        mark.is_some()
+    pub fn request_commit_mark_confirmation(
+        &self,
+        peer: NodeId,
+        effects: &mut impl MembershipEffects,
+    ) -> bool {
+        let Some(mark) = self.commit_mark_unconfirmed_by(peer) else { return false };
+        effects.send_peer_control_message(peer, PeerNote::CompareMark(mark));
+        true
     }
 
     /// Returns `message` for Raft to process, or `None` if it comes from a leader that has yet to confirm the mark.
@@ -133,13 +148,17 @@ impl Membership {
         &mut self,
         from: Incarnation,
         message: Message,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) -> Option<Message> {
         let Some(mark) = self.commit_marks.unconfirmed else { return Some(message) };
 
-        let leads = matches!(message.body, MessageBody::Append(_) | MessageBody::Heartbeat { .. })
-            && message.term >= mark.position.term;
-        if !leads || !self.request_commit_mark_confirmation(from.id, host) {
+        let is_from_leader = matches!(message.body, MessageBody::Append(_) | MessageBody::Heartbeat { .. });
+        if !is_from_leader || message.term < mark.position.term {
+            return Some(message);
+        }
+
+        let awaits_confirmation = self.request_commit_mark_confirmation(from.id, effects);
+        if !awaits_confirmation {
             return Some(message);
         }
 
@@ -156,7 +175,7 @@ impl Membership {
         &mut self,
         raft: &Raft,
         evicted: &mut dyn EvictedEntries,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) {
         let asked = self.admission.peers.iter().filter_map(|(id, peer)| Some((id, peer.mark_to_compare?)));
         for (peer, mark) in asked.collect::<Vec<_>>() {
@@ -164,17 +183,18 @@ impl Membership {
                 Ok(EntryLookup::Reading) => continue,
                 Ok(EntryLookup::Entry(checksum)) => checksum != mark.checksum,
                 Ok(EntryLookup::Absent) => true,
+                // The entry is gone, so it cannot be shown to differ.
                 Ok(EntryLookup::Compacted) => false,
-                Err(error) => return self.fault = Some(StopReason::Storage(chain(&error))),
+                Err(error) => {
+                    self.fault = Some(StopReason::Storage(chain(&error)));
+                    return;
+                }
             };
 
             let state = raft.soft_state();
-            let leads = (state.role == RoleKind::Leader).then_some(state.term);
+            let leader_term = (state.role == RoleKind::Leader).then_some(state.term);
             self.peer_mut(peer).mark_to_compare = None;
-            host.send_peer_control_message(
-                peer,
-                PeerNote::MarkCompared { mark, is_absent, leader_term: leads },
-            );
+            effects.send_peer_control_message(peer, PeerNote::MarkCompared { mark, is_absent, leader_term });
         }
     }
 
@@ -190,7 +210,8 @@ impl Membership {
         }
 
         self.peer_mut(peer).has_confirmed_mark = true;
-        if let Some((from, message)) = self.commit_marks.held_append.take_if(|(from, _)| from.id == peer) {
+        let held = self.commit_marks.held_append.take_if(|(from, _)| from.id == peer);
+        if let Some((from, message)) = held {
             raft.step(from, message);
         }
     }
@@ -201,7 +222,7 @@ impl Membership {
         leader: NodeId,
         term: Term,
         mark: CommittedEntryFingerprint,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) {
         // A leader of an earlier term is out of date, and rightly lacks the entry.
         if self.commit_mark_unconfirmed_by(leader) != Some(mark) || term < mark.position.term {
@@ -210,18 +231,18 @@ impl Membership {
 
         // A leader without a cluster id may be bootstrapping another cluster. It is refused once it has its own id, and
         // is not followed until then, so this node need not stop.
-        let has_id = self
+        let leader_has_id = self
             .admission
             .connected_peer(leader)
             .is_some_and(|contact| contact.handshake.cluster_id().is_some());
-        if has_id || self.cluster_id().is_none() {
+        if leader_has_id || self.cluster_id().is_none() {
             let position = mark.position;
             let why = format!(
                 "entry {position} of this log is committed, and node {leader}, which the others have elected, lacks it: another \
                  member's data directory was rolled back, and this one may hold the last copy of acknowledged writes; to \
                  recover them, restore from this directory alone"
             );
-            self.fence(&why, host);
+            self.fence(&why, effects);
         }
     }
 }

@@ -12,6 +12,7 @@
 //! A refusal is evidence too. Depending on its [cause](HandshakeRefusalCause), this node logs an error, stops, or is
 //! *suspended*: it takes no part in Raft while another process runs from a copy of its data directory.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use raftmap_storage::types::NodeId;
@@ -61,7 +62,7 @@ impl Membership {
         event: PeerEvent,
         raft: &mut Raft,
         evicted: &mut dyn EvictedEntries,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) {
         if let PeerEvent::Connected(contact) | PeerEvent::Refused(contact, _) | PeerEvent::Dialled(contact) =
             &event
@@ -70,25 +71,25 @@ impl Membership {
         }
 
         match event {
-            PeerEvent::Dialled(contact) => self.record_dialled_cluster(&contact, host),
+            PeerEvent::Dialled(contact) => self.record_dialled_cluster(&contact, effects),
             PeerEvent::SeedAnswered(address) => self.on_seed_answered(&address),
-            PeerEvent::SeedAnsweredWithOwnId(address) => self.probe_same_id_seed(address, host),
-            PeerEvent::Connected(contact) => self.on_connected(contact, raft, host),
+            PeerEvent::SeedAnsweredWithOwnId(address) => self.probe_same_id_seed(address, effects),
+            PeerEvent::Connected(contact) => self.on_connected(contact, raft, effects),
             PeerEvent::Refused(contact, refusal) => {
-                self.on_handshake_refused(&contact, refusal, host);
-                self.adopt_cluster_name(&contact, raft, host);
+                self.on_handshake_refused(&contact, refusal, effects);
+                self.adopt_cluster_name(&contact, raft, effects);
             }
             PeerEvent::Disconnected(id) if self.admission.connected_peer(id).is_some() => {
                 self.peer_mut(id).connection = ConnectionState::Down;
             }
             PeerEvent::Disconnected(_) => {}
-            PeerEvent::Note(id, note) => self.on_peer_control_message(id, note, raft, evicted, host),
+            PeerEvent::Note(id, note) => self.on_peer_control_message(id, note, raft, evicted, effects),
         }
 
         // The event may have settled whether this node bootstraps, or whether a restored node serves.
-        self.apply_bootstrap_decision(raft, host);
-        self.resolve_restored_sibling_conflicts(raft, host);
-        self.refresh_from_raft(raft, host);
+        self.apply_bootstrap_decision(raft, effects);
+        self.resolve_restored_sibling_conflicts(raft, effects);
+        self.refresh_from_raft(raft, effects);
     }
 
     /// Returns `message` if it may be passed to Raft now, or `None` if it is dropped or held back.
@@ -96,10 +97,10 @@ impl Membership {
         &mut self,
         from: Incarnation,
         message: Message,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) -> Option<Message> {
         if self.accepts_messages_from(from.id) {
-            self.hold_until_confirmed(from, message, host)
+            self.hold_until_confirmed(from, message, effects)
         } else {
             None
         }
@@ -108,12 +109,14 @@ impl Membership {
     /// Returns whether messages from `peer` are accepted. They are dropped while this node is suspended, and after this
     /// node has closed the connection.
     pub fn accepts_messages_from(&self, peer: NodeId) -> bool {
-        !self.is_suspended_as_duplicate
-            && self
-                .admission
-                .peers
-                .get(peer)
-                .is_none_or(|peer| peer.connection != ConnectionState::ClosedByUs)
+        if self.is_suspended_as_duplicate {
+            return false;
+        }
+
+        match self.admission.peers.get(peer) {
+            Some(peer) => peer.connection != ConnectionState::ClosedByUs,
+            None => true,
+        }
     }
 
     /// Returns whether the process that is connected as `member` runs from a data directory that has been replaced.
@@ -125,7 +128,12 @@ impl Membership {
     }
 
     /// Handles a new connection that the network has admitted.
-    fn on_connected(&mut self, contact: PeerHandshake, raft: &mut Raft, host: &mut impl MembershipEffects) {
+    fn on_connected(
+        &mut self,
+        contact: PeerHandshake,
+        raft: &mut Raft,
+        effects: &mut impl MembershipEffects,
+    ) {
         let id = contact.id;
         let hello = contact.hello();
         let max_protocol = hello.protocol_max;
@@ -136,7 +144,8 @@ impl Membership {
         peer.has_confirmed_mark = false;
         peer.mark_to_compare = None;
 
-        if !self.admit_connection(&contact, host) {
+        let is_admitted = self.admit_connection(&contact, effects);
+        if !is_admitted {
             return;
         }
 
@@ -144,15 +153,15 @@ impl Membership {
         raft.set_peer_declines_leadership(id, hello.declines_leadership());
         if contact.extension().is_some() {
             // The handshake that the network sent may be from before this node's latest change.
-            self.resend_handshake(&contact, host);
-            self.request_commit_mark_confirmation(id, host);
+            self.resend_handshake(&contact, effects);
+            self.request_commit_mark_confirmation(id, effects);
         }
     }
 
     /// Sends this node's current handshake to a connected peer, if the peer supports notes.
-    pub(super) fn resend_handshake(&self, peer: &PeerHandshake, host: &mut impl MembershipEffects) {
+    pub(super) fn resend_handshake(&self, peer: &PeerHandshake, effects: &mut impl MembershipEffects) {
         if peer.extension().is_some() {
-            host.send_peer_control_message(
+            effects.send_peer_control_message(
                 peer.id,
                 PeerNote::Handshake(Box::new(self.admission.handshake_for(peer.id, peer.socket))),
             );
@@ -166,7 +175,7 @@ impl Membership {
         note: PeerNote,
         raft: &mut Raft,
         evicted: &mut dyn EvictedEntries,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) {
         let Some(contact) = self.admission.connected_peer(id) else { return };
 
@@ -174,37 +183,39 @@ impl Membership {
             PeerNote::Handshake(handshake) if handshake.hello.disk == contact.hello().disk => {
                 self.admit_connection(
                     &PeerHandshake { handshake: Arc::from(handshake), ..contact.clone() },
-                    host,
+                    effects,
                 );
             }
+            // A process cannot change its data directory while it is connected.
             PeerNote::Handshake(_) => {}
             PeerNote::CompareMark(mark) => {
                 self.peer_mut(id).mark_to_compare = Some(mark);
-                self.confirm_commit_marks(raft, evicted, host);
+                self.confirm_commit_marks(raft, evicted, effects);
             }
             PeerNote::MarkCompared { mark, is_absent: false, .. } => {
                 self.on_commit_mark_confirmed(id, mark, raft)
             }
             PeerNote::MarkCompared { mark, leader_term: Some(term), .. } => {
-                self.on_commit_mark_contradicted(id, term, mark, host)
+                self.on_commit_mark_contradicted(id, term, mark, effects)
             }
+            // A peer that does not lead may simply be behind.
             PeerNote::MarkCompared { leader_term: None, .. } => {}
-            PeerNote::Tables(report) => self.record_peer_disk_space(&contact.clone(), report, host),
+            PeerNote::Tables(report) => self.record_peer_disk_space(&contact.clone(), report, effects),
         }
     }
 
     /// Checks the handshake of an established connection against the current state. Records the handshake and returns
     /// `true` if it is admitted, and otherwise closes the connection.
-    fn admit_connection(&mut self, contact: &PeerHandshake, host: &mut impl MembershipEffects) -> bool {
+    fn admit_connection(&mut self, contact: &PeerHandshake, effects: &mut impl MembershipEffects) -> bool {
         if let Err(refusal) = self.admission.recheck_peer(contact) {
             self.peer_mut(contact.id).connection = ConnectionState::ClosedByUs;
-            host.disconnect(contact.id, &refusal.message);
-            self.on_handshake_refused(contact, refusal, host);
+            effects.disconnect(contact.id, &refusal.message);
+            self.on_handshake_refused(contact, refusal, effects);
             return false;
         }
 
-        self.record_peer_start(contact, host);
-        self.learn_restore_base(contact, host);
+        self.record_peer_start(contact, effects);
+        self.learn_restore_base(contact, effects);
 
         let peer = self.peer_mut(contact.id);
         peer.contact = Some(contact.clone());
@@ -214,9 +225,9 @@ impl Membership {
     }
 
     /// Checks every established connection again, after a change that may make this node refuse a peer.
-    pub(super) fn recheck_connections(&mut self, host: &mut impl MembershipEffects) {
+    pub(super) fn recheck_connections(&mut self, effects: &mut impl MembershipEffects) {
         for contact in self.admission.peers.connected().cloned().collect::<Vec<_>>() {
-            self.admit_connection(&contact, host);
+            self.admit_connection(&contact, effects);
         }
     }
 
@@ -225,7 +236,7 @@ impl Membership {
     ///
     /// A directory without a log is not recorded. A wiped peer must still learn, even after a restart, that it had
     /// another directory before.
-    fn record_peer_start(&mut self, contact: &PeerHandshake, host: &mut impl MembershipEffects) {
+    fn record_peer_start(&mut self, contact: &PeerHandshake, effects: &mut impl MembershipEffects) {
         let theirs = contact.hello();
         if !theirs.has_log() {
             return;
@@ -237,24 +248,31 @@ impl Membership {
 
         // Keep the known disk capacity until the peer reports it anew. Otherwise each restart of the peer would briefly
         // lower the quota.
-        let is_same =
-            |before: &PeerStartRecord| before.disk == theirs.disk && theirs.protocol_max.allows_tables();
-        let disk_space = peer.last_start.filter(is_same).and_then(|before| before.disk_space);
+        let previous = peer.last_start;
+        let disk_space = match previous {
+            Some(previous) if previous.disk == theirs.disk && theirs.protocol_max.allows_tables() => {
+                previous.disk_space
+            }
+            Some(_) | None => None,
+        };
 
-        let last_start = PeerStartRecord { disk: theirs.disk, boot: theirs.boot, memory, disk_space };
-        let before = peer.last_start.replace(last_start);
-        peer.is_unconfirmed = !is_confirmed && (before.is_none() || peer.is_unconfirmed);
-        if before == Some(last_start) {
+        let current = PeerStartRecord { disk: theirs.disk, boot: theirs.boot, memory, disk_space };
+        peer.last_start = Some(current);
+        peer.is_unconfirmed = !is_confirmed && (previous.is_none() || peer.is_unconfirmed);
+        if previous == Some(current) {
             return;
         }
 
-        let before = before.filter(|before| PeerStartRecord { memory, disk_space, ..*before } != last_start);
-        if let Some(message) = before.and_then(|before| {
-            legacy::directory_change_warning(before, &self.admission.hello_for(contact.id), theirs)
-        }) {
-            self.log_peer_error(contact, message);
+        if let Some(previous) = previous
+            && (previous.disk, previous.boot) != (current.disk, current.boot)
+        {
+            let ours = self.admission.hello_for(contact.id);
+            if let Some(message) = legacy::directory_change_warning(previous, &ours, theirs) {
+                self.log_peer_error(contact, message);
+            }
         }
-        self.store_peers_file(host);
+
+        self.store_peers_file(effects);
     }
 
     /// Records the disk capacity in a peer's table report. If the peer may use tables but has not measured its disk
@@ -263,23 +281,27 @@ impl Membership {
         &mut self,
         contact: &PeerHandshake,
         report: MemberTableReport,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) {
         let last_start = self.admission.peers.get(contact.id).and_then(|peer| peer.last_start);
-        let Some(before) = last_start.filter(|before| before.disk == contact.hello().disk) else { return };
+        let Some(before) = last_start else { return };
+        if before.disk != contact.hello().disk {
+            return;
+        }
 
-        let disk_space = report.map_bytes.and(report.disk_space.or(before.disk_space));
+        let may_use_tables = report.map_bytes.is_some();
+        let disk_space = if may_use_tables { report.disk_space.or(before.disk_space) } else { None };
         if disk_space != before.disk_space {
             self.peer_mut(contact.id).last_start = Some(PeerStartRecord { disk_space, ..before });
-            self.store_peers_file(host);
+            self.store_peers_file(effects);
         }
     }
 
     /// Writes the file `PEERS` in the background.
-    fn store_peers_file(&self, host: &mut impl MembershipEffects) {
+    fn store_peers_file(&self, effects: &mut impl MembershipEffects) {
         let last_starts = self.admission.peers.last_peer_start_records(&self.admission.log.newest);
         // If the file is lost, the next handshake with each peer records it again.
-        let _best_effort = host.store_state_file(StateFileWrite::Peers(last_starts));
+        let _best_effort = effects.store_state_file(StateFileWrite::Peers(last_starts));
     }
 
     /// Records a refused handshake in the peer table, and carries out its consequence for this node.
@@ -287,40 +309,9 @@ impl Membership {
         &mut self,
         contact: &PeerHandshake,
         HandshakeRefusal { cause, message }: HandshakeRefusal,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) {
-        // Several processes may run under one node id. Refusing a foreign one must not erase the refusal recorded for another.
-        let is_stranger = matches!(
-            cause,
-            HandshakeRefusalCause::Incompatible
-                | HandshakeRefusalCause::OtherCluster
-                | HandshakeRefusalCause::Uninvited
-        );
-        // A caller of another cluster does not show that the member with its id is gone.
-        let is_caller =
-            matches!(cause, HandshakeRefusalCause::OtherCluster | HandshakeRefusalCause::Uninvited)
-                && contact.dialled_address.is_none();
-        // Only the process that is connected to this node's original can tell that the original is gone. A second process with
-        // that voter's id, which this node refuses just because it stands back, tells nothing.
-        let is_bystander = |peer: &Peer| {
-            cause == HandshakeRefusalCause::Suspended
-                && peer.is_refused_for(HandshakeRefusalCause::SecondProcess)
-                && peer.last_refused_socket != Some(contact.socket)
-        };
-        let stays = self.admission.peers.get(contact.id).is_some_and(|peer| {
-            peer.handshake_if_connected().is_some()
-                || is_bystander(peer)
-                || is_caller
-                    && peer.last_refusal.is_some_and(|(before, _)| before != HandshakeRefusalCause::Uninvited)
-                || is_stranger
-                    && (peer.is_refused_for(HandshakeRefusalCause::SecondProcess)
-                        || peer.is_refused_for(HandshakeRefusalCause::Successor))
-        });
-        if !stays {
-            self.peer_mut(contact.id).last_refusal =
-                Some((if is_caller { HandshakeRefusalCause::Uninvited } else { cause }, self.now_tick));
-            self.peer_mut(contact.id).last_refused_socket = Some(contact.socket);
-        }
+        self.record_refusal(contact, cause);
 
         match cause {
             HandshakeRefusalCause::Incompatible
@@ -334,17 +325,21 @@ impl Membership {
                 self.log_peer_error(contact, message);
             }
             HandshakeRefusalCause::Uninvited => {
-                if self.bootstrap_deadline_tick.take().is_some() {
-                    self.update_cluster_record(host, |_| {});
+                // The caller shows that a cluster exists, so this node must not bootstrap another.
+                if self.bootstrap_deadline_tick.is_some() {
+                    self.bootstrap_deadline_tick = None;
+                    self.record_that_cluster_exists(effects);
                 }
+
+                // A node with no address to dial can get no further without an operator.
                 if self.admission.seed_addresses().is_empty() && self.admission.local.peers.len() == 1 {
                     self.log_peer_error(contact, message);
                 }
             }
             HandshakeRefusalCause::Incompatible | HandshakeRefusalCause::Suspended => {}
-            HandshakeRefusalCause::Fenced => self.fence(&message, host),
+            HandshakeRefusalCause::Fenced => self.fence(&message, effects),
             HandshakeRefusalCause::Successor if !self.admission.log.has_leader() => {
-                self.fence(&message, host)
+                self.fence(&message, effects)
             }
             HandshakeRefusalCause::Indistinguishable => self.fault = Some(StopReason::WrongCluster(message)),
             HandshakeRefusalCause::OtherCluster
@@ -353,20 +348,39 @@ impl Membership {
         }
     }
 
+    /// Records a refusal in the peer table, unless the table holds more important evidence about that node id.
+    fn record_refusal(&mut self, contact: &PeerHandshake, cause: HandshakeRefusalCause) {
+        // A caller from another cluster does not show that the member with its node id is gone, so it is recorded as
+        // merely uninvited.
+        let is_foreign_caller =
+            matches!(cause, HandshakeRefusalCause::OtherCluster | HandshakeRefusalCause::Uninvited)
+                && contact.dialled_address.is_none();
+        let recorded_cause = if is_foreign_caller { HandshakeRefusalCause::Uninvited } else { cause };
+
+        if let Some(peer) = self.admission.peers.get(contact.id)
+            && outweighs_refusal(peer, cause, contact.socket, is_foreign_caller)
+        {
+            return;
+        }
+
+        let now = self.now_tick;
+        let peer = self.peer_mut(contact.id);
+        peer.last_refusal = Some((recorded_cause, now));
+        peer.last_refused_socket = Some(contact.socket);
+    }
+
     /// Forgets the refusals that no handshake has renewed lately, because the refused peer may be gone.
     pub(super) fn expire_handshake_refusals(&mut self) {
-        let is_over = |refused: Option<(HandshakeRefusalCause, u64)>| {
-            refused.is_some_and(|(_, at)| self.now_tick >= at + HANDSHAKE_REFUSAL_TTL_TICKS)
-        };
-        let over: Vec<NodeId> = self
-            .admission
-            .peers
-            .iter()
-            .filter(|(_, peer)| is_over(peer.last_refusal))
-            .map(|(id, _)| id)
-            .collect();
+        let mut expired = Vec::new();
+        for (id, peer) in self.admission.peers.iter() {
+            if let Some((_, refused_at)) = peer.last_refusal
+                && self.now_tick >= refused_at + HANDSHAKE_REFUSAL_TTL_TICKS
+            {
+                expired.push(id);
+            }
+        }
 
-        for id in over {
+        for id in expired {
             self.peer_mut(id).last_refusal = None;
         }
     }
@@ -381,12 +395,55 @@ impl Membership {
             std::mem::swap(last_error, previous_error);
         }
 
-        if last_error
-            .as_ref()
-            .is_none_or(|(before, at)| *before != message || now >= at + PEER_ERROR_LOG_INTERVAL_TICKS)
+        if let Some((logged, logged_at)) = last_error.as_ref()
+            && *logged == message
+            && now < logged_at + PEER_ERROR_LOG_INTERVAL_TICKS
         {
-            tracing::error!(peer = %contact.id, disk = %contact.hello().disk, "{message}");
-            *last_error = Some((message, now));
+            return;
         }
+
+        tracing::error!(peer = %contact.id, disk = %contact.hello().disk, "{message}");
+        *last_error = Some((message, now));
     }
+}
+
+/// Returns whether the record `peer` must be kept, although a process at `socket` was just refused for `cause`.
+///
+/// Several processes may run under one node id, and share one record. Refusing a stray process must not erase what
+/// another process has shown. `is_foreign_caller` says whether the refused process belongs to another cluster and
+/// opened the connection itself.
+fn outweighs_refusal(
+    peer: &Peer,
+    cause: HandshakeRefusalCause,
+    socket: SocketAddr,
+    is_foreign_caller: bool,
+) -> bool {
+    if peer.handshake_if_connected().is_some() {
+        return true;
+    }
+    let Some((earlier_cause, _)) = peer.last_refusal else { return false };
+
+    // Only the voter's process that is connected to this node's original can tell that the original is gone. Another
+    // process with that voter's id, which is refused just because this node is suspended, shows nothing.
+    let is_bystander = cause == HandshakeRefusalCause::Suspended
+        && earlier_cause == HandshakeRefusalCause::SecondProcess
+        && peer.last_refused_socket != Some(socket);
+    if is_bystander {
+        return true;
+    }
+
+    // A foreign caller is the weakest evidence of all.
+    if is_foreign_caller && earlier_cause != HandshakeRefusalCause::Uninvited {
+        return true;
+    }
+
+    // No stranger erases the evidence that this node runs twice, or that its cluster was restored.
+    let is_stranger = matches!(
+        cause,
+        HandshakeRefusalCause::Incompatible
+            | HandshakeRefusalCause::OtherCluster
+            | HandshakeRefusalCause::Uninvited
+    );
+    is_stranger
+        && matches!(earlier_cause, HandshakeRefusalCause::SecondProcess | HandshakeRefusalCause::Successor)
 }

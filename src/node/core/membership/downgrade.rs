@@ -18,10 +18,12 @@ use crate::raft::{Raft, Version};
 impl Membership {
     /// Returns the newest protocol version that node `id` supports, or `None` if the node has not been met in this run.
     fn max_protocol_of(&self, id: NodeId) -> Option<Version> {
-        let own = &self.admission.local.hello;
-        let hello =
-            if id == own.node { own } else { self.admission.peers.get(id)?.contact.as_ref()?.hello() };
-        Some(hello.protocol_max)
+        if id == self.node_id() {
+            return Some(self.admission.local.hello.protocol_max);
+        }
+
+        let contact = self.admission.peers.get(id)?.contact.as_ref()?;
+        Some(contact.hello().protocol_max)
     }
 
     /// Returns the newest protocol version of each other member that was met in this run, even if that member is down
@@ -58,14 +60,18 @@ impl Membership {
         let mut holders =
             members.filter(|id| self.max_protocol_of(*id).is_some_and(|protocol| protocol <= version));
         let first = holders.next()?;
-        holders.next().is_none().then_some(first)
+        let has_second = holders.next().is_some();
+        if has_second { None } else { Some(first) }
     }
 
     /// Warns when the member that held the cluster version down has been removed or replaced.
     pub(super) fn warn_of_unblocked_upgrade(&mut self, raft: &Raft) {
-        let holder = self.sole_member_blocking_upgrade(raft);
-        let is_gone = |id: &NodeId| raft.configuration().member(*id).is_none();
-        if let Some(id) = std::mem::replace(&mut self.version_holder, holder).filter(is_gone) {
+        let previous_holder = self.version_holder;
+        self.version_holder = self.sole_member_blocking_upgrade(raft);
+
+        if let Some(id) = previous_holder
+            && raft.configuration().member(id).is_none()
+        {
             tracing::warn!(
                 "node {id} is no member any more, and was the last with an earlier release or `NodeOptions::max_protocol`: the \
                  cluster version rises, which ends the way back to that release"
@@ -78,11 +84,7 @@ impl Membership {
         let members = || raft.configuration().members_and_leaving_voters().map(|(id, _)| *id);
 
         // Every member must be able to read the quota.
-        let is_older = |id: &NodeId| {
-            *id != self.admission.incarnation().id
-                && !self.admission.peers.get(*id).is_some_and(Peer::supports_quota)
-        };
-        let ids: Vec<NodeId> = members().filter(is_older).collect();
+        let ids: Vec<NodeId> = members().filter(|id| !self.is_known_to_support_quota(*id)).collect();
         if !ids.is_empty() {
             return Err(AdminError::Older { ids });
         }
@@ -93,7 +95,23 @@ impl Membership {
         }
 
         // A member with a protocol limit shows that the operator still wants to be able to downgrade.
-        let keeps_it_open = |id| match self.max_protocol_of(id) {
+        if let Some(why) = members().find_map(|id| self.why_downgrade_stays_open(id)) {
+            return Err(AdminError::Refused(format!(
+                "setting a quota ends the way back to release 0.2.0, and {why}"
+            )));
+        }
+
+        Ok(())
+    }
+
+    /// Returns whether node `id` is this node, or could read a quota when it was last met.
+    fn is_known_to_support_quota(&self, id: NodeId) -> bool {
+        id == self.node_id() || self.admission.peers.get(id).is_some_and(Peer::supports_quota)
+    }
+
+    /// Explains how member `id` may be keeping a downgrade to release 0.2.0 possible, or returns `None` if it is not.
+    fn why_downgrade_stays_open(&self, id: NodeId) -> Option<String> {
+        match self.max_protocol_of(id) {
             Some(protocol) if protocol.has_multi_write_spans() => None,
             Some(protocol) => Some(format!(
                 "node {id} keeps it open with `NodeOptions::max_protocol` {protocol}: restart that node without the limit first"
@@ -101,9 +119,6 @@ impl Membership {
             None => Some(format!(
                 "node {id} is down, and may be meant to keep it open: start or remove that node first"
             )),
-        };
-        members().find_map(keeps_it_open).map_or(Ok(()), |why| {
-            Err(AdminError::Refused(format!("setting a quota ends the way back to release 0.2.0, and {why}")))
-        })
+        }
     }
 }

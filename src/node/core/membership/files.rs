@@ -165,12 +165,22 @@ pub fn decode_commit_file(bytes: &[u8]) -> Option<(DiskId, CommittedEntryFingerp
 /// Encodes `SCRUB` for the data directory whose id is `disk`. The file holds seven numbers: the index at which the pass
 /// ends, three for the next location to read, and three for the suspect location, or zeros if there is none.
 pub fn encode_scrub_file(disk: DiskId, mark: &ScrubResumeMark) -> Vec<u8> {
-    let numbers = |TableFileOffset { table, offset }| [table.after, table.through, offset];
-    let all = [mark.through_index]
-        .into_iter()
-        .chain(numbers(mark.next))
-        .chain(mark.suspect.map_or([0; 3], numbers));
-    append_hash([SCRUB_FILE_MAGIC, &disk.0, &all.flat_map(u64::to_le_bytes).collect::<Vec<_>>()].concat())
+    let mut numbers = vec![mark.through_index];
+    numbers.extend(encode_table_location(mark.next));
+    numbers.extend(mark.suspect.map_or([0; 3], encode_table_location));
+
+    let body: Vec<u8> = numbers.into_iter().flat_map(u64::to_le_bytes).collect();
+    append_hash([SCRUB_FILE_MAGIC, &disk.0, &body].concat())
+}
+
+/// Returns the three numbers by which `SCRUB` stores a location: the table's range of log indexes, and the offset.
+fn encode_table_location(TableFileOffset { table, offset }: TableFileOffset) -> [u64; 3] {
+    [table.after, table.through, offset]
+}
+
+/// Reverses [`encode_table_location`].
+fn decode_table_location([after, through, offset]: [u64; 3]) -> TableFileOffset {
+    TableFileOffset { table: TableName { after, through }, offset }
 }
 
 /// Decodes `SCRUB` into the disk id that it was written for, and the scrub's position. Returns `None` if the file is
@@ -180,12 +190,11 @@ pub fn decode_scrub_file(bytes: &[u8]) -> Option<(DiskId, ScrubResumeMark)> {
     let (numbers, []) = rest.as_chunks() else { return None };
     let numbers = <[[u8; 8]; 7]>::try_from(numbers).ok()?.map(u64::from_le_bytes);
 
-    let location = |at: usize| TableFileOffset {
-        table: TableName { after: numbers[at], through: numbers[at + 1] },
-        offset: numbers[at + 2],
-    };
-    let suspect = Some(location(4)).filter(|location| location.table.through > 0);
-    Some((DiskId(*disk), ScrubResumeMark { through_index: numbers[0], next: location(1), suspect }))
+    let through_index = numbers[0];
+    let next = decode_table_location([numbers[1], numbers[2], numbers[3]]);
+    let suspect = decode_table_location([numbers[4], numbers[5], numbers[6]]);
+    let suspect = if suspect.table.through > 0 { Some(suspect) } else { None };
+    Some((DiskId(*disk), ScrubResumeMark { through_index, next, suspect }))
 }
 
 /// Encodes `FENCED` for the data directory whose id is `disk`.
@@ -197,9 +206,10 @@ pub fn encode_fenced_file(disk: DiskId, reason: &str) -> Vec<u8> {
 /// file still fences the node.
 pub fn decode_fenced_file(bytes: &[u8], disk: DiskId) -> Option<String> {
     let text = String::from_utf8_lossy(bytes);
-    let named = text.strip_prefix(FENCED_FILE_PREFIX).and_then(|text| text.split_once('\n'));
-    match named {
-        Some((named, reason)) => (named == disk.to_string()).then(|| reason.trim_end().to_owned()),
+    let lines = text.strip_prefix(FENCED_FILE_PREFIX).and_then(|text| text.split_once('\n'));
+    match lines {
+        Some((named_disk, reason)) if named_disk == disk.to_string() => Some(reason.trim_end().to_owned()),
+        Some(_) => None,
         None => Some("the reason cannot be read".into()),
     }
 }
@@ -211,9 +221,13 @@ pub fn encode_peers_file(peers: &PeerStartRecords) -> Vec<u8> {
     let mut bytes = if has_disks { PEERS_WITH_DISK_MAGIC } else { PEERS_FILE_MAGIC }.to_vec();
 
     for (node, PeerStartRecord { disk, boot, memory, disk_space }) in peers {
-        bytes.extend(node.0.to_le_bytes().into_iter().chain(disk.0).chain(boot.to_le_bytes()));
+        bytes.extend(node.0.to_le_bytes());
+        bytes.extend(disk.0);
+        bytes.extend(boot.to_le_bytes());
         bytes.extend(memory.unwrap_or(0).to_le_bytes());
-        bytes.extend(has_disks.then(|| disk_space.unwrap_or(0).to_le_bytes()).into_iter().flatten());
+        if has_disks {
+            bytes.extend(disk_space.unwrap_or(0).to_le_bytes());
+        }
     }
 
     append_hash(bytes)
@@ -239,8 +253,10 @@ fn decode_peer_record(record: &[u8]) -> Option<(NodeId, PeerStartRecord)> {
 
     let mut numbers = rest.as_chunks().0.iter().copied().map(u64::from_le_bytes);
     let boot = numbers.next()?;
-    let mut known = || numbers.next().filter(|number| *number > 0);
-    let start = PeerStartRecord { disk: DiskId(*disk), boot, memory: known(), disk_space: known() };
+    let memory = numbers.next().filter(|bytes| *bytes > 0);
+    let disk_space = numbers.next().filter(|bytes| *bytes > 0);
+
+    let start = PeerStartRecord { disk: DiskId(*disk), boot, memory, disk_space };
     Some((NodeId(u64::from_le_bytes(*node)), start))
 }
 

@@ -25,25 +25,25 @@ impl Membership {
         &mut self,
         init: ClusterInitRequest,
         raft: &mut Raft,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) -> Result<(), String> {
         let own = self.admission.incarnation();
         if self.bootstrap_state(raft) != BootstrapState::AwaitsInit {
             return Err(format!("node {} does not wait for init", own.id));
         }
 
-        let ids = || init.members.iter().map(|member| member.incarnation.id);
-        if !ids().is_sorted_by(|one, next| one < next)
-            || init.members.first().is_none_or(|first| first.incarnation != own)
-        {
+        let is_sorted = init.members.is_sorted_by(|one, next| one.incarnation.id < next.incarnation.id);
+        let is_first = init.members.first().is_some_and(|first| first.incarnation == own);
+        if !is_sorted || !is_first {
             return Err(format!(
                 "node {} on disk {} is not the first of the members in ascending order of id",
                 own.id, own.disk
             ));
         }
 
+        // Store the request before the log exists, so that a restart can finish the job.
         let record = ClusterRecord { init: Some(init), ..ClusterRecord::default() };
-        match host.store_state_file(StateFileWrite::Cluster(record.clone())) {
+        match effects.store_state_file(StateFileWrite::Cluster(record.clone())) {
             Ok(()) => self.cluster_record = Some(record),
             Err(StateFileError::NoSpace) => return Err(format!("the disk of node {} is full", own.id)),
             Err(StateFileError::Failed(why)) => {
@@ -53,9 +53,9 @@ impl Membership {
         }
 
         tracing::info!("bootstrapping a new cluster for `admin::init`");
-        self.apply_bootstrap_decision(raft, host);
+        self.apply_bootstrap_decision(raft, effects);
         // Raft must know of the other members before it chooses a cluster version.
-        self.add_initial_members(raft, host);
+        self.add_initial_members(raft, effects);
         Ok(())
     }
 
@@ -66,22 +66,22 @@ impl Membership {
 
     /// Returns whether this node has bootstrapped a cluster for `init`, and some initial member has no vote yet.
     pub(super) fn awaits_initial_promotions(&self, raft: &Raft) -> bool {
-        self.pending_init().is_some_and(|init| {
-            !init.members.iter().all(|member| raft.configuration().has_vote(member.incarnation))
-        })
+        let Some(init) = self.pending_init() else { return false };
+        init.members.iter().any(|member| !raft.configuration().has_vote(member.incarnation))
     }
 
     /// Takes the next step towards a configuration in which all initial members vote.
-    pub(super) fn add_initial_members(&mut self, raft: &mut Raft, host: &mut impl MembershipEffects) {
+    pub(super) fn add_initial_members(&mut self, raft: &mut Raft, effects: &mut impl MembershipEffects) {
         let Some(init) = self.pending_init() else { return };
         let own = self.admission.incarnation();
 
         // The request is complete once the cluster id and the promotion are committed.
-        let settled = raft.newest_irrevocable_configuration();
-        let has_others = settled.voters().any(|voter| voter.id != own.id);
-        if self.cluster_id().is_some() && !settled.is_joint() && (has_others || init.members.len() == 1) {
+        let committed = raft.newest_irrevocable_configuration();
+        let has_other_voters = committed.voters().any(|voter| voter.id != own.id);
+        let is_promotion_done = !committed.is_joint() && (has_other_voters || init.members.len() == 1);
+        if self.cluster_id().is_some() && is_promotion_done {
             raft.defer_promotions(Vec::new());
-            return self.update_cluster_record(host, |record| record.init = None);
+            return self.update_cluster_record(effects, |record| record.init = None);
         }
 
         // The promotion has been appended, and only needs to commit.
@@ -96,20 +96,22 @@ impl Membership {
             .iter()
             .find(|member| !raft.configuration().contains_incarnation(member.incarnation))
             .cloned();
-        if let Some(member) = missing
-            && self.record_own_address(raft).is_ok()
-        {
-            let wanted_role = JoinerWantedRole::Vote { replacing: None };
-            let joiner = JoinRequest {
-                incarnation: member.incarnation,
-                // The member's handshake is checked against the cluster version at each connection, so no check is
-                // needed here.
-                max_protocol: Version::NEWEST,
-                address: member.address,
-                wanted_role,
-                origin: None,
-            };
-            let _asked_again_at_the_next_tick = raft.admin_request(&AdminRequest::Join(joiner));
+        let Some(member) = missing else { return };
+
+        // New members must find this node's address in the configuration.
+        let recorded = self.record_own_address(raft);
+        if recorded.is_err() {
+            return;
         }
+
+        let joiner = JoinRequest {
+            incarnation: member.incarnation,
+            // Each connection checks the member's real protocol against the cluster version.
+            max_protocol: Version::NEWEST,
+            address: member.address,
+            wanted_role: JoinerWantedRole::Vote { replacing: None },
+            origin: None,
+        };
+        let _asked_again_at_the_next_tick = raft.admin_request(&AdminRequest::Join(joiner));
     }
 }

@@ -50,6 +50,13 @@ const RECENT_HANDSHAKE_REFUSAL_TICKS: u64 = 300;
 /// The minimum ticks between two log lines on the same topic (10 s).
 const JOIN_PROGRESS_LOG_INTERVAL_TICKS: u64 = 1_000;
 
+/// The milliseconds of silence after which a member is probably gone. A running member is heard from several times a
+/// second.
+const RUNNING_MEMBER_SILENCE_MS_MAX: u64 = 1_000;
+
+/// The bytes in a mebibyte.
+const MIB: u64 = 1 << 20;
+
 /// A request to the current leader. The response, if any, arrives as
 /// [`ReplicaInput::LeaderResponded`](crate::node::core::effects::ReplicaInput::LeaderResponded).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,13 +124,13 @@ enum OwnMemberRole {
 }
 
 impl JoinState {
-    /// Creates the state of a node that has not checked its membership yet. `is_in_a_hurry` brings the first check
+    /// Creates the state of a node that has not checked its membership yet. `checks_early` brings the first check
     /// forward.
-    pub(super) fn new(wanted_role: JoinerWantedRole, is_in_a_hurry: bool) -> Self {
+    pub(super) fn new(wanted_role: JoinerWantedRole, checks_early: bool) -> Self {
         Self {
             configured_role: wanted_role,
             wanted_role,
-            next_check_tick: if is_in_a_hurry {
+            next_check_tick: if checks_early {
                 FIRST_MEMBERSHIP_CHECK_TICKS
             } else {
                 MEMBERSHIP_CHECK_INTERVAL_TICKS
@@ -137,16 +144,28 @@ impl JoinState {
         }
     }
 
+    /// Counts a check that runs at tick `now`, and schedules the next check.
+    fn count_check(&mut self, now: u64, has_leader: bool) {
+        self.next_check_tick = now + MEMBERSHIP_CHECK_INTERVAL_TICKS;
+        self.checks = self.checks.wrapping_add(1);
+        self.leaderless_checks = if has_leader { 0 } else { self.leaderless_checks.saturating_add(1) };
+    }
+
+    /// Returns whether this node has had no leader for longer than elections take.
+    fn is_stranded(&self) -> bool {
+        self.leaderless_checks >= LEADERLESS_MEMBERSHIP_CHECKS_MAX
+    }
+
     /// Records what blocks the join, and logs `message` unless it repeats the previous line or follows that line too
     /// soon.
     fn log_progress(&mut self, now: u64, topic: JoinLogTopic, message: String) {
         self.waits_for =
             matches!(topic, JoinLogTopic::Waiting | JoinLogTopic::Failure).then(|| message.clone());
 
-        let is_known = |(logged_topic, before, at): &(JoinLogTopic, String, u64)| {
-            *logged_topic == topic && (*before == message || now < at + JOIN_PROGRESS_LOG_INTERVAL_TICKS)
-        };
-        if self.last_logged.as_ref().is_some_and(is_known) {
+        if let Some((last_topic, last_message, logged_at)) = &self.last_logged
+            && *last_topic == topic
+            && (*last_message == message || now < logged_at + JOIN_PROGRESS_LOG_INTERVAL_TICKS)
+        {
             return;
         }
 
@@ -169,7 +188,7 @@ impl Membership {
     pub(super) fn check_own_membership(
         &mut self,
         raft: &Raft,
-        host: &mut (impl MembershipEffects + HostMeasurements),
+        effects: &mut (impl MembershipEffects + HostMeasurements),
     ) {
         if self.now_tick < self.join.next_check_tick || !self.admission.uses_handshake_extension() {
             return;
@@ -181,83 +200,113 @@ impl Membership {
             );
         }
 
-        let id = self.admission.incarnation().id;
         let own_role = self.own_role(raft);
-        let join = &mut self.join;
-        (join.next_check_tick, join.checks) =
-            (self.now_tick + MEMBERSHIP_CHECK_INTERVAL_TICKS, join.checks.wrapping_add(1));
-        join.leaderless_checks =
-            if raft.soft_state().leader.is_some() { 0 } else { join.leaderless_checks.saturating_add(1) };
+        self.join.count_check(self.now_tick, raft.soft_state().leader.is_some());
         if own_role != OwnMemberRole::NonMember {
-            join.waits_for = None;
+            self.join.waits_for = None;
         }
 
-        let is_leaderless = self.join.leaderless_checks >= LEADERLESS_MEMBERSHIP_CHECKS_MAX;
-        if self.admission.is_stranded != is_leaderless {
-            self.admission_mut().is_stranded = is_leaderless;
+        let is_stranded = self.join.is_stranded();
+        if self.admission.is_stranded != is_stranded {
+            self.admission_mut().is_stranded = is_stranded;
         }
 
+        // The second process of a data directory must not speak for the member.
         if self.admission.is_refused_duplicate() {
             return;
         }
-        if is_leaderless && self.foreign_peers_prevent_quorum(raft) {
+
+        if is_stranded && self.foreign_peers_prevent_quorum(raft) {
             return self.stop_for_wrong_cluster();
         }
 
         if own_role == OwnMemberRole::NonMember && !self.join.is_joining {
-            // Other nodes do answer if handshakes fail, and the advice to bootstrap or restore would then do harm.
-            if self.join.leaderless_checks > 0 && host.failed_handshakes().is_some() {
-                self.join.waits_for = None;
-            } else if self.join.leaderless_checks >= CHECKS_PER_LIST_REQUEST {
-                let message = format!(
-                    "node {id} has no vote, and finds no leader to add it: start the other members, or bootstrap a new cluster \
-                     with `admin::init`; if a majority of the data directories is permanently lost, see `raftmap::restore`"
-                );
-                self.join.log_progress(self.now_tick, JoinLogTopic::Failure, message);
-            }
-            return self.poll_leader(None, host);
+            return self.look_for_leader(effects);
         }
 
-        let is_due = (raft.configuration().cluster_version.has_static_membership()
-            || own_role == OwnMemberRole::Learner)
-            && self.join.checks.is_multiple_of(CHECKS_PER_LIST_REQUEST);
-        // A node in its startup check may yet turn out to be a copy.
-        let has_moved = self.admission.advertises_new_address()
-            && !raft.is_in_startup_check()
-            && self.may_record_own_address(raft.soft_state().role == RoleKind::Leader);
-        if own_role == OwnMemberRole::NonMember || is_leaderless || has_moved || is_due {
-            self.poll_leader(Some(self.own_join_request(raft)), host);
+        if self.needs_join_request(own_role, raft) {
+            self.poll_leader(Some(self.own_join_request(raft)), effects);
         } else if own_role == OwnMemberRole::Voter && self.join.is_joining {
-            self.poll_leader(None, host);
+            // The join is complete. Fetch the member list for the last log line.
+            self.poll_leader(None, effects);
         }
 
-        if let Some((here, of)) = host.snapshot_receive_progress()
+        if let Some((received, total)) = effects.snapshot_receive_progress()
             && own_role != OwnMemberRole::Voter
         {
-            let message =
-                format!("node {id} is receiving a snapshot: {} of {} MiB", here >> 20, of.div_ceil(1 << 20));
-            self.join.log_progress(self.now_tick, JoinLogTopic::Snapshot, message);
+            self.log_snapshot_progress(received, total);
         }
 
-        let wanted = if self.join.wanted_role == JoinerWantedRole::Copy {
-            OwnMemberRole::Learner
-        } else {
-            OwnMemberRole::Voter
-        };
-        if own_role >= wanted
-            && self.cluster_id().is_some()
-            && !std::mem::replace(&mut self.join.has_reached_role, true)
-        {
-            self.maybe_delete_quarantine(host);
+        // Files that were set aside for a rebuild are kept until the node has its role back.
+        if !self.join.has_reached_role && self.has_wanted_role(own_role) {
+            self.join.has_reached_role = true;
+            self.maybe_delete_quarantine(effects);
         }
+    }
+
+    /// Begins a join by asking for the member list, and advises the operator if no leader answers for a long time.
+    fn look_for_leader(&mut self, effects: &mut (impl MembershipEffects + HostMeasurements)) {
+        if self.join.leaderless_checks > 0 && effects.failed_handshakes().is_some() {
+            // Failing handshakes show that other nodes are running, so the advice below would do harm.
+            self.join.waits_for = None;
+        } else if self.join.leaderless_checks >= CHECKS_PER_LIST_REQUEST {
+            let id = self.node_id();
+            let message = format!(
+                "node {id} has no vote, and finds no leader to add it: start the other members, or bootstrap a new cluster \
+                 with `admin::init`; if a majority of the data directories is permanently lost, see `raftmap::restore`"
+            );
+            self.join.log_progress(self.now_tick, JoinLogTopic::Failure, message);
+        }
+
+        self.poll_leader(None, effects);
+    }
+
+    /// Returns whether the current check should send the leader a join request.
+    fn needs_join_request(&self, own_role: OwnMemberRole, raft: &Raft) -> bool {
+        if own_role == OwnMemberRole::NonMember || self.join.is_stranded() {
+            return true;
+        }
+
+        // A node that has moved records its new address. It waits while it is still asking the voters whether its
+        // data directory is stale, because it may yet turn out to be a copy.
+        let leads = raft.soft_state().role == RoleKind::Leader;
+        if self.admission.advertises_new_address()
+            && !raft.is_in_startup_check()
+            && self.may_record_own_address(leads)
+        {
+            return true;
+        }
+
+        let asks_periodically = raft.configuration().cluster_version.has_static_membership()
+            || own_role == OwnMemberRole::Learner;
+        asks_periodically && self.join.checks.is_multiple_of(CHECKS_PER_LIST_REQUEST)
+    }
+
+    /// Logs that `received` of the `total` bytes of a snapshot have arrived.
+    fn log_snapshot_progress(&mut self, received: u64, total: u64) {
+        let id = self.node_id();
+        let message =
+            format!("node {id} is receiving a snapshot: {} of {} MiB", received / MIB, total.div_ceil(MIB));
+        self.join.log_progress(self.now_tick, JoinLogTopic::Snapshot, message);
+    }
+
+    /// Returns whether this node has at least the role that it requests, in a cluster whose id it knows.
+    fn has_wanted_role(&self, own_role: OwnMemberRole) -> bool {
+        let wanted = match self.join.wanted_role {
+            JoinerWantedRole::Copy => OwnMemberRole::Learner,
+            JoinerWantedRole::Vote { .. } => OwnMemberRole::Voter,
+        };
+        own_role >= wanted && self.cluster_id().is_some()
     }
 
     /// Returns this node's role in its newest configuration.
     fn own_role(&self, raft: &Raft) -> OwnMemberRole {
-        match (raft.configuration().has_vote(self.admission.incarnation()), raft.is_in_configuration()) {
-            (true, _) => OwnMemberRole::Voter,
-            (false, true) => OwnMemberRole::Learner,
-            (false, false) => OwnMemberRole::NonMember,
+        if raft.configuration().has_vote(self.admission.incarnation()) {
+            OwnMemberRole::Voter
+        } else if raft.is_in_configuration() {
+            OwnMemberRole::Learner
+        } else {
+            OwnMemberRole::NonMember
         }
     }
 
@@ -274,10 +323,10 @@ impl Membership {
 
     /// Sends the leader a join request, or asks for the member list if `joiner` is `None`. A node outside the
     /// configuration also looks for the leader among its connected peers.
-    fn poll_leader(&self, joiner: Option<JoinRequest>, host: &mut impl MembershipEffects) {
+    fn poll_leader(&self, joiner: Option<JoinRequest>, effects: &mut impl MembershipEffects) {
         let connected = self.admission.peers.connected().map(|contact| contact.socket);
         let is_outside = !self.admission.log.newest.contains_incarnation(self.admission.incarnation());
-        host.send_to_leader(RequestToLeader {
+        effects.send_to_leader(RequestToLeader {
             joiner,
             peer_sockets: if is_outside { connected.collect() } else { Default::default() },
         });
@@ -288,50 +337,56 @@ impl Membership {
         &mut self,
         response: LeaderResponse,
         raft: &Raft,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) {
         match response {
-            LeaderResponse::Members(members) => self.on_member_list(&members, raft, host),
+            LeaderResponse::Members(members) => self.on_member_list(&members, raft, effects),
             LeaderResponse::Refused(error) => self.on_join_refused(&error, raft),
         }
     }
 
     /// Handles the member list, which begins the join of a non-member and ends the join of a new voter.
-    fn on_member_list(&mut self, members: &Members, raft: &Raft, host: &mut impl MembershipEffects) {
-        let id = self.admission.incarnation().id.0;
-        let own_role = self.own_role(raft);
-        let join = &mut self.join;
+    fn on_member_list(&mut self, members: &Members, raft: &Raft, effects: &mut impl MembershipEffects) {
+        match self.own_role(raft) {
+            OwnMemberRole::NonMember if !self.join.is_joining => self.begin_join(members, raft, effects),
+            OwnMemberRole::Voter if self.join.is_joining => self.finish_join(members),
+            OwnMemberRole::NonMember | OwnMemberRole::Learner | OwnMemberRole::Voter => {}
+        }
+    }
 
-        if own_role == OwnMemberRole::NonMember && !join.is_joining {
-            join.is_joining = true;
-            // This id is already a voter, so the replacement is complete: a node that has the other id now joined later.
-            if has_vote(members, id) && join.wanted_role != JoinerWantedRole::Copy {
-                join.wanted_role = JoinerWantedRole::Vote { replacing: None };
-            }
+    /// Sends the first join request, now that the leader has reported its `members`.
+    fn begin_join(&mut self, members: &Members, raft: &Raft, effects: &mut impl MembershipEffects) {
+        let id = self.node_id().0;
+        self.join.is_joining = true;
 
-            join.log_progress(
-                self.now_tick,
-                JoinLogTopic::Started,
-                format!("node {id} {}", describe_incarnation_replacement(members, id)),
+        // If this node id already votes, a replacement on the command line was completed earlier. A node that has
+        // the replaced id now has joined since, and must stay.
+        if has_vote(members, id) && self.join.wanted_role != JoinerWantedRole::Copy {
+            self.join.wanted_role = JoinerWantedRole::Vote { replacing: None };
+        }
+
+        let message = format!("node {id} {}", describe_incarnation_replacement(members, id));
+        self.join.log_progress(self.now_tick, JoinLogTopic::Started, message);
+        self.poll_leader(Some(self.own_join_request(raft)), effects);
+    }
+
+    /// Ends the join of a node that has become a voter, and logs the outcome.
+    fn finish_join(&mut self, members: &Members) {
+        let id = self.node_id().0;
+        self.join.is_joining = false;
+
+        let tolerates =
+            members.tolerates.map(|count| format!("; of {} voters {count} may fail", members.voters()));
+        let message = format!("node {id} votes{}", tolerates.unwrap_or_default());
+        self.join.log_progress(self.now_tick, JoinLogTopic::Finished, message);
+
+        if let JoinerWantedRole::Vote { replacing: Some(NodeId(other)) } = self.join.configured_role
+            && other != id
+            && has_vote(members, other)
+        {
+            tracing::info!(
+                "node {other} stays: `NodeOptions::replacing` applies only to a node that joins as an additional member"
             );
-            self.poll_leader(Some(self.own_join_request(raft)), host);
-        } else if own_role == OwnMemberRole::Voter && std::mem::take(&mut join.is_joining) {
-            let tolerates =
-                members.tolerates.map(|count| format!("; of {} voters {count} may fail", members.voters()));
-            join.log_progress(
-                self.now_tick,
-                JoinLogTopic::Finished,
-                format!("node {id} votes{}", tolerates.unwrap_or_default()),
-            );
-
-            if let JoinerWantedRole::Vote { replacing: Some(NodeId(other)) } = join.configured_role
-                && other != id
-                && has_vote(members, other)
-            {
-                tracing::info!(
-                    "node {other} stays: `NodeOptions::replacing` applies only to a node that joins as an additional member"
-                );
-            }
         }
     }
 
@@ -341,7 +396,7 @@ impl Membership {
         let dir = &self.dir;
         let now = self.now_tick;
 
-        let over = match error {
+        let why_removed = match error {
             AdminError::NotLeader { .. } => return,
             AdminError::Older { ids } if ids.is_empty() => return,
             AdminError::UnderWay { waits_for } => {
@@ -366,17 +421,11 @@ impl Membership {
             ),
             // A leader that sends its cluster id would be in the peer table, and its handshake would decide whether
             // this node stops.
-            AdminError::Foreign
-                if self
-                    .admission
-                    .peers
-                    .iter()
-                    .all(|(_, peer)| peer.contact.is_none() && peer.last_refusal.is_none()) =>
-            {
+            AdminError::Foreign if self.has_met_no_peer() => {
                 return self.stop_for_wrong_cluster();
             }
-            // A running member is heard from several times a second, so the earlier incarnation is probably gone.
-            AdminError::Taken { heard_ms, .. } if *heard_ms > 1_000 => {
+            // The earlier incarnation is probably gone, so the join only needs time.
+            AdminError::Taken { heard_ms, .. } if *heard_ms > RUNNING_MEMBER_SILENCE_MS_MAX => {
                 let message = format!(
                     "node {id} can join once the node with its previous data directory has been silent for 20 of the longest election timeouts: \
                      10 s by default"
@@ -397,18 +446,25 @@ impl Membership {
             }
         };
 
-        self.fault = Some(StopReason::Removed(over));
+        self.fault = Some(StopReason::Removed(why_removed));
+    }
+
+    /// Returns whether this node has no record of any peer's handshake, admitted or refused.
+    fn has_met_no_peer(&self) -> bool {
+        self.admission.peers.iter().all(|(_, peer)| peer.contact.is_none() && peer.last_refusal.is_none())
     }
 
     /// Returns whether nodes of another cluster respond in place of so many voters that the rest are not a quorum.
     fn foreign_peers_prevent_quorum(&self, raft: &Raft) -> bool {
-        let is_stranger = |id| match self.admission.peers.get(id).and_then(|peer| peer.last_refusal) {
-            Some((HandshakeRefusalCause::OtherCluster, at)) => {
-                self.now_tick < at + RECENT_HANDSHAKE_REFUSAL_TICKS
-            }
-            Some(_) | None => false,
-        };
-        raft.is_bootstrapped() && !raft.configuration().is_quorum(|voter| !is_stranger(voter.id))
+        raft.is_bootstrapped() && !raft.configuration().is_quorum(|voter| !self.is_foreign_peer(voter.id))
+    }
+
+    /// Returns whether the node that answers as `id` was recently refused for belonging to another cluster.
+    fn is_foreign_peer(&self, id: NodeId) -> bool {
+        let Some(peer) = self.admission.peers.get(id) else { return false };
+        let Some((cause, refused_at)) = peer.last_refusal else { return false };
+        cause == HandshakeRefusalCause::OtherCluster
+            && self.now_tick < refused_at + RECENT_HANDSHAKE_REFUSAL_TICKS
     }
 
     /// Stops this node because its data directory belongs to another cluster than its peers.
@@ -422,10 +478,10 @@ impl Membership {
 
     /// Deletes the files that were set aside (*quarantined*) before the leader rebuilt this node, provided that the
     /// node has the log of the same cluster again.
-    fn maybe_delete_quarantine(&self, host: &mut impl MembershipEffects) {
+    fn maybe_delete_quarantine(&self, effects: &mut impl MembershipEffects) {
         match self.quarantine {
-            Some(quarantine) if quarantine.cluster_id == self.cluster_id() => host.delete_quarantine(),
-            Some(_) if self.cluster_covers_quarantine() => host.delete_quarantine(),
+            Some(quarantine) if quarantine.cluster_id == self.cluster_id() => effects.delete_quarantine(),
+            Some(_) if self.cluster_covers_quarantine() => effects.delete_quarantine(),
             Some(_) => {
                 tracing::warn!(dir = %self.dir, "the files in `damaged` stay: they are not known to be of this cluster")
             }
@@ -441,17 +497,21 @@ fn has_vote(members: &Members, id: u64) -> bool {
 
 /// Describes, for the log, whether a node with a new data directory replaces an earlier incarnation.
 fn describe_incarnation_replacement(members: &Members, id: u64) -> String {
-    let before = members.get(id).and_then(|member| Some((member.disk?, member.heard_ms)));
-    match before.filter(|(disk, _)| *disk != LOST_MEMBER_PLACEHOLDER_DISK_ID) {
-        Some((disk, heard_ms)) => {
-            let silent = heard_ms.map_or_else(String::new, |ms| format!(", silent for {} s", ms / 1_000));
-            format!(
-                "has an empty directory and its cluster has a log: it takes the place of disk {}{silent}",
-                DiskIdPrefix::of(disk)
-            )
-        }
-        None => "joins a cluster that exists".into(),
+    if let Some(member) = members.get(id)
+        && let Some(disk) = member.disk
+        && disk != LOST_MEMBER_PLACEHOLDER_DISK_ID
+    {
+        let silent = match member.heard_ms {
+            Some(ms) => format!(", silent for {} s", ms / 1_000),
+            None => String::new(),
+        };
+        return format!(
+            "has an empty directory and its cluster has a log: it takes the place of disk {}{silent}",
+            DiskIdPrefix::of(disk)
+        );
     }
+
+    "joins a cluster that exists".into()
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! The file `LINEAGE`: records what a restored data directory was made from, and whether clients have written to it
 //! since.
 //!
-//! If one backup is restored on several machines, the resulting clusters are [*siblings*](super::siblings), and only
-//! one of them may go on. The others *give way*: they set their data aside and join the remaining cluster. That is safe
-//! only for a node without writes of its own, and whose source was no newer than the source of the remaining cluster.
-//! `LINEAGE` keeps both facts across restarts.
+//! If one backup is restored on several machines, the resulting clusters are *siblings*, and only one of them may go
+//! on. The others *give way*: they set their data aside and join the remaining cluster. That is safe only for a node
+//! without writes of its own, and whose source was no newer than the source of the remaining cluster. `LINEAGE` keeps
+//! both facts across restarts.
 //!
 //! The file makes no claim about the log after [`RestoreLineage::no_writes_through`], and a starting node checks those
 //! entries itself. A write therefore never waits for the file, and a release that does not know the file may safely
@@ -49,7 +49,7 @@ impl RestoreLineage {
             parent: configuration.restored_from_cluster_id(),
             base,
             no_writes_through: Some(base.index),
-            settings_checksum: admin_checksum(configuration),
+            settings_checksum: operator_settings_checksum(configuration),
             has_served: false,
             has_yielded: false,
         }
@@ -63,7 +63,9 @@ impl RestoreLineage {
     /// Returns whether `newest` is still as the restore left it: it has one voter, and the same removed nodes, revoked
     /// keys and quota.
     pub fn has_restored_configuration(&self, newest: &Configuration) -> bool {
-        newest.voters().count() == 1 && !newest.is_joint() && admin_checksum(newest) == self.settings_checksum
+        newest.voters().count() == 1
+            && !newest.is_joint()
+            && operator_settings_checksum(newest) == self.settings_checksum
     }
 
     /// Returns whether this restore has every committed entry that the restore `other` has.
@@ -90,7 +92,7 @@ impl RestoreLineage {
 }
 
 /// Returns a checksum of what operators can set in a configuration: the removed nodes, the revoked keys and the quota.
-fn admin_checksum(configuration: &Configuration) -> u32 {
+fn operator_settings_checksum(configuration: &Configuration) -> u32 {
     codec::checksum(&(&configuration.closed, &configuration.revoked, configuration.quota))
 }
 
@@ -106,6 +108,7 @@ pub fn is_client_write(entry: &Entry, limits: &Limits) -> bool {
         Ok(EntryKind::NoOp | EntryKind::Bootstrap | EntryKind::Configuration) => false,
         Ok(EntryKind::Span) | Err(_) => true,
         Ok(EntryKind::Command) => {
+            // The first byte of the payload is the entry's kind.
             let body = entry.payload.get(1..).unwrap_or_default();
             match Proposal::decode(body, limits).map(|proposal| proposal.request) {
                 Ok(Request::Open { .. } | Request::Close { .. } | Request::Tick) => false,

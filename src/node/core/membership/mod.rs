@@ -240,6 +240,9 @@ impl Membership {
         };
         let admission = PeerAdmission::new(local, log, peers, lineage);
 
+        let bootstrap_deadline_tick =
+            may_bootstrap.then(|| bootstrap::majority_bootstrap_tick(&bootstrap, wait_unit_ticks));
+        let may_propose_id = admission.uses_handshake_extension() && id_entry::has_applied_nothing(map);
         let mut membership = Self {
             admission_needs_publishing: true,
             is_suspended_as_duplicate: false,
@@ -249,12 +252,10 @@ impl Membership {
             cluster_record,
             record_needs_storing: false,
             quarantine,
-            bootstrap_deadline_tick: may_bootstrap
-                .then(|| bootstrap::majority_bootstrap_tick(&bootstrap, wait_unit_ticks)),
+            bootstrap_deadline_tick,
             bootstrap,
             bootstrapped_alone,
-            proposed_cluster_id: (admission.uses_handshake_extension() && id_entry::has_applied_nothing(map))
-                .then_some(random_cluster_id),
+            proposed_cluster_id: may_propose_id.then_some(random_cluster_id),
             has_writes: has_writes || id_entry::has_applied_client_command(map),
             has_advised_join: false,
             version_holder: None,
@@ -267,6 +268,7 @@ impl Membership {
             admission: Arc::new(admission),
         };
 
+        // The rest of the log summary depends on the state that was just assembled.
         Arc::make_mut(&mut membership.admission).log = membership.admission_log_summary(raft);
         membership.update_restore_wait();
         raft.set_cluster_id(membership.cluster_id().or(membership.proposed_cluster_id));
@@ -274,8 +276,8 @@ impl Membership {
         // A sole member normally waits before it raises the cluster version, so that an upgrade can be rolled back.
         // Only a log of release 0.1.0 needs that wait, and such a log has writes but no cluster id. Any other log is
         // still at version 1 because its first start was cut short.
-        if raft.configuration().cluster_version.has_static_membership() && (has_id || !membership.has_writes)
-        {
+        let may_be_upgraded = membership.has_writes && !has_id;
+        if raft.configuration().cluster_version.has_static_membership() && !may_be_upgraded {
             raft.skip_upgrade_wait(Version::NEWEST);
         }
 
@@ -308,36 +310,42 @@ impl Membership {
     /// Returns whether ticks have no effect until the next input: no other node is known, and the configuration and the
     /// state files are up to date.
     pub fn is_quiescent(&self) -> bool {
-        (self.commit_marks.is_latest_mark_stored() || !self.admission.uses_handshake_extension())
-            && self.admission.peers.iter().next().is_none()
-            && self.admission.seed_addresses.is_empty()
+        let is_mark_pending =
+            self.admission.uses_handshake_extension() && !self.commit_marks.is_latest_mark_stored();
+        if is_mark_pending || self.record_needs_storing {
+            return false;
+        }
+
+        let is_alone =
+            self.admission.peers.iter().next().is_none() && self.admission.seed_addresses.is_empty();
+        is_alone
             && !self.admission.advertises_new_address()
             && self.quarantine.is_none()
             && self.cluster_id_to_propose().is_none()
-            && !self.record_needs_storing
     }
 
     /// Describes what keeps this node out of its cluster, for its status. Returns `None` if nothing does.
     pub fn reason_not_in_cluster(&self, raft: &Raft) -> Option<String> {
-        let refusing = self
-            .admission
-            .peers
-            .iter()
-            .find(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::SecondProcess));
-        let second = refusing.and_then(|(_, peer)| Some(peer.last_error.as_ref()?.0.clone()));
-
-        let init = || {
-            self.pending_init()?;
-            if !self.awaits_initial_promotions(raft) {
-                return None;
-            }
-            Some(format!("init waits for {}", raft.describe_membership_change_wait()?))
-        };
-
-        second
+        self.describe_second_process()
             .or_else(|| self.siblings.waits_for.clone())
-            .or_else(init)
+            .or_else(|| self.describe_init_wait(raft))
             .or_else(|| self.join.waits_for.clone())
+    }
+
+    /// Returns the logged error about a voter that is connected to another process of this data directory, if any.
+    fn describe_second_process(&self) -> Option<String> {
+        let mut peers = self.admission.peers.iter();
+        let (_, voter) = peers.find(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::SecondProcess))?;
+        let (message, _) = voter.last_error.as_ref()?;
+        Some(message.clone())
+    }
+
+    /// Describes what a cluster that `init` has bootstrapped waits for before all initial members vote.
+    fn describe_init_wait(&self, raft: &Raft) -> Option<String> {
+        if !self.awaits_initial_promotions(raft) {
+            return None;
+        }
+        Some(format!("init waits for {}", raft.describe_membership_change_wait()?))
     }
 
     /// Returns why this node, if it leads, answers no write and no confirmed read yet. Returns `None` if it may serve.
@@ -381,85 +389,101 @@ impl Membership {
     }
 
     /// Advances time by one tick, and runs the checks that are due.
-    pub fn tick(&mut self, raft: &mut Raft, host: &mut (impl MembershipEffects + HostMeasurements)) {
+    pub fn tick(&mut self, raft: &mut Raft, effects: &mut (impl MembershipEffects + HostMeasurements)) {
         if self.now_tick.is_multiple_of(MEMORY_CHECK_INTERVAL_TICKS) {
-            self.set_own_memory_limit(host.usable_memory(), host);
+            self.set_own_memory_limit(effects.usable_memory(), effects);
         }
 
         self.now_tick += 1;
         if self.now_tick.is_multiple_of(CLUSTER_FILE_RETRY_TICKS) {
             self.expire_handshake_refusals();
             self.expire_dialled_clusters();
-            self.store_cluster_record(host);
-            if !self.has_advised_join && self.should_recommend_join_option() {
-                self.has_advised_join = true;
-                tracing::warn!(
-                    "this node was started without `NodeOptions::join`, and would bootstrap a second cluster if data directories were \
-                     lost or not mounted: add `NodeOptions::join` with the addresses of all members"
-                );
-            }
+            self.store_cluster_record(effects);
+            self.advise_join_once();
         }
 
         self.warn_of_unblocked_upgrade(raft);
-        self.apply_bootstrap_decision(raft, host);
-        self.refresh_from_raft(raft, host);
-        self.check_addresses(host);
-        self.add_initial_members(raft, host);
-        self.resolve_restored_sibling_conflicts(raft, host);
-        self.check_own_membership(raft, host);
-        self.maybe_store_commit_mark(raft, host);
+        self.apply_bootstrap_decision(raft, effects);
+        self.refresh_from_raft(raft, effects);
+        self.check_addresses(effects);
+        self.add_initial_members(raft, effects);
+        self.resolve_restored_sibling_conflicts(raft, effects);
+        self.check_own_membership(raft, effects);
+        self.maybe_store_commit_mark(raft, effects);
+    }
+
+    /// Logs the advice to start with `--join`, the first time that it applies.
+    fn advise_join_once(&mut self) {
+        if self.has_advised_join || !self.should_recommend_join_option() {
+            return;
+        }
+
+        self.has_advised_join = true;
+        tracing::warn!(
+            "this node was started without `NodeOptions::join`, and would bootstrap a second cluster if data directories were \
+             lost or not mounted: add `NodeOptions::join` with the addresses of all members"
+        );
     }
 
     /// Catches up with changes in Raft, such as a new configuration or leader, and gives the network the updated
     /// admission state.
-    pub fn refresh_from_raft(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
+    pub fn refresh_from_raft(&mut self, raft: &Raft, effects: &mut impl MembershipEffects) {
         let before = &self.admission.log;
-        let view = self.admission_log_summary(raft);
-        let has_other_log = (before.cluster_id, before.has_log(), before.awaits_leader)
-            != (view.cluster_id, view.has_log(), view.awaits_leader);
-        // A member that has just started learns its committed cluster version only now, and may have admitted a peer of
-        // a release that cannot read the log.
-        let is_raised = view.committed.cluster_version.has_multi_write_spans()
-            && view.committed.cluster_version > before.committed.cluster_version;
-        if !before.is_same_as(&view) {
-            self.admission_mut().log = view;
+        let after = self.admission_log_summary(raft);
+        let has_identity_changed = (before.cluster_id, before.has_log(), before.awaits_leader)
+            != (after.cluster_id, after.has_log(), after.awaits_leader);
+
+        // A member that has just started learns its committed cluster version only now, and may have admitted a peer
+        // of a release that cannot read the log.
+        let has_version_risen = after.committed.cluster_version.has_multi_write_spans()
+            && after.committed.cluster_version > before.committed.cluster_version;
+
+        if !before.is_same_as(&after) {
+            self.admission_mut().log = after;
         }
 
         // Record a committed cluster id in `CLUSTER`.
-        let recorded = self.cluster_record.as_ref().and_then(|record| record.id);
-        if let Some(id) = self.cluster_id().filter(|id| recorded != Some(*id)) {
-            self.update_cluster_record(host, |record| (record.id, record.id_entry) = (Some(id), None));
+        if let Some(id) = self.cluster_id()
+            && self.recorded_cluster_id() != Some(id)
+        {
+            self.update_cluster_record(effects, |record| {
+                record.id = Some(id);
+                record.id_entry = None;
+            });
         }
 
-        // Some connected peers may no longer be admissible, and the others need this node's new handshake.
-        let stood_back = self.is_suspended_as_duplicate;
+        let was_suspended = self.is_suspended_as_duplicate;
         if self.admission_needs_publishing {
             self.is_suspended_as_duplicate = self.admission.is_refused_duplicate();
         }
-        if has_other_log || is_raised || self.is_suspended_as_duplicate && !stood_back {
-            self.recheck_connections(host);
+        let is_newly_suspended = self.is_suspended_as_duplicate && !was_suspended;
+
+        // Some connected peers may no longer be admissible, and the others need this node's new handshake.
+        if has_identity_changed || has_version_risen || is_newly_suspended {
+            self.recheck_connections(effects);
         }
-        if has_other_log {
+        if has_identity_changed {
             for peer in self.admission.peers.connected() {
-                self.resend_handshake(peer, host);
+                self.resend_handshake(peer, effects);
             }
         }
 
-        if std::mem::take(&mut self.admission_needs_publishing) {
+        if self.admission_needs_publishing {
+            self.admission_needs_publishing = false;
             self.replaced_peers = self.admission.peers_on_unlisted_disks().collect();
-            host.publish_handshake_admission_state(&self.admission);
+            effects.publish_handshake_admission_state(&self.admission);
         }
 
         self.log_version_rise(raft);
     }
 
     /// Fences this node: stops it, and writes the file `FENCED`, which keeps it from starting again.
-    pub fn fence(&mut self, why: &str, host: &mut impl MembershipEffects) {
+    pub fn fence(&mut self, why: &str, effects: &mut impl MembershipEffects) {
         if self.fault.is_some() {
             return;
         }
 
-        let outcome = match host.store_state_file(StateFileWrite::Fenced(why.into())) {
+        let outcome = match effects.store_state_file(StateFileWrite::Fenced(why.into())) {
             Ok(()) => format!("it does not start again while {}/FENCED exists", self.dir),
             Err(_) => "the file FENCED could not be written, so do not start it again".into(),
         };
@@ -471,41 +495,48 @@ impl Membership {
     /// Collects the facts about the log and about Raft on which admission depends.
     fn admission_log_summary(&self, raft: &Raft) -> AdmissionLogSummary {
         let newest = raft.configuration();
-        let settled = raft.newest_irrevocable_configuration();
-        let has_begun = raft.is_bootstrapped();
+        let committed = raft.newest_irrevocable_configuration();
+        let has_log = raft.is_bootstrapped();
+
+        // Look up the positions only if a configuration has changed.
         let before = &self.admission.log;
-        let is_same = Arc::ptr_eq(&before.newest, newest) && Arc::ptr_eq(&before.committed, settled);
-        let recorded = self.cluster_record.as_ref().and_then(|record| record.id);
+        let is_unchanged = Arc::ptr_eq(&before.newest, newest) && Arc::ptr_eq(&before.committed, committed);
+        let configuration_positions =
+            if is_unchanged { before.configuration_positions } else { raft.configuration_positions() };
 
         AdmissionLogSummary {
             newest: newest.clone(),
-            committed: settled.clone(),
-            configuration_positions: if is_same {
-                before.configuration_positions
-            } else {
-                raft.configuration_positions()
-            },
-            cluster_id: if has_begun { settled.cluster_id().or(recorded) } else { None },
+            committed: committed.clone(),
+            configuration_positions,
+            cluster_id: if has_log { committed.cluster_id().or(self.recorded_cluster_id()) } else { None },
             has_writes: self.has_writes,
-            awaits_leader: !has_begun && self.has_heard_of_cluster(),
+            awaits_leader: !has_log && self.has_heard_of_cluster(),
             bootstrapped_alone: self.bootstrapped_alone,
             leader: raft.soft_state().leader,
             is_in_startup_check: raft.is_in_startup_check(),
         }
     }
 
+    /// Returns the cluster id in `CLUSTER`, if the file has an id.
+    #[inline]
+    fn recorded_cluster_id(&self) -> Option<ClusterUuid> {
+        self.cluster_record.as_ref()?.id
+    }
+
     /// Returns whether to advise `--join`: this node's command line would bootstrap a second cluster if its data
     /// directory were lost, and a member runs on another machine.
     fn should_recommend_join_option(&self) -> bool {
         let own = &self.admission.local;
-        let host = |address: &Address| address.as_str().rsplit_once(':').map(|(host, _)| host.to_owned());
-        let is_elsewhere =
-            |address: &&Address| !address.is_loopback() && host(address) != host(&own.process.address);
-        let others =
-            || self.admission.addresses_to_dial().into_iter().filter(|(id, _)| *id != own.hello.node);
         let could_join =
             own.join.is_empty() && self.admission.uses_handshake_extension() && self.admission.log.has_log();
-        could_join && others().any(|(_, addresses)| addresses.iter().any(is_elsewhere))
+        if !could_join {
+            return false;
+        }
+
+        let mut members = self.admission.addresses_to_dial();
+        members.remove(&own.hello.node);
+        let own_machine = machine_of(&own.process.address);
+        members.values().flatten().any(|address| !address.is_loopback() && machine_of(address) != own_machine)
     }
 
     /// Returns the admission state for a change, and notes that the network needs a new copy.
@@ -519,4 +550,10 @@ impl Membership {
         let PeerAdmission { peers, log, .. } = self.admission_mut();
         peers.get_or_insert(id, &log.newest)
     }
+}
+
+/// Returns the part of an address that names a machine: the address without its port.
+fn machine_of(address: &Address) -> Option<&str> {
+    let (machine, _port) = address.as_str().rsplit_once(':')?;
+    Some(machine)
 }

@@ -112,9 +112,11 @@ impl Peer {
     /// Returns whether the peer ran release 0.3.0 or later when it was last met, and so can read a configuration with a
     /// quota.
     pub(super) fn supports_quota(&self) -> bool {
-        self.contact
-            .as_ref()
-            .map_or_else(|| self.memory_limit().is_some(), |contact| contact.extension().is_some())
+        match &self.contact {
+            Some(contact) => contact.extension().is_some(),
+            // In `PEERS`, only a memory limit shows that the peer sent an extension.
+            None => self.memory_limit().is_some(),
+        }
     }
 
     /// Returns whether the peer's latest handshake was refused for `cause`.
@@ -130,8 +132,11 @@ pub(super) struct PeerTable(BTreeMap<NodeId, Peer>);
 impl PeerTable {
     /// Creates a table from the records in `PEERS`. No peer is connected yet.
     pub(super) fn new(last_starts: PeerStartRecords) -> Self {
-        let peer = |(id, last_start)| (id, Peer { last_start: Some(last_start), ..Peer::default() });
-        Self(last_starts.into_iter().map(peer).collect())
+        let mut peers = BTreeMap::new();
+        for (id, last_start) in last_starts {
+            peers.insert(id, Peer { last_start: Some(last_start), ..Peer::default() });
+        }
+        Self(peers)
     }
 
     pub(super) fn get(&self, id: NodeId) -> Option<&Peer> {

@@ -37,8 +37,10 @@ pub fn check_may_quarantine(found: MemberRecord<'_>, listed: MemberRecord<'_>) -
 
     // A directory at another address may be a copy. Its repair would take the vote from the original, which may only be
     // down.
-    let addresses = found.address.filter(|address| can_be_dialled(address)).zip(listed.address);
-    if let Some((here, there)) = addresses.filter(|(here, there)| here != there) {
+    if let (Some(here), Some(there)) = (found.address, listed.address)
+        && can_be_dialled(here)
+        && here != there
+    {
         return Err(format!(
             "this directory may be a copy: the member is at {there}, and this node at {here}; nothing was touched: to replace that \
              member, keep this directory and start this node with a new one"
@@ -46,10 +48,13 @@ pub fn check_may_quarantine(found: MemberRecord<'_>, listed: MemberRecord<'_>) -
     }
 
     // A repair replaces the files in `damaged`, which may be the last copy of another cluster's data.
-    match found.cluster_id.zip(listed.cluster_id) {
-        Some((earlier, now)) if earlier != now => Err(format!(
+    if let (Some(earlier), Some(current)) = (found.cluster_id, listed.cluster_id)
+        && earlier != current
+    {
+        return Err(format!(
             "`damaged` holds the files of cluster {earlier}, which a repair would replace; nothing was touched: move them elsewhere"
-        )),
-        Some(_) | None => Ok(()),
+        ));
     }
+
+    Ok(())
 }

@@ -8,24 +8,20 @@
 use raftmap_storage::types::NodeId;
 
 use super::Membership;
-use super::peers::PeerHandshake;
 use crate::config::MEMBER_MEMORY_MIN;
 use crate::node::core::effects::MembershipEffects;
-use crate::raft::Incarnation;
 
 impl Membership {
     /// Returns the connected peers to which this node can send table reports. Both sides need a protocol version with
     /// tables.
     pub fn peers_accepting_table_reports(&self) -> impl Iterator<Item = NodeId> {
-        let takes_them =
-            |peer: &&PeerHandshake| peer.extension().is_some() && peer.hello().protocol_max.allows_tables();
-        let own = self.admission.local.hello.protocol_max;
-
+        let can_send = self.admission.local.hello.protocol_max.allows_tables();
         self.admission
             .peers
             .connected()
-            .filter(takes_them)
-            .filter(move |_| own.allows_tables())
+            .filter(move |peer| {
+                can_send && peer.extension().is_some() && peer.hello().protocol_max.allows_tables()
+            })
             .map(|peer| peer.id)
     }
 
@@ -56,11 +52,13 @@ impl Membership {
 
         // Release 0.3.0 reports any limit that it is given, even a limit too small for a member to run in. Ignore such
         // limits, unless this node itself runs below the minimum.
-        let least =
+        let lowest_plausible =
             if admission.memory.is_some_and(|own| own < MEMBER_MEMORY_MIN) { 0 } else { MEMBER_MEMORY_MIN };
 
-        let of = move |voter: Incarnation| self.memory_limit_of(voter.id).filter(|memory| *memory >= least);
-        admission.log.newest.voters().filter_map(move |voter| Some((of(voter)?, voter.id)))
+        admission.log.newest.voters().filter_map(move |voter| {
+            let memory = self.memory_limit_of(voter.id)?;
+            (memory >= lowest_plausible).then_some((memory, voter.id))
+        })
     }
 
     /// Returns the last reported memory limit of this node or of a peer, in bytes.
@@ -78,11 +76,11 @@ impl Membership {
     }
 
     /// Records this node's memory limit, and tells the connected peers if the limit has changed.
-    pub(super) fn set_own_memory_limit(&mut self, memory: Option<u64>, host: &mut impl MembershipEffects) {
+    pub(super) fn set_own_memory_limit(&mut self, memory: Option<u64>, effects: &mut impl MembershipEffects) {
         if self.admission.memory != memory {
             self.admission_mut().memory = memory;
             for peer in self.admission.peers.connected() {
-                self.resend_handshake(peer, host);
+                self.resend_handshake(peer, effects);
             }
         }
     }

@@ -35,8 +35,11 @@ pub(in crate::node) fn check_revocation(
     }
 
     // A disconnected voter does not count, because its key is unknown.
-    let is_believed = |other: &Fingerprint| other.0 != key && !configuration.revoked.contains(&other.0);
-    if !configuration.is_quorum(|voter| keys.get(&voter.id.0).is_some_and(is_believed)) {
+    let has_quorum = configuration.is_quorum(|voter| match keys.get(&voter.id.0) {
+        Some(voter_key) => voter_key.0 != key && !configuration.revoked.contains(&voter_key.0),
+        None => false,
+    });
+    if !has_quorum {
         return Err(
             "no majority of the voters is connected by other keys: give them new identities first".into()
         );

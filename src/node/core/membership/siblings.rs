@@ -124,8 +124,10 @@ struct SiblingClusterSighting {
 impl SiblingClusterSighting {
     /// Returns whether the sighting is of a sibling that may have acknowledged writes.
     fn may_have_acknowledged_writes(&self) -> bool {
-        self.is_sibling
-            && self.restored_info.is_none_or(|account| account.has_served && account.represents_cluster)
+        match self.restored_info {
+            Some(info) => self.is_sibling && info.has_served && info.represents_cluster,
+            None => self.is_sibling,
+        }
     }
 }
 
@@ -142,6 +144,16 @@ enum SiblingClusterVerdict {
     FenceWithWrites,
     /// This node gives way, and joins the other cluster at its next start.
     Yield,
+}
+
+impl SiblingClusterVerdict {
+    /// Returns whether the verdict makes this node stop, as opposed to wait.
+    fn stops_this_node(self) -> bool {
+        match self {
+            Self::AwaitOtherYielding | Self::AwaitOperator => false,
+            Self::FenceWithNewerSource | Self::FenceWithWrites | Self::Yield => true,
+        }
+    }
 }
 
 impl Siblings {
@@ -169,48 +181,58 @@ impl Siblings {
 /// Judges a sighting of node `peer` by the table in the module documentation. Returns `None` if the sighting lets this
 /// node serve. `is_mutual` says whether the other cluster is dialling this node too.
 fn judge_restored_sibling_cluster(
-    own: (RestoredClusterInfo, NodeId),
+    ours: RestoredClusterInfo,
+    own_id: NodeId,
     peer: NodeId,
     sighting: &SiblingClusterSighting,
     is_mutual: bool,
 ) -> Option<SiblingClusterVerdict> {
-    let ours = own.0;
-    let has_writes = own.0.stage >= RestoredClusterStage::Written;
+    let has_writes = ours.stage >= RestoredClusterStage::Written;
 
+    // A cluster with another parent cannot be ranked against this node's cluster.
     if !sighting.is_sibling {
         return (is_mutual && !has_writes).then_some(SiblingClusterVerdict::AwaitOperator);
     }
     let Some(theirs) = sighting.restored_info else { return Some(SiblingClusterVerdict::AwaitOperator) };
 
-    let rank = |(it, id): (RestoredClusterInfo, NodeId)| {
-        (it.stage, it.base.map(log_recency_key), it.has_served, Reverse(id))
-    };
-    if rank((theirs, peer)) < rank(own) {
-        // It takes this node for a trial, and will not give way.
+    if rank(theirs, peer) < rank(ours, own_id) {
+        // A sibling that serves and never dials this node takes it for a trial, and will not give way.
         if sighting.may_have_acknowledged_writes() && !sighting.has_dialled_us {
             return Some(SiblingClusterVerdict::AwaitOperator);
         }
-        return (!has_writes).then_some(SiblingClusterVerdict::AwaitOtherYielding);
+        return if has_writes { None } else { Some(SiblingClusterVerdict::AwaitOtherYielding) };
     }
 
-    // What is left of an earlier restore may have lost its quorum too.
+    // The sibling outranks this node. But it may be the remnant of an earlier restore that has lost its quorum too.
     if !theirs.represents_cluster {
-        return (!has_writes).then_some(SiblingClusterVerdict::AwaitOperator);
+        return if has_writes { None } else { Some(SiblingClusterVerdict::AwaitOperator) };
     }
 
-    Some(match ours.base.zip(theirs.base) {
-        _ if !is_mutual => SiblingClusterVerdict::AwaitOperator,
-        _ if has_writes => SiblingClusterVerdict::FenceWithWrites,
-        Some((ours, theirs)) if log_recency_key(ours) > log_recency_key(theirs) => {
-            SiblingClusterVerdict::FenceWithNewerSource
-        }
-        Some(_) => SiblingClusterVerdict::Yield,
-        None => SiblingClusterVerdict::AwaitOperator,
-    })
+    // This node may be a trial, which must not be drawn into a cluster that does not list it.
+    if !is_mutual {
+        return Some(SiblingClusterVerdict::AwaitOperator);
+    }
+
+    // Give way only if that is known to lose nothing.
+    if has_writes {
+        return Some(SiblingClusterVerdict::FenceWithWrites);
+    }
+    let (Some(our_base), Some(their_base)) = (ours.base, theirs.base) else {
+        return Some(SiblingClusterVerdict::AwaitOperator);
+    };
+    if log_recency_key(our_base) > log_recency_key(their_base) {
+        return Some(SiblingClusterVerdict::FenceWithNewerSource);
+    }
+    Some(SiblingClusterVerdict::Yield)
+}
+
+/// Returns the rank of node `id` of a restored cluster. Of two siblings, the one with the higher rank goes on.
+fn rank(info: RestoredClusterInfo, id: NodeId) -> impl Ord {
+    (info.stage, info.base.map(log_recency_key), info.has_served, Reverse(id))
 }
 
 impl PeerAdmission {
-    /// Returns whether this node is the only voter of a restored cluster.
+    /// Returns whether this node is the only voter of a restored cluster. A configuration's `era` counts its restores.
     pub(super) fn is_restored_sole_voter(&self) -> bool {
         self.log.newest.era > 0 && self.is_only_voter()
     }
@@ -223,6 +245,10 @@ impl PeerAdmission {
     /// Returns what this node reports about its restored cluster in a handshake, or `None` if the cluster was not
     /// restored.
     pub(super) fn restored_info(&self) -> Option<RestoredClusterInfo> {
+        if self.log.committed.era == 0 {
+            return None;
+        }
+
         let newest = &self.log.newest;
         let is_alone = self.is_only_voter();
         let stage = if newest.is_joint() || newest.voters().count() > 1 {
@@ -235,7 +261,7 @@ impl PeerAdmission {
             RestoredClusterStage::Joined
         };
 
-        (self.log.committed.era > 0).then(|| RestoredClusterInfo {
+        Some(RestoredClusterInfo {
             era: newest.era,
             stage,
             base: self.lineage.map(|lineage| lineage.base),
@@ -262,23 +288,25 @@ impl PeerAdmission {
         let theirs = contact.handshake.cluster_id()?;
 
         let is_restored = extension.parent_id.is_some() || contact.hello().restored_info().is_some();
-        let is_in_line = [ours.cluster_id(), ours.restored_from_cluster_id()].contains(&Some(theirs))
+        let is_same_or_parent_or_child = [ours.cluster_id(), ours.restored_from_cluster_id()]
+            .contains(&Some(theirs))
             || extension.parent_id == ours.cluster_id();
-        let has_our_ca = contact.hello().cluster == self.local.hello.cluster;
-        (ours.era > 0 && is_restored && !is_in_line && has_our_ca).then_some(theirs)
+        let has_our_name = contact.hello().cluster == self.local.hello.cluster;
+        (ours.era > 0 && is_restored && !is_same_or_parent_or_child && has_our_name).then_some(theirs)
     }
 
     /// Returns whether the peer's cluster is a sibling of this node's cluster. A sole voter names its parent only when
     /// it is dialled, so a caller without a parent counts too.
     pub(super) fn has_same_parent(&self, contact: &PeerHandshake) -> bool {
-        let ours = &self.log.newest;
-        let era = contact.hello().restored_info().map(|account| account.era);
-        let parent = contact.extension().and_then(|extension| extension.parent_id);
+        if self.sibling_cluster_id(contact).is_none() {
+            return false;
+        }
 
-        self.sibling_cluster_id(contact).is_some()
-            && (parent == ours.restored_from_cluster_id()
-                || parent.is_none() && contact.dialled_address.is_none())
-            && era.is_none_or(|era| era == ours.era)
+        let ours = &self.log.newest;
+        let parent = contact.extension().and_then(|extension| extension.parent_id);
+        let may_hide_parent = parent.is_none() && contact.dialled_address.is_none();
+        let has_same_era = contact.hello().restored_info().is_none_or(|info| info.era == ours.era);
+        (parent == ours.restored_from_cluster_id() || may_hide_parent) && has_same_era
     }
 }
 
@@ -288,15 +316,18 @@ impl Membership {
         let is_sighting = self.is_sighting(contact);
         let siblings = &mut self.siblings;
         let seen_tick = self.now_tick;
+
+        // The handshake supersedes an earlier sighting of the same process. But a handshake that is no sighting itself
+        // says too little to supersede a sighting of the same cluster.
         siblings.dialled.retain(|(_, id), sighting| {
-            (*id, sighting.socket) != (contact.id, contact.socket) || {
-                // Only a sighting tells enough to replace an earlier one of the same cluster.
-                !is_sighting && contact.handshake.cluster_id() == Some(sighting.cluster)
-            }
+            let is_other_process = *id != contact.id || sighting.socket != contact.socket;
+            let is_same_cluster = contact.handshake.cluster_id() == Some(sighting.cluster);
+            is_other_process || (is_same_cluster && !is_sighting)
         });
 
         let Some(cluster) = self.admission.sibling_cluster_id(contact) else { return };
         match contact.dialled_address.clone() {
+            // This node has dialled the peer.
             Some(address) if is_sighting && siblings.dialled.len() < TRACKED_SIBLING_CLUSTERS_MAX => {
                 let is_sibling = self.admission.has_same_parent(contact);
                 let restored_info = contact.hello().restored_info();
@@ -311,6 +342,7 @@ impl Membership {
                 };
                 siblings.dialled.insert((address, contact.id), sighting);
             }
+            // The peer has dialled this node.
             None if siblings.callers.len() < TRACKED_SIBLING_CLUSTERS_MAX => {
                 let new = Caller { first_tick: seen_tick, last_tick: seen_tick };
                 siblings.callers.entry(cluster).or_insert(new).last_tick = seen_tick;
@@ -328,7 +360,7 @@ impl Membership {
         let Some(address) = &contact.dialled_address else { return false };
         let is_caller =
             contact.handshake.cluster_id().is_some_and(|id| self.siblings.callers.contains_key(&id));
-        self.admission.local.lists(address) || is_caller && self.admission.has_same_parent(contact)
+        self.admission.local.lists(address) || (is_caller && self.admission.has_same_parent(contact))
     }
 
     /// Records that a node has answered at an address from the command line.
@@ -339,12 +371,13 @@ impl Membership {
 
     /// Probes an address at which this node's own id has answered. The responder is either this node itself, or another
     /// node with the same command line.
-    pub(super) fn probe_same_id_seed(&mut self, address: Address, host: &mut impl MembershipEffects) {
+    pub(super) fn probe_same_id_seed(&mut self, address: Address, effects: &mut impl MembershipEffects) {
         let siblings = &mut self.siblings;
-        if (siblings.unanswered.contains(&address) || siblings.same_id_addresses.contains(&address))
-            && siblings.probing.insert(address.clone())
-        {
-            host.probe_address(address);
+        let is_awaited =
+            siblings.unanswered.contains(&address) || siblings.same_id_addresses.contains(&address);
+        if is_awaited && !siblings.probing.contains(&address) {
+            siblings.probing.insert(address.clone());
+            effects.probe_address(address);
         }
     }
 
@@ -370,15 +403,19 @@ impl Membership {
 
     /// Learns from a peer of the same cluster at which position the restored log began, so that any member can report
     /// that position to a late sibling.
-    pub(super) fn learn_restore_base(&mut self, contact: &PeerHandshake, host: &mut impl MembershipEffects) {
+    pub(super) fn learn_restore_base(
+        &mut self,
+        contact: &PeerHandshake,
+        effects: &mut impl MembershipEffects,
+    ) {
         let is_wanted =
             self.admission.lineage.is_none() && self.admission.is_same_cluster(contact) == Some(true);
-        if let Some(base) = contact.hello().restored_info().and_then(|account| account.base)
+        if let Some(base) = contact.hello().restored_info().and_then(|info| info.base)
             && is_wanted
         {
             let lineage = RestoreLineage::for_joined_cluster(&self.admission.log.newest, base);
             self.admission_mut().lineage = Some(lineage);
-            self.store_lineage(lineage, host);
+            self.store_lineage(lineage, effects);
         }
     }
 
@@ -402,62 +439,74 @@ impl Membership {
     pub(super) fn resolve_restored_sibling_conflicts(
         &mut self,
         raft: &Raft,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) {
-        if raft.configuration().era == 0 || self.fault.is_some() {
+        let is_restored = raft.configuration().era > 0;
+        if !is_restored || self.fault.is_some() {
             return;
         }
+        self.refresh_from_raft(raft, effects);
 
-        self.refresh_from_raft(raft, host);
-        let is_changed = |lineage: RestoreLineage| !lineage.has_restored_configuration(raft.configuration());
-        if self.admission.has_no_writes_since_restore() && self.admission.lineage.is_some_and(is_changed) {
+        // A new voter, or an operator's change of the configuration, counts as a write.
+        if let Some(lineage) = self.unwritten_lineage()
+            && !lineage.has_restored_configuration(raft.configuration())
+        {
             self.mark_written();
         }
 
-        let own = self.admission.restored_info().map(|account| (account, self.admission.incarnation().id));
-        let now = self.now_tick;
-        let Siblings { startup_wait_ticks, dialled, callers, .. } = &mut self.siblings;
-        let local = &self.admission.local;
-        dialled.retain(|(address, id), sighting| {
-            let defers = |own| {
-                judge_restored_sibling_cluster(own, *id, sighting, false)
-                    == Some(SiblingClusterVerdict::AwaitOperator)
-            };
-            now < sighting.seen_tick + SIBLING_CLUSTER_TTL_TICKS.max(*startup_wait_ticks)
-                || local.lists(address) && sighting.may_have_acknowledged_writes() && own.is_some_and(defers)
-        });
-        callers.retain(|_, caller| now < caller.last_tick + SIBLING_CLUSTER_TTL_TICKS);
-
-        // A grown cluster dials only so that a late sibling learns that it is listed.
-        let is_called = !callers.is_empty();
-        if self.admission.has_restored_caller != is_called {
-            self.admission_mut().has_restored_caller = is_called;
-        }
-
+        self.expire_sightings_and_callers();
         self.update_restore_wait();
-        // An entry that is not applied yet may be a write.
-        let applied =
-            self.commit_marks.own_term_applied_index().filter(|applied| *applied == raft.last_index());
-        match applied.and(self.most_severe_sibling_verdict()) {
-            Some((
-                verdict @ (SiblingClusterVerdict::FenceWithNewerSource
-                | SiblingClusterVerdict::FenceWithWrites
-                | SiblingClusterVerdict::Yield),
-                sibling,
-            )) => self.stop_for_sibling(verdict, &sibling, raft.last_index(), host),
-            Some((SiblingClusterVerdict::AwaitOtherYielding | SiblingClusterVerdict::AwaitOperator, _))
-            | None => {}
+
+        // Stop only once the whole log is applied, because an entry that is not applied yet may be a write.
+        let is_all_applied = self.commit_marks.own_term_applied_index() == Some(raft.last_index());
+        if is_all_applied
+            && let Some((verdict, sibling)) = self.most_severe_sibling_verdict()
+            && verdict.stops_this_node()
+        {
+            self.stop_for_sibling(verdict, &sibling, raft.last_index(), effects);
         }
 
-        if let Some(mut lineage) = self.unwritten_lineage().filter(|lineage| !lineage.has_served)
-            && self.admission.restore_wait == SiblingWait::Nothing
-            && self.fault.is_none()
+        // Having served raises this node's rank, which must survive a restart.
+        let serves = self.admission.restore_wait == SiblingWait::Nothing && self.fault.is_none();
+        if serves
+            && let Some(mut lineage) = self.unwritten_lineage()
+            && !lineage.has_served
         {
             lineage.has_served = true;
-            self.store_lineage(lineage, host);
+            self.store_lineage(lineage, effects);
         }
 
-        self.refresh_from_raft(raft, host);
+        self.refresh_from_raft(raft, effects);
+    }
+
+    /// Forgets the restored clusters that have not been heard from recently.
+    fn expire_sightings_and_callers(&mut self) {
+        let now = self.now_tick;
+        let own_id = self.node_id();
+        let own_info = self.admission.restored_info();
+        let local = &self.admission.local;
+        let sighting_ttl = SIBLING_CLUSTER_TTL_TICKS.max(self.siblings.startup_wait_ticks);
+
+        self.siblings.dialled.retain(|(address, id), sighting| {
+            if now < sighting.seen_tick + sighting_ttl {
+                return true;
+            }
+
+            // Keep waiting for a listed sibling that may have acknowledged writes, even while it is down.
+            let Some(ours) = own_info else { return false };
+            let verdict = judge_restored_sibling_cluster(ours, own_id, *id, sighting, false);
+            local.lists(address)
+                && sighting.may_have_acknowledged_writes()
+                && verdict == Some(SiblingClusterVerdict::AwaitOperator)
+        });
+        self.siblings.callers.retain(|_, caller| now < caller.last_tick + SIBLING_CLUSTER_TTL_TICKS);
+
+        // A cluster with several voters dials its addresses while it has a caller, so that a late sibling learns
+        // that it is listed.
+        let has_caller = !self.siblings.callers.is_empty();
+        if self.admission.has_restored_caller != has_caller {
+            self.admission_mut().has_restored_caller = has_caller;
+        }
     }
 
     /// Returns the lineage of a restored log that has no write yet, or `None` for any other log.
@@ -470,14 +519,14 @@ impl Membership {
     ///
     /// The snapshot replaces the entries which show that a restored log has no write, so `LINEAGE` must record that
     /// fact first.
-    pub fn prepare_for_snapshot(&mut self, index: Index, host: &mut impl MembershipEffects) -> bool {
-        let Some(mut lineage) = self.unwritten_lineage().filter(|it| it.no_writes_through < Some(index))
-        else {
+    pub fn prepare_for_snapshot(&mut self, index: Index, effects: &mut impl MembershipEffects) -> bool {
+        let Some(mut lineage) = self.unwritten_lineage() else { return true };
+        if lineage.no_writes_through >= Some(index) {
             return true;
-        };
+        }
 
         lineage.no_writes_through = Some(index);
-        self.store_lineage(lineage, host)
+        self.store_lineage(lineage, effects)
     }
 
     /// Returns the most severe verdict among all sightings, and a description of the node that causes it.
@@ -485,19 +534,15 @@ impl Membership {
         if !self.admission.is_restored_sole_voter() {
             return None;
         }
-        let account = self.admission.restored_info()?;
-        let own = (account, self.admission.incarnation().id);
+        let ours = self.admission.restored_info()?;
+        let own_id = self.node_id();
 
         // Among equal verdicts, name the node with the lowest id.
         let siblings = &self.siblings;
         let verdicts = siblings.dialled.iter().filter_map(|((address, id), sighting)| {
             let is_mutual = siblings.callers.contains_key(&sighting.cluster);
-            Some((
-                judge_restored_sibling_cluster(own, *id, sighting, is_mutual)?,
-                Reverse(id),
-                address,
-                sighting.cluster,
-            ))
+            let verdict = judge_restored_sibling_cluster(ours, own_id, *id, sighting, is_mutual)?;
+            Some((verdict, Reverse(id), address, sighting.cluster))
         });
         let (verdict, Reverse(id), address, cluster) = verdicts.max()?;
         Some((verdict, format!("node {id} at {address} was restored too, as cluster {cluster}")))
@@ -522,62 +567,72 @@ impl Membership {
 
     /// Decides whether this node serves, and logs each new reason why it does not.
     pub(super) fn update_restore_wait(&mut self) {
-        let wait = self.siblings.startup_wait_ticks
-            + if self.has_new_restored_caller() { SIBLING_CALLER_DIAL_BACK_TICKS } else { 0 };
-        if self.now_tick >= wait || !self.admission.is_restored_sole_voter() {
+        // Stop waiting for silent addresses after the startup wait. A new caller extends it, to be dialled back.
+        let mut deadline = self.siblings.startup_wait_ticks;
+        if self.has_new_restored_caller() {
+            deadline += SIBLING_CALLER_DIAL_BACK_TICKS;
+        }
+        if self.now_tick >= deadline || !self.admission.is_restored_sole_voter() {
             self.siblings.unanswered.clear();
         }
 
-        let own = self.admission.incarnation().id;
-        let (awaits, waits_for) = match self.most_severe_sibling_verdict() {
-            Some((SiblingClusterVerdict::AwaitOperator, sibling)) => (
-                SiblingWait::Sibling,
-                Some(format!(
+        let own = self.node_id();
+        let (wait, reason) = self.current_restore_wait();
+        let is_new_wait = wait != self.admission.restore_wait;
+        let is_new_reason = reason != self.siblings.waits_for;
+        match &reason {
+            Some(message) if wait == SiblingWait::Sibling && is_new_reason => tracing::warn!("{message}"),
+            Some(message) if is_new_wait => tracing::info!("{message}"),
+            None if is_new_wait => tracing::info!("node {own} was restored, and serves now"),
+            Some(_) | None => {}
+        }
+
+        self.siblings.waits_for = reason;
+        if is_new_wait {
+            self.admission_mut().restore_wait = wait;
+        }
+    }
+
+    /// Returns what this node has to wait for, and the reason in words if it has to wait at all.
+    fn current_restore_wait(&self) -> (SiblingWait, Option<String>) {
+        let own = self.node_id();
+
+        if let Some((verdict, sibling)) = self.most_severe_sibling_verdict() {
+            let message = if verdict == SiblingClusterVerdict::AwaitOperator {
+                format!(
                     "node {own} was restored, and does not serve: {sibling}; if this lasts, stop the one that is not wanted, restart \
                      the other, and start the first with a new data directory and `NodeOptions::join`; start a trial without the members' addresses"
-                )),
-            ),
-            Some((_, sibling)) => (
-                SiblingWait::Sibling,
-                Some(format!(
+                )
+            } else {
+                format!(
                     "node {own} was restored, and does not serve yet: {sibling}; one of the two joins the other, if each has the \
                      other's address in `NodeOptions::join`"
-                )),
-            ),
-            None if !self.siblings.same_id_addresses.is_empty() => {
-                let twins: Vec<&str> = self.siblings.same_id_addresses.iter().map(Address::as_str).collect();
-                let message = format!(
-                    "node {own} was restored, and does not serve: a node of another cluster has the same id at {}; keep one of them, \
-                     and start the others with their own ids, new data directories and `NodeOptions::join`",
-                    twins.join(", ")
-                );
-                (SiblingWait::Sibling, Some(message))
-            }
-            None if self.siblings.unanswered.is_empty() => (SiblingWait::Nothing, None),
-            None => {
-                let silent: Vec<&str> = self.siblings.unanswered.iter().map(Address::as_str).collect();
-                let message = format!(
-                    "node {own} was restored, and looks for other restored nodes: it serves after an answer from {}, or once \
-                     its startup wait is over",
-                    silent.join(", ")
-                );
-                (SiblingWait::Answers, Some(message))
-            }
-        };
-
-        let before = self.admission.restore_wait;
-        let is_new = waits_for != self.siblings.waits_for;
-        match (&waits_for, awaits) {
-            (Some(message), SiblingWait::Sibling) if is_new => tracing::warn!("{message}"),
-            (Some(message), _) if awaits != before => tracing::info!("{message}"),
-            (None, _) if awaits != before => tracing::info!("node {own} was restored, and serves now"),
-            _ => {}
+                )
+            };
+            return (SiblingWait::Sibling, Some(message));
         }
 
-        self.siblings.waits_for = waits_for;
-        if awaits != before {
-            self.admission_mut().restore_wait = awaits;
+        if !self.siblings.same_id_addresses.is_empty() {
+            let twins: Vec<&str> = self.siblings.same_id_addresses.iter().map(Address::as_str).collect();
+            let message = format!(
+                "node {own} was restored, and does not serve: a node of another cluster has the same id at {}; keep one of them, \
+                 and start the others with their own ids, new data directories and `NodeOptions::join`",
+                twins.join(", ")
+            );
+            return (SiblingWait::Sibling, Some(message));
         }
+
+        if !self.siblings.unanswered.is_empty() {
+            let silent: Vec<&str> = self.siblings.unanswered.iter().map(Address::as_str).collect();
+            let message = format!(
+                "node {own} was restored, and looks for other restored nodes: it serves after an answer from {}, or once \
+                 its startup wait is over",
+                silent.join(", ")
+            );
+            return (SiblingWait::Answers, Some(message));
+        }
+
+        (SiblingWait::Nothing, None)
     }
 
     /// Stops this node in favour of the sibling that `sibling` describes. The node gives way if the verdict allows
@@ -587,14 +642,19 @@ impl Membership {
         verdict: SiblingClusterVerdict,
         sibling: &str,
         applied: Index,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) {
         let own = self.admission.incarnation().id;
         let why = match (verdict, self.admission.lineage) {
             (SiblingClusterVerdict::Yield, Some(mut lineage)) if self.quarantine.is_none() => {
                 lineage.has_yielded = true;
-                lineage.no_writes_through = lineage.no_writes_through.and(Some(applied));
-                if self.store_lineage(lineage, host) {
+                if lineage.no_writes_through.is_some() {
+                    lineage.no_writes_through = Some(applied);
+                }
+
+                // On a full disk, a later tick tries again.
+                let is_stored = self.store_lineage(lineage, effects);
+                if is_stored {
                     self.fault = Some(StopReason::GaveWay(format!(
                         "{sibling}, and goes on: node {own} has no writes of its own, so at its next start it sets its copy aside and \
                          joins that cluster"
@@ -625,18 +685,18 @@ impl Membership {
                 "{sibling}, and goes on, but {why}; to join that cluster, keep this data directory, and start node {own} with a new one \
                  and `NodeOptions::join`"
             ),
-            host,
+            effects,
         );
     }
 
     /// Writes `LINEAGE`, and returns whether that succeeded. Handshakes report the new content only after it is
     /// durable.
-    fn store_lineage(&mut self, lineage: RestoreLineage, host: &mut impl MembershipEffects) -> bool {
+    fn store_lineage(&mut self, lineage: RestoreLineage, effects: &mut impl MembershipEffects) -> bool {
         if self.now_tick < self.siblings.next_store_tick {
             return false;
         }
 
-        let stored = host.store_state_file(StateFileWrite::Lineage(lineage));
+        let stored = effects.store_state_file(StateFileWrite::Lineage(lineage));
         match &stored {
             Ok(()) => self.admission_mut().lineage = Some(lineage),
             Err(StateFileError::NoSpace) => {
@@ -650,7 +710,8 @@ impl Membership {
     /// Returns whether the files in the folder `damaged` are a restored copy that has given way, and this node's
     /// cluster has every entry of that copy.
     pub(super) fn cluster_covers_quarantine(&self) -> bool {
-        let copy = self.quarantine.and_then(|quarantine| quarantine.lineage).filter(|copy| copy.has_yielded);
-        self.admission.lineage.zip(copy).is_some_and(|(ours, copy)| ours.includes_entries_of(&copy))
+        let Some(quarantine) = self.quarantine else { return false };
+        let (Some(ours), Some(copy)) = (self.admission.lineage, quarantine.lineage) else { return false };
+        copy.has_yielded && ours.includes_entries_of(&copy)
     }
 }

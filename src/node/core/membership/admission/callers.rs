@@ -25,8 +25,14 @@ pub(in crate::node::core::membership) type DialledClusters = BTreeMap<ClusterUui
 impl PeerAdmission {
     /// Refuses a caller if this node is empty, and the caller's cluster does not list this node as a member.
     pub(super) fn check_listed_by_caller(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
-        let is_unlisted = contact.extension().is_some_and(|extension| extension.receiver.disk.is_none());
-        if self.log.has_log() || contact.hello().cluster_id_fingerprint().is_none() || !is_unlisted {
+        if self.log.has_log() {
+            return Ok(());
+        }
+
+        let has_cluster = contact.hello().cluster_id_fingerprint().is_some();
+        let omits_this_node = contact.extension().is_some_and(|extension| extension.receiver.disk.is_none());
+        let is_uninvited = has_cluster && omits_this_node;
+        if !is_uninvited {
             return Ok(());
         }
 
@@ -40,15 +46,20 @@ impl PeerAdmission {
     /// Refuses a caller if this node is empty, and has found only other clusters than the caller's at its own
     /// addresses.
     pub(super) fn check_cluster_was_dialled(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
-        let is_decided =
-            !self.log.has_log() && !self.dialled_clusters.is_empty() && contact.dialled_address.is_none();
-        match contact.handshake.cluster_id().filter(|id| is_decided && !self.dialled_clusters.contains_key(id)) {
-            Some(id) => Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
+        let has_found_cluster = !self.log.has_log() && !self.dialled_clusters.is_empty();
+        let is_caller = contact.dialled_address.is_none();
+        if has_found_cluster
+            && is_caller
+            && let Some(id) = contact.handshake.cluster_id()
+            && !self.dialled_clusters.contains_key(&id)
+        {
+            return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
                 "node {} is empty, and finds another cluster at its addresses than that of node {} (cluster {id})",
                 self.local.hello.node, contact.id
-            ))),
-            None => Ok(()),
+            )));
         }
+
+        Ok(())
     }
 
     /// Returns whether the network must report the peer that answers each dial, even if no connection results. An empty
@@ -63,37 +74,35 @@ impl Membership {
     pub(in crate::node::core::membership) fn record_dialled_cluster(
         &mut self,
         contact: &PeerHandshake,
-        host: &mut impl MembershipEffects,
+        effects: &mut impl MembershipEffects,
     ) {
-        let has_room = !self.admission.log.has_log() && self.admission.dialled_clusters.len() < MEMBERS_MAX;
         let Some(id) = contact.handshake.cluster_id() else { return };
-        if !has_room {
+        if self.admission.log.has_log() || self.admission.dialled_clusters.len() >= MEMBERS_MAX {
             return;
         }
 
-        // A newly found cluster may displace callers that were admitted earlier.
         let now = self.now_tick;
-        if self.admission_mut().dialled_clusters.insert(id, now).is_none() {
-            self.recheck_connections(host);
+        let is_new = self.admission_mut().dialled_clusters.insert(id, now).is_none();
+
+        // A newly found cluster may displace callers that were admitted earlier.
+        if is_new {
+            self.recheck_connections(effects);
         }
     }
 
     /// Forgets each cluster that was not dialled recently and has no connected member.
     pub(in crate::node::core::membership) fn expire_dialled_clusters(&mut self) {
-        let is_gone = |id: &ClusterUuid, at: u64| {
-            let is_of_it = |peer: &PeerHandshake| peer.handshake.cluster_id() == Some(*id);
-            self.now_tick >= at + DIALLED_CLUSTER_TTL_TICKS && !self.admission.peers.connected().any(is_of_it)
-        };
-        let gone: Vec<ClusterUuid> = self
-            .admission
-            .dialled_clusters
-            .iter()
-            .filter(|(id, at)| is_gone(id, **at))
-            .map(|(id, _)| *id)
-            .collect();
+        let mut expired = Vec::new();
+        for (id, dialled_at) in &self.admission.dialled_clusters {
+            let is_old = self.now_tick >= dialled_at + DIALLED_CLUSTER_TTL_TICKS;
+            if is_old && self.admission.peers.connected().all(|peer| peer.handshake.cluster_id() != Some(*id))
+            {
+                expired.push(*id);
+            }
+        }
 
-        for id in gone.iter() {
-            _ = self.admission_mut().dialled_clusters.remove(id);
+        for id in expired {
+            self.admission_mut().dialled_clusters.remove(&id);
         }
     }
 }

@@ -16,7 +16,10 @@ use crate::raft::membership::configuration::{Address, WILDCARD_DISK_ID};
 /// Returns whether a peer could dial `address`. That rules out a wildcard IP address and port 0, but allows any DNS
 /// name.
 pub(in crate::node::core::membership) fn can_be_dialled(address: &Address) -> bool {
-    address.socket().is_none_or(|socket| !socket.ip().is_unspecified() && socket.port() > 0)
+    match address.socket() {
+        Some(socket) => !socket.ip().is_unspecified() && socket.port() > 0,
+        None => true,
+    }
 }
 
 impl PeerAdmission {
@@ -29,23 +32,20 @@ impl PeerAdmission {
             return configured.iter().map(|(id, address)| (*id, vec![address])).collect();
         }
 
-        let of_member = |id: &NodeId, logged: Option<_>| {
-            // A node that has moved may be a copy, whose log lists the addresses of the original cluster. Its command
-            // line then comes first.
-            let ordered = if self.advertises_new_address() {
-                [configured.get(id), logged]
-            } else {
-                [logged, configured.get(id)]
-            };
+        // A node that has moved may be a copy, whose log lists the addresses of the original cluster. Its command line
+        // then comes first.
+        let has_moved = self.advertises_new_address();
+
+        let mut members = BTreeMap::new();
+        for (id, member) in configuration.members_and_leaving_voters() {
+            let logged = member.address.as_ref();
+            let ordered = if has_moved { [configured.get(id), logged] } else { [logged, configured.get(id)] };
+
             let mut addresses: Vec<&Address> = ordered.into_iter().flatten().collect();
             addresses.dedup();
-            addresses
-        };
-
-        configuration
-            .members_and_leaving_voters()
-            .map(|(id, member)| (*id, of_member(id, member.address.as_ref())))
-            .collect()
+            members.insert(*id, addresses);
+        }
+        members
     }
 
     /// Returns whether to dial all seed addresses even though a peer is connected. The connected peer may be unable to
@@ -65,17 +65,21 @@ impl PeerAdmission {
         &self,
         peer: Incarnation,
     ) -> Option<&Address> {
-        let contact = self
-            .connected_peer(peer.id)
-            .filter(|contact| [contact.hello().disk, WILDCARD_DISK_ID].contains(&peer.disk))?;
-        Some(&contact.extension()?.process.address).filter(|address| can_be_dialled(address))
+        let contact = self.connected_peer(peer.id)?;
+        if peer.disk != contact.hello().disk && peer.disk != WILDCARD_DISK_ID {
+            return None;
+        }
+
+        let address = &contact.extension()?.process.address;
+        can_be_dialled(address).then_some(address)
     }
 
     /// Returns whether this node has moved: it advertises another address than the configuration lists for it.
     pub(in crate::node::core::membership) fn advertises_new_address(&self) -> bool {
-        let own = &self.local.process.address;
-        let listed = self.log.newest.member(self.local.hello.node);
-        can_be_dialled(own)
-            && listed.and_then(|member| member.address.as_ref()).is_some_and(|listed| listed != own)
+        let Some(member) = self.log.newest.member(self.local.hello.node) else { return false };
+        let Some(listed) = &member.address else { return false };
+
+        let advertised = &self.local.process.address;
+        listed != advertised && can_be_dialled(advertised)
     }
 }

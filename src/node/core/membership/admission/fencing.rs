@@ -43,6 +43,7 @@ impl PeerAdmission {
                  data directory of node {own} is a stale copy; start it with its current one, or with a new one and `NodeOptions::join`"
             )
         } else if !self.is_of_other_cluster(contact) || self.is_parent_cluster_of(contact) {
+            // The remaining cases concern only unrelated clusters.
             return Ok(());
         } else if self.has_rival_cluster(contact) {
             format!(
@@ -73,32 +74,31 @@ impl PeerAdmission {
 
     /// Returns whether the peer's log is known to belong to another cluster.
     fn is_of_other_cluster(&self, contact: &PeerHandshake) -> bool {
-        // If a cluster id is missing: the peer's configuration names data directories, and not this one.
-        let by_hello = || {
-            let theirs = contact.hello();
-            let own = DiskIdPrefix::of(self.local.hello.disk);
-            let is_ours = [self.log.cluster_id, self.log.newest.cluster_id()]
-                .into_iter()
-                .flatten()
-                .any(|id| theirs.matches_cluster_id(id));
-            self.log.has_log()
-                && theirs.cluster_id_fingerprint().is_some()
-                && !is_ours
-                && theirs.receiver_disk() != Some(own)
-        };
-        self.is_same_cluster(contact).map_or_else(by_hello, |is_same| !is_same)
+        if let Some(is_same) = self.is_same_cluster(contact) {
+            return !is_same;
+        }
+
+        // A cluster id is missing, so fall back on the fingerprint of the id in the peer's hello.
+        let theirs = contact.hello();
+        if !self.log.has_log() || theirs.cluster_id_fingerprint().is_none() {
+            return false;
+        }
+
+        let own_ids = [self.log.cluster_id, self.log.newest.cluster_id()];
+        let has_our_id = own_ids.into_iter().flatten().any(|id| theirs.matches_cluster_id(id));
+        let knows_this_disk = theirs.receiver_disk() == Some(DiskIdPrefix::of(self.local.hello.disk));
+        !has_our_id && !knows_this_disk
     }
 
     /// Returns whether the peer is an initial member that was missing at the bootstrap and has not been met since, and
     /// whose own cluster has writes and expects this node.
     fn has_rival_cluster(&self, contact: &PeerHandshake) -> bool {
         let configuration = &self.log.newest;
-        let was_met = || {
-            self.peers.get(contact.id).is_some_and(|peer| peer.last_start.is_some() && !peer.is_unconfirmed)
-        };
         let is_missing = match configuration.disk_of(contact.id) {
-            Some(_) if configuration.cluster_version.has_static_membership() => !was_met(),
-            disk => disk == Some(LOST_MEMBER_PLACEHOLDER_DISK_ID),
+            None => false,
+            // At cluster version 1 the configuration has no disk ids, so only the peer table can tell.
+            Some(_) if configuration.cluster_version.has_static_membership() => !self.has_met(contact.id),
+            Some(disk) => disk == LOST_MEMBER_PLACEHOLDER_DISK_ID,
         };
 
         let expects_this_node = match contact.extension() {
@@ -109,8 +109,12 @@ impl PeerAdmission {
             None => contact.hello().receiver_disk().is_some(),
         };
 
-        let is_missing = is_missing && self.was_dialled_at_voter_address(contact);
-        is_missing && expects_this_node
+        is_missing && expects_this_node && self.was_dialled_at_voter_address(contact)
+    }
+
+    /// Returns whether this node has ever met node `id` with a log that was confirmed to be of this cluster.
+    fn has_met(&self, id: NodeId) -> bool {
+        self.peers.get(id).is_some_and(|peer| peer.last_start.is_some() && !peer.is_unconfirmed)
     }
 
     /// Returns whether this run has bootstrapped the log alone, although the peer's cluster knows this node by another
@@ -132,7 +136,7 @@ impl PeerAdmission {
             return false;
         };
 
-        let ours = self.log.configuration_positions[0];
+        let [ours, _] = self.log.configuration_positions;
         let is_later = extension
             .multi_voter_configuration
             .is_some_and(|at| (at.term, at.index) > (ours.term, ours.index));
@@ -147,10 +151,8 @@ impl PeerAdmission {
 
     /// Returns whether the peer's cluster was restored from this node's cluster.
     fn is_parent_cluster_of(&self, contact: &PeerHandshake) -> bool {
-        contact
-            .extension()
-            .and_then(|extension| extension.parent_id)
-            .is_some_and(|id| Some(id) == self.log.tentative_cluster_id())
+        let Some(extension) = contact.extension() else { return false };
+        extension.parent_id.is_some() && extension.parent_id == self.log.tentative_cluster_id()
     }
 
     /// Returns whether this node has reached the peer by dialling a voter's address.

@@ -25,16 +25,16 @@ impl PeerAdmission {
     /// as if no process were connected.
     pub fn doubts_connection(&self, id: NodeId) -> bool {
         let Some(connected) = self.connected_peer(id) else { return false };
-        let names_another = self.log.newest.disk_of(id).is_some() && !self.names(connected);
-        names_another || self.is_stranded
+        let lists_another = self.log.newest.disk_of(id).is_some() && !self.lists_incarnation_of(connected);
+        lists_another || self.is_stranded
     }
 
     /// Returns whether `newer` takes the place of `connected`, which has the same node id and another data directory.
     pub(super) fn prefers_incarnation(&self, newer: &PeerHandshake, connected: &PeerHandshake) -> bool {
-        let of_newer = self.later_configuration_of(newer);
-        let of_connected = self.later_configuration_of(connected);
+        let newer_position = self.later_configuration_of(newer);
+        let connected_position = self.later_configuration_of(connected);
 
-        match (self.names(newer), self.names(connected)) {
+        match (self.lists_incarnation_of(newer), self.lists_incarnation_of(connected)) {
             // At cluster version 1, a configuration has no disk ids and so matches every directory. The first process
             // stays.
             (true, true) => false,
@@ -42,15 +42,16 @@ impl PeerAdmission {
                 // Finding a leader ends the stranding before the leader's entries have brought the configuration up to
                 // date.
                 let may_be_behind = self.is_stranded || self.log.leader == Some(connected.id);
-                !(may_be_behind && of_connected > of_newer)
+                let connected_knows_better = may_be_behind && connected_position > newer_position;
+                !connected_knows_better
             }
-            (false, true) => self.is_stranded && of_newer > of_connected,
-            (false, false) => of_newer > of_connected,
+            (false, true) => self.is_stranded && newer_position > connected_position,
+            (false, false) => newer_position > connected_position,
         }
     }
 
     /// Returns whether this node's newest configuration lists the peer's incarnation.
-    fn names(&self, peer: &PeerHandshake) -> bool {
+    fn lists_incarnation_of(&self, peer: &PeerHandshake) -> bool {
         self.log.newest.contains_incarnation(peer.incarnation())
     }
 

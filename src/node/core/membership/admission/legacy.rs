@@ -29,8 +29,8 @@ pub(in crate::node::core::membership) fn check_same_cluster(
 ) -> Result<(), HandshakeRefusal> {
     let peer = theirs.node;
     let log = &admission.log;
-    let only_joins = |hello: &MemberHello| !hello.has_log() && hello.protocol_min.has_dynamic_membership();
 
+    // Two fingerprints settle the question. Without any, both nodes must agree on the log's first entry.
     match (ours.cluster_id_fingerprint(), theirs.cluster_id_fingerprint()) {
         (Some(one), Some(other)) if one == other => return Ok(()),
         (Some(_), Some(_)) => {
@@ -50,12 +50,15 @@ pub(in crate::node::core::membership) fn check_same_cluster(
         (None | Some(_), _) => {}
     }
 
-    if theirs.has_log() && theirs.cluster_id_fingerprint().is_none() && log.committed.era > 0 {
+    // Every log of a restored cluster has a cluster id.
+    let is_restored = log.committed.era > 0;
+    if is_restored && theirs.has_log() && theirs.cluster_id_fingerprint().is_none() {
         return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
             "this cluster was restored, and node {peer} has a log from before, or of another cluster; nothing of it was touched"
         )));
     }
 
+    // The remaining checks compare the peer's disk id with the disk id that it had before.
     let before = admission
         .peers
         .get(peer)
@@ -63,17 +66,29 @@ pub(in crate::node::core::membership) fn check_same_cluster(
         .filter(|before| before.disk != LOST_MEMBER_PLACEHOLDER_DISK_ID);
     let has_begun_anew = has_second_log(before, ours, theirs);
     if has_begun_anew || peer_bootstrapped_separately(admission, theirs) {
-        // An initial member that never connected may have the other log, and only a cluster id tells it from a late member.
-        let stops = has_begun_anew && log.cluster_id.is_none();
-        return Err(if stops { HandshakeRefusalCause::Indistinguishable } else { HandshakeRefusalCause::OtherCluster }.with_message(format!(
+        // An initial member that has never connected may have the other log too. Without a cluster id, this node could
+        // not tell that member from a late member of its own cluster.
+        let cause = if has_begun_anew && log.cluster_id.is_none() {
+            HandshakeRefusalCause::Indistinguishable
+        } else {
+            HandshakeRefusalCause::OtherCluster
+        };
+        return Err(cause.with_message(format!(
             "node {peer} on disk {} has a log that is not of this cluster: it was started with an empty directory and \
              bootstrapped another cluster; stop it, then start it with its volume, or with a new directory and `NodeOptions::join`",
             DiskIdPrefix::of(theirs.disk)
         )));
     }
 
-    conflicting_histories_message(before, ours, theirs)
-        .map_or(Ok(()), |message| Err(HandshakeRefusalCause::OtherCluster.with_message(message)))
+    match conflicting_histories_message(before, ours, theirs) {
+        Some(message) => Err(HandshakeRefusalCause::OtherCluster.with_message(message)),
+        None => Ok(()),
+    }
+}
+
+/// Returns whether the sender of `hello` has no log and will never bootstrap one.
+fn only_joins(hello: &MemberHello) -> bool {
+    !hello.has_log() && hello.protocol_min.has_dynamic_membership()
 }
 
 /// Returns whether an initial member has bootstrapped a second log in another data directory, while no configuration
@@ -81,14 +96,14 @@ pub(in crate::node::core::membership) fn check_same_cluster(
 ///
 /// Under protocol 2, a replacement directory can get a log without a cluster id in no other way.
 fn has_second_log(before: Option<PeerStartRecord>, ours: &MemberHello, theirs: &MemberHello) -> bool {
-    let is_level_1 = |hello: &MemberHello| {
-        hello.protocol_max.has_dynamic_membership()
-            && hello.has_log()
-            && hello.cluster_id_fingerprint().is_none()
-    };
+    let has_other_disk = before.is_some_and(|before| before.disk != theirs.disk);
+    let has_forgotten_this_node = theirs.receiver_disk().is_none();
+    has_other_disk && has_forgotten_this_node && has_version_1_log(ours) && has_version_1_log(theirs)
+}
 
-    let has_moved = before.is_some_and(|before| before.disk != theirs.disk);
-    is_level_1(ours) && is_level_1(theirs) && theirs.receiver_disk().is_none() && has_moved
+/// Returns whether the sender of `hello` supports protocol 2, but has a log that is still at cluster version 1.
+fn has_version_1_log(hello: &MemberHello) -> bool {
+    hello.protocol_max.has_dynamic_membership() && hello.has_log() && hello.cluster_id_fingerprint().is_none()
 }
 
 /// Returns whether the peer has another cluster's log, in a data directory that this node's configuration does not
@@ -96,8 +111,10 @@ fn has_second_log(before: Option<PeerStartRecord>, ours: &MemberHello, theirs: &
 /// committed.
 fn peer_bootstrapped_separately(admission: &PeerAdmission, theirs: &MemberHello) -> bool {
     let newest = &admission.log.newest;
-    let is_named = newest.contains_incarnation(Incarnation { id: theirs.node, disk: theirs.disk });
-    newest.cluster_id().is_some_and(|id| theirs.has_log() && !is_named && !theirs.matches_cluster_id(id))
+    let Some(cluster_id) = newest.cluster_id() else { return false };
+
+    let is_listed = newest.contains_incarnation(Incarnation { id: theirs.node, disk: theirs.disk });
+    theirs.has_log() && !is_listed && !theirs.matches_cluster_id(cluster_id)
 }
 
 /// Returns the text of a refusal if each of the two nodes knows the other by a different disk id. Such nodes cannot be
@@ -107,23 +124,33 @@ fn conflicting_histories_message(
     ours: &MemberHello,
     theirs: &MemberHello,
 ) -> Option<String> {
-    let before = before?.disk;
-    let knows =
-        theirs.receiver_disk().filter(|disk| *disk != DiskIdPrefix::of(LOST_MEMBER_PLACEHOLDER_DISK_ID))?;
-    let here = DiskIdPrefix::of(ours.disk);
-    let there = DiskIdPrefix::of(theirs.disk);
-
     // An empty log has no history, whichever peers its node has met.
-    (ours.has_log() && theirs.has_log() && before != theirs.disk && knows != here).then(|| {
-        format!(
-            "node {} on disk {here} is known to node {} by disk {knows}, and that node on disk {there} is known to the first by \
-             disk {}: two histories; one of the two was started with another cluster's directory: give it its own, this one is \
-             unchanged",
-            ours.node,
-            theirs.node,
-            DiskIdPrefix::of(before)
-        )
-    })
+    if !ours.has_log() || !theirs.has_log() {
+        return None;
+    }
+
+    // This node must know the peer by another disk id.
+    let their_earlier_disk = before?.disk;
+    if their_earlier_disk == theirs.disk {
+        return None;
+    }
+
+    // The peer must know this node by another disk id too.
+    let knows = theirs.receiver_disk()?;
+    let here = DiskIdPrefix::of(ours.disk);
+    if knows == here || knows == DiskIdPrefix::of(LOST_MEMBER_PLACEHOLDER_DISK_ID) {
+        return None;
+    }
+
+    let there = DiskIdPrefix::of(theirs.disk);
+    Some(format!(
+        "node {} on disk {here} is known to node {} by disk {knows}, and that node on disk {there} is known to the first by \
+         disk {}: two histories; one of the two was started with another cluster's directory: give it its own, this one is \
+         unchanged",
+        ours.node,
+        theirs.node,
+        DiskIdPrefix::of(their_earlier_disk)
+    ))
 }
 
 /// Returns a warning if a peer's disk id or boot counter has changed since its start `before`, in a way that puts data
@@ -133,12 +160,7 @@ pub(in crate::node::core::membership) fn directory_change_warning(
     ours: &MemberHello,
     theirs: &MemberHello,
 ) -> Option<String> {
-    let known = DiskIdPrefix::of(before.disk);
-
-    // The configuration tells each side which data directory of a member is valid.
-    if before.disk == LOST_MEMBER_PLACEHOLDER_DISK_ID
-        || before.disk != theirs.disk && ours.cluster_id_fingerprint().is_some()
-    {
+    if before.disk == LOST_MEMBER_PLACEHOLDER_DISK_ID {
         return None;
     }
 
@@ -152,6 +174,13 @@ pub(in crate::node::core::membership) fn directory_change_warning(
         });
     }
 
+    // A configuration with a cluster id records disk ids, so a changed data directory has no vote and does no harm.
+    if ours.cluster_id_fingerprint().is_some() {
+        return None;
+    }
+
+    // A directory that still knows this node has been in the cluster before.
+    let known = DiskIdPrefix::of(before.disk);
     Some(if theirs.receiver_disk() == Some(DiskIdPrefix::of(ours.disk)) {
         format!(
             "this member went back from disk {known} to an earlier data directory: the writes that it acknowledged since are missing"
@@ -176,26 +205,16 @@ pub(in crate::node::core::membership) fn initial_start_records(
 
     // A log is of release 0.1.0 if it is at cluster version 1 and has had a leader, but the node remembers no peer and
     // has no cluster id.
-    if !remembered.is_empty()
-        || has_cluster_id
-        || configuration.cluster_version.has_dynamic_membership()
-        || status.last.index <= Index(1)
-    {
+    let is_of_first_release = remembered.is_empty()
+        && !has_cluster_id
+        && !configuration.cluster_version.has_dynamic_membership()
+        && status.last.index > Index(1);
+    if !is_of_first_release {
         return remembered;
     }
 
+    let placeholder =
+        PeerStartRecord { disk: LOST_MEMBER_PLACEHOLDER_DISK_ID, boot: 0, memory: None, disk_space: None };
     let others = configuration.members.keys().filter(|id| **id != status.id);
-    others
-        .map(|id| {
-            (
-                *id,
-                PeerStartRecord {
-                    disk: LOST_MEMBER_PLACEHOLDER_DISK_ID,
-                    boot: 0,
-                    memory: None,
-                    disk_space: None,
-                },
-            )
-        })
-        .collect()
+    others.map(|id| (*id, placeholder)).collect()
 }
