@@ -1,4 +1,15 @@
-//! The client side of the transport: all connections share a UDP socket, and each has one QUIC stream.
+//! The client side of the transport. The `server` module is its counterpart in a node.
+//!
+//! A [`ClientEndpoint`] holds a client's identity and its UDP sockets, one per address family. Each connection to a
+//! node has a single QUIC stream, and goes through these steps:
+//!
+//! 1. [`ClientEndpoint::connect`] performs the TLS handshake, and checks that the server is a node of this cluster.
+//! 2. The client sends its *hello*, an opaque first message. The node answers the hello, or closes the connection.
+//! 3. Two tasks then serve the connection. One writes the requests that [`ClientConnection::send`] has queued, and the
+//!    other passes each reply to the caller's [`ReplyHandler`].
+//! 4. However the connection ends, [`ReplyHandler::closed`] is called once.
+//!
+//! Payloads are opaque here. Matching replies to requests, and retrying, are left to the caller.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,7 +39,8 @@ pub trait ReplyHandler: Send + 'static {
     /// Handles one reply. `payload` is a slice of a larger buffer: copy it if it is kept for long.
     fn reply(&mut self, payload: Bytes);
 
-    /// The connection has closed, and everything in flight is lost. Called exactly once, as the last call.
+    /// Reports that the connection has closed, and that everything in flight is lost. Called exactly once, as the last
+    /// call.
     fn closed(&mut self, reason: String);
 }
 
@@ -62,7 +74,7 @@ pub enum NodeConnectError {
         /// Why the server was rejected.
         refusal: AdmitError,
     },
-    /// The development identity cannot be used with a non-loopback address.
+    /// The development identity, which is used when no identity is configured, is valid only for loopback addresses.
     #[error(transparent)]
     OutOfReach(#[from] LoopbackOnlyIdentityError),
     /// No socket could be opened.
@@ -79,8 +91,9 @@ pub enum NodeConnectError {
 }
 
 impl NodeConnectError {
-    /// Whether the error is an identity mismatch, which no retry can fix: the server is not a node of this identity's cluster, one
-    /// side no longer trusts the other's certificate, or the identity may not be used with that address.
+    /// Returns whether the error is an identity mismatch, which no retry can fix: the server is not a node of this
+    /// identity's cluster, one side no longer trusts the other's certificate, or the identity may not be used with that
+    /// address.
     pub fn is_about_identity(&self) -> bool {
         match self {
             Self::Stranger { .. } | Self::OutOfReach(_) => true,
@@ -93,13 +106,13 @@ impl NodeConnectError {
         }
     }
 
-    /// Whether the node says that this identity's key is revoked, which holds for its whole cluster.
+    /// Returns whether the node has refused this identity's key as revoked. Every node of its cluster will do the same.
     pub fn is_revoked(&self) -> bool {
         matches!(self, Self::Refused { reason, .. } if reason.contains(REVOKED_CLOSE_REASON))
     }
 }
 
-/// What to do about a node of another cluster.
+/// Returns advice to append to the error message if the node belongs to another cluster, and otherwise an empty string.
 fn advice_for_foreign_cluster(refusal: &AdmitError) -> &'static str {
     match refusal {
         AdmitError::Cluster { .. } => {
@@ -137,22 +150,26 @@ impl From<EnqueueError> for SendError {
 #[derive(Clone, Debug)]
 pub struct ClientEndpoint(Arc<ClientEndpointState>);
 
+/// The state that the clones of a [`ClientEndpoint`] share.
 #[derive(Debug)]
 struct ClientEndpointState {
     /// The initial identity. A renewed identity has the same name and is valid for the same addresses.
     identity: Identity,
     limits: TransportLimits,
+    /// The settings for new connections, which a renewal of the identity replaces.
     configs: Mutex<QuicClientConfigs>,
-    /// Each change closes the connections that were begun before it.
+    /// A signal that closes every connection that was begun before the signal was sent.
     closing: watch::Sender<()>,
     tasks: TransportTaskSupervisor,
+    /// Whether a task of this endpoint has panicked.
     dead: Arc<AtomicBool>,
-    /// One socket per address family, opened on first use.
+    /// The QUIC endpoint for IPv4 addresses, opened on first use.
     v4: Mutex<Option<Endpoint>>,
+    /// The QUIC endpoint for IPv6 addresses, opened on first use.
     v6: Mutex<Option<Endpoint>>,
 }
 
-/// QUIC settings for loopback and for remote addresses.
+/// The QUIC settings for loopback addresses and for remote addresses, which differ in their largest packet size.
 #[derive(Debug)]
 struct QuicClientConfigs {
     local: ClientConfig,
@@ -175,13 +192,14 @@ impl ClientEndpoint {
     /// must have I/O and time enabled.
     ///
     /// # Errors
-    /// [`TlsError`] if the identity's certificate, key and CAs do not match.
+    /// Returns a [`TlsError`] if the identity's certificate, key and CAs do not match.
     pub fn new(identity: Identity, limits: TransportLimits, runtime: &Handle) -> Result<Self, TlsError> {
         let dead = Arc::new(AtomicBool::new(false));
         let on_dead = {
             let dead = dead.clone();
             Box::new(move |_| dead.store(true, Ordering::SeqCst))
         };
+
         Ok(ClientEndpoint(Arc::new(ClientEndpointState {
             configs: Mutex::new(QuicClientConfigs::new(&identity, &limits)?),
             closing: watch::Sender::new(()),
@@ -194,7 +212,7 @@ impl ClientEndpoint {
         })))
     }
 
-    /// Whether the endpoint can still connect: `false` once a transport task has panicked.
+    /// Returns whether the endpoint can still connect, which it cannot once one of its tasks has panicked.
     pub fn is_sound(&self) -> bool {
         !self.0.dead.load(Ordering::SeqCst)
     }
@@ -203,7 +221,7 @@ impl ClientEndpoint {
     /// [`Identity::renewed`], called on the identity in use.
     ///
     /// # Errors
-    /// [`TlsError`] if its certificate, key and CAs do not match; nothing is changed.
+    /// Returns a [`TlsError`], and changes nothing, if the identity's certificate, key and CAs do not match.
     pub fn renew(&self, identity: &Identity) -> Result<(), TlsError> {
         *lock(&self.0.configs) = QuicClientConfigs::new(identity, &self.0.limits)?;
         Ok(())
@@ -219,7 +237,8 @@ impl ClientEndpoint {
     /// then receives the replies; it is never called if connecting fails. Can be awaited on any executor.
     ///
     /// # Errors
-    /// [`NodeConnectError`].
+    /// Returns a [`NodeConnectError`] if the node cannot be reached, refuses this client, or is not a node of this
+    /// cluster.
     pub async fn connect<H: ReplyHandler>(
         &self,
         addr: SocketAddr,
@@ -228,12 +247,15 @@ impl ClientEndpoint {
         timeout: Duration,
     ) -> Result<ClientConnection, NodeConnectError> {
         let this = self.clone();
+        // Subscribe before the handshake, so that `close_connections` also affects this attempt.
         let closing = self.0.closing.subscribe();
         let connecting = async move {
             let greeted = tokio::time::timeout(timeout, this.connect_and_exchange_hellos(addr, hello)).await;
             let greeted = greeted.map_err(|_| NodeConnectError::Timeout { addr, timeout })??;
             Ok(this.0.spawn_connection(greeted, Box::new(handler), closing))
         };
+
+        // Connect on the endpoint's own runtime, because the caller's executor may not be Tokio.
         let tasks = &self.0.tasks;
         // A join error means that the task panicked or the runtime has shut down.
         tasks
@@ -243,12 +265,16 @@ impl ClientEndpoint {
             .unwrap_or(Err(NodeConnectError::Dead))
     }
 
+    /// Opens a QUIC connection to `addr`, checks the node's certificate, sends `hello` and reads the response. The
+    /// caller applies the timeout.
     async fn connect_and_exchange_hellos(
         &self,
         addr: SocketAddr,
         hello: Bytes,
     ) -> Result<GreetedNodeConnection, NodeConnectError> {
         let refused = |reason: String| NodeConnectError::Refused { addr, reason };
+
+        // Perform the TLS handshake.
         self.0.identity.check_address_allowed(addr)?;
         let endpoint = self.0.endpoint_for(addr)?;
         let config = lock(&self.0.configs).config_for(addr);
@@ -262,37 +288,50 @@ impl ClientEndpoint {
                 }
                 None => refused(stream::describe_connection_error(&error)),
             })?;
-        // Closes the connection on every early return, and when the hello exchange is cancelled.
+        // The guard closes the connection on every early return, and when this future is cancelled.
         let guard = CloseGuard(Some(connection.clone()));
+
+        // TLS has verified the chain. The name in the certificate must also be that of a node in this cluster.
         let node = tls::check_peer_handshake(&connection, &self.0.identity)
             .and_then(|(_, certified)| tls::require_node(&certified, None))
             .map_err(|refusal| NodeConnectError::Stranger { addr, refusal })?;
+
+        // If the node closed the connection, its reason says more than the stream's error.
         let lost = |error: StreamError| match connection.close_reason() {
             Some(reason) => refused(stream::describe_connection_error(&reason)),
             None => refused(error.to_string()),
         };
+
+        // Exchange hellos on the stream that will carry the requests and replies.
         let (mut send, recv) =
             connection.open_bi().await.map_err(|error| refused(stream::describe_connection_error(&error)))?;
         write_frame(&mut send, HELLO, hello).await.map_err(lost)?;
         let mut frames = FrameReader::new(recv, HELLO..=HELLO, CLIENT_HELLO_BYTES_MAX);
         let Frame { payload: hello_response, .. } = frames.next().await.map_err(lost)?;
+
         frames.accept(REPLY..=REPLY, self.0.limits.reply_frame);
         guard.disarm();
         Ok(GreetedNodeConnection { connection, send, frames, node, hello_response })
     }
 }
 
+/// A connection on which the node has answered the client's hello.
 struct GreetedNodeConnection {
     connection: quinn::Connection,
+    /// The sending half of the connection's stream.
     send: SendStream,
+    /// The receiving half of the connection's stream.
     frames: FrameReader,
+    /// The node's id, from its certificate.
     node: u64,
     hello_response: Bytes,
 }
 
+/// Closes a connection when dropped, unless it has been disarmed.
 struct CloseGuard(Option<quinn::Connection>);
 
 impl CloseGuard {
+    /// Drops the guard and leaves the connection open.
     fn disarm(mut self) {
         self.0 = None;
     }
@@ -307,10 +346,12 @@ impl Drop for CloseGuard {
 }
 
 impl ClientEndpointState {
+    /// Returns the QUIC endpoint for the address family of `addr`, and opens its socket on first use.
     fn endpoint_for(&self, addr: SocketAddr) -> Result<Endpoint, NodeConnectError> {
         if self.dead.load(Ordering::SeqCst) {
             return Err(NodeConnectError::Dead);
         }
+
         let (slot, any) = match addr {
             SocketAddr::V4(_) => (&self.v4, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))),
             SocketAddr::V6(_) => (&self.v6, SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0))),
@@ -319,6 +360,7 @@ impl ClientEndpointState {
         if let Some(endpoint) = &*slot {
             return Ok(endpoint.clone());
         }
+
         let opened = BoundSocket::bind_blocking(any, self.limits.socket_buffer)
             .and_then(|bound| {
                 endpoint::open_quic_endpoint(bound, &self.identity, None, &self.limits, &self.tasks)
@@ -327,6 +369,8 @@ impl ClientEndpointState {
         Ok(slot.insert(opened).clone())
     }
 
+    /// Starts the tasks that write a connection's requests and read its replies. The connection is closed when
+    /// `closing` is signalled.
     fn spawn_connection(
         &self,
         greeted: GreetedNodeConnection,
@@ -339,6 +383,7 @@ impl ClientEndpointState {
             frame: self.limits.request_frame,
         }));
         queue.open();
+
         let writer = {
             let queue = queue.clone();
             async move {
@@ -347,6 +392,8 @@ impl ClientEndpointState {
             }
         };
         let writer = self.tasks.handle().spawn(self.tasks.with_panic_reporting("request writer", writer));
+
+        // The reader owns the guard, so its end closes the connection and notifies the handler.
         let mut handler = ReplyGuard { handler, connection: connection.clone(), queue: queue.clone() };
         self.tasks.spawn("reply reader", async move {
             let closed = handler.connection.clone();
@@ -357,10 +404,12 @@ impl ClientEndpointState {
             }
             writer.abort();
         });
+
         ClientConnection(Arc::new(ClientConnectionState { connection, queue, node, hello_response }))
     }
 }
 
+/// Passes each reply to `handler` until the stream fails, and returns the error.
 async fn read_replies(frames: &mut FrameReader, handler: &mut dyn ReplyHandler) -> StreamError {
     loop {
         match frames.next().await {
@@ -370,7 +419,7 @@ async fn read_replies(frames: &mut FrameReader, handler: &mut dyn ReplyHandler) 
     }
 }
 
-/// Calls [`ReplyHandler::closed`] on drop, however the reader task ends.
+/// Closes the connection and calls [`ReplyHandler::closed`] on drop, however the reader task ends.
 struct ReplyGuard {
     handler: Box<dyn ReplyHandler>,
     connection: quinn::Connection,
@@ -378,6 +427,7 @@ struct ReplyGuard {
 }
 
 impl ReplyGuard {
+    /// Closes the connection, with the stream's `error` as the reason.
     fn close_after_error(&self, error: &StreamError) {
         let code = match error {
             StreamError::Frame(_) | StreamError::Content(_) => CloseCode::Malformed,
@@ -395,6 +445,7 @@ impl Drop for ReplyGuard {
     fn drop(&mut self) {
         self.queue.close();
         stream::close(&self.connection, CloseCode::Done, "done");
+
         let reason = self
             .connection
             .close_reason()
@@ -408,10 +459,13 @@ impl Drop for ReplyGuard {
 #[derive(Clone, Debug)]
 pub struct ClientConnection(Arc<ClientConnectionState>);
 
+/// The state that the clones of a [`ClientConnection`] share.
 #[derive(Debug)]
 struct ClientConnectionState {
     connection: quinn::Connection,
+    /// The requests that wait for the writer task.
     queue: Arc<SendQueue>,
+    /// The node's id, from its certificate.
     node: u64,
     hello_response: Bytes,
 }
@@ -421,31 +475,34 @@ impl ClientConnection {
     /// queued request is still lost if the connection fails.
     ///
     /// # Errors
-    /// [`SendError`]; the request was not sent.
+    /// Returns a [`SendError`] if the request was not queued.
     pub fn send(&self, parts: &[Bytes]) -> Result<(), SendError> {
         Ok(self.0.queue.push(REQUEST, parts)?)
     }
 
-    /// As [`send`](Self::send), for a small message that shares a request with those queued just before and after it. The request's
-    /// payload is `start` and then the messages, at most [`PACK_BYTES_MAX`](crate::PACK_BYTES_MAX) in all.
+    /// Queues a small message, which may share one request with the messages queued just before and after it. Never
+    /// blocks.
+    ///
+    /// The payload of that request is `start` followed by the messages, at most
+    /// [`PACK_BYTES_MAX`](crate::PACK_BYTES_MAX) bytes in all.
     ///
     /// # Errors
-    /// [`SendError`]; the message was not sent.
+    /// Returns a [`SendError`] if the message was not queued.
     pub fn send_packed(&self, start: &[u8], message: &[u8]) -> Result<(), SendError> {
         Ok(self.0.queue.push_into_shared_frame(0, REQUEST, start, message)?)
     }
 
-    /// The id of the connected node, from its certificate.
+    /// Returns the id of the connected node, from its certificate.
     pub fn node(&self) -> u64 {
         self.0.node
     }
 
-    /// The node's response to the hello.
+    /// Returns the node's response to this client's hello.
     pub fn hello(&self) -> &Bytes {
         &self.0.hello_response
     }
 
-    /// Whether the connection is still open, as far as this side knows.
+    /// Returns whether the connection is still open, as far as this side knows.
     pub fn is_open(&self) -> bool {
         self.0.connection.close_reason().is_none()
     }

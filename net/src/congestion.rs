@@ -1,7 +1,14 @@
-//! Congestion control: CUBIC, except that occasional loss on a long link without queueing does not shrink the window.
+//! Congestion control: CUBIC, except that random loss on a path with a long round trip does not shrink the window.
 //!
-//! CUBIC takes every lost packet for congestion. That limits a link with 33 ms of round trip and 1 % random loss to less than
-//! 1 MB/s, whatever its bandwidth. Real congestion also shows as a longer round trip or, where buffers are small, as heavy loss.
+//! CUBIC treats every lost packet as congestion. That limits a path with a round trip of 33 ms and 1 % of random loss
+//! to less than 1 MB/s, whatever its bandwidth.
+//!
+//! Real congestion has further symptoms: a queue builds up and lengthens the round trip or, where buffers are small,
+//! the loss is heavy. [`TolerantCubic`] wraps quinn's CUBIC, and hides a loss from it if all of these hold:
+//!
+//! - The path's minimum round trip is long, so that CUBIC would recover slowly.
+//! - A recent packet was *quick*: its round trip was close to the minimum, so it met no queue.
+//! - The loss rate is low.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -10,15 +17,17 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 
-/// On a shorter round trip CUBIC recovers quickly, and every loss counts.
+/// The shortest round trip of a long path. On a shorter path CUBIC recovers quickly, so every loss counts.
 const LONG_PATH_RTT_MIN: Duration = Duration::from_millis(5);
-/// A queue stands once no packet has been quick for this many round trips. Jitter delays only some packets.
+/// The number of round trips without a quick packet after which a queue is assumed. Mere jitter delays only some
+/// packets, whereas a queue delays all of them.
 const STANDING_QUEUE_ROUND_TRIPS: u32 = 4;
-/// The share of lost bytes above which loss counts as congestion.
+/// The percentage of lost bytes above which loss counts as congestion.
 const RANDOM_LOSS_PERCENT_MAX: u64 = 3;
-/// The loss rate is taken over about this many of the latest bytes.
+/// The approximate number of recent bytes over which the loss rate is measured.
 const LOSS_SAMPLE_BYTES: u64 = 1 << 20;
 
+/// Creates a [`TolerantCubic`] for each connection.
 #[derive(Debug)]
 pub(crate) struct TolerantCubicFactory;
 
@@ -31,36 +40,44 @@ impl ControllerFactory for TolerantCubicFactory {
     }
 }
 
-/// What is known of a path, to tell random loss from congestion.
+/// Tells random loss from congestion, by the recent round trips and losses on one path.
 #[derive(Clone, Copy, Debug, Default)]
 struct CongestionLossClassifier {
-    /// On a long link, until when the latest quick packet shows that no queue stands.
+    /// The time until which the latest quick packet rules out a queue. `None` if no packet has been quick on a long
+    /// path.
     unqueued_until: Option<Instant>,
+    /// The recently acknowledged bytes.
     acked: u64,
+    /// The recently lost bytes.
     lost: u64,
 }
 
 impl CongestionLossClassifier {
-    /// `rtt` is this packet's own round trip.
+    /// Records an acknowledged packet of `bytes`. `rtt` is this packet's own round trip, and `rtt_min` is the shortest
+    /// round trip seen on the path.
     fn on_ack(&mut self, now: Instant, bytes: u64, rtt: Duration, rtt_min: Duration) {
         if rtt_min >= LONG_PATH_RTT_MIN && rtt <= rtt_min + rtt_min / 4 {
             self.unqueued_until = Some(now + rtt_min * STANDING_QUEUE_ROUND_TRIPS);
         }
+
         self.acked = self.acked.saturating_add(bytes);
         if self.acked > LOSS_SAMPLE_BYTES {
+            // Halving both counts keeps their ratio, and lets old losses fade.
             (self.acked, self.lost) = (self.acked / 2, self.lost / 2);
         }
     }
 
-    /// Returns whether the loss shows congestion. No bytes are lost where a router has signalled it.
+    /// Records the loss of `bytes`, and returns whether the loss shows congestion. `bytes` is 0 if a router has
+    /// signalled congestion explicitly (ECN).
     fn on_loss(&mut self, now: Instant, bytes: u64) -> bool {
         self.lost = self.lost.saturating_add(bytes);
-        // A new connection's first losses say little about the rate.
+        // A new connection's first losses say little about the rate, so assume a minimum sample.
         let is_heavy = self.lost > self.acked.max(LOSS_SAMPLE_BYTES / 8) * RANDOM_LOSS_PERCENT_MAX / 100;
         bytes == 0 || is_heavy || self.unqueued_until.is_none_or(|until| until < now)
     }
 }
 
+/// A CUBIC controller that is told only of the losses that show congestion.
 struct TolerantCubic {
     cubic: Box<dyn Controller>,
     path: CongestionLossClassifier,

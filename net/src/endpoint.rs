@@ -1,4 +1,8 @@
-//! Binds a UDP socket and opens a QUIC endpoint on it.
+//! Binds a UDP socket, and opens a QUIC endpoint on it.
+//!
+//! These are two steps, because a node binds its port before it opens its data directory, but serves the port only
+//! after recovery. A second process with the same address thus fails before it has changed anything. In between, the
+//! port is held as a [`BoundSocket`].
 
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, UdpSocket};
@@ -17,23 +21,28 @@ use crate::supervise::{SupervisedRuntime, TransportTaskSupervisor};
 
 /// How long to wait for an address that a stopping transport of this process may still hold.
 const BIND_TIMEOUT: Duration = Duration::from_millis(1000);
+/// The pause between two attempts to bind an address that is in use.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// Limit on the stale packets to drop: more than a socket buffer holds.
+/// The most packets that [`BoundSocket::drop_stale_packets`] drops. This is more than a socket buffer holds, and ends
+/// the loop if packets keep arriving.
 const STALE_PACKETS_MAX: usize = 65_536;
 
-/// A bound socket, with its actual buffer size if that is smaller than requested.
+/// A UDP socket that is bound but not yet used by QUIC.
 #[derive(Debug)]
 pub(crate) struct BoundSocket {
+    /// The socket, which no forked child keeps.
     socket: ParentOnly<UdpSocket>,
+    /// The actual size of the socket's buffers in bytes, if it is smaller than requested.
     short: Option<usize>,
 }
 
 impl BoundSocket {
+    /// Makes one attempt to bind `addr`, and requests socket buffers of `buffer` bytes.
     fn new(addr: SocketAddr, buffer: usize) -> io::Result<Self> {
         quic::bind_udp_socket(addr, buffer).map(|(socket, short)| Self { socket, short })
     }
 
-    /// Binds, blocking the thread for up to a second while the address is in use.
+    /// Binds `addr`, blocking the thread for up to a second while the address is in use.
     pub(crate) fn bind_blocking(addr: SocketAddr, buffer: usize) -> io::Result<Self> {
         let until = Instant::now() + BIND_TIMEOUT;
         loop {
@@ -46,8 +55,8 @@ impl BoundSocket {
         }
     }
 
-    /// Binds, waiting up to `timeout` while the address is in use. Does not block the runtime, which the current holder of the
-    /// address may need in order to shut down.
+    /// Binds `addr`, waiting up to `timeout` while the address is in use. Does not block the runtime, which the current
+    /// holder of the address may need in order to shut down.
     pub(crate) async fn bind_with_retries(
         addr: SocketAddr,
         buffer: usize,
@@ -66,6 +75,7 @@ impl BoundSocket {
 
     /// Checks that the current runtime has a timer and can register the socket.
     pub(crate) fn check_runtime_drivers(self) -> io::Result<Self> {
+        // Creating a timer panics if the runtime has no time driver.
         drop(tokio::time::sleep(Duration::ZERO));
         check_runtime_can_watch(&*self.socket)?;
         Ok(self)
@@ -74,6 +84,8 @@ impl BoundSocket {
     /// Drops packets that arrived before the endpoint listened: their senders have given up, and they would delay new ones.
     pub(crate) fn drop_stale_packets(&self) -> io::Result<()> {
         self.socket.set_nonblocking(true)?;
+
+        // One byte of buffer suffices: the rest of each packet is discarded.
         let mut byte = [0; 1];
         // An error means an empty buffer, or that an earlier packet bounced. A broken socket fails again later.
         let _dropped =
@@ -86,7 +98,7 @@ impl BoundSocket {
     }
 }
 
-/// Opens an endpoint; with a server configuration it also accepts.
+/// Opens a QUIC endpoint on the socket. With a `server` configuration, the endpoint also accepts connections.
 pub(crate) fn open_quic_endpoint(
     bound: BoundSocket,
     identity: &Identity,
@@ -94,6 +106,7 @@ pub(crate) fn open_quic_endpoint(
     limits: &TransportLimits,
     tasks: &TransportTaskSupervisor,
 ) -> io::Result<Endpoint> {
+    // Only a node warns about small buffers, not a client.
     if let (Some(got), Some(_)) = (bound.short, &server) {
         let wanted = limits.socket_buffer;
         tracing::warn!(
@@ -102,6 +115,8 @@ pub(crate) fn open_quic_endpoint(
             "small socket buffer, bursts may be lost; raise net.core.rmem_max and wmem_max"
         );
     }
+
+    // The socket registers itself with the current runtime.
     let _context = tasks.handle().enter();
     Endpoint::new_with_abstract_socket(
         quic::endpoint_config(identity),

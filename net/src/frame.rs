@@ -1,5 +1,8 @@
 //! The wire format of a frame, and the checks on received frames.
 //!
+//! A QUIC stream carries plain bytes. Frames divide these bytes into messages. A sender puts a [`header`] before each
+//! payload, and a receiver feeds the stream to a [`FrameDecoder`].
+//!
 //! | offset | bytes  | field    | note                                             |
 //! |--------|--------|----------|--------------------------------------------------|
 //! | 0      | 4      | magic    | `rmap`                                           |
@@ -20,15 +23,22 @@ use raftmap_process::error::{apply, debug_with_message};
 
 /// Size of the frame header in bytes.
 pub const HEADER_LEN: usize = 16;
-/// The first frame kind available to users of the transport. All kinds from here to 255 are theirs.
+/// The first frame kind available to users of the transport. They may use every kind from this number to 255.
 pub const FIRST_USER_KIND: u8 = 16;
 
+/// A step of the introduction with which every connection begins.
 pub(crate) const HELLO: u8 = 1;
+/// A client's request to a node.
 pub(crate) const REQUEST: u8 = 2;
+/// A node's reply to a client.
 pub(crate) const REPLY: u8 = 3;
+/// The offer of a snapshot to a peer.
 pub(crate) const SNAPSHOT_OFFER: u8 = 4;
+/// The receiver's acceptance of a snapshot offer.
 pub(crate) const SNAPSHOT_ACCEPT: u8 = 5;
+/// The receiver's refusal of an offered or a received snapshot.
 pub(crate) const SNAPSHOT_REFUSE: u8 = 6;
+/// The receiver's confirmation that it has stored the whole snapshot.
 pub(crate) const SNAPSHOT_DONE: u8 = 7;
 
 const FRAME_MAGIC: [u8; 4] = *b"rmap";
@@ -57,9 +67,9 @@ pub enum FrameError {
     Length {
         /// The frame's kind.
         kind: u8,
-        /// The length it claims, in bytes.
+        /// The payload length that the header claims, in bytes.
         length: u32,
-        /// The most that is accepted, in bytes.
+        /// The largest accepted payload, in bytes.
         limit: usize,
     },
     /// The checksum does not match.
@@ -74,7 +84,7 @@ pub enum FrameError {
         /// The checksum in the header.
         claimed: u32,
     },
-    /// The stream ended inside a frame.
+    /// The stream ended after this many bytes of a frame.
     #[error("stream ended {0} bytes into a frame")]
     Truncated(usize),
 }
@@ -88,7 +98,8 @@ pub struct Frame {
     pub payload: Bytes,
 }
 
-/// The header of a frame whose payload is the concatenation of `parts`. `None` if the length exceeds a `u32`.
+/// Returns the header of a frame whose payload is the concatenation of `parts`, or `None` if the payload's length
+/// exceeds a `u32`.
 pub fn header(kind: u8, parts: &[Bytes]) -> Option<[u8; HEADER_LEN]> {
     let length: usize = parts.iter().map(Bytes::len).sum();
     let mut header = [0; HEADER_LEN];
@@ -97,12 +108,14 @@ pub fn header(kind: u8, parts: &[Bytes]) -> Option<[u8; HEADER_LEN]> {
     checked[4] = FRAME_VERSION;
     checked[5] = kind;
     checked[8..].copy_from_slice(&u32::try_from(length).ok()?.to_le_bytes());
+
     let mut crc = crc32fast::Hasher::new();
     crc.update(checked);
     for part in parts.iter() {
         crc.update(part);
     }
     crc_field.copy_from_slice(&crc.finalize().to_le_bytes());
+
     Some(header)
 }
 
@@ -111,20 +124,24 @@ pub fn header(kind: u8, parts: &[Bytes]) -> Option<[u8; HEADER_LEN]> {
 /// Memory use depends on the bytes received, never on the length that a header claims.
 #[derive(Debug)]
 pub struct FrameDecoder {
+    /// The frame kinds that are accepted.
     kinds: RangeInclusive<u8>,
+    /// The largest accepted payload, in bytes.
     limit: usize,
+    /// The received bytes that have not been returned as a frame. They begin at a frame boundary.
     buffer: BytesMut,
 }
 
 /// A header that passed every check which needs no payload.
 struct CheckedFrameHeader {
     kind: u8,
+    /// The length of the payload, in bytes.
     length: usize,
     crc: u32,
 }
 
 impl FrameDecoder {
-    /// Accepts frames of these kinds with at most `limit` payload bytes.
+    /// Creates a decoder that accepts frames of the given `kinds` with at most `limit` payload bytes.
     pub fn new(kinds: RangeInclusive<u8>, limit: usize) -> Self {
         FrameDecoder { kinds, limit, buffer: BytesMut::new() }
     }
@@ -140,15 +157,15 @@ impl FrameDecoder {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Makes room for this many received bytes at once, so that adding them in pieces moves nothing.
+    /// Reserves capacity for `bytes` more bytes, so that adding them in pieces does not reallocate the buffer.
     pub(crate) fn reserve(&mut self, bytes: usize) {
         self.buffer.reserve(bytes);
     }
 
-    /// The next whole frame, or `None` when more bytes are needed.
+    /// Returns the next whole frame, or `None` if more bytes are needed.
     ///
     /// # Errors
-    /// [`FrameError`], as early as possible: a bad header is rejected without waiting for its payload.
+    /// Returns a [`FrameError`] as early as possible: a bad header is rejected without waiting for its payload.
     #[expect(
         clippy::should_implement_trait,
         reason = "a failed decoder has no next item, so it is no iterator"
@@ -158,8 +175,10 @@ impl FrameDecoder {
         if self.buffer.len() < HEADER_LEN + claim.length {
             return Ok(None);
         }
+
         let frame = self.buffer.split_to(HEADER_LEN + claim.length).freeze();
         let payload = frame.slice(HEADER_LEN..);
+
         let mut crc = crc32fast::Hasher::new();
         crc.update(&frame[..12]);
         crc.update(&payload);
@@ -169,10 +188,10 @@ impl FrameDecoder {
         }
     }
 
-    /// The payload length of the partly received frame; `None` until its header is complete.
+    /// Returns the payload length of the partly received frame, or `None` until its header is complete.
     ///
     /// # Errors
-    /// As [`next`](Self::next).
+    /// Returns a [`FrameError`] if the header is malformed.
     pub fn partial_frame_payload_len(&self) -> Result<Option<usize>, FrameError> {
         Ok(self.check_header()?.map(|claim| claim.length))
     }
@@ -186,14 +205,16 @@ impl FrameDecoder {
     /// Checks that the stream is at a frame boundary, where it may end.
     ///
     /// # Errors
-    /// [`FrameError::Truncated`] when it ended inside a frame.
+    /// Returns [`FrameError::Truncated`] if a part of a frame is buffered.
     pub fn finish(&self) -> Result<(), FrameError> {
         if self.buffer.is_empty() { Ok(()) } else { Err(FrameError::Truncated(self.buffer.len())) }
     }
 
+    /// Parses and checks the header at the start of the buffer. Returns `None` until the header is complete.
     fn check_header(&self) -> Result<Option<CheckedFrameHeader>, FrameError> {
         let Some(header) = self.buffer.first_chunk::<HEADER_LEN>() else { return Ok(None) };
         let [m0, m1, m2, m3, version, kind, r0, r1, l0, l1, l2, l3, c0, c1, c2, c3] = *header;
+
         if [m0, m1, m2, m3] != FRAME_MAGIC {
             return Err(FrameError::Magic([m0, m1, m2, m3]));
         }
@@ -206,10 +227,12 @@ impl FrameDecoder {
         if [r0, r1] != [0, 0] {
             return Err(FrameError::Reserved(u16::from_le_bytes([r0, r1])));
         }
+
         let length = u32::from_le_bytes([l0, l1, l2, l3]);
         if length as usize > self.limit {
             return Err(FrameError::Length { kind, length, limit: self.limit });
         }
+
         Ok(Some(CheckedFrameHeader {
             kind,
             length: length as usize,

@@ -1,8 +1,14 @@
-//! raftmap's transport: framed messages over QUIC with mTLS. Independent of Raft and of storage.
+//! raftmap's transport: framed messages over QUIC with mTLS.
 //!
-//! A node runs [`PeerTransport`]: one UDP port for its peers and its clients. A client runs a [`ClientEndpoint`]. Both present an
-//! [`Identity`], and no data is exchanged before both certificates are verified. Messages are opaque to this crate: a kind and a
-//! payload, in the format that [`frame`] describes.
+//! This crate knows nothing of Raft or of storage. A message is a kind and an opaque payload, sent as a *frame* in the
+//! format that [`frame`] describes.
+//!
+//! - A node runs a [`PeerTransport`], which serves the other nodes (its *peers*) and its clients on one UDP port. The
+//!   transport calls a [`PeerHandler`] for peers, and a [`ClientService`] for clients.
+//! - A client runs a [`ClientEndpoint`], and opens a [`ClientConnection`] to each node that it talks to.
+//!
+//! Both sides present an [`Identity`], and exchange no data before both certificates are verified. Each side then
+//! introduces itself with a first message, its *hello*, which the other side may refuse.
 //!
 //! ```no_run
 //! # use std::{sync::Arc, net::SocketAddr};
@@ -68,8 +74,8 @@ pub use supervise::OnDead;
 pub use tls::AdmitError as Refusal;
 pub use tls::{AdmitError, TlsError};
 
-// The names of earlier releases. Three are visible: cargo-semver-checks takes a trait for sealed if a parameter's type has
-// any hidden name.
+// The names of earlier releases. Three of them stay visible, because cargo-semver-checks regards a trait as sealed if
+// the type of one of its parameters has a hidden name.
 #[doc(hidden)]
 pub use self::BoundPort as Port;
 #[doc(hidden)]

@@ -1,4 +1,11 @@
 //! The transport's size limits and timeouts, and what happens when each is reached.
+//!
+//! The limits bound the memory and the time that a slow or hostile connection can cost. Each direction has its own
+//! mechanism:
+//!
+//! - Outgoing frames wait in a *queue* of limited size. Sending never blocks, so a frame that does not fit is rejected.
+//! - Incoming frames hold *credit* until the application has processed them. A stream is not read while its credit is
+//!   used up, which slows the sender down.
 
 use std::time::Duration;
 
@@ -7,56 +14,63 @@ use raftmap_process::error::{apply, debug_with_message};
 /// The transport's limits; sizes are in bytes. [`TransportLimits::default`] suits three to seven nodes on a local network.
 #[derive(Clone, Debug)]
 pub struct TransportLimits {
-    /// Timeout for the TLS handshake together with the hello exchange.
+    /// The timeout for the TLS handshake. The exchange of hellos, which follows the handshake, gets the same time
+    /// again.
     pub handshake: Duration,
     /// Idle timeout: a connection that receives nothing for this long is closed. Must exceed `keep_alive`.
     pub idle: Duration,
-    /// Interval of the dialling side's keep-alives on a quiet connection. About a third of `idle`.
+    /// The interval at which the dialling side sends keep-alives on a quiet connection. Should be about a third of
+    /// `idle`.
     pub keep_alive: Duration,
-    /// Initial backoff before dialling again; doubles, with jitter, up to `backoff_max`.
+    /// The first pause before a peer is dialled again. The pause doubles after each failure, with jitter.
     pub backoff_min: Duration,
-    /// Maximum backoff before dialling again.
+    /// The longest pause before a peer is dialled again.
     pub backoff_max: Duration,
-    /// Bytes queued to one peer as [`Class::Urgent`](crate::TrafficClass); a frame that does not fit is dropped and counted.
+    /// The capacity of each peer's queue of [urgent](crate::TrafficClass::Urgent) frames. A frame that does not fit is
+    /// dropped and counted. This is also the credit for the urgent frames from that peer.
     pub urgent_queue: usize,
-    /// Bytes queued to one peer as [`Class::Log`](crate::TrafficClass); a frame that does not fit is dropped and counted.
+    /// The capacity of each peer's queue of [log](crate::TrafficClass::Log) frames. A frame that does not fit is
+    /// dropped and counted. This is also the credit for the log frames from that peer.
     pub log_queue: usize,
-    /// Largest payload of an urgent frame. At most `urgent_queue` with its header.
+    /// The largest payload of an urgent frame. With its header, the frame must fit into `urgent_queue`.
     pub urgent_frame: usize,
-    /// Largest payload of a log frame. At most `log_queue` with its header.
+    /// The largest payload of a log frame. With its header, the frame must fit into `log_queue`.
     pub log_frame: usize,
-    /// Largest payload of a client's request.
+    /// The largest payload of a client's request.
     pub request_frame: usize,
-    /// Largest payload of a reply to a client.
+    /// The largest payload of a reply to a client.
     pub reply_frame: usize,
-    /// Request bytes queued on one client connection (client side); above it `send` returns an error.
+    /// The capacity of a client's queue of requests, per connection. Sending fails if a request does not fit.
     pub request_queue: usize,
-    /// Reply bytes queued for one client; above it the reader is too slow and the connection is closed.
+    /// The capacity of a node's queue of replies, per client. A client that lets the queue overflow reads too slowly,
+    /// and is disconnected.
     pub reply_queue: usize,
-    /// Request bytes of one connection that are delivered and not yet released; above it reading pauses (backpressure).
+    /// The credit of one client connection: the bytes of its requests that may be delivered but not yet processed. The
+    /// node stops reading the connection while the credit is used up.
     pub request_credit: usize,
-    /// Request bytes of all connections that are delivered and not yet released; above it reading pauses. Up to half of it
-    /// pays for receive windows beyond 64 KiB, for clients on long links.
+    /// The credit of all client connections together. Up to half of this credit may be spent on receive windows larger
+    /// than 64 KiB, which clients with a long round trip need.
     pub all_requests_credit: usize,
     /// Read timeout within a client request. A partly received request must make progress within this time, and complete within
     /// this time plus its length divided by `request_pace`; otherwise its connection is closed.
     pub request_patience: Duration,
     /// Minimum transfer rate of a partly received request, in bytes per second.
     pub request_pace: usize,
-    /// Total bytes of partly received client requests larger than 64 KiB; above it reading pauses.
+    /// The total size of the partly received requests that are larger than 64 KiB. Further large requests wait.
     pub large_requests: usize,
-    /// Limit on concurrent client connections; further ones are refused.
+    /// The limit on concurrent client connections. Further clients are refused.
     pub clients: usize,
-    /// Limit on concurrent handshakes; further ones are refused. Above a quarter of it, a QUIC retry validates addresses.
+    /// The limit on concurrent handshakes. Further attempts are ignored. Once more than a quarter of this number are in
+    /// progress, a QUIC retry validates each new source address.
     pub handshakes: usize,
-    /// Requested size of each socket buffer. A smaller buffer causes a warning, not an error.
+    /// The requested size of each socket buffer. A smaller buffer causes a warning, not an error.
     pub socket_buffer: usize,
-    /// Hand the kernel several packets in one call. Off for network cards that mishandle it.
+    /// Whether to hand the kernel several packets in one call. Turn this off for network cards that mishandle it.
     pub segmentation_offload: bool,
     /// A snapshot transfer fails if it makes no progress for this long.
     pub snapshot_stall: Duration,
-    /// How long the receiver of a complete snapshot may take to accept it: loading a large map takes minutes. A dead receiver is
-    /// detected when its connection closes.
+    /// How long the receiver of a snapshot may take to answer the offer, or to accept the complete snapshot. Loading a
+    /// large map takes minutes. A dead receiver is detected earlier, when its connection closes.
     pub snapshot_verdict: Duration,
 }
 
@@ -99,9 +113,12 @@ impl Default for TransportLimits {
 #[derive(thiserror::Error, PartialEq, Eq)]
 #[error("limit {low} = {low_value} must be {rule} {high} = {high_value}")]
 pub struct TransportLimitsError {
+    /// The name of the limit that the message mentions first, usually the limit that must be smaller.
     low: &'static str,
     low_value: u128,
+    /// How `low` must relate to `high`: "below", "within" or "above".
     rule: &'static str,
+    /// The name of the limit or constant with which `low` is compared.
     high: &'static str,
     high_value: u128,
 }
@@ -110,7 +127,7 @@ impl TransportLimits {
     /// Checks that the limits are consistent with each other.
     ///
     /// # Errors
-    /// The first inconsistent pair, with both values.
+    /// Returns the first inconsistent pair of limits, with both values.
     pub fn validate(&self) -> Result<(), TransportLimitsError> {
         let below = |low, low_value: Duration, high, high_value: Duration| {
             check_limit_pair(
@@ -120,6 +137,7 @@ impl TransportLimits {
                 (high, high_value.as_millis()),
             )
         };
+
         let fits = |low, low_value: usize, high, high_value: usize| {
             let room = high_value.saturating_sub(crate::frame::HEADER_LEN);
             check_limit_pair(
@@ -129,15 +147,19 @@ impl TransportLimits {
                 (high, high_value as u128),
             )
         };
+
         below("keep_alive (ms)", self.keep_alive, "idle (ms)", self.idle)?;
         below("keep_alive (ms)", self.keep_alive, "a year (ms)", Duration::from_secs(365 * 86_400))?;
         below("backoff_min (ms)", self.backoff_min, "backoff_max (ms)", self.backoff_max)?;
+
         fits("urgent_frame", self.urgent_frame, "urgent_queue", self.urgent_queue)?;
         fits("log_frame", self.log_frame, "log_queue", self.log_queue)?;
         fits("request_frame", self.request_frame, "request_queue", self.request_queue)?;
         fits("request_frame", self.request_frame, "request_credit", self.request_credit)?;
         fits("request_credit", self.request_credit, "all_requests_credit", self.all_requests_credit)?;
         fits("request_frame", self.request_frame, "large_requests", self.large_requests)?;
+
+        // A partly received request needs a usable timeout and rate.
         below("nothing (ms)", Duration::ZERO, "request_patience (ms)", self.request_patience)?;
         below("request_patience (ms)", self.request_patience, "a day (ms)", Duration::from_secs(86_400))?;
         check_limit_pair(
@@ -146,6 +168,8 @@ impl TransportLimits {
             ("request_pace", self.request_pace as u128),
             ("nothing", 0),
         )?;
+
+        // Credit is taken from semaphores, which count in a `u32`.
         fits("large_requests", self.large_requests, "a u32", u32::MAX as usize)?;
         fits("reply_frame", self.reply_frame, "reply_queue", self.reply_queue)?;
         fits("all_requests_credit", self.all_requests_credit, "a u32", u32::MAX as usize)?;
@@ -153,6 +177,7 @@ impl TransportLimits {
     }
 }
 
+/// Returns an error that names both limits and their values, unless the `rule` between them `holds`.
 fn check_limit_pair(
     rule: &'static str,
     holds: bool,

@@ -1,7 +1,19 @@
 //! The send queue of a stream: bounded in bytes, never blocking the sender, and drained in batches.
 //!
-//! Small parts are copied into one buffer, so that a hundred small frames cost one write. Large parts are not copied. Small
-//! messages can also share a frame, which stays open until the writer takes it.
+//! Any thread may push frames into a [`SendQueue`]. One task, the *writer*, takes the queued bytes and writes them to a
+//! QUIC stream. The queue keeps the writer's work small in two ways:
+//!
+//! - A payload is given as a list of *parts*. Headers and small parts are copied into one buffer, so that a hundred
+//!   small frames cost one write. Large parts are queued without a copy.
+//! - Small messages can be packed into a *shared frame*, which saves a header and a checksum for each. The shared frame
+//!   accepts messages until it is full, another frame is pushed, or the writer takes it.
+//!
+//! The queued bytes lie in three places, from the oldest to the newest:
+//!
+//! ```text
+//! chunks                 tail                            shared frame
+//! ready for the writer | small parts being collected   | a payload that has no header yet
+//! ```
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -12,13 +24,14 @@ use tokio::sync::Notify;
 use crate::frame::{self, HEADER_LEN};
 use crate::supervise::lock;
 
-/// Parts up to this size are copied: the copy costs less than a chunk of their own would.
+/// The largest part that is copied, in bytes. Up to this size, a copy costs less than a separate chunk.
 const COPIED_PART_BYTES_MAX: usize = 4 * 1024;
 
-/// After this many messages that came alone, a writer waits for others only once in as many.
+/// After this many batches in a row that no further message has joined, [`SendQueue::take_batch`] stops yielding to
+/// other tasks. From then on, it tries again once in this many batches.
 const LONE_MESSAGES_PER_COALESCE_RETRY: u32 = 16;
 
-/// Limit on the payload of a frame that small messages share.
+/// The largest payload of a frame that several small messages share, in bytes.
 pub const PACK_BYTES_MAX: usize = 48 * 1024;
 
 /// Why a frame was not queued.
@@ -30,6 +43,7 @@ pub(crate) enum EnqueueError {
     Full,
 }
 
+/// The size limits of a [`SendQueue`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SendQueueLimits {
     /// Limit on the bytes of all queued frames, including headers.
@@ -38,24 +52,31 @@ pub(crate) struct SendQueueLimits {
     pub(crate) frame: usize,
 }
 
-/// A FIFO queue of encoded frames.
+/// A FIFO queue of encoded frames, with any number of senders and one writer.
 #[derive(Debug)]
 pub(crate) struct SendQueue {
     bounds: SendQueueLimits,
     state: Mutex<SendQueueState>,
+    /// Wakes the writer when the queue ceases to be empty.
     ready: Notify,
 }
 
+/// The contents of a [`SendQueue`].
 #[derive(Debug, Default)]
 struct SendQueueState {
+    /// Whether the queue accepts frames, which it does while it has a stream.
     open: bool,
-    /// Bytes in `chunks` and `tail`, and of the frame in `pack`.
+    /// The bytes that the writer has yet to take, including the future header of the shared frame.
     queued: usize,
-    /// Bytes taken by the writer and perhaps not yet written. They still count towards the limit.
+    /// The bytes of the writer's latest batch. They may not have been written yet, so they count towards the limit
+    /// until the writer asks for more.
     taken: usize,
+    /// The oldest queued bytes, ready for the writer.
     chunks: VecDeque<Bytes>,
+    /// The headers and small parts that follow `chunks`, copied into one buffer.
     tail: BytesMut,
-    /// The kind and the payload so far of a last frame that takes more messages; empty if there is none.
+    /// The kind and the payload so far of the shared frame, which follows `tail`. The payload is empty if there is no
+    /// shared frame.
     pack: (u8, BytesMut),
     /// How many calls of [`SendQueue::take_batch`] in a row have found no further message.
     empty_gathers: u32,
@@ -77,6 +98,7 @@ impl SendQueue {
         *lock(&self.state) = SendQueueState::default();
     }
 
+    /// Returns the limit on the bytes of all queued frames.
     pub(crate) fn capacity_bytes(&self) -> usize {
         self.bounds.queue
     }
@@ -86,7 +108,8 @@ impl SendQueue {
         self.push_if_headroom_remains(0, kind, parts)
     }
 
-    /// As `push`, but only if `spare` bytes stay free afterwards. An empty queue ignores `spare`.
+    /// Adds one frame whose payload is the concatenation of `parts`, but only if `spare` bytes of the queue stay free
+    /// afterwards. An empty queue ignores `spare`.
     pub(crate) fn push_if_headroom_remains(
         &self,
         spare: usize,
@@ -97,19 +120,23 @@ impl SendQueue {
         if length > self.bounds.frame {
             return Err(EnqueueError::Full);
         }
+
         let header = frame::header(kind, parts).ok_or(EnqueueError::Full)?;
         self.enqueue(
             spare,
             |_| HEADER_LEN + length,
             |state| {
+                // The shared frame is older, so it must come first.
                 state.finish_shared_frame();
                 state.add(&header, parts);
             },
         )
     }
 
-    /// Adds `message` to the last frame, if this method opened it and it has room. Otherwise opens a frame that begins with
-    /// `start`.
+    /// Appends `message` to the shared frame. If there is no shared frame of this `kind`, or the message does not fit,
+    /// begins a new shared frame whose payload starts with `start`.
+    ///
+    /// Fails unless `spare` bytes of the queue stay free afterwards. An empty queue ignores `spare`.
     pub(crate) fn push_into_shared_frame(
         &self,
         spare: usize,
@@ -121,11 +148,13 @@ impl SendQueue {
         if start.len() + message.len() > most {
             return Err(EnqueueError::Full);
         }
+
         let joins = |SendQueueState { pack: (open, pack), .. }: &SendQueueState| {
             !pack.is_empty() && *open == kind && pack.len() + message.len() <= most
         };
         let bytes =
             |state: &SendQueueState| message.len() + if joins(state) { 0 } else { HEADER_LEN + start.len() };
+
         self.enqueue(spare, bytes, |state| {
             if !joins(state) {
                 state.finish_shared_frame();
@@ -136,6 +165,7 @@ impl SendQueue {
         })
     }
 
+    /// Checks under the lock that `bytes` fit with `spare` bytes left, calls `add` to queue them, and wakes the writer.
     fn enqueue(
         &self,
         spare: usize,
@@ -146,16 +176,20 @@ impl SendQueue {
         if !state.open {
             return Err(EnqueueError::Closed);
         }
+
         let waiting = state.queued + state.taken;
         let bytes = bytes(&state);
         let spare = if waiting == 0 { 0 } else { spare };
         if waiting + bytes > self.bounds.queue.saturating_sub(spare) {
             return Err(EnqueueError::Full);
         }
+
         let was_empty = state.queued == 0;
         state.queued += bytes;
         add(&mut state);
         drop(state);
+
+        // The writer sleeps only on an empty queue.
         if was_empty {
             self.ready.notify_one();
         }
@@ -167,9 +201,13 @@ impl SendQueue {
         self.take_up_to(usize::MAX).await
     }
 
-    /// As `take`, but first lets the runtime's other tasks run, so that their messages leave in the same packets. That
-    /// costs a turn of the runtime and a system call, so it is only tried now and then while it adds nothing.
+    /// Waits for frames and takes all of them, but first yields to the runtime's other tasks, so that their messages
+    /// leave in the same packets.
+    ///
+    /// Yielding costs a pass through the runtime's scheduler and a system call. While it gathers no further messages,
+    /// it is therefore tried only now and then.
     pub(crate) async fn take_batch(&self) -> Vec<Bytes> {
+        // Wait for the first message.
         let (queued, in_vain) = loop {
             {
                 let mut state = lock(&self.state);
@@ -180,20 +218,27 @@ impl SendQueue {
             }
             self.ready.notified().await;
         };
+
         if in_vain < LONE_MESSAGES_PER_COALESCE_RETRY
             || in_vain.is_multiple_of(LONE_MESSAGES_PER_COALESCE_RETRY)
         {
             tokio::task::yield_now().await;
         }
+
+        // Remember whether further messages have arrived in the meantime.
         {
             let mut state = lock(&self.state);
             state.empty_gathers = if state.queued > queued { 0 } else { in_vain.wrapping_add(1) };
         }
+
         self.take().await
     }
 
-    /// As `take`, but at most `most` bytes, which may end inside a frame. A batch counts towards the limit until all of it is
-    /// written, so on a slow network a writer that takes everything halves the queue's capacity.
+    /// Waits for frames and takes at most `most` bytes, which may end inside a frame. The previous batch now counts as
+    /// written.
+    ///
+    /// A batch counts towards the limit until all of it is written. On a slow network, a writer that always took
+    /// everything would therefore halve the queue's usable capacity.
     pub(crate) async fn take_up_to(&self, most: usize) -> Vec<Bytes> {
         loop {
             if let Some(chunks) = lock(&self.state).take(most) {
@@ -205,8 +250,10 @@ impl SendQueue {
 }
 
 impl SendQueueState {
+    /// Appends an encoded frame, copying its header and its small parts. The caller accounts for the bytes.
     fn add(&mut self, header: &[u8], parts: &[Bytes]) {
         self.tail.extend_from_slice(header);
+
         for part in parts {
             if part.len() <= COPIED_PART_BYTES_MAX {
                 self.tail.extend_from_slice(part);
@@ -217,31 +264,39 @@ impl SendQueueState {
         }
     }
 
+    /// Gives the shared frame, if there is one, its header and appends it like any other frame.
     fn finish_shared_frame(&mut self) {
         if !self.pack.1.is_empty() {
             let payload = [self.pack.1.split().freeze()];
-            // A pack is far too short to have no header.
+            // Only a payload of 4 GiB or more has no header, and a shared frame is far shorter.
             if let Some(header) = frame::header(self.pack.0, &payload) {
                 self.add(&header, &payload);
             }
         }
     }
 
+    /// Moves the copied bytes in `tail` to the end of `chunks`.
     fn flush_tail(&mut self) {
         if !self.tail.is_empty() {
             self.chunks.push_back(self.tail.split().freeze());
         }
     }
 
+    /// Releases the previous batch, and takes up to `most` bytes as the next batch. Returns `None` if nothing is
+    /// queued.
     fn take(&mut self, most: usize) -> Option<Vec<Bytes>> {
         self.taken = 0;
         if self.queued == 0 {
             return None;
         }
+
+        // Gather all queued bytes in `chunks`.
         self.finish_shared_frame();
         self.flush_tail();
+
         self.taken = self.queued.min(most);
         self.queued -= self.taken;
+
         let mut taken = Vec::new();
         let mut left = self.taken;
         while left > 0
@@ -253,6 +308,7 @@ impl SendQueueState {
             left -= chunk.len();
             taken.push(chunk);
         }
+
         Some(taken)
     }
 }

@@ -1,4 +1,9 @@
 //! QUIC parameters and socket buffers, tuned for a cluster rather than the open internet.
+//!
+//! A node cannot tell a peer from a client before the handshake, and it may have many clients. So every connection
+//! starts with a single stream and a small receive window, which bounds the memory that the connection can tie up.
+//! [`widen_windows_for_peer`] raises the limits once the other side has proved to be a node. For a client, the `window`
+//! module decides when the receive window grows.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -13,19 +18,26 @@ use crate::congestion::TolerantCubicFactory;
 use crate::identity::Identity;
 use crate::limits::TransportLimits;
 
-/// At most this many packets go to the kernel in one call (quinn's number), and one call carries at most 64 KiB.
+/// The most packets that quinn hands to the kernel in one call, with generic segmentation offload (GSO).
 const GSO_SEGMENTS_MAX: u16 = 10;
+/// The largest UDP payload on loopback, in bytes. The packets of one GSO call must fit into 64 KiB together.
 const MTU_LOOPBACK: u16 = 65_000 / GSO_SEGMENTS_MAX;
+/// The largest UDP payload elsewhere, in bytes: Ethernet's 1,500 without the IPv6 and UDP headers.
 const MTU_REMOTE: u16 = 1452;
+
+/// The receive window of each stream, in bytes.
 pub(crate) const STREAM_WINDOW: u32 = 1024 * 1024;
-/// The send window of every connection, and the receive window of the side that dials, until it is known to be a peer's.
+/// The initial send window of every connection, and the initial receive window of the side that dials, in bytes.
 const CONNECTION_WINDOW: u32 = 2 * 1024 * 1024;
-/// A node's receive window until a connection is known to be a peer's, or a client's that needs more. The reader may buffer 64 KiB
-/// of a partial request besides.
+/// The initial receive window of a connection that a node accepts, in bytes. In addition, the node's reader may buffer
+/// 64 KiB of a partial request.
 pub(crate) const INITIAL_RECEIVE_WINDOW: u32 = 64 * 1024;
-/// Streams of each kind that a peer may open.
+
+/// The number of bidirectional streams that a peer may have open, and likewise of unidirectional streams.
 const STREAMS_PER_PEER_MAX: u32 = 4;
+/// The receive window of a peer's connection, over all its streams, in bytes.
 const PEER_RECEIVE_WINDOW: u32 = 8 * 1024 * 1024;
+/// The limit on the unacknowledged bytes that are sent on a peer's connection.
 const PEER_SEND_WINDOW: u64 = 8 * 1024 * 1024;
 
 /// Gives a peer's connection larger windows and more streams than a client's.
@@ -41,13 +53,17 @@ pub(crate) fn set_receive_window(connection: &quinn::Connection, size: usize) {
     connection.set_receive_window(VarInt::from_u32(u32::try_from(size).unwrap_or(u32::MAX)));
 }
 
-/// Lets a request of this length come as fast as it can, and no more than that: a smaller window takes back nothing that was
-/// granted, but grants nothing new until as much was read.
+/// Lets a client send `length` bytes beyond its receive window of `window` bytes, once.
+///
+/// The window is widened and at once narrowed again. QUIC cannot take back what it has granted, so the extra bytes may
+/// still arrive. After that, QUIC grants nothing new until as many bytes have been read.
 pub(crate) fn widen_window_for_request(connection: &quinn::Connection, window: usize, length: usize) {
     set_receive_window(connection, window.saturating_add(length));
     set_receive_window(connection, window);
 }
 
+/// Returns the QUIC parameters with which a connection starts. `keep_alive` is the interval of keep-alives, if this
+/// side sends them. `local` says whether the connection runs over loopback.
 pub(crate) fn transport_config(
     limits: &TransportLimits,
     keep_alive: Option<Duration>,
@@ -55,7 +71,7 @@ pub(crate) fn transport_config(
 ) -> TransportConfig {
     let mut config = TransportConfig::default();
     config
-        // A client needs one.
+        // A client needs only one stream.
         .max_concurrent_bidi_streams(VarInt::from_u32(1))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
@@ -74,32 +90,40 @@ pub(crate) fn transport_config(
     config
 }
 
-/// Loopback carries packets of up to 64 KiB at the same cost per packet; elsewhere Ethernet's MTU is the limit.
+/// Returns the bounds for discovering the packet size. Loopback (`local`) carries large packets at the same cost per
+/// packet as small packets. Elsewhere, Ethernet's MTU is the limit.
 fn mtu_discovery(local: bool) -> MtuDiscoveryConfig {
     let mut config = MtuDiscoveryConfig::default();
     config.upper_bound(if local { MTU_LOOPBACK } else { MTU_REMOTE });
     config
 }
 
-/// Acknowledges less often than every second packet: each ACK is a packet to encrypt, send, receive and decrypt.
+/// Returns settings that ask for fewer acknowledgements than QUIC's default of one for every second packet. Each ACK is
+/// a packet to encrypt, send, receive and decrypt.
 fn ack_frequency() -> AckFrequencyConfig {
     let mut config = AckFrequencyConfig::default();
     config.ack_eliciting_threshold(VarInt::from_u32(10)).max_ack_delay(Some(Duration::from_millis(5)));
     config
 }
 
-/// The endpoint's settings. A stateless reset key that survives restarts lets peers detect a restart immediately.
+/// Returns the settings of an endpoint.
+///
+/// The key for stateless resets is derived from the identity, so it survives a restart. A restarted node can thus reset
+/// its old connections, and its peers notice the restart without waiting for a timeout.
 pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
     let mut config =
         EndpointConfig::new(Arc::new(StatelessResetKey(identity.derived_secret("raftmap stateless reset"))));
-    // Connection ids without a checksum: ids from before a restart must not look invalid, or they would get no stateless reset.
+
+    // Use connection ids without a checksum. Otherwise an id from before a restart would look invalid, and get no
+    // stateless reset.
     config.cid_generator(|| Box::new(quinn_proto::RandomConnectionIdGenerator::new(8)));
+
     // Cannot fail: `MTU_LOOPBACK` is a constant above the minimum of 1200.
     let _ = config.max_udp_payload_size(MTU_LOOPBACK);
     config
 }
 
-/// Makes and checks reset tokens.
+/// The key with which an endpoint makes and checks stateless reset tokens, using keyed BLAKE3.
 struct StatelessResetKey([u8; 32]);
 
 impl HmacKey for StatelessResetKey {
@@ -121,19 +145,25 @@ impl HmacKey for StatelessResetKey {
     }
 }
 
-/// Binds a socket with buffers large enough for a burst. Also returns the smaller buffer size if it is below `wanted`.
+/// Binds a UDP socket, and requests buffers of `wanted` bytes so that bursts are not dropped.
+///
+/// Returns the socket and, if either buffer is smaller than `wanted`, the size of the smaller buffer.
 pub(crate) fn bind_udp_socket(
     addr: SocketAddr,
     wanted: usize,
 ) -> std::io::Result<(ParentOnly<UdpSocket>, Option<usize>)> {
     let socket =
         ParentOnly::open(|| Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP)))?;
+
+    // An IPv6 socket also serves IPv4.
     if addr.is_ipv6() {
         socket.set_only_v6(false)?;
     }
+
     // Some systems grant less than requested and others refuse, so the actual sizes are read back below.
     let _refused = (socket.set_recv_buffer_size(wanted), socket.set_send_buffer_size(wanted));
     socket.bind(&addr.into())?;
+
     let got = socket.recv_buffer_size()?.min(socket.send_buffer_size()?);
     Ok((socket.convert(|socket| Ok(socket.into()))?, (got < wanted).then_some(got)))
 }

@@ -1,4 +1,16 @@
-//! The node side of client connections: one stream each, multiplexing many requests and replies.
+//! The node side of client connections. The `client` module is its counterpart.
+//!
+//! A client's connection has one QUIC stream, which carries all its requests and replies. After the TLS handshake,
+//! `peers::accept` takes the connection through two steps:
+//!
+//! 1. [`greet_client`] reads the client's *hello*, its first message, and asks the node's [`ClientService`] whether to
+//!    admit the client.
+//! 2. [`serve_client`] passes each request to the client's [`ClientSession`], and writes the replies that the node
+//!    queues through a [`ReplySender`].
+//!
+//! No client may exhaust the node's memory. A request therefore holds *credit*, permits of a semaphore, until the node
+//! has processed it, and a connection is not read while its credit is used up. A client that reads its replies too
+//! slowly, or stalls within a request, is disconnected.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,7 +34,9 @@ use crate::window::ReceiveWindow;
 /// Size limit in bytes of a client's hello and of the response to it.
 pub(crate) const CLIENT_HELLO_BYTES_MAX: usize = 16 * 1024;
 
-/// Requests up to this size do not count against `large_requests`: a connection has only one partial request.
+/// The largest request, in bytes, that arrives without credit from
+/// [`TransportLimits::large_requests`](crate::TransportLimits::large_requests). A connection has only one partial
+/// request at a time, so the limit on connections bounds the memory of small requests.
 const SMALL_REQUEST_BYTES: usize = 64 * 1024;
 
 /// The callback that a node implements to accept clients.
@@ -51,10 +65,13 @@ pub trait ClientSession: Send {
 #[derive(Clone, Debug)]
 pub struct ReplySender(Arc<ReplyQueue>);
 
+/// The state that the clones of a [`ReplySender`] share.
 #[derive(Debug)]
 struct ReplyQueue {
     queue: SendQueue,
     connection: Connection,
+    /// The transport's state, for its counters. The reference is weak, because the node may keep a sender after the
+    /// transport has stopped.
     shared: std::sync::Weak<PeerTransportState>,
 }
 
@@ -69,6 +86,7 @@ impl ReplySender {
             Err(EnqueueError::Closed) => false,
             Err(EnqueueError::Full) => {
                 self.0.queue.close();
+
                 if self
                     .0
                     .shared
@@ -78,6 +96,7 @@ impl ReplySender {
                     let addr = self.0.connection.remote_address();
                     tracing::info!(%addr, "client reads its replies too slowly");
                 }
+
                 stream::close(&self.0.connection, CloseCode::SlowReader, "replies are read too slowly");
                 false
             }
@@ -93,16 +112,17 @@ impl ReplySender {
         Ok(self.0.queue.push_if_headroom_remains(self.0.queue.capacity_bytes() / 4, REPLY, parts)?)
     }
 
-    /// As [`try_send`](Self::try_send), for a small message that shares a reply with others: see
-    /// [`ClientConnection::send_packed`](crate::ClientConnection::send_packed).
+    /// Queues a small message that may share one reply with other messages, as
+    /// [`ClientConnection::send_packed`](crate::ClientConnection::send_packed) does for requests. Like
+    /// [`try_send`](Self::try_send), this leaves a quarter of the queue free and never closes the connection.
     ///
     /// # Errors
-    /// As [`try_send`](Self::try_send).
+    /// Fails in the same cases as [`try_send`](Self::try_send).
     pub fn try_send_packed(&self, start: &[u8], message: &[u8]) -> Result<(), SendError> {
         Ok(self.0.queue.push_into_shared_frame(self.0.queue.capacity_bytes() / 4, REPLY, start, message)?)
     }
 
-    /// Whether the connection is still open.
+    /// Returns whether the connection is still open.
     pub fn is_open(&self) -> bool {
         self.0.connection.close_reason().is_none()
     }
@@ -111,14 +131,18 @@ impl ReplySender {
 /// A client whose hello was accepted and answered.
 pub(crate) struct GreetedClientConnection {
     connection: Connection,
+    /// The sending half of the connection's stream.
     send: SendStream,
+    /// The receiving half of the connection's stream.
     frames: FrameReader,
     session: Box<dyn ClientSession>,
     replies: ReplySender,
+    /// This connection's place within the limit on concurrent clients.
     _slot: OwnedSemaphorePermit,
 }
 
-/// Admits a client, or closes its connection with the reason.
+/// Exchanges hellos with a new client. Returns `None` if the client is refused, after closing its connection with the
+/// reason.
 pub(crate) async fn greet_client(
     shared: &Arc<PeerTransportState>,
     connection: Connection,
@@ -129,6 +153,7 @@ pub(crate) async fn greet_client(
         stream::close(&connection, CloseCode::Refused, "too many clients; try another node");
         return None;
     };
+
     let exchange = exchange_hello(shared, &connection, client, slot);
     let refused = match tokio::time::timeout(shared.limits.handshake, exchange).await {
         Ok(Ok(greeted)) => {
@@ -138,12 +163,15 @@ pub(crate) async fn greet_client(
         Ok(Err(reason)) => reason,
         Err(_) => "no hello in time".into(),
     };
+
     shared.counters.refused.increment();
     tracing::debug!(addr = %connection.remote_address(), reason = refused, "client refused");
     stream::close(&connection, CloseCode::Refused, &refused);
     None
 }
 
+/// Reads the client's hello, lets the [`ClientService`] admit the client, and sends the response. The error is the
+/// reason for a refusal, as text for the client.
 async fn exchange_hello(
     shared: &Arc<PeerTransportState>,
     connection: &Connection,
@@ -153,6 +181,7 @@ async fn exchange_hello(
     let (mut send, recv) = connection.accept_bi().await.map_err(|error| error.to_string())?;
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, CLIENT_HELLO_BYTES_MAX);
     let Frame { payload: hello, .. } = frames.next().await.map_err(|error| error.to_string())?;
+
     let queue = SendQueue::new(SendQueueLimits {
         queue: shared.limits.reply_queue,
         frame: shared.limits.reply_frame,
@@ -162,11 +191,14 @@ async fn exchange_hello(
         connection: connection.clone(),
         shared: Arc::downgrade(shared),
     }));
+
     // Open the queue first, so that replies sent from within `connected` are not lost. They follow the hello response.
     replies.0.queue.open();
     let (hello_response, session) = shared.clients.connected(client, hello, replies.clone())?;
+
     write_frame(&mut send, HELLO, hello_response).await.map_err(|error| error.to_string())?;
     frames.accept(REQUEST..=REQUEST, shared.limits.request_frame);
+
     Ok(GreetedClientConnection {
         connection: connection.clone(),
         send,
@@ -180,11 +212,14 @@ async fn exchange_hello(
 /// Serves requests and replies until the connection closes.
 pub(crate) async fn serve_client(shared: &Arc<PeerTransportState>, greeted: GreetedClientConnection) {
     let GreetedClientConnection { connection, mut send, mut frames, mut session, replies, _slot } = greeted;
-    // Writer and reader are separate tasks, so that a burst on one does not delay the other.
+
+    // The writer is a separate task, so that a burst of replies does not delay requests, nor the reverse.
     let writer = tokio::spawn(shared.tasks.with_panic_reporting("reply writer", {
         let replies = replies.clone();
         async move { write_queue(&mut send, &replies.0.queue).await }
     }));
+
+    // Read until the connection ends, or until the client's CA is dropped or its key is revoked.
     let error = tokio::select! {
         error = read_client_requests(shared, &connection, &mut frames, session.as_mut()) => error,
         _ = connection.closed() => StreamError::Ended,
@@ -194,17 +229,20 @@ pub(crate) async fn serve_client(shared: &Arc<PeerTransportState>, greeted: Gree
             StreamError::Ended
         }
     };
+
     close_after_error(&shared.counters, &connection, &error);
     replies.0.queue.close();
     writer.abort();
 }
 
+/// Passes each request to `session` until the stream fails, and returns the error.
 async fn read_client_requests(
     shared: &PeerTransportState,
     connection: &Connection,
     frames: &mut FrameReader,
     session: &mut dyn ClientSession,
 ) -> StreamError {
+    // This connection's own credit. Each request also takes from the credit of all clients.
     let room = Arc::new(Semaphore::new(shared.limits.request_credit));
     let limits = &shared.limits;
     let min_rate = MinimumRate {
@@ -214,17 +252,21 @@ async fn read_client_requests(
     };
     let mut window =
         ReceiveWindow::new(Instant::now(), shared.windows_share.clone(), shared.requests_credit.clone());
+
     loop {
         let widen = |length| {
             quic::widen_window_for_request(connection, window.size(), window.extra_window_for_request(length))
         };
         match frames.next_with_min_rate(min_rate, &shared.large_requests, widen).await {
             Ok(Frame { payload, .. }) => {
+                // Adapt the receive window to the client's throughput.
                 if let Some(size) =
                     window.on_frame_read(HEADER_LEN + payload.len(), || (Instant::now(), connection.rtt()))
                 {
                     quic::set_receive_window(connection, size);
                 }
+
+                // While this waits for credit, the stream is not read, which slows the client down.
                 let credit = ReceiveCredit::take(&room, Some(&shared.requests_credit), payload.len()).await;
                 session.request(payload, credit);
             }
@@ -233,6 +275,8 @@ async fn read_client_requests(
     }
 }
 
+/// Closes a client's connection with the code that fits `error`. Errors that are the client's fault are counted and
+/// logged.
 fn close_after_error(counters: &Counters, connection: &Connection, error: &StreamError) {
     match error {
         fault @ (StreamError::Frame(_) | StreamError::Content(_)) => {

@@ -1,4 +1,10 @@
-//! The sockets under QUIC: one that counts sent packets, and a stand-in for a node without a network.
+//! The sockets on which QUIC runs.
+//!
+//! quinn does its I/O through the trait [`AsyncUdpSocket`], which this module implements twice:
+//!
+//! - [`CountingSocket`] is the real UDP socket. It replaces quinn's own, because raftmap is embedded in other programs:
+//!   a forked child must not keep the port open, and the runtime may lack Tokio's I/O driver.
+//! - [`NoSocket`] does nothing, for a transport without a network.
 
 use std::io::{self, IoSliceMut};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -12,14 +18,18 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use raftmap_process::ParentOnly;
 use raftmap_process::socket::AsyncSocket;
 
-/// A UDP socket that no forked child keeps, and that also works on a runtime without tokio's I/O driver. It counts packets, because
-/// their cost at both ends exceeds that of the bytes.
+/// A UDP socket that no forked child keeps, and that also works on a runtime without Tokio's I/O driver.
+///
+/// The socket counts the packets that it sends, because the cost at both ends depends more on the number of packets
+/// than on their bytes.
 #[derive(Debug)]
 pub(crate) struct CountingSocket {
     socket: AsyncSocket<UdpSocket>,
     /// Which of the kernel's offloads the socket uses.
     state: UdpSocketState,
+    /// The local address to which the socket is bound.
     address: SocketAddr,
+    /// The number of sent packets, shared with the transport's other sockets.
     sent: Arc<AtomicU64>,
 }
 
@@ -28,6 +38,7 @@ impl CountingSocket {
     pub(crate) fn new(socket: ParentOnly<UdpSocket>, sent: Arc<AtomicU64>) -> io::Result<Self> {
         // This makes the socket non-blocking, and probes the kernel with short-lived sockets of its own.
         let state = raftmap_process::without_forks(|| UdpSocketState::new((&*socket).into()))?;
+
         Ok(Self { address: socket.local_addr()?, socket: AsyncSocket::new(socket)?, state, sent })
     }
 }
@@ -39,10 +50,13 @@ impl AsyncUdpSocket for CountingSocket {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         match self.socket.try_write(|socket| self.state.send(socket.into(), transmit)) {
-            // The map's close has closed the socket. QUIC would log that as a failure, though its tasks are about to end.
+            // Closing the map has closed the socket. Drop the packet quietly: QUIC would log an error, although its
+            // tasks are about to end.
             Err(error) if error.kind() == io::ErrorKind::NotConnected => return Ok(()),
             sent => sent?,
         }
+
+        // With segmentation offload, one call sends several packets of `segment_size` bytes.
         let each = transmit.segment_size.unwrap_or(usize::MAX).max(1);
         self.sent.fetch_add(transmit.contents.len().div_ceil(each) as u64, Ordering::Relaxed);
         Ok(())
@@ -55,12 +69,14 @@ impl AsyncUdpSocket for CountingSocket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         loop {
-            // An error of the call concerns one packet, such as an earlier one that has bounced, and must not end the endpoint.
+            // An error from `recv` concerns a single packet, such as an earlier packet that has bounced, and must not
+            // end the endpoint. It becomes `Ok(None)`, and the loop reads again.
             let received =
                 self.socket.poll_read(cx, |socket| match self.state.recv(socket.into(), bufs, meta) {
                     Err(error) if error.kind() != io::ErrorKind::WouldBlock => Ok(None),
                     received => received.map(Some),
                 });
+
             match ready!(received) {
                 Ok(Some(count)) => return Poll::Ready(Ok(count)),
                 Ok(None) => {}
@@ -88,10 +104,10 @@ impl AsyncUdpSocket for CountingSocket {
     }
 }
 
-/// Waits for room in a socket, on behalf of one connection.
+/// Waits until a socket's send buffer has free space, on behalf of one connection.
 struct RoomPoller {
     socket: Arc<CountingSocket>,
-    /// The wait that an earlier poll has begun.
+    /// The wait that an earlier poll has begun, if it is still pending.
     wait: Option<Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>>,
 }
 
@@ -99,13 +115,14 @@ impl UdpPoller for RoomPoller {
     fn poll_writable(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Self { socket, wait } = self.get_mut();
 
-        // QUIC asks before every send, and there is nearly always room. Only a real wait is worth an allocation.
+        // QUIC asks before every send, and the socket is nearly always writable. Allocate only for a real wait.
         if wait.is_none()
             && let ready @ Poll::Ready(_) = pin!(socket.socket.writable()).poll(cx)
         {
             return ready;
         }
 
+        // Keep the wait across polls, so that its waker stays registered.
         let begun = wait.get_or_insert_with(|| {
             let socket = socket.clone();
             Box::pin(async move { socket.socket.writable().await })
@@ -122,7 +139,7 @@ impl std::fmt::Debug for RoomPoller {
     }
 }
 
-/// Receives nothing, and drops whatever is sent. The operating system knows nothing of it.
+/// A socket that receives nothing and drops whatever is sent. It uses no resource of the operating system.
 #[derive(Debug)]
 pub(crate) struct NoSocket;
 

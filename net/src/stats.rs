@@ -1,8 +1,15 @@
-//! The transport's counters, which tell an idle link from one that loses frames.
+//! The transport's counters, which let an operator tell an idle link from a link that loses frames.
+//!
+//! The transport's tasks increment the atomic [`Counters`]. A node reads them either as the public struct
+//! [`TransportStats`], or as a list of names and values for its metrics. One macro generates all of these from one
+//! list.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Declares one counter per line. Programs may destructure [`TransportStats`], so `fields` is frozen: add new counters to `named`.
+/// Declares [`Counters`] and [`TransportStats`].
+///
+/// A counter under `fields` appears in both structs. A counter under `named` can be read only by its name. Add new
+/// counters to `named`: programs may destructure [`TransportStats`], so a new field would break them.
 macro_rules! counters {
     (
         fields { $($(#[$doc:meta])* $name:ident,)* }
@@ -12,6 +19,7 @@ macro_rules! counters {
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct TransportStats { $($(#[$doc])* pub $name: u64,)* }
 
+        /// The live counters of one transport.
         #[derive(Debug, Default)]
         pub(crate) struct Counters {
             $(pub(crate) $name: Counter,)*
@@ -19,11 +27,12 @@ macro_rules! counters {
         }
 
         impl Counters {
+            /// Returns the current values of the counters that are public fields.
             pub(crate) fn read(&self) -> TransportStats {
                 TransportStats { $($name: self.$name.get(),)* }
             }
 
-            /// Every counter with its name, prefixed with `net_`.
+            /// Returns the name and the value of every counter. Each name has the prefix `net_`.
             pub(crate) fn named(&self) -> Vec<(&'static str, u64)> {
                 vec![
                     $((concat!("net_", stringify!($name)), self.$name.get()),)*
@@ -73,6 +82,7 @@ counters! {
     }
 }
 
+/// A count of events that any thread may increment.
 #[derive(Debug, Default)]
 pub(crate) struct Counter(AtomicU64);
 
@@ -85,7 +95,8 @@ impl Counter {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Increments, and returns whether to log: only the 1st, 2nd, 4th, 8th ... time, so that a peer cannot flood the log.
+    /// Increments the counter, and returns whether to log the event. Only the 1st, 2nd, 4th, 8th ... event is logged,
+    /// so that a peer cannot flood the log.
     pub(crate) fn increment_and_should_log(&self) -> bool {
         (self.0.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two()
     }

@@ -1,4 +1,11 @@
-//! Reads and writes frames on a QUIC stream, and defines the close codes and reasons of connections.
+//! Frames on a QUIC stream, and the closing of connections.
+//!
+//! Peer and client connections share the tools in this module:
+//!
+//! - [`FrameReader`] reads frames from a stream. [`write_frame`] and [`write_queue`] write them.
+//! - [`ReceiveCredit`] limits the received bytes that the application has yet to process.
+//! - [`close`] ends a connection with a code and a reason. On the other side, [`describe_connection_error`] turns that
+//!   reason into text for an operator.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -17,12 +24,19 @@ use crate::tls::FOREIGN_CLUSTER_ERROR_PREFIX;
 /// The QUIC application error code with which a connection is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseCode {
+    /// The node's transport is shutting down.
     Stopping = 1,
+    /// Another connection between the same two nodes is used instead.
     Replaced = 2,
+    /// The other side is not admitted, or is no longer trusted.
     Refused = 3,
+    /// The other side sent an invalid frame.
     Malformed = 4,
+    /// A client does not read its replies fast enough.
     SlowReader = 5,
+    /// The connection is no longer needed, or one of its streams has ended.
     Done = 6,
+    /// A client began a request, and does not send the rest fast enough.
     SlowSender = 7,
 }
 
@@ -34,12 +48,13 @@ pub(crate) fn close(connection: &quinn::Connection, code: CloseCode, reason: &st
     if connection.close_reason().is_some() {
         return;
     }
+
     // The receiver decodes lossily, so a cut inside a character is harmless.
     connection
         .close(VarInt::from_u32(code as u32), &reason.as_bytes()[..reason.len().min(CLOSE_REASON_BYTES_MAX)]);
 }
 
-/// Whether the other side closed the connection in favour of a newer one from the same node.
+/// Returns whether the other side closed the connection in favour of another connection with the same node id.
 pub(crate) fn was_replaced(connection: &quinn::Connection) -> bool {
     let replaced = VarInt::from_u32(CloseCode::Replaced as u32);
     matches!(connection.close_reason(), Some(ConnectionError::ApplicationClosed(close)) if close.error_code == replaced)
@@ -59,6 +74,8 @@ pub(crate) fn describe_connection_error(error: &ConnectionError) -> String {
     match error {
         ConnectionError::ApplicationClosed(close) => format_close_reason(&close.reason),
         ConnectionError::TimedOut => "the connection timed out: is the node up, and does UDP pass?".into(),
+
+        // The other side trusts no CA that has signed this side's certificate.
         ConnectionError::ConnectionClosed(close)
             if is_alert(close, &[AlertDescription::UnknownCA, AlertDescription::DecryptError]) =>
         {
@@ -67,11 +84,15 @@ pub(crate) fn describe_connection_error(error: &ConnectionError) -> String {
                  or issue a new certificate with `net::identity` ({close})"
             )
         }
+
+        // The other side rejects this side's certificate for its content.
         ConnectionError::ConnectionClosed(close) if is_alert(close, UNUSABLE_CERTIFICATE_ALERTS) => {
             format!(
                 "this side's certificate is not valid there; issue a new one with `net::identity` ({close})"
             )
         }
+
+        // This side ended the handshake, perhaps because it trusts no CA of the other side's certificate.
         ConnectionError::TransportError(failure) => {
             let Some((_, name)) = failure.reason.split_once(FOREIGN_CLUSTER_ERROR_PREFIX) else {
                 return error.to_string();
@@ -81,6 +102,7 @@ pub(crate) fn describe_connection_error(error: &ConnectionError) -> String {
                  current secret, or certificates from it with the current ca.pem"
             )
         }
+
         other => other.to_string(),
     }
 }
@@ -93,7 +115,7 @@ const UNUSABLE_CERTIFICATE_ALERTS: &[AlertDescription] = &[
     AlertDescription::UnsupportedCertificate,
 ];
 
-/// Whether the other side has closed the connection with one of these TLS alerts.
+/// Returns whether the other side closed the connection with one of the given TLS `alerts`.
 fn is_alert(close: &quinn::ConnectionClose, alerts: &[AlertDescription]) -> bool {
     alerts.iter().any(|alert| close.error_code == quinn::TransportErrorCode::crypto((*alert).into()))
 }
@@ -101,12 +123,13 @@ fn is_alert(close: &quinn::ConnectionClose, alerts: &[AlertDescription]) -> bool
 /// Why no more frames come out of a stream.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StreamError {
+    /// A frame is malformed.
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// A well-formed frame whose content the receiver rejected.
     #[error("{0}")]
     Content(String),
-    /// A partly received frame stalled, or arrived below the minimum rate.
+    /// A partly received frame with this many payload bytes stalled, or arrived below the minimum rate.
     #[error("a frame of {0} bytes came too slowly")]
     Slow(usize),
     /// A partly received header stalled.
@@ -123,15 +146,15 @@ pub(crate) enum StreamError {
 /// The timeout and minimum rate for a partly received frame.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MinimumRate {
-    /// The longest gap within a frame, and the minimum time allowed for a frame.
+    /// The longest allowed pause within a frame. This is also the base of the time allowed for the whole frame.
     pub(crate) timeout: Duration,
-    /// A frame is allowed one more second for each this many bytes.
+    /// The minimum rate. The time allowed for a frame grows by its length divided by this rate.
     pub(crate) bytes_per_second: usize,
     /// Frames with at most this many payload bytes need no credit while they arrive.
     pub(crate) small: usize,
 }
 
-/// Reads frames. Its futures are cancel safe.
+/// Reads frames from a QUIC stream. Cancelling a read loses no bytes.
 #[derive(Debug)]
 pub(crate) struct FrameReader {
     stream: RecvStream,
@@ -139,6 +162,7 @@ pub(crate) struct FrameReader {
 }
 
 impl FrameReader {
+    /// Creates a reader that accepts frames of the given `kinds` with at most `limit` payload bytes.
     pub(crate) fn new(stream: RecvStream, kinds: RangeInclusive<u8>, limit: usize) -> Self {
         FrameReader { stream, decoder: FrameDecoder::new(kinds, limit) }
     }
@@ -148,6 +172,7 @@ impl FrameReader {
         self.decoder.accept(kinds, limit);
     }
 
+    /// Waits for the next frame, without a timeout.
     pub(crate) async fn next(&mut self) -> Result<Frame, StreamError> {
         loop {
             if let Some(frame) = self.decoder.next()? {
@@ -157,8 +182,11 @@ impl FrameReader {
         }
     }
 
-    /// As [`FrameReader::next`], for a sender that may never finish a frame. The frame must arrive at `min_rate`. A large frame holds
-    /// credit from `large` while it arrives, and `widen` enlarges the connection's receive window for it.
+    /// Waits for the next frame from a sender that cannot be trusted to finish it. The sender may be idle between
+    /// frames, but once a frame has begun, it must arrive at `min_rate`.
+    ///
+    /// A large frame first waits for credit from `large`. Then `widen` is called with its length, to enlarge the
+    /// receive window for it.
     pub(crate) async fn next_with_min_rate(
         &mut self,
         min_rate: MinimumRate,
@@ -169,15 +197,22 @@ impl FrameReader {
             if let Some(frame) = self.decoder.next()? {
                 return Ok(frame);
             }
+
             match self.decoder.partial_frame_payload_len()? {
+                // No frame has begun, so the sender may take any time.
                 None if self.decoder.finish().is_ok() => self.read_more().await?,
+
+                // A part of a header has arrived.
                 None => {
                     let more = tokio::time::timeout(min_rate.timeout, self.read_more());
                     more.await.map_err(|_| StreamError::SlowHeader)??;
                 }
+
                 Some(length) if length <= min_rate.small => {
                     return self.read_rest_of_frame(length, min_rate).await;
                 }
+
+                // A large frame holds credit while it arrives, which bounds the memory of all partial frames.
                 Some(length) => {
                     // Until credit is available, the connection's receive window bounds the incoming bytes.
                     let _room = ReceiveCredit::take(large, None, length).await;
@@ -188,6 +223,8 @@ impl FrameReader {
         }
     }
 
+    /// Reads the rest of a frame whose header has announced `length` payload bytes. Fails if the sender pauses for too
+    /// long, or if the whole frame takes longer than `min_rate` allows.
     async fn read_rest_of_frame(
         &mut self,
         length: usize,
@@ -195,24 +232,28 @@ impl FrameReader {
     ) -> Result<Frame, StreamError> {
         let seconds = length.div_ceil(min_rate.bytes_per_second) as u64;
         let until = Instant::now() + min_rate.timeout + Duration::from_secs(seconds);
+
         loop {
             if let Some(frame) = self.decoder.next()? {
                 return Ok(frame);
             }
+
             let silent = Instant::now() + min_rate.timeout;
             let more = tokio::time::timeout_at(until.min(silent), self.read_more());
             more.await.map_err(|_| StreamError::Slow(length))??;
         }
     }
 
+    /// Waits for more bytes and adds them to the decoder. The end of the stream is an error.
     async fn read_more(&mut self) -> Result<(), StreamError> {
         const EMPTY: Bytes = Bytes::new();
-        // Each read takes the connection's lock: once for up to 16 chunks.
+        // Each read takes the connection's lock, so fetch several chunks at once.
         let mut chunks = [EMPTY; 16];
         let Some(count) = self.stream.read_chunks(&mut chunks).await? else {
             self.decoder.finish()?;
             return Err(StreamError::Ended);
         };
+
         self.decoder.reserve(chunks.iter().take(count).map(Bytes::len).sum());
         for chunk in chunks.iter().take(count) {
             self.decoder.extend(chunk);
@@ -223,14 +264,14 @@ impl FrameReader {
     /// Returns the underlying stream, to read the raw bytes after the frames.
     ///
     /// # Errors
-    /// If bytes beyond the last frame are already buffered.
+    /// Fails if bytes beyond the last frame are already buffered, because they would be lost.
     pub(crate) fn into_stream(self) -> Result<RecvStream, StreamError> {
         self.decoder.finish()?;
         Ok(self.stream)
     }
 }
 
-/// Writes one frame at once.
+/// Writes one frame directly to the stream, without a queue.
 pub(crate) async fn write_frame(
     stream: &mut SendStream,
     kind: u8,
@@ -240,6 +281,7 @@ pub(crate) async fn write_frame(
     let length = parts.iter().map(Bytes::len).sum::<usize>();
     let too_long = FrameError::Length { kind, length: u32::MAX, limit: length };
     let header = frame::header(kind, &parts).ok_or(too_long)?;
+
     stream.write_all(&header).await?;
     stream.write_all_chunks(&mut { parts }).await?;
     Ok(())
@@ -257,14 +299,17 @@ pub(crate) async fn write_queue(stream: &mut SendStream, queue: &SendQueue) -> R
 /// Keep it with the frame, and drop it once the frame is processed.
 #[derive(Debug, Default)]
 pub struct ReceiveCredit {
+    /// The permits of the stream's own semaphore and, if there is one, of the semaphore that all clients share.
     _room: Option<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)>,
 }
 
 impl ReceiveCredit {
-    /// Acquires credit for `bytes` plus a header, first from `own`, then from `shared`.
+    /// Waits for credit for a frame with `bytes` of payload: first from the stream's `own` semaphore, then from the
+    /// `shared` semaphore of all clients.
     pub(crate) async fn take(own: &Arc<Semaphore>, shared: Option<&Arc<Semaphore>>, bytes: usize) -> Self {
-        // Limits are checked to fit a u32, and a frame to fit its credit.
+        // `TransportLimits::validate` ensures that the credit fits a `u32`, and that every frame fits its credit.
         let bytes = u32::try_from(bytes + frame::HEADER_LEN).unwrap_or(u32::MAX);
+
         let Ok(own) = own.clone().acquire_many_owned(bytes).await else { return ReceiveCredit::default() };
         let shared = match shared {
             Some(shared) => shared.clone().acquire_many_owned(bytes).await.ok(),
@@ -273,7 +318,7 @@ impl ReceiveCredit {
         ReceiveCredit { _room: Some((own, shared)) }
     }
 
-    /// Acquires credit for `bytes` from both `own` and `shared`, if that needs no waiting.
+    /// Takes credit for `bytes` from both `own` and `shared`. Returns `None` if either has too little.
     pub(crate) fn try_take(own: &Arc<Semaphore>, shared: &Arc<Semaphore>, bytes: usize) -> Option<Self> {
         let take = |from: &Arc<Semaphore>| from.clone().try_acquire_many_owned(bytes.try_into().ok()?).ok();
         Some(ReceiveCredit { _room: Some((take(own)?, Some(take(shared)?))) })

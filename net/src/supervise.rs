@@ -1,4 +1,11 @@
-//! Supervised tasks: a panic in any transport task is reported, so that a node never keeps running with a dead transport.
+//! Supervision of the transport's tasks.
+//!
+//! Tokio catches a task's panic and carries on. A node would then keep running although it no longer receives anything.
+//! So every task of a transport, including quinn's own, holds a [`PanicReporter`], and the first panic calls the
+//! owner's [`OnDead`] callback.
+//!
+//! The [`TransportTaskSupervisor`] also carries the signal to stop, and counts the running tasks so that a shutdown can
+//! wait for them.
 
 use std::fmt;
 use std::future::Future;
@@ -17,10 +24,11 @@ use tokio::sync::watch;
 use crate::socket::CountingSocket;
 use crate::timer::QuicTimer;
 
-/// Called once, with the reason, when the transport has failed.
+/// A callback that is called once, with the reason, when the transport has failed.
 pub type OnDead = Box<dyn FnOnce(String) + Send>;
 
-/// Locks, ignoring poisoning: the guarded data is consistent at every step, and the panic is reported separately.
+/// Locks `mutex`, ignoring poisoning: the guarded data is consistent at every step, and the panic is reported
+/// separately.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -30,11 +38,17 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(crate) struct TransportTaskSupervisor(Arc<SupervisorState>);
 
 struct SupervisorState {
+    /// The runtime on which the tasks run.
     handle: Handle,
+    /// The owner's callback, or `None` once a failure has been reported.
     on_dead: Mutex<Option<OnDead>>,
+    /// Whether the tasks have been asked to stop.
     stopping: watch::Sender<bool>,
+    /// The number of spawned tasks that have not ended.
     running: AtomicUsize,
+    /// Signalled whenever `running` falls.
     changed: watch::Sender<()>,
+    /// The number of packets sent by all sockets of this transport.
     datagrams_sent: Arc<AtomicU64>,
 }
 
@@ -56,19 +70,22 @@ impl TransportTaskSupervisor {
         }))
     }
 
-    /// The count of sent packets, to which each socket of this transport adds.
+    /// Returns the counter of sent packets, to which each socket of this transport adds.
     pub(crate) fn datagram_counter(&self) -> Arc<AtomicU64> {
         self.0.datagrams_sent.clone()
     }
 
+    /// Returns the runtime on which the tasks run.
     pub(crate) fn handle(&self) -> &Handle {
         &self.0.handle
     }
 
-    /// Runs `future` on the runtime; [`wait_for_all_tasks`](Self::wait_for_all_tasks) waits for its end.
+    /// Runs `future` as a task that [`wait_for_all_tasks`](Self::wait_for_all_tasks) waits for. `name` identifies the
+    /// task in the report of a panic.
     pub(crate) fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
         self.0.running.fetch_add(1, Ordering::SeqCst);
         let counted = RunningTaskGuard(self.0.clone());
+
         let guarded = self.with_panic_reporting(name, future);
         self.0.handle.spawn(async move {
             let _counted = counted;
@@ -89,20 +106,22 @@ impl TransportTaskSupervisor {
         }
     }
 
+    /// Returns a guard that reports a panic of the task called `name`, if the panic unwinds through the guard.
     pub(crate) fn panic_reporter(&self, name: &'static str) -> PanicReporter {
         PanicReporter { name, inner: self.0.clone() }
     }
 
-    /// Reports that the transport has failed.
+    /// Reports that the transport has failed. Only the first report reaches the owner.
     pub(crate) fn report_transport_failure(&self, reason: String) {
         self.0.report_transport_failure(reason);
     }
 
-    /// Packets that the sockets opened with these tasks have sent.
+    /// Returns the number of packets that the sockets of this transport have sent.
     pub(crate) fn datagrams_sent(&self) -> u64 {
         self.0.datagrams_sent.load(Ordering::Relaxed)
     }
 
+    /// Asks all tasks to stop, without waiting for them.
     pub(crate) fn stop(&self) {
         self.0.stopping.send_replace(true);
     }
@@ -111,14 +130,15 @@ impl TransportTaskSupervisor {
         *self.0.stopping.borrow()
     }
 
-    /// Returns when [`stop`](Self::stop) was called.
+    /// Waits until [`stop`](Self::stop) has been called.
     pub(crate) async fn wait_for_stop_signal(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.0.stopping.subscribe().wait_for(|stopping| *stopping).await;
     }
 
-    /// Returns when every spawned task has ended.
+    /// Waits until every task from [`spawn`](Self::spawn) has ended.
     pub(crate) async fn wait_for_all_tasks(&self) {
+        // Subscribe before reading the count, so that no task can end unnoticed in between.
         let mut changed = self.0.changed.subscribe();
         while self.0.running.load(Ordering::SeqCst) > 0 {
             let _ = changed.changed().await;
@@ -127,6 +147,7 @@ impl TransportTaskSupervisor {
 }
 
 impl SupervisorState {
+    /// Calls the owner's callback, unless an earlier failure has already done so.
     fn report_transport_failure(&self, reason: String) {
         let on_dead = lock(&self.on_dead).take();
         if let Some(on_dead) = on_dead {
@@ -136,6 +157,7 @@ impl SupervisorState {
     }
 }
 
+/// Counts a task as running until the guard is dropped, whether the task finishes, panics or is cancelled.
 struct RunningTaskGuard(Arc<SupervisorState>);
 
 impl Drop for RunningTaskGuard {
@@ -159,7 +181,8 @@ impl Drop for PanicReporter {
     }
 }
 
-/// The tokio runtime adapter for quinn. It also reports panics in quinn's own tasks, which one hostile packet may cause.
+/// The adapter through which quinn uses Tokio. It reports panics in quinn's own tasks, which one hostile packet may
+/// cause, and supplies this crate's timer and socket.
 #[derive(Debug)]
 pub(crate) struct SupervisedRuntime(pub(crate) TransportTaskSupervisor);
 

@@ -1,8 +1,11 @@
-//! The timer of a QUIC connection.
+//! The timer of a QUIC connection, which avoids needless wake-ups on a quiet connection.
 //!
-//! Tokio's own `reset` postpones a timer lazily: the thread still wakes at the old deadline. QUIC postpones a timer with nearly
-//! every packet, and those wake-ups would be a quarter of an idle follower's. On a busy connection they are rare, and
-//! it costs more to register a new timer for each packet.
+//! QUIC postpones its timer with nearly every packet. Tokio's `reset` does that lazily: the thread still wakes at the
+//! old deadline, only to sleep again. On an idle follower, a quarter of all wake-ups would be of this kind.
+//!
+//! [`QuicTimer`] therefore replaces its Tokio timer on each reset, which cancels the old deadline. On a busy connection
+//! the needless wake-ups are rare, and registering a new timer for each packet would cost more, so the lazy reset is
+//! used there.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -11,27 +14,32 @@ use std::time::{Duration, Instant};
 use quinn::AsyncTimer;
 use tokio::time::{Sleep, sleep_until};
 
-/// A connection is busy while this many resets take less than [`BUSY_WINDOW`]. Heartbeats alone cause far fewer.
+/// The number of resets in one measurement of a connection's activity.
 const BUSY_RESETS: u32 = 64;
+/// A connection is busy if [`BUSY_RESETS`] resets take less than this time. Heartbeats alone cause far fewer resets.
 const BUSY_WINDOW: Duration = Duration::from_millis(100);
 
-/// Wakes its thread only at its latest deadline, unless its connection is busy. Must be created and reset within a runtime.
+/// A timer that wakes its thread only at the most recently set deadline, unless its connection is busy. The timer must
+/// be created and reset within a Tokio runtime.
 #[derive(Debug)]
 pub(crate) struct QuicTimer {
     sleep: Pin<Box<Sleep>>,
     reset_rate: BusyConnectionDetector,
 }
 
-/// How often a timer is reset.
+/// Decides whether a connection is busy, from how often its timer is reset.
 #[derive(Debug)]
 struct BusyConnectionDetector {
+    /// The start of the current measurement.
     since: Instant,
+    /// The number of resets in the current measurement.
     resets: u32,
+    /// The result of the previous measurement.
     is_busy: bool,
 }
 
 impl BusyConnectionDetector {
-    /// Counts a reset. Returns whether the connection is busy.
+    /// Counts a reset, and returns whether the connection is busy. `now` is called only at the end of a measurement.
     fn record_reset(&mut self, now: impl FnOnce() -> Instant) -> bool {
         self.resets += 1;
         if self.resets == BUSY_RESETS {

@@ -1,7 +1,17 @@
 //! The mTLS (TLS 1.3) configuration of servers and clients.
 //!
-//! The handshake proves that both certificates come from the cluster's CA and that the server is a node. [`check_peer_handshake`]
-//! checks the rest of the certificate right after the handshake, before any stream data is read.
+//! The other side of a connection is checked in two stages:
+//!
+//! 1. The handshake proves that both certificates come from a trusted CA, and that the server is a node.
+//! 2. Before any stream data is read, [`check_peer_handshake`] checks that the certificate names this cluster, and
+//!    [`require_node`] checks the role in it where a node is expected.
+//!
+//! The verifiers wrap those of rustls, and differ from them in three ways:
+//!
+//! - They ignore the clock, and check validity at a [fixed time](FIXED_VALIDATION_TIME).
+//! - A node accepts *restricted clients*, whose certificates limit them to some key prefixes, and have a key usage of
+//!   their own.
+//! - If a server's CA is unknown, the error names the server's cluster, so that an operator can find the mistake.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,9 +51,10 @@ pub(crate) enum Alpn {
 }
 
 impl Alpn {
-    /// In the order in which a server prefers them.
+    /// All protocols, in the order in which a server prefers them.
     const ALL: [Alpn; 3] = [Alpn::Peer, Alpn::LegacyPeer, Alpn::Client];
 
+    /// Returns the protocol's identifier in the handshake.
     fn name(self) -> &'static [u8] {
         match self {
             Alpn::Peer => b"raftmap-peer/2",
@@ -52,7 +63,8 @@ impl Alpn {
         }
     }
 
-    /// The protocols that a dialling side offers: this one, and its fallback if it has one.
+    /// Returns the identifiers that a side offers when it dials with this protocol, including the fallback for older
+    /// peers.
     fn offered(self) -> Vec<Vec<u8>> {
         let fallback = (self == Alpn::Peer).then_some(Alpn::LegacyPeer);
         std::iter::once(self).chain(fallback).map(|alpn| alpn.name().to_vec()).collect()
@@ -91,9 +103,9 @@ pub enum AdmitError {
     /// The certificate's role may not do what this connection is for.
     #[error("the presented certificate is for {found}, {wanted} is needed here")]
     Role {
-        /// The role in its certificate.
+        /// The role in the presented certificate.
         found: CertificateRole,
-        /// What would be accepted.
+        /// The role that would be accepted, as text.
         wanted: String,
     },
     /// The certificate cannot be read.
@@ -104,30 +116,35 @@ pub enum AdmitError {
     Protocol,
 }
 
-/// The protocol and the name of the other side of an established connection.
+/// Checks that the certificate of the other side names the same cluster as `ours`. Returns the negotiated protocol, and
+/// who the other side is.
 pub(crate) fn check_peer_handshake(
     connection: &quinn::Connection,
     ours: &Identity,
 ) -> Result<(Alpn, CertifiedPeer), AdmitError> {
     let alpn = negotiated_alpn(connection).ok_or(AdmitError::Protocol)?;
+
     let chain =
         peer_chain(connection).ok_or_else(|| AdmitError::Name("it presented no certificate".into()))?;
     let leaf = chain.first().ok_or_else(|| AdmitError::Name("it presented no certificate".into()))?;
     let certified = CertifiedPeer::read(leaf).map_err(AdmitError::Name)?;
+
     let theirs = certified.name.cluster;
     let ours = ours.cluster();
     if theirs != ours {
         return Err(AdmitError::Cluster { theirs, ours });
     }
+
     Ok((alpn, certified))
 }
 
-/// The certificate chain that the other side presented, leaf first.
+/// Returns the certificate chain that the other side presented, leaf first.
 pub(crate) fn peer_chain(connection: &quinn::Connection) -> Option<Vec<CertificateDer<'static>>> {
     connection.peer_identity()?.downcast().ok().map(|chain| *chain)
 }
 
-/// The node id of the other side, which must be a node.
+/// Returns the node id in the other side's certificate. Fails if the certificate is a client's, or if `wanted` names
+/// another node.
 pub(crate) fn require_node(certified: &CertifiedPeer, wanted: Option<u64>) -> Result<u64, AdmitError> {
     match (&certified.name.role, wanted) {
         (CertificateRole::Node(id), None) => Ok(*id),
@@ -139,13 +156,15 @@ pub(crate) fn require_node(certified: &CertifiedPeer, wanted: Option<u64>) -> Re
     }
 }
 
+/// Returns the protocol on which the handshake agreed, or `None` if it agreed on none that is known.
 fn negotiated_alpn(connection: &quinn::Connection) -> Option<Alpn> {
     let data = connection.handshake_data()?.downcast::<HandshakeData>().ok()?;
     let name = data.protocol?;
     Alpn::ALL.into_iter().find(|alpn| alpn.name() == name)
 }
 
-/// The server configuration, which serves peers and clients on one port.
+/// Returns the server configuration, which serves peers and clients on one port. `local` says whether that port is on a
+/// loopback address.
 pub(crate) fn server_config(
     identity: &Identity,
     limits: &TransportLimits,
@@ -153,16 +172,22 @@ pub(crate) fn server_config(
 ) -> Result<ServerConfig, TlsError> {
     let crypto = QuicServerConfig::try_from(rustls_server(identity)?)?;
     let mut config = ServerConfig::with_crypto(Arc::new(crypto));
+
     // The dialling side keeps the connection alive; the other side answers its keep-alives.
     let mut transport = transport_config(limits, None, local);
     transport.receive_window(VarInt::from_u32(INITIAL_RECEIVE_WINDOW));
     config.transport_config(Arc::new(transport));
+
+    // Anyone can begin a handshake, so bound what unauthenticated attempts may hold.
     config.migration(false).max_incoming(limits.handshakes);
     config.incoming_buffer_size(64 * 1024).incoming_buffer_size_total(1024 * 1024);
     config.retry_token_lifetime(Duration::from_secs(5));
+
     Ok(config)
 }
 
+/// Returns the configuration for dialling with the protocol `alpn`. `local` says whether the connections will run over
+/// loopback.
 pub(crate) fn client_config(
     identity: &Identity,
     alpn: Alpn,
@@ -182,6 +207,7 @@ pub(crate) fn check_identity_for_tls(identity: &Identity) -> Result<(), TlsError
 
 /// Checks that peers trusting the same CAs will accept this node certificate, both as a server and as a client.
 pub(crate) fn check_acceptable_to_peers(identity: &Identity) -> Result<(), String> {
+    // Build the verifiers that a peer uses when it dials this node, and when this node dials it.
     let verifiers = || {
         let roots = root_store(identity)?;
         let provider = crypto_provider();
@@ -190,11 +216,13 @@ pub(crate) fn check_acceptable_to_peers(identity: &Identity) -> Result<(), Strin
         Ok::<_, TlsError>((dialling, WebPkiClientVerifier::builder_with_provider(roots, provider).build()?))
     };
     let (dialling, dialled) = verifiers().map_err(|why| why.to_string())?;
+
     let name = ServerName::try_from(SERVER_NAME).map_err(|why| why.to_string())?;
     let certificate = identity.certificate();
     let moment = verification_time(identity.certificate());
     let chain = identity.chain();
     let intermediates = chain.get(1..).unwrap_or_default();
+
     dialling
         .verify_server_cert(certificate, intermediates, &name, &[], moment)
         .and_then(|_| dialled.verify_client_cert(certificate, intermediates, moment))
@@ -210,7 +238,8 @@ pub(crate) fn check_acceptable_to_peers(identity: &Identity) -> Result<(), Strin
         })
 }
 
-/// Whether `identity` trusts a CA of `chain`, which was already verified in its handshake.
+/// Returns whether `chain`, leaf first, leads to a CA that `identity` trusts. This does not prove that anyone holds the
+/// leaf's key, which the handshake has done.
 pub(crate) fn is_trusted(identity: &Identity, chain: &[CertificateDer<'_>]) -> bool {
     let Some((certificate, vouching)) = chain.split_first() else { return false };
     FixedTimeVerifier::of(identity).is_ok_and(|verifier| {
@@ -218,6 +247,7 @@ pub(crate) fn is_trusted(identity: &Identity, chain: &[CertificateDer<'_>]) -> b
     })
 }
 
+/// Returns the TLS settings of a node that accepts connections. Every client must present a certificate.
 fn rustls_server(identity: &Identity) -> Result<rustls::ServerConfig, TlsError> {
     let provider = crypto_provider();
     let verifier = Arc::new(FixedTimeVerifier::of(identity)?);
@@ -226,13 +256,16 @@ fn rustls_server(identity: &Identity) -> Result<rustls::ServerConfig, TlsError> 
         .with_client_cert_verifier(verifier)
         .with_single_cert(identity.chain(), identity.key())?;
     config.alpn_protocols = Alpn::ALL.map(|alpn| alpn.name().to_vec()).to_vec();
+
     // No session resumption, and therefore no 0-RTT data that could be replayed.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     config.max_early_data_size = 0;
+
     Ok(config)
 }
 
+/// Returns the TLS settings for dialling a node with the protocol `alpn`.
 fn rustls_client(identity: &Identity, alpn: Alpn) -> Result<rustls::ClientConfig, TlsError> {
     let provider = crypto_provider();
     let verifier =
@@ -243,13 +276,18 @@ fn rustls_client(identity: &Identity, alpn: Alpn) -> Result<rustls::ClientConfig
         .with_custom_certificate_verifier(Arc::new(ClusterVerifier(verifier)))
         .with_client_auth_cert(identity.chain(), identity.key())?;
     config.alpn_protocols = alpn.offered();
+
+    // No session resumption, and therefore no 0-RTT data that could be replayed.
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
+
     Ok(config)
 }
 
-/// The standard server verifier, except that an unknown-issuer error includes the node's name. Such a node belongs to another
-/// cluster, most often another user's.
+/// Verifies the certificate of a dialled node, as rustls does, but at [`verification_time`].
+///
+/// If no trusted CA has signed the certificate, the error includes the name in the certificate. Such a node belongs to
+/// another cluster, most often another user's.
 #[derive(Debug)]
 struct ClusterVerifier(Arc<WebPkiServerVerifier>);
 
@@ -265,13 +303,15 @@ impl ServerCertVerifier for ClusterVerifier {
         let now = verification_time(end_entity);
         let verified = self.0.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
 
-        // A signature is bad if another CA has the name of a trusted one, as the replacement of a lost secret has.
+        // An unknown CA shows as a bad signature if it has the name of a trusted CA. That happens when a cluster's CA
+        // was lost and has been replaced.
         let Err(rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
         )) = verified
         else {
             return verified;
         };
+
         let Ok(CertifiedPeer { name, .. }) = CertifiedPeer::read(end_entity) else { return verified };
         // The name is unverified: use it only in error messages.
         Err(rustls::Error::General(format!("{FOREIGN_CLUSTER_ERROR_PREFIX}{name}")))
@@ -300,12 +340,15 @@ impl ServerCertVerifier for ClusterVerifier {
     }
 }
 
-/// The standard client verifier, which checks validity at [`verification_time`] the certificate instead of the current time. It also
-/// accepts a restricted client's key usage.
+/// Verifies the certificate of a side that dials in, as rustls does, but at [`verification_time`]. It also accepts the
+/// key usage of a restricted client.
+///
+/// The fields are the standard verifier and the CAs that it trusts.
 #[derive(Debug)]
 struct FixedTimeVerifier(Arc<dyn ClientCertVerifier>, Arc<RootCertStore>);
 
 impl FixedTimeVerifier {
+    /// Creates a verifier that trusts the CAs of `identity`.
     fn of(identity: &Identity) -> Result<Self, TlsError> {
         let roots = root_store(identity)?;
         Ok(Self(
@@ -314,7 +357,8 @@ impl FixedTimeVerifier {
         ))
     }
 
-    /// Whether this is a restricted client's certificate, with that key usage and a valid chain to a trusted CA.
+    /// Returns whether `leaf` is a valid certificate of a restricted client: its name claims rights, it allows the
+    /// restricted key usage, and its chain leads to a trusted CA.
     fn is_restricted_client(&self, leaf: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>]) -> bool {
         let algorithms = crypto_provider().signature_verification_algorithms.all;
         let usage = KeyUsage::required_if_present(RESTRICTED_KEY_USAGE_DER);
@@ -331,6 +375,7 @@ impl FixedTimeVerifier {
                 )
                 .is_ok()
         };
+
         certificate_claims_restricted_rights(leaf) && EndEntityCert::try_from(leaf).is_ok_and(is_valid)
     }
 }
@@ -346,6 +391,7 @@ impl ClientCertVerifier for FixedTimeVerifier {
         intermediates: &[CertificateDer<'_>],
         _now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
+        // The standard verifier would reject a restricted client, whose certificate lacks the usage `clientAuth`.
         if self.is_restricted_client(end_entity, intermediates) {
             return Ok(ClientCertVerified::assertion());
         }
@@ -375,19 +421,21 @@ impl ClientCertVerifier for FixedTimeVerifier {
     }
 }
 
-/// Precedes the node's name in the unknown-issuer error of [`ClusterVerifier`].
+/// The text that precedes the node's name when [`ClusterVerifier`] reports an unknown CA.
 pub(crate) const FOREIGN_CLUSTER_ERROR_PREFIX: &str = "not signed by this side's CA: ";
 
-/// Detects a handshake that this side failed because of another cluster's certificate. QUIC carries the reason only as text.
+/// Returns [`AdmitError::Cluster`] if this side ended a handshake because the server belongs to another cluster than
+/// `ours`. QUIC carries the cause only as text, from which the server's name is parsed.
 pub(crate) fn foreign_cluster_error(error: &quinn::ConnectionError, ours: &Identity) -> Option<AdmitError> {
     let quinn::ConnectionError::TransportError(error) = error else { return None };
     let (_, name) = error.reason.split_once(FOREIGN_CLUSTER_ERROR_PREFIX)?;
+
     let theirs = name.parse::<CertificateName>().ok()?.cluster;
     let ours = ours.cluster();
     (theirs != ours).then_some(AdmitError::Cluster { theirs, ours })
 }
 
-/// Whether a handshake failed with a TLS alert, on either side (RFC 9001, 4.8).
+/// Returns whether a handshake failed with a TLS alert, on either side (RFC 9001, 4.8).
 pub(crate) fn is_tls_alert(error: &quinn::ConnectionError) -> bool {
     let code = match error {
         quinn::ConnectionError::TransportError(error) => error.code,
@@ -397,11 +445,12 @@ pub(crate) fn is_tls_alert(error: &quinn::ConnectionError) -> bool {
     (0x100..0x200).contains(&u64::from(code))
 }
 
-/// A fixed time in January 2027, used instead of the clock: boards without a battery boot in 1970, and a cluster must not stop
-/// because a date has passed.
+/// The time at which certificates are validated, in place of the clock: 15 January 2027. Boards without a battery boot
+/// in 1970, and a cluster must not stop because a date has passed.
 const FIXED_VALIDATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
 
-/// The time at which a certificate must be valid: [`FIXED_VALIDATION_TIME`], or its `notBefore` if that is later.
+/// Returns the time at which `certificate` must be valid: [`FIXED_VALIDATION_TIME`], or its `notBefore` if that is
+/// later.
 fn verification_time(certificate: &CertificateDer<'_>) -> UnixTime {
     FIXED_VALIDATION_TIME
         .max(UnixTime::since_unix_epoch(Duration::from_secs(CertifiedPeer::not_before(certificate))))
@@ -417,7 +466,8 @@ impl TimeProvider for FixedClock {
     }
 }
 
-/// Prefers AES-128: it is the fastest of the three TLS 1.3 suites, and secure enough.
+/// Returns the algorithms for QUIC. AES-128 is preferred: it is the fastest of the three TLS 1.3 suites, and secure
+/// enough.
 fn crypto_provider() -> Arc<CryptoProvider> {
     use ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256};
     let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256];
@@ -435,6 +485,7 @@ pub(crate) fn ring_provider() -> CryptoProvider {
     CryptoProvider { kx_groups: vec![X25519, SECP256R1, SECP384R1], ..ring::default_provider() }
 }
 
+/// Returns the CAs that `identity` trusts, in the form that the verifiers take.
 fn root_store(identity: &Identity) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     identity.authorities().iter().try_for_each(|authority| roots.add(authority.clone()))?;

@@ -1,7 +1,9 @@
-//! The CAs that this side currently trusts, and the keys that it has revoked.
+//! The CAs that a node currently trusts, and the keys that it has revoked.
 //!
-//! Trust is checked in the handshake, but can change while a connection is open: a CA is dropped, or a key is revoked. So each
-//! connection watches the trust state, and closes once it would no longer be admitted.
+//! A handshake checks trust only once, but trust can change while a connection is open: an operator *drops* a CA at the
+//! end of a CA rotation, or *revokes* a single key. So the task of each connection also waits in
+//! [`CertificateTrust::wait_until_untrusted`], and closes the connection once the other side would no longer be
+//! admitted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,25 +15,32 @@ use tokio::sync::watch;
 use crate::identity::{CertificateRole, CertifiedPeer, Fingerprint, Identity};
 use crate::tls;
 
-/// Parts of the reasons with which a node of any release refuses a certificate. Clients recognize them, so they must stay.
+/// A part of the close reason with which a node refuses a revoked key. Clients of every release search for this text,
+/// so it must not change.
 pub(crate) const REVOKED_CLOSE_REASON: &str = " is revoked";
+/// A part of the close reason with which a node refuses a certificate from a dropped CA. This text must not change
+/// either.
 pub(crate) const CA_DROPPED_CLOSE_REASON: &str = " was dropped";
 
 /// Why the other side is not trusted although its handshake succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TrustError {
+    /// No CA that is still trusted has signed the certificate of this node or client.
     #[error(
         "the certificate of {0} is from a CA that was dropped; it needs the current secret, or a new certificate from \
          `net::identity`"
     )]
     Authority(CertificateRole),
+    /// The key of this node or client is revoked.
     #[error("the key of {0} is revoked; it needs a new identity, from `net::identity`")]
     Revoked(CertificateRole),
+    /// The certificate is missing, or its name cannot be read.
     #[error("no readable certificate was presented")]
     Unnamed,
 }
 
-/// Whether a connection has ended because one side does not accept the other's certificate, in the handshake or after it.
+/// Returns whether a connection has ended because one side does not accept the other's certificate, in the handshake or
+/// after it.
 pub(crate) fn is_certificate_refusal(error: &ConnectionError) -> bool {
     let ConnectionError::ApplicationClosed(close) = error else { return tls::is_tls_alert(error) };
     let reason = String::from_utf8_lossy(&close.reason);
@@ -42,9 +51,10 @@ pub(crate) fn is_certificate_refusal(error: &ConnectionError) -> bool {
 #[derive(Debug)]
 pub(crate) struct CertificateTrust(watch::Sender<TrustState>);
 
+/// What a node trusts at one moment.
 #[derive(Clone, Debug)]
 struct TrustState {
-    /// The CAs of this identity are trusted.
+    /// The identity that the node presents. Its CAs are the trusted CAs.
     identity: Identity,
     /// Fingerprints of the keys that are rejected, whichever CA signed them.
     revoked: Arc<BTreeSet<[u8; 32]>>,
@@ -55,14 +65,15 @@ impl CertificateTrust {
         Self(watch::Sender::new(TrustState { identity, revoked: Arc::default() }))
     }
 
-    /// Trusts the CAs of `identity` from now on. Returns whether this side's certificate changed too.
+    /// Makes `identity` the current identity, whose CAs are trusted. Returns whether this side's certificate has
+    /// changed too.
     pub(crate) fn renew(&self, identity: &Identity) -> bool {
         let mut before = identity.clone();
         self.0.send_modify(|state| std::mem::swap(&mut state.identity, &mut before));
         before.certificate() != identity.certificate()
     }
 
-    /// Replaces the set of revoked keys.
+    /// Replaces the set of revoked keys. The connections are checked again only if the set has changed.
     pub(crate) fn revoke(&self, keys: &BTreeSet<[u8; 32]>) {
         self.0.send_if_modified(|state| {
             let is_new = *state.revoked != *keys;
@@ -73,26 +84,29 @@ impl CertificateTrust {
         });
     }
 
-    /// The certificate that this side presents.
+    /// Returns the certificate that this side presents.
     pub(crate) fn own_certificate(&self) -> CertificateDer<'static> {
         self.0.borrow().identity.certificate().clone()
     }
 
+    /// Returns the fingerprint of this side's key.
     pub(crate) fn own_key(&self) -> Fingerprint {
         Fingerprint(self.0.borrow().identity.fingerprint())
     }
 
+    /// Returns whether `key` is the key of a trusted CA.
     pub(crate) fn is_authority_key(&self, key: Fingerprint) -> bool {
         self.0.borrow().identity.is_authority_key(key)
     }
 
     /// Checks that the other side of this connection is trusted.
     pub(crate) fn check(&self, connection: &Connection) -> Result<(), TrustError> {
+        // Clone the state, so that its lock is not held while signatures are verified.
         let state = self.0.borrow().clone();
         state.check(connection)
     }
 
-    /// Returns once the other side of this connection is no longer trusted, which may be immediately.
+    /// Waits until the other side of `connection` is no longer trusted, which may be at once, and returns the reason.
     pub(crate) async fn wait_until_untrusted(&self, connection: &Connection) -> TrustError {
         let mut changes = self.0.subscribe();
         loop {
@@ -100,6 +114,8 @@ impl CertificateTrust {
             if let Err(distrust) = state.check(connection) {
                 return distrust;
             }
+
+            // Without a sender, the trust can never change again.
             if changes.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -108,12 +124,14 @@ impl CertificateTrust {
 }
 
 impl TrustState {
+    /// Checks that the other side's key is not revoked, and that its certificate is from a trusted CA.
     fn check(&self, connection: &Connection) -> Result<(), TrustError> {
         let CertifiedPeer { name, fingerprint } =
             peer_certificate_of(connection).ok_or(TrustError::Unnamed)?;
         if self.revoked.contains(&fingerprint) {
             return Err(TrustError::Revoked(name.role));
         }
+
         check_peer_is_trusted(&self.identity, connection)
     }
 }
@@ -125,7 +143,7 @@ pub(crate) fn check_peer_is_trusted(identity: &Identity, connection: &Connection
     if tls::is_trusted(identity, &chain) { Ok(()) } else { Err(TrustError::Authority(certified.name.role)) }
 }
 
-/// The name and fingerprint in the other side's certificate.
+/// Returns the name and fingerprint in the other side's certificate, or `None` if they cannot be read.
 pub(crate) fn peer_certificate_of(connection: &Connection) -> Option<CertifiedPeer> {
     CertifiedPeer::read(tls::peer_chain(connection)?.first()?).ok()
 }

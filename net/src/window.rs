@@ -1,8 +1,20 @@
 //! The receive window of a client's connection, which grows while it limits the client.
 //!
-//! A window lets so many bytes arrive in each round trip, and the node must be able to hold them all. So each byte beyond the
-//! narrow window is paid for with credit that all connections share. Without credit a window stays as it is, and no client waits.
-//! QUIC cannot take back what it has granted: a window that narrows returns its credit once that much has been read.
+//! A receive window is the number of bytes that a client may send before the node reads them. It caps the client's
+//! throughput at one window per round trip, so a distant client needs a large window. But the node must be able to
+//! buffer the windows of all its clients at once.
+//!
+//! Every window therefore starts at [`RECEIVE_WINDOW_MIN`]. To grow beyond that, a window must hold *credit*: permits
+//! of a semaphore that bounds the memory for all clients' requests. If no credit is free, the window keeps its size,
+//! and the client does not wait.
+//!
+//! The task that reads a client's requests reports each frame to [`ReceiveWindow::on_frame_read`], and passes any new
+//! size on to QUIC. For example, with a round trip of 10 ms:
+//!
+//! 1. The client fills its window of 64 KiB in each round trip. The window widens to 256 KiB, and then to 1 MiB.
+//! 2. The client then sends little for a second, and the window narrows to 64 KiB again.
+//! 3. QUIC cannot take back what it has granted, so the client may still send the difference of 960 KiB, the *excess*.
+//!    The window returns its credit only when that many bytes have been read.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,37 +25,45 @@ use crate::limits::TransportLimits;
 use crate::quic::{INITIAL_RECEIVE_WINDOW, STREAM_WINDOW};
 use crate::stream::ReceiveCredit;
 
+/// The size at which every window starts, in bytes. This much needs no credit.
 const RECEIVE_WINDOW_MIN: usize = INITIAL_RECEIVE_WINDOW as usize;
+/// The largest window, in bytes. A client has only one stream, which could not use more.
 const RECEIVE_WINDOW_MAX: usize = STREAM_WINDOW as usize;
+/// The factor by which a window widens in one step.
 const WINDOW_GROWTH_FACTOR: usize = 4;
-/// On a shorter round trip the narrow window carries more than a node can write.
+/// The shortest round trip for which a window widens. Below it, even the smallest window carries more than a node can
+/// write.
 const WINDOW_WIDENING_RTT_MIN: Duration = Duration::from_millis(1);
 /// How long a client must send little before its window narrows.
 const WINDOW_NARROWING_DELAY: Duration = Duration::from_secs(1);
 
-/// The part of the requests' credit that windows may hold. It leaves enough for any one connection's requests.
+/// Returns how many bytes of the credit for requests all windows together may hold: at most half. The remainder always
+/// covers the requests of any one connection.
 pub(crate) fn window_budget(limits: &TransportLimits) -> usize {
     (limits.all_requests_credit / 2).min(limits.all_requests_credit.saturating_sub(limits.request_credit))
 }
 
-/// One connection's window. Dropping it returns its credit.
+/// The receive window of one client connection. Dropping the window returns its credit.
 #[derive(Debug)]
 pub(crate) struct ReceiveWindow {
-    /// In bytes, from [`RECEIVE_WINDOW_MIN`] to [`RECEIVE_WINDOW_MAX`].
+    /// The current size in bytes, from [`RECEIVE_WINDOW_MIN`] to [`RECEIVE_WINDOW_MAX`].
     size: usize,
-    /// Bytes that the client may still send beyond `size`, since the window has narrowed.
+    /// The bytes that the client may still send beyond `size`, because they were granted before the window narrowed.
     excess: usize,
-    /// Covers all of `size + excess` above [`RECEIVE_WINDOW_MIN`].
+    /// The credit for the part of `size + excess` that exceeds [`RECEIVE_WINDOW_MIN`].
     credit: Vec<ReceiveCredit>,
-    /// The start of the current measurement, and the bytes read in it.
+    /// The start of the current measurement of the client's throughput.
     since: Instant,
+    /// The bytes read during the current measurement.
     read: usize,
+    /// The credit that is left of [`window_budget`], shared by all windows.
     share: Arc<Semaphore>,
+    /// The credit for the requests of all clients. A window takes the same amount from both semaphores.
     requests_credit: Arc<Semaphore>,
 }
 
 impl ReceiveWindow {
-    /// A narrow window, which grows on credit from both semaphores.
+    /// Creates a window of the smallest size.
     pub(crate) fn new(now: Instant, share: Arc<Semaphore>, requests_credit: Arc<Semaphore>) -> Self {
         Self {
             size: RECEIVE_WINDOW_MIN,
@@ -56,41 +76,53 @@ impl ReceiveWindow {
         }
     }
 
+    /// Returns the current size in bytes.
     pub(crate) fn size(&self) -> usize {
         self.size
     }
 
-    /// How many bytes to grant once, for a large request of this length. It uses up the excess first.
+    /// Returns how many bytes to grant once, on top of the window, so that a large request of `length` bytes can arrive
+    /// without pauses. The excess is already granted, and is deducted.
     pub(crate) fn extra_window_for_request(&self, length: usize) -> usize {
         length.saturating_sub(self.excess)
     }
 
-    /// Records that a frame was read. Returns the new size, if it changes. `clock` gives the time and the round trip, and is not
-    /// called for most frames.
+    /// Records that a frame of `bytes` was read. Returns the window's new size, or `None` if the size is unchanged.
+    ///
+    /// `clock` returns the current time and the connection's round-trip time. It is a function because most frames need
+    /// neither.
     pub(crate) fn on_frame_read(
         &mut self,
         bytes: usize,
         clock: impl FnOnce() -> (Instant, Duration),
     ) -> Option<usize> {
+        // Once the excess has been read, the window is at its smallest and needs no credit.
         if self.excess > 0 {
             self.excess = self.excess.saturating_sub(bytes);
             if self.excess == 0 {
                 self.credit.clear();
             }
         }
+
+        // Skip the clock until enough bytes have arrived to judge the throughput.
         self.read += bytes;
         if self.read < RECEIVE_WINDOW_MIN / 2 {
             return None;
         }
+
+        // A measurement ends after half a window, or after the narrowing delay if the client is slow.
         let (now, rtt) = clock();
         let elapsed = now.saturating_duration_since(self.since);
         let is_calm = elapsed >= WINDOW_NARROWING_DELAY;
         if self.read < self.size / 2 && !is_calm {
             return None;
         }
+
         let per_round_trip = self.read as u128 * rtt.as_micros() / elapsed.as_micros().max(1);
         self.since = now;
         self.read = 0;
+
+        // Widen a window that limits a distant client, and narrow a window that is hardly used.
         if rtt >= WINDOW_WIDENING_RTT_MIN && per_round_trip >= self.size as u128 / 4 {
             self.widen()
         } else if is_calm && per_round_trip < RECEIVE_WINDOW_MIN as u128 / 8 {
@@ -100,14 +132,19 @@ impl ReceiveWindow {
         }
     }
 
+    /// Widens the window by one step, and returns the new size. Returns `None` if the window is at its largest, still
+    /// has an excess, or gets no credit.
     fn widen(&mut self) -> Option<usize> {
         let wider = Some((self.size * WINDOW_GROWTH_FACTOR).min(RECEIVE_WINDOW_MAX))
             .filter(|wider| *wider > self.size && self.excess == 0)?;
+
         self.credit.push(ReceiveCredit::try_take(&self.share, &self.requests_credit, wider - self.size)?);
         self.size = wider;
         Some(wider)
     }
 
+    /// Narrows the window to the smallest size, and returns that size. Returns `None` if the window is already at its
+    /// smallest. The credit is kept to cover the excess.
     fn narrow(&mut self) -> Option<usize> {
         (self.size > RECEIVE_WINDOW_MIN).then(|| {
             self.excess = self.size - RECEIVE_WINDOW_MIN;

@@ -1,8 +1,11 @@
-//! Explains why a directory is not a usable identity, in terms of what its reader meant it to be.
+//! Explains why a directory is not a usable identity.
 //!
-//! Loading fails at the first file that it misses, and that file may belong to a layout that the reader has never
-//! seen: a secret without its key looks like a certificate directory without `key.pem`. After a failure, this module
-//! therefore looks at the whole directory.
+//! An identity's directory has one of two layouts. The cluster's *secret* holds `ca.pem` and `ca-key.pem`. A
+//! *certificate directory* holds `ca.pem`, `cert.pem` and `key.pem`.
+//!
+//! Loading fails at the first missing file, and that file may belong to a layout that the user has never seen. For
+//! example, a secret without its key looks like a certificate directory without `key.pem`. After a failure, this module
+//! therefore looks at the whole directory, works out which layout was meant, and rewrites the error to say what to do.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -28,12 +31,15 @@ pub(super) fn explain_certificate_error(dir: &Path, error: IdentityError) -> Ide
 /// Adds advice to an error from loading `dir` as the secret.
 pub(super) fn explain_secret_error(dir: &Path, error: IdentityError) -> IdentityError {
     if has_certificate_files(dir) && !dir.join(CA_KEY_FILE).exists() {
+        // The user has given a certificate directory where only the secret will do.
         let why = "the directory has a certificate, which cannot issue others; name the cluster's secret";
         return missing_file_error(&dir.join(CA_KEY_FILE), why.into());
     }
+
     explain(dir, error, IF_SECRET_IS_LOST)
 }
 
+/// Adds advice to `error`. `if_lost` says what to do if no intact copy of the directory is left.
 fn explain(dir: &Path, error: IdentityError, if_lost: &str) -> IdentityError {
     match error {
         IdentityError::Malformed { path, what, why } => {
@@ -44,6 +50,7 @@ fn explain(dir: &Path, error: IdentityError, if_lost: &str) -> IdentityError {
             if let Err(cause) = dir.join(".").metadata() {
                 return unusable_directory_error(dir, &cause);
             }
+
             match source.kind() {
                 ErrorKind::NotFound => incomplete_directory_error(dir, &path, if_lost),
                 _ => IdentityError::Io { path, source, action },
@@ -53,6 +60,7 @@ fn explain(dir: &Path, error: IdentityError, if_lost: &str) -> IdentityError {
     }
 }
 
+/// Returns the error for a `dir` that is missing, is not a directory, or may not be entered.
 fn unusable_directory_error(dir: &Path, cause: &io::Error) -> IdentityError {
     let why = match cause.kind() {
         ErrorKind::PermissionDenied => {
@@ -69,6 +77,7 @@ fn incomplete_directory_error(dir: &Path, missing: &Path, if_lost: &str) -> Iden
     let no_identity =
         |why| identity_io_error("read the identity in", dir, io::Error::new(ErrorKind::NotFound, why));
 
+    // A certificate or its key shows that a certificate directory was meant, so `missing` is the right file to name.
     if has_certificate_files(dir) && !secret::is_secret(dir) {
         let why = format!(
             "the file is missing, and a certificate directory needs ca.pem, cert.pem and key.pem; copy it again; {if_lost}"
@@ -84,17 +93,20 @@ fn incomplete_directory_error(dir: &Path, missing: &Path, if_lost: &str) -> Iden
         ));
     }
 
+    // Otherwise the secret was meant. Name the file that the secret lacks.
     let absent = match [CA_FILE, CA_KEY_FILE].map(|name| dir.join(name).exists()) {
         [true, _] => CA_KEY_FILE,
         [false, true] => CA_FILE,
         [false, false] => return no_identity(format!("it has none of the files; {BOTH_LAYOUTS}")),
     };
+
     let why = format!(
         "the file is missing; {BOTH_LAYOUTS}; copy the directory again, as a user who may read all of it; {IF_SECRET_IS_LOST}"
     );
     missing_file_error(&dir.join(absent), why)
 }
 
+/// Returns the error for the missing file `path`, with the explanation `why`.
 fn missing_file_error(path: &Path, why: String) -> IdentityError {
     identity_io_error("read", path, io::Error::new(ErrorKind::NotFound, why))
 }

@@ -1,4 +1,14 @@
 //! The cluster's certificate authority (CA), which issues node and client certificates.
+//!
+//! An [`Authority`] is the CA in memory. On disk it is the cluster's *secret*: a directory with `ca.pem` and
+//! `ca-key.pem`. What it issues is an *identity*: a certificate, its private key, and the CAs to trust. An operator
+//! sets up a cluster like this:
+//!
+//! 1. [`new_cluster`] creates the secret.
+//! 2. [`issue_node`] and [`issue_client`] write an identity for each process into a directory of its own.
+//!    Alternatively, each process gets the secret, and issues its own identity in memory.
+//!
+//! Replacing the CA later, a *rotation*, is the job of the `exchange` module.
 
 use std::path::Path;
 
@@ -20,7 +30,7 @@ use super::{
 /// or it stays with the operator, who issues the identities.
 ///
 /// # Errors
-/// [`IdentityError::Exists`] if `dir` already holds a CA, [`IdentityError::Io`] if it cannot be written.
+/// Returns [`IdentityError::Exists`] if `dir` already holds a CA, and [`IdentityError::Io`] if it cannot be written.
 pub fn new_cluster(dir: &Path) -> Result<ClusterId, IdentityError> {
     let authority = Authority::new()?;
     authority.save(dir)?;
@@ -30,7 +40,7 @@ pub fn new_cluster(dir: &Path) -> Result<ClusterId, IdentityError> {
 /// Issues an identity for node `id` (at least 1) into `out`, signed by the CA in `cluster_dir`.
 ///
 /// # Errors
-/// [`IdentityError::Exists`] if `out` already holds an identity, or any error from loading the CA.
+/// Returns [`IdentityError::Exists`] if `out` already holds an identity, or any error from loading the CA.
 pub fn issue_node(cluster_dir: &Path, id: u64, out: &Path) -> Result<(), IdentityError> {
     Authority::load(cluster_dir)?.issue_to(&CertificateRole::Node(id), out)
 }
@@ -38,21 +48,22 @@ pub fn issue_node(cluster_dir: &Path, id: u64, out: &Path) -> Result<(), Identit
 /// Issues an identity for client `name` into `out`, signed by the CA in `cluster_dir`.
 ///
 /// # Errors
-/// [`IdentityError::ClientName`] if the name is invalid; otherwise as [`issue_node`].
+/// Returns [`IdentityError::ClientName`] if the name is invalid, and otherwise fails like [`issue_node`].
 pub fn issue_client(cluster_dir: &Path, name: &str, out: &Path) -> Result<(), IdentityError> {
     Authority::load(cluster_dir)?
         .issue_to(&CertificateRole::Client(check_unrestricted_name(name)?.into()), out)
 }
 
-/// Checks a client's name, which must not bring rights of its own.
+/// Returns `name` if it is a valid client name. A name with rights appended to it is refused.
 fn check_unrestricted_name(name: &str) -> Result<&str, IdentityError> {
     if name::is_client_name(name) { Ok(name) } else { Err(IdentityError::ClientName { name: name.into() }) }
 }
 
-/// As [`issue_client`], for a client that may access only what `rights` allow. Members before version 0.3.0 refuse it.
+/// Issues an identity like [`issue_client`], for a client that may access only what `rights` allow. Members before
+/// version 0.3.0 cannot enforce rights, and refuse this identity.
 ///
 /// # Errors
-/// As [`issue_client`].
+/// Fails in the same cases as [`issue_client`].
 pub fn issue_restricted_client(
     cluster_dir: &Path,
     name: &str,
@@ -65,11 +76,13 @@ pub fn issue_restricted_client(
 
 /// A cluster's certificate authority (CA), with its private key.
 pub struct Authority {
+    /// The cluster name that the issued certificates carry.
     cluster: ClusterId,
     /// The CAs in `ca.pem`, which issued identities trust: this CA and, during a rotation, the previous CA.
     pub(super) trusted: Vec<CertificateDer<'static>>,
-    /// The same CAs as PEM text, without anything else that `ca.pem` may hold.
+    /// The CAs of `trusted` as PEM text, without anything else that `ca.pem` may hold.
     pub(super) trusted_pem: String,
+    /// This CA's name and private key, with which it signs.
     pub(super) issuer: Issuer<'static, KeyPair>,
 }
 
@@ -87,20 +100,22 @@ impl Authority {
     /// Generates a CA with a new key, in memory.
     ///
     /// # Errors
-    /// [`IdentityError::Make`] when the system gives no randomness.
+    /// Returns [`IdentityError::Make`] if the system gives no randomness.
     pub fn new() -> Result<Self, IdentityError> {
         let key = KeyPair::generate()?;
         Self::with_key(name::cluster_id_of_ca_key(&key.subject_public_key_info()), key)
     }
 
-    /// As [`new`](Self::new), for a data directory that already has a cluster name because it was created without a certificate.
+    /// Generates a CA with a new key for a given cluster name, in memory. This suits a data directory that was created
+    /// without a certificate, and so has a cluster name already.
     ///
     /// # Errors
-    /// As [`new`](Self::new).
+    /// Fails in the same case as [`new`](Self::new).
     pub fn named(cluster: ClusterId) -> Result<Self, IdentityError> {
         Self::with_key(cluster, KeyPair::generate()?)
     }
 
+    /// Creates a self-signed CA for `cluster`.
     fn with_key(cluster: ClusterId, key: KeyPair) -> Result<Self, IdentityError> {
         let params = authority_params(common_name(&format!("{}{cluster}", name::CA_NAME_PREFIX)));
         let certificate = params.self_signed(&key)?;
@@ -112,27 +127,33 @@ impl Authority {
         })
     }
 
-    /// Generates the next CA's certificate and key. This CA signs it, so trusting this CA implies trusting the next.
+    /// Generates the certificate and key of the CA that will replace this CA. This CA signs the certificate, so whoever
+    /// trusts this CA also trusts the next.
     pub(super) fn generate_next_ca(&self) -> Result<(rcgen::Certificate, KeyPair), IdentityError> {
         let key = KeyPair::generate()?;
+
         let mut name = common_name(&format!("{}{}", name::CA_NAME_PREFIX, self.cluster));
-        // A separate id distinguishes the new CA from the previous one.
+        // An id from the new key makes the distinguished name differ from this CA's.
         let id = name::cluster_id_of_ca_key(&key.subject_public_key_info());
         name.push(DnType::OrganizationalUnitName, format!("authority {id}"));
+
         Ok((authority_params(name).signed_by(&key, &self.issuer)?, key))
     }
 
     /// Reads `ca.pem` and `ca-key.pem` from `dir`.
     ///
     /// # Errors
-    /// [`IdentityError`] if a file is missing or malformed, or the key is readable by other users or matches no certificate.
+    /// Returns an [`IdentityError`] if a file is missing or malformed, or if the key is readable by other users or
+    /// matches no certificate.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
         Self::read_files(dir).map_err(|error| advice::explain_secret_error(dir, error))
     }
 
+    /// Reads the CA from `dir`, without adding advice to an error.
     fn read_files(dir: &Path) -> Result<Self, IdentityError> {
         let cert_path = dir.join(CA_FILE);
         let key_path = dir.join(CA_KEY_FILE);
+
         let key = files::read_private_key(&key_path)?;
         let key = KeyPair::try_from(key.secret_der()).map_err(|_| {
             if matches!(key, PrivateKeyDer::Pkcs8(_)) {
@@ -145,6 +166,8 @@ impl Authority {
 
         let trusted = files::read_trusted_cas(&cert_path)?;
         let trusted_pem = pem::select_certificates(&files::read_pem_text(&cert_path)?, |_| true);
+
+        // `ca.pem` may hold several CAs. The CA that signs is the one whose private key is here.
         let public_key = key.subject_public_key_info();
         for certificate in &trusted {
             let signer = CaCertificateInfo::read(certificate)
@@ -154,6 +177,7 @@ impl Authority {
                 return Ok(Authority { cluster: signer.cluster, trusted, trusted_pem, issuer });
             }
         }
+
         Err(malformed_file_error(
             &key_path,
             "private key",
@@ -164,7 +188,8 @@ impl Authority {
     /// Writes the CA into `dir`, creating the directory if needed. A `.gitignore` beside the files keeps them out of Git.
     ///
     /// # Errors
-    /// [`IdentityError::Exists`] if `dir` already holds a CA or a certificate, [`IdentityError::Io`] if it cannot be written.
+    /// Returns [`IdentityError::Exists`] if `dir` already holds a CA or a certificate, and [`IdentityError::Io`] if it
+    /// cannot be written.
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
         files::make_dir(dir)?;
 
@@ -177,7 +202,7 @@ impl Authority {
         files::sync_dir_and_parent(dir)
     }
 
-    /// The cluster that this CA issues certificates for.
+    /// Returns the name of the cluster that this CA issues certificates for.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
@@ -185,13 +210,14 @@ impl Authority {
     /// Issues an identity with a new key, in memory.
     ///
     /// # Errors
-    /// [`IdentityError::ClientName`] if a client's name is invalid.
+    /// Returns [`IdentityError::ClientName`] if a client's name is invalid.
     pub fn issue(&self, role: &CertificateRole) -> Result<Identity, IdentityError> {
         let (certificate, key) = self.generate_key_and_certificate(self.cluster, role)?;
         self.build_identity(certificate.der().clone(), &key)
     }
 
-    /// As [`issue`](Self::issue), but the certificate names another cluster, as if a careless CA had signed it.
+    /// Issues an identity in memory whose certificate names another cluster, as if a careless CA had signed it. For
+    /// tests.
     #[doc(hidden)]
     pub fn issue_with_cluster_id_override(
         &self,
@@ -205,15 +231,16 @@ impl Authority {
     /// Issues an identity with a new key into `out`, creating the directory if needed.
     ///
     /// # Errors
-    /// [`IdentityError::Exists`] if `out` already holds an identity, [`IdentityError::Io`] if it cannot be written.
+    /// Returns [`IdentityError::Exists`] if `out` already holds an identity, and [`IdentityError::Io`] if it cannot be
+    /// written.
     pub fn issue_to(&self, role: &CertificateRole, out: &Path) -> Result<(), IdentityError> {
         self.issue_to_dir_with_cluster_id_override(self.cluster, role, out)
     }
 
-    /// As [`issue_to`](Self::issue_to), but the certificate names another cluster.
+    /// Issues an identity into `out` whose certificate names `cluster`, which need not be this CA's cluster.
     ///
     /// # Errors
-    /// As [`issue_to`](Self::issue_to).
+    /// Fails in the same cases as [`issue_to`](Self::issue_to).
     #[doc(hidden)]
     pub fn issue_to_dir_with_cluster_id_override(
         &self,
@@ -222,15 +249,18 @@ impl Authority {
         out: &Path,
     ) -> Result<(), IdentityError> {
         let (certificate, key) = self.generate_key_and_certificate(cluster, role)?;
+
         files::make_dir(out)?;
         files::ensure_absent(out, &[CERT_FILE, KEY_FILE, CA_FILE])?;
         files::exclude_from_git(out)?;
+
         files::write_new_file(&out.join(KEY_FILE), PRIVATE_FILE_MODE, &key.serialize_pem())?;
         files::write_new_file(&out.join(CERT_FILE), PUBLIC_FILE_MODE, &certificate.pem())?;
         files::write_new_file(&out.join(CA_FILE), PUBLIC_FILE_MODE, &self.trusted_pem)?;
         files::sync_dir_and_parent(out)
     }
 
+    /// Generates a key, and signs a certificate for it that names `cluster` and `role`. Fails if the role is invalid.
     fn generate_key_and_certificate(
         &self,
         cluster: ClusterId,
@@ -238,28 +268,36 @@ impl Authority {
     ) -> Result<(rcgen::Certificate, KeyPair), IdentityError> {
         let name = CertificateName { cluster, role: role.clone() };
         let mut params = CertificateParams::default();
+
+        // The common name is only for display, and omits a restricted client's rights. The URI is what counts.
         params.distinguished_name =
             common_name(format!("raftmap {role}").split('?').next().unwrap_or_default());
         params.subject_alt_names = vec![SanType::URI(name.to_string().try_into()?)];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+
         match role {
             CertificateRole::Node(0) => return Err(IdentityError::NodeId),
             CertificateRole::Node(_) => {
+                // Only a node may act as a server.
                 params.subject_alt_names.push(SanType::DnsName(SERVER_NAME.try_into()?));
                 params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
             }
             CertificateRole::Client(name) if name::is_client_name(name) => {}
             CertificateRole::Client(name) if name::is_client_role(name) => {
+                // A restricted client gets a usage of its own in place of `clientAuth`, so that a listener that would
+                // not enforce its rights refuses it.
                 params.extended_key_usages =
                     vec![ExtendedKeyUsagePurpose::Other(rights::RESTRICTED_KEY_USAGE_OID.into())];
             }
             CertificateRole::Client(name) => return Err(IdentityError::ClientName { name: name.clone() }),
         }
+
         let key = KeyPair::generate()?;
         Ok((params.signed_by(&key, &self.issuer)?, key))
     }
 
+    /// Combines a newly issued certificate and its key with the trusted CAs.
     fn build_identity(
         &self,
         certificate: CertificateDer<'static>,
@@ -271,7 +309,7 @@ impl Authority {
     }
 }
 
-/// The parameters and key usages of a CA certificate.
+/// Returns the parameters and key usages of a CA certificate with the given `name`.
 fn authority_params(name: DistinguishedName) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = name;
@@ -280,6 +318,7 @@ fn authority_params(name: DistinguishedName) -> CertificateParams {
     params
 }
 
+/// Returns a distinguished name that consists only of the common name `text`.
 fn common_name(text: &str) -> DistinguishedName {
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, text);

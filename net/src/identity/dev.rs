@@ -1,10 +1,22 @@
-//! The development identity: one CA per user, created on first use and valid for loopback addresses only.
+//! The development identity, which lets a user run nodes and clients on one machine without setting up certificates.
 //!
-//! Everything in its directory is created under a lock (several nodes may start at once) and published by a rename. A killed
-//! process therefore leaves nothing half written, and readers need neither the lock nor free disk space. A node's key is stored,
-//! because secrets derived from it must survive a restart; a client's key exists only in memory.
+//! Each user has one CA, which is created on first use. Its certificates are valid for loopback addresses only. The
+//! files lie in a directory that only this user may enter:
 //!
-//! It is never stored among temporary files: cleaning those up would make a running cluster unreachable.
+//! ```text
+//! authority/   the CA and its key
+//! node-<id>/   the certificate and key of each node that has run
+//! lock         locked while a subdirectory is being created
+//! ```
+//!
+//! A node's key is stored, because secrets that are derived from it must survive a restart. A client's key exists only
+//! in memory.
+//!
+//! Several nodes may start at once. Each subdirectory is therefore filled under the lock, and then published by a
+//! rename. A killed process leaves nothing half written, and readers need neither the lock nor free disk space.
+//!
+//! The directory is never placed among temporary files, because cleaning those up would make a running cluster
+//! unreachable.
 
 use std::env;
 use std::fs::{self, File, OpenOptions};
@@ -18,49 +30,60 @@ use raftmap_process::ParentOnly;
 use super::files::{self, current_uid, identity_io_error};
 use super::{Authority, CertificateRole, Identity, IdentityError};
 
+/// The permissions of the identity's directory: access for its owner only.
 const DEV_DIR_MODE: u32 = 0o700;
+/// The name of the subdirectory that holds the CA.
 const DEV_AUTHORITY_DIR_NAME: &str = "authority";
 /// The name of the identity's directory when it is stored next to the data directory.
 const DEV_DIR_NAME_BESIDE_DATA: &str = "dev-identity";
-/// Where a directory is filled before its rename. It is deleted unseen, so its name is none that a user would choose.
+/// The name under which a subdirectory is filled before its rename. A leftover is deleted without a check, so the name
+/// must be one that no user would choose.
 const STAGING_DIR_NAME: &str = ".raftmap-new";
 
-/// Whether `addr` is a loopback address, the only kind for which the development identity is valid.
+/// Returns whether `addr` is a loopback address, the only kind for which the development identity is valid.
 pub fn is_loopback(addr: SocketAddr) -> bool {
     addr.ip().to_canonical().is_loopback()
 }
 
-/// This user's shared development identity for `role`. It can only connect to loopback addresses.
+/// Returns this user's development identity for `role`, and creates it if needed. It can only connect to loopback
+/// addresses.
 ///
 /// It is stored in `RAFTMAP_DEV_DIR`, or else in `raftmap/dev` under `XDG_STATE_HOME` or `~/.local/state`. The home directory is
 /// `HOME` or, if that is unset, the one in the system's user database.
 ///
 /// # Errors
-/// [`IdentityError`] if the directory belongs to another user, is accessible to other users, or cannot be created.
+/// Returns an [`IdentityError`] if the directory belongs to another user, is accessible to other users, or cannot be
+/// created.
 pub fn dev_identity(role: &CertificateRole) -> Result<Identity, IdentityError> {
     dev_identity_in(&dev_certificates_dir()?, role)
 }
 
-/// As [`dev_identity`], for a node with the data directory `data`. If the user has no writable directory, as in many containers,
-/// the identity is stored next to `data` in `dev-identity`, shared by all nodes whose data is there. Commands find it if
-/// `RAFTMAP_DEV_DIR` points to it.
+/// Returns the development identity like [`dev_identity`], for a node with the data directory `data`.
+///
+/// If the user has no writable directory, as in many containers, the identity is stored in `dev-identity` next to
+/// `data`. All nodes whose data is there share it, and commands find it if `RAFTMAP_DEV_DIR` points to it.
 ///
 /// # Errors
-/// As [`dev_identity`].
+/// Fails in the same cases as [`dev_identity`].
 pub fn dev_identity_beside(data: &Path, role: &CertificateRole) -> Result<Identity, IdentityError> {
     let homeless = match dev_certificates_dir() {
         Ok(dir) => return dev_identity_in(&dir, role),
         Err(homeless) => homeless,
     };
+
+    // A directory that the user has chosen gets no fallback.
     if path_from_env("RAFTMAP_DEV_DIR").is_some() {
         return Err(homeless);
     }
+
+    // Use a directory beside `data` if one can be made that is private to this user, and otherwise one inside `data`.
     let data = std::path::absolute(data).map_err(|source| identity_io_error("find", data, source))?;
     let ours =
         |dir: &PathBuf| files::make_dir(dir).and_then(|()| check_private_dir(dir, current_uid())).is_ok();
     let beside = data.parent().map(|parent| parent.join(DEV_DIR_NAME_BESIDE_DATA)).filter(ours);
     let dir = beside.unwrap_or_else(|| data.join(DEV_DIR_NAME_BESIDE_DATA));
     files::make_dir(&dir)?;
+
     tracing::warn!(
         dir = %dir.display(),
         "there is no home directory: the development identity is kept here; for commands, set RAFTMAP_DEV_DIR to it"
@@ -68,8 +91,10 @@ pub fn dev_identity_beside(data: &Path, role: &CertificateRole) -> Result<Identi
     dev_identity_in(&dir, role)
 }
 
+/// Returns the development identity for `role` that is kept in `dir`, which must be private to this user.
 pub(super) fn dev_identity_in(dir: &Path, role: &CertificateRole) -> Result<Identity, IdentityError> {
     check_private_dir(dir, current_uid())?;
+
     open_dev_identity(dir, role).map_err(|error| match error {
         IdentityError::Malformed { path, what, why } => {
             let why = format!("{why}; a development identity is recreated when {} is removed", dir.display());
@@ -79,6 +104,7 @@ pub(super) fn dev_identity_in(dir: &Path, role: &CertificateRole) -> Result<Iden
     })
 }
 
+/// Loads the CA in `dir` and an identity for `role`, and creates whichever of them is missing.
 fn open_dev_identity(dir: &Path, role: &CertificateRole) -> Result<Identity, IdentityError> {
     let authority_dir = dir.join(DEV_AUTHORITY_DIR_NAME);
     populate_once(dir, &authority_dir, |new| match legacy_temp_authority() {
@@ -86,6 +112,7 @@ fn open_dev_identity(dir: &Path, role: &CertificateRole) -> Result<Identity, Ide
         None => Authority::new()?.save(new),
     })?;
     let authority = Authority::load(&authority_dir)?;
+
     let identity = match role {
         CertificateRole::Client(_) => authority.issue(role)?,
         CertificateRole::Node(id) => {
@@ -97,15 +124,16 @@ fn open_dev_identity(dir: &Path, role: &CertificateRole) -> Result<Identity, Ide
     Ok(identity.restricted_to_loopback())
 }
 
-/// The CA that version 0.1.0 created in the temporary directory when there was no home directory. Reusing it lets members of both
-/// versions trust each other.
+/// Returns the CA that version 0.1.0 created in the temporary directory when there was no home directory, if that CA
+/// exists. Reusing it lets members of both versions trust each other.
 fn legacy_temp_authority() -> Option<Authority> {
     let dir = env::temp_dir().join(format!("raftmap-dev-{}", current_uid()));
     check_private_dir(&dir, current_uid()).ok()?;
     Authority::load(&dir.join(DEV_AUTHORITY_DIR_NAME)).ok()
 }
 
-/// Unless `place` exists, populates a staging directory and renames it to `place`. Only one of several racing processes does so.
+/// Creates the subdirectory `place` of `dir`, unless it exists: `fill` writes a staging directory, which is then
+/// renamed. Only one of several racing processes does so.
 fn populate_once(
     dir: &Path,
     place: &Path,
@@ -114,19 +142,25 @@ fn populate_once(
     if place.exists() {
         return Ok(());
     }
+
+    // Another process may have created the directory while this process waited for the lock.
     let _held_until_return = lock_dev_dir(dir)?;
     if place.exists() {
         return Ok(());
     }
+
+    // A killed process may have left a staging directory.
     let new = dir.join(STAGING_DIR_NAME);
     if new.exists() {
         fs::remove_dir_all(&new).map_err(|source| identity_io_error("remove", &new, source))?;
     }
+
     fill(&new)?;
     fs::rename(&new, place).map_err(|source| identity_io_error("rename", &new, source))?;
     files::sync_dir_and_parent(dir)
 }
 
+/// Waits for the lock on the identity's directory, which is held until the returned file is dropped.
 fn lock_dev_dir(dir: &Path) -> Result<ParentOnly<File>, IdentityError> {
     let path = dir.join("lock");
     let file = ParentOnly::open(|| {
@@ -136,7 +170,8 @@ fn lock_dev_dir(dir: &Path) -> Result<ParentOnly<File>, IdentityError> {
     files::lock_file(file, &path)
 }
 
-/// Another user who owned the directory could swap the CA, and one who could read it could impersonate any node.
+/// Checks that `dir` belongs to `user` and is closed to others. Another user who owned the directory could swap the CA,
+/// and one who could read it could impersonate any node.
 fn check_private_dir(dir: &Path, user: u32) -> Result<(), IdentityError> {
     let owner = fs::metadata(dir).map_err(|source| identity_io_error("read", dir, source))?.uid();
     if owner != user {
@@ -150,10 +185,12 @@ pub(super) fn dev_certificates_dir() -> Result<PathBuf, IdentityError> {
     if let Some(dir) = path_from_env("RAFTMAP_DEV_DIR") {
         return files::make_dir(&dir).map(|()| dir);
     }
+
     // A system service has no HOME, but its user has a home directory, where commands look too. A missing home directory, such as
     // Debian's /nonexistent, is intentional: do not create it, although root could.
     let home = || env::home_dir().filter(|home| home.exists());
     let state = path_from_env("XDG_STATE_HOME").or_else(|| home().map(|home| home.join(".local/state")));
+
     let nowhere = |dir: &Path, why: &dyn std::fmt::Display| {
         let advice =
             format!("{why}; set RAFTMAP_DEV_DIR to a directory of your own that lasts, or name an identity");
@@ -163,9 +200,11 @@ pub(super) fn dev_certificates_dir() -> Result<PathBuf, IdentityError> {
             std::io::Error::new(ErrorKind::NotFound, advice),
         )
     };
+
     let Some(state) = state else {
         return Err(nowhere(Path::new("~/.local/state"), &"this user has no home directory"));
     };
+
     let dir = state.join("raftmap/dev");
     match files::make_dir(&dir) {
         Err(IdentityError::Io { source, .. }) => Err(nowhere(&dir, &source)),

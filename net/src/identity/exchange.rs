@@ -1,7 +1,12 @@
 //! CA rotation: replaces the cluster's CA while the cluster runs.
 //!
-//! 1. [`new_authority`]: the old CA cross-signs the new CA, which signs everything from then on. New identities trust both and
-//!    present the new CA's certificate in their chain, so peers that trust only the old CA accept them without an update.
+//! The functions here change the CA's own directory, in which `ca.pem` lists the trusted CAs and `ca-key.pem` is the
+//! key of the CA that signs. An *identity* is a certificate with its key and a copy of `ca.pem`. A rotation has three
+//! steps:
+//!
+//! 1. [`new_authority`]: the old CA signs the certificate of a new CA (it *cross-signs* it), and the new CA signs
+//!    everything from then on. New identities trust both CAs, and present the new CA's certificate in their chain. So
+//!    peers that trust only the old CA accept them without an update.
 //! 2. Every member and client gets a new identity, in any order.
 //! 3. [`drop_authority`]: new identities trust only the new CA, and the identities in use get the updated `ca.pem`.
 //!
@@ -18,7 +23,7 @@ use super::files::{self, PRIVATE_FILE_MODE, PUBLIC_FILE_MODE, TRUSTED_CAS_MAX};
 use super::name::CaCertificateInfo;
 use super::{Authority, CA_FILE, CA_KEY_FILE, ClusterId, Identity, IdentityError};
 
-/// A backup of `ca.pem` from before the old CA was dropped.
+/// The file that keeps a copy of `ca.pem` from before the old CA was dropped.
 const CA_BUNDLE_BACKUP_FILE: &str = "ca-before.pem";
 
 /// Why a step of a CA rotation was refused. Nothing was changed.
@@ -52,10 +57,12 @@ pub enum ExchangeError {
     Files(#[from] IdentityError),
 }
 
-/// Starts a CA rotation: a new CA replaces the one in `dir` and signs all later certificates. Existing certificates stay valid.
+/// Starts a CA rotation: a new CA replaces the CA in `dir`, and signs all later certificates. Existing certificates
+/// stay valid. Returns the cluster name, which does not change.
 ///
 /// # Errors
-/// [`ExchangeError::UnderWay`] until the previous rotation's old CA is dropped, or any error from reading or writing the files.
+/// Returns [`ExchangeError::UnderWay`] until the previous rotation's old CA is dropped, or any error from reading or
+/// writing the files.
 pub fn new_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     let _held_until_return = files::lock_dir(dir)?;
     let authority = Authority::load(dir)?;
@@ -63,7 +70,9 @@ pub fn new_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     if authority.previous_ca().is_some() {
         return Err(ExchangeError::UnderWay { path });
     }
-    // A crash between the two writes below leaves a successor CA that has no key and has signed nothing.
+
+    // An earlier crash between the two writes below has left a successor in `ca.pem` whose key is lost, and that has
+    // signed nothing. Remove any such CA.
     let mut kept = authority.trusted_pem.clone();
     let stillborn = authority.cross_signed_successor_cas();
     for unused in stillborn.iter() {
@@ -72,32 +81,38 @@ pub fn new_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     if authority.trusted.len() - stillborn.len() >= TRUSTED_CAS_MAX {
         return Err(ExchangeError::Full { path });
     }
+
+    // Write the certificate before the key, so that `ca-key.pem` always belongs to a CA in `ca.pem`.
     let (certificate, key) = authority.generate_next_ca()?;
     files::replace_file(&path, PUBLIC_FILE_MODE, &format!("{}\n{}", kept.trim_end(), certificate.pem()))?;
     files::replace_file(&dir.join(CA_KEY_FILE), PRIVATE_FILE_MODE, &key.serialize_pem())?;
+
     Ok(authority.cluster())
 }
 
 /// Finishes a CA rotation: removes the previous CA from `ca.pem` in `dir`. The old file is kept as `ca-before.pem`.
+/// Returns the cluster name, which does not change.
 ///
 /// # Errors
-/// [`ExchangeError::NotBegun`] if there is no previous CA, or any error from reading or writing the files.
+/// Returns [`ExchangeError::NotBegun`] if there is no previous CA, or any error from reading or writing the files.
 pub fn drop_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     let _held_until_return = files::lock_dir(dir)?;
     let authority = Authority::load(dir)?;
     let path = dir.join(CA_FILE);
     let Some(before) = authority.previous_ca() else { return Err(ExchangeError::NotBegun { path }) };
+
     files::replace_file(&dir.join(CA_BUNDLE_BACKUP_FILE), PUBLIC_FILE_MODE, &authority.trusted_pem)?;
     files::replace_file(
         &path,
         PUBLIC_FILE_MODE,
         &files::pem_without_certificate(&authority.trusted_pem, before),
     )?;
+
     Ok(authority.cluster())
 }
 
 impl Authority {
-    /// The previous CA, while it is still trusted.
+    /// Returns the CA that has cross-signed this CA, or `None` if that CA is no longer trusted or there is none.
     fn previous_ca(&self) -> Option<&CertificateDer<'static>> {
         let own = self.own_ca_certificate_info()?;
         self.trusted
@@ -105,7 +120,7 @@ impl Authority {
             .find(|other| CaCertificateInfo::read(other).is_ok_and(|other| own.is_cross_signed_by(&other)))
     }
 
-    /// The CAs that this CA has cross-signed.
+    /// Returns the trusted CAs that this CA has cross-signed.
     fn cross_signed_successor_cas(&self) -> Vec<CertificateDer<'static>> {
         let Some(own) = self.own_ca_certificate_info() else { return Vec::new() };
         let follows = |other: &&CertificateDer<'_>| {
@@ -114,6 +129,7 @@ impl Authority {
         self.trusted.iter().filter(follows).cloned().collect()
     }
 
+    /// Returns this CA's own certificate, parsed. Among the trusted CAs, it is recognized by its key.
     fn own_ca_certificate_info(&self) -> Option<CaCertificateInfo> {
         let key = self.issuer.key().subject_public_key_info();
         self.trusted
@@ -124,8 +140,8 @@ impl Authority {
 }
 
 impl Identity {
-    /// The chain presented in handshakes. It includes the issuing CA's certificate if that is cross-signed, for peers that trust
-    /// only the previous CA.
+    /// Returns the chain that is presented in handshakes, leaf first. The chain includes the issuing CA's certificate
+    /// if that is cross-signed, for peers that trust only the previous CA.
     pub(crate) fn chain(&self) -> Vec<CertificateDer<'static>> {
         let has_signed = |authority: &&CertificateDer<'_>| {
             CaCertificateInfo::read(authority)
@@ -133,6 +149,7 @@ impl Identity {
         };
         let signer = self.authorities().iter().find(has_signed);
         let signer = signer.filter(|signer| !self.0.intermediates.contains(signer)).cloned();
+
         std::iter::once(self.certificate().clone())
             .chain(self.0.intermediates.clone())
             .chain(signer)

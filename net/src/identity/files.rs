@@ -1,4 +1,11 @@
-//! Reads and writes identity files. Keys are readable by their owner only, and no file is overwritten in place.
+//! Reads and writes the files of identities: certificates, private keys and lists of trusted CAs, all in PEM.
+//!
+//! The rest of `identity` reaches the disk through these helpers, which keep to four rules:
+//!
+//! - A private key is written for its owner only, and is refused if other users can read it.
+//! - No file is overwritten in place. A file is either created anew, or replaced by a rename.
+//! - Files are opened as [`ParentOnly`], so that a forked child keeps neither a descriptor nor a lock.
+//! - An error never quotes a key, not even one that was passed in place of a path.
 
 use std::borrow::Cow;
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -13,14 +20,16 @@ use super::{
     CA_FILE, CERT_FILE, IdentityError, KEY_FILE, malformed_file_error, name, pem, unusable_file_error,
 };
 
-/// Limit on the bytes read from a file. A bundle of all public CAs is smaller.
+/// The most bytes that are read from a file. Even a bundle of all public CAs is smaller.
 const PEM_FILE_BYTES_MAX: u64 = 1 << 20;
-/// Limit on the CAs trusted at once: two during a rotation, plus room for a change of plan.
+/// The most CAs that are trusted at once. Replacing a CA needs two, and the rest allows for a change of plan.
 pub(super) const TRUSTED_CAS_MAX: usize = 4;
-/// Limit on the certificates read from `cert.pem`: a longer chain would not verify.
+/// The most certificates that are read from `cert.pem`. A longer chain would not verify.
 const CERTIFICATE_CHAIN_MAX: usize = 8;
 
+/// The permissions of a private key: only its owner may read it.
 pub(super) const PRIVATE_FILE_MODE: u32 = 0o600;
+/// The permissions of a certificate: anyone may read it.
 pub(super) const PUBLIC_FILE_MODE: u32 = 0o644;
 const ROOT_UID: u32 = 0;
 
@@ -43,7 +52,8 @@ pub(super) fn open_file(path: &Path) -> std::io::Result<ParentOnly<fs::File>> {
     ParentOnly::open(|| fs::File::open(path))
 }
 
-/// Makes a new file. `AlreadyExists` becomes [`IdentityError::Exists`].
+/// Creates a file with the permissions `mode`, writes `content` and syncs it. Returns [`IdentityError::Exists`] if the
+/// file exists.
 pub(super) fn write_new_file(path: &Path, mode: u32, content: &str) -> Result<(), IdentityError> {
     let written = ParentOnly::open(|| OpenOptions::new().write(true).create_new(true).mode(mode).open(path))
         .and_then(|mut file| file.write_all(content.as_bytes()).and_then(|()| file.sync_all()));
@@ -55,7 +65,7 @@ pub(super) fn write_new_file(path: &Path, mode: u32, content: &str) -> Result<()
 
 /// Replaces a file atomically and durably.
 pub(super) fn replace_file(path: &Path, mode: u32, content: &str) -> Result<(), IdentityError> {
-    // Not `new`, which may be the user's own next certificate.
+    // The plain extension `new` is avoided, because the user may keep the next certificate under that name.
     let new = path.with_extension("raftmap-new");
     match fs::remove_file(&new) {
         Err(source) if source.kind() != ErrorKind::NotFound => {
@@ -64,6 +74,7 @@ pub(super) fn replace_file(path: &Path, mode: u32, content: &str) -> Result<(), 
         // The temporary file did not exist, or was left by a killed process.
         Err(_) | Ok(()) => {}
     }
+
     write_new_file(&new, mode, content)?;
     fs::rename(&new, path).map_err(|source| identity_io_error("replace", path, source))?;
     path.parent().map_or(Ok(()), sync_dir_and_parent)
@@ -83,7 +94,7 @@ pub(super) fn lock_file(
     Ok(file)
 }
 
-/// Whether the lock of [`lock_file`] is held on this file.
+/// Returns whether the exclusive lock of [`lock_file`] is held on the file at `path`.
 pub(super) fn is_locked(path: &Path) -> bool {
     open_file(path).is_ok_and(|file| fs2::FileExt::try_lock_shared(&*file).is_err())
 }
@@ -113,14 +124,15 @@ pub(super) fn make_dir(dir: &Path) -> Result<(), IdentityError> {
         .map_err(|source| identity_io_error("make", dir, source))
 }
 
-/// The paths of the CA bundle, the certificate and the key of the identity in `dir`.
+/// Returns the paths of the CA bundle, the certificate and the key of the identity in `dir`. The names of Kubernetes
+/// are used if the directory has a `tls.crt` and no `cert.pem`.
 pub(super) fn identity_file_paths(dir: &Path) -> [PathBuf; 3] {
     let own = [CA_FILE, CERT_FILE, KEY_FILE];
     let is_kubernetes = !dir.join(CERT_FILE).exists() && dir.join(KUBERNETES_FILES[1]).exists();
     if is_kubernetes { KUBERNETES_FILES } else { own }.map(|name| dir.join(name))
 }
 
-/// The certificates in a file, at least one and at most `most`.
+/// Reads the first `most` certificates in a file. Fails if there is none.
 pub(super) fn read_certificates(
     path: &Path,
     most: usize,
@@ -129,26 +141,29 @@ pub(super) fn read_certificates(
         .map_err(|why| malformed_file_error(path, "certificate", why.into()))
 }
 
-/// The leaf certificate (the one that names a node or client), at any position in the file, and the other certificates.
+/// Reads a certificate file. Returns the leaf, which is the certificate that names a node or client and may be at any
+/// position, and then the other certificates.
 pub(super) fn read_certificate_chain(
     path: &Path,
 ) -> Result<(CertificateDer<'static>, Vec<CertificateDer<'static>>), IdentityError> {
     let mut chain = read_certificates(path, CERTIFICATE_CHAIN_MAX)?;
     let leaf_at = chain.iter().position(|found| name::read_name_and_fingerprint(found).is_ok());
-    // Without a leaf, the first certificate supplies the error. The chain is never empty.
+    // If there is no leaf, check the first certificate, to explain what it lacks. The chain is never empty.
     let certificate = chain.remove(leaf_at.unwrap_or(0));
+
     let needed = "it needs exactly one URI among its alternative names: raftmap://CLUSTER/node/ID or raftmap://CLUSTER/client/NAME";
     name::read_name_and_fingerprint(&certificate)
         .map_err(|why| unusable_file_error(path, "certificate", format!("{why}; {needed}")))?;
+
     Ok((certificate, chain))
 }
 
-/// The CA certificates in a file, at least one. Those after the fourth are ignored.
+/// Reads the first [`TRUSTED_CAS_MAX`] CA certificates in a file, and ignores the rest. Fails if there is none.
 pub(super) fn read_trusted_cas(path: &Path) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     read_certificates(path, TRUSTED_CAS_MAX)
 }
 
-/// The text of `ca.pem` with one CA removed.
+/// Returns the certificates in `text` as PEM, without the certificate `unwanted`.
 pub(super) fn pem_without_certificate(text: &str, unwanted: &CertificateDer<'_>) -> String {
     pem::select_certificates(text, |found| found != unwanted)
 }
@@ -160,23 +175,27 @@ pub(super) fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Id
         .map_err(|why| unusable_file_error(path, "private key", why.into()))
 }
 
-/// Rejects a file or directory that grants permissions to group or others.
+/// Rejects a file or directory that is open to other users. `wanted` is the mode that the error recommends.
 pub(super) fn check_permissions(path: &Path, wanted: u32) -> Result<(), IdentityError> {
     let metadata = fs::metadata(path).map_err(|source| identity_io_error("read", path, source))?;
     let mode = metadata.mode() & 0o7777;
     if has_private_permissions(mode, metadata.uid(), current_uid()) {
         return Ok(());
     }
+
     Err(IdentityError::Permissions { path: path.into(), mode, wanted })
 }
 
-/// Whether the permissions are tight enough. A group-readable key is accepted if root owns it and this process cannot write it:
-/// that is a mounted secret, or a key provided for one service.
+/// Returns whether a file of `owner` with the permissions `mode` is private enough for a process of `user`.
+///
+/// Normally the group and others may have no permission at all. The group may read the file if root owns it and this
+/// process cannot write it: that is a mounted secret, or a key provided for one service.
 fn has_private_permissions(mode: u32, owner: u32, user: u32) -> bool {
     let given = owner == ROOT_UID && (user != ROOT_UID || mode & 0o200 == 0);
     mode & if given { 0o037 } else { 0o077 } == 0
 }
 
+/// Returns the effective user id of this process.
 pub(super) fn current_uid() -> u32 {
     rustix::process::geteuid().as_raw()
 }
@@ -185,11 +204,13 @@ pub(super) fn current_uid() -> u32 {
 pub(super) fn sync_dir_and_parent(dir: &Path) -> Result<(), IdentityError> {
     let sync = |dir: &Path| open_file(dir).and_then(|dir| dir.sync_all());
     sync(dir).map_err(|source| identity_io_error("sync", dir, source))?;
-    // The parent may belong to another user and be unreadable.
+
+    // The parent may belong to another user and be unreadable, so a failure there is ignored.
     let _as_far_as_allowed = dir.parent().map(sync);
     Ok(())
 }
 
+/// Returns the error for a failed `action` on `path`, which is a verb such as "read".
 pub(super) fn identity_io_error(action: &'static str, path: &Path, source: std::io::Error) -> IdentityError {
     IdentityError::Io { action, path: path_without_keys(path), source }
 }
@@ -217,7 +238,8 @@ fn open_error(path: &Path, source: std::io::Error) -> IdentityError {
     identity_io_error("open", path, std::io::Error::new(source.kind(), why))
 }
 
-/// The text of a PEM file, without the byte order mark that editors add, and with its line breaks.
+/// Reads the text of a PEM file. Removes the byte order mark that some editors add, and restores line breaks that were
+/// lost in copying.
 pub(super) fn read_pem_text(path: &Path) -> Result<String, IdentityError> {
     let mut content = Vec::new();
     // The file may be a named pipe, whose open waits for its writer.
@@ -225,10 +247,13 @@ pub(super) fn read_pem_text(path: &Path) -> Result<String, IdentityError> {
     file.take(PEM_FILE_BYTES_MAX)
         .read_to_end(&mut content)
         .map_err(|source| identity_io_error("read", path, source))?;
+
+    // UTF-8 text has no zero bytes.
     if content.contains(&0) {
         let why = "it is DER, PKCS #12 or UTF-16; convert it with openssl, or save it as UTF-8";
         return Err(unusable_file_error(path, "PEM text", why.into()));
     }
+
     Ok(pem::restore_line_breaks(String::from_utf8_lossy(&content).replace('\u{feff}', "")))
 }
 

@@ -1,4 +1,7 @@
 //! Public key fingerprints and their text form.
+//!
+//! A fingerprint identifies a key in a form that an operator can compare and type, for example to revoke the key. It
+//! covers only the key, so a new certificate for the same key has the same fingerprint.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,23 +1,39 @@
-//! The mTLS identity of a process: a certificate signed by the cluster's certificate authority (CA), and the name in it.
+//! The mTLS identity of a process: a certificate signed by the cluster's certificate authority (CA), and its key.
 //!
-//! A certificate carries exactly one name, as a URI: `raftmap://<cluster>/node/<id>` or `raftmap://<cluster>/client/<name>`,
-//! where `<cluster>` is 32 lower-case hex digits. No later message from a peer can change its identity. A node's certificate is
-//! also valid for the server name [`SERVER_NAME`]; a client's is not, so a client cannot impersonate a server. A client's name may be
-//! followed by its [`Rights`].
+//! # Names
 //!
-//! An identity is a directory with `ca.pem` (up to four trusted CAs, oldest first, because version 0.1.0 reads only the first),
-//! `cert.pem` and `key.pem` (readable by its owner only). A running node reloads these files when they are replaced. `cert.pem`
-//! may also hold intermediate CAs, in any order. If there is no `cert.pem`, the names of a Kubernetes TLS secret are used:
-//! `ca.crt`, `tls.crt`, `tls.key`. The CA's own directory holds `ca.pem` and `ca-key.pem`. That is the cluster's *secret*, and
-//! is an identity as well: a process issues its own certificate from it, a node for its id and a client as `operator`.
+//! A certificate carries exactly one name, as a URI: `raftmap://<cluster>/node/<id>` or
+//! `raftmap://<cluster>/client/<name>`, where `<cluster>` is 32 lower-case hex digits. No later message from a peer can
+//! change its identity. A client's name may be followed by its [`Rights`].
 //!
-//! Certificates effectively never expire: a cluster does not depend on wall clocks, and must not stop because a date has passed.
+//! A node's certificate is also valid for the server name [`SERVER_NAME`]. A client's certificate is not, so a client
+//! cannot impersonate a server.
+//!
+//! Certificates effectively never expire: a cluster does not depend on wall clocks, and must not stop because a date
+//! has passed.
+//!
+//! # Where an identity comes from
+//!
+//! [`Identity::resolve`] takes an identity from one of three places:
+//!
+//! - A **certificate directory** holds the trusted CAs in `ca.pem`, the certificate in `cert.pem`, and its key in
+//!   `key.pem`, which only its owner may read. `cert.pem` may also hold intermediate CAs, in any order. If there is no
+//!   `cert.pem`, the names of a Kubernetes TLS secret are used: `ca.crt`, `tls.crt` and `tls.key`.
+//! - The cluster's **secret** is the CA's own directory, with `ca.pem` and `ca-key.pem`. A process that is given the
+//!   secret issues its own certificate from it: a node for its id, and a client under the name `operator`.
+//! - The **development identity** is used when no directory is given. It comes from a CA that is created once per user,
+//!   and works only on loopback addresses.
+//!
+//! A running node reloads the files of its directory when they are replaced.
 //!
 //! # CAs and the cluster name
 //!
-//! - `ca.pem` may hold several CAs, oldest first. A certificate from any of them is accepted if it names the same cluster.
-//! - The cluster name in a certificate derives from the first CA's key, unless `new-cluster --for-dir` or
-//!   `cluster::authority_for` takes it from a data directory. Unlike the cluster id in `status`, it survives a restore.
+//! `ca.pem` may hold up to four CAs. The oldest comes first, because version 0.1.0 reads only the first. A certificate
+//! from any of these CAs is accepted if it names the same cluster.
+//!
+//! The cluster name in a certificate is derived from the first CA's key, unless `new-cluster --for-dir` or
+//! `cluster::authority_for` takes the name from a data directory. Unlike the cluster id in `status`, the cluster name
+//! survives a restore.
 
 mod advice;
 mod authority;
@@ -63,9 +79,13 @@ pub use transition::{MemberCertificate, TransitionStep};
 /// The server name that every node's certificate is valid for.
 pub const SERVER_NAME: &str = "node.raftmap";
 
+/// The file with the certificates of the trusted CAs.
 pub(crate) const CA_FILE: &str = "ca.pem";
+/// The file with the CA's private key, which only the cluster's secret has.
 pub(crate) const CA_KEY_FILE: &str = "ca-key.pem";
+/// The file with the certificate of a node or client.
 pub(crate) const CERT_FILE: &str = "cert.pem";
+/// The file with the private key of a node or client.
 pub(crate) const KEY_FILE: &str = "key.pem";
 
 /// Why an identity cannot be made, read or used.
@@ -97,9 +117,9 @@ pub enum IdentityError {
     Permissions {
         /// The file or directory.
         path: PathBuf,
-        /// Its permission bits now.
+        /// The current permission bits.
         mode: u32,
-        /// The permission bits it should have.
+        /// The permission bits that are required.
         wanted: u32,
     },
     /// The directory of the development identity belongs to another user. Choose another place.
@@ -119,7 +139,7 @@ pub enum IdentityError {
         path: PathBuf,
         /// The expected content.
         what: &'static str,
-        /// What is wrong with it, and what to do.
+        /// What is wrong with the content, and what to do.
         why: String,
     },
     /// The client name is not allowed in a certificate. Choose another.
@@ -167,7 +187,9 @@ pub enum IdentityError {
     library_function_for_command(command)
 )]
 pub struct LoopbackOnlyIdentityError {
+    /// The address that is not a loopback address.
     addr: SocketAddr,
+    /// The command that issues a suitable certificate.
     command: String,
 }
 
@@ -175,21 +197,30 @@ pub struct LoopbackOnlyIdentityError {
 #[derive(Clone)]
 pub struct Identity(Arc<IdentityMaterial>);
 
+/// The contents of an [`Identity`].
 struct IdentityMaterial {
+    /// The cluster and the role that the certificate names.
     name: CertificateName,
+    /// The BLAKE3 hash of the certificate's public key.
     fingerprint: [u8; 32],
+    /// The certificates of the trusted CAs, oldest first.
     authorities: Vec<CertificateDer<'static>>,
+    /// The certificate of this node or client.
     certificate: CertificateDer<'static>,
+    /// The CA certificates that are presented after `certificate`, to link it to a CA that the other side trusts.
     intermediates: Vec<CertificateDer<'static>>,
+    /// The private key of `certificate`.
     key: PrivateKeyDer<'static>,
-    /// Set for the development identity: any process of this user can sign with its CA, so it proves nothing to other machines.
+    /// Whether this is the development identity. Any process of this user can sign with its CA, so the identity proves
+    /// nothing to other machines.
     loopback_only: bool,
-    /// Set if the process has issued this itself from the secret. It follows from the CA's key and the name, so unlike the
-    /// private key it is the same at each start.
+    /// A private value that exists if the process has issued this identity itself, from the cluster's secret. The value
+    /// is derived from the CA's key and the name. So it is the same at each start, whereas the private key is new.
     seed: Option<[u8; 32]>,
 }
 
 impl IdentityMaterial {
+    /// Returns a copy. `Clone` cannot be derived, because rustls makes the copying of a private key explicit.
     fn duplicate(&self) -> Self {
         Self {
             name: self.name.clone(),
@@ -216,7 +247,7 @@ impl Identity {
     /// Reads `ca.pem`, `cert.pem` and `key.pem` from `dir`. If `dir` is the cluster's secret, issues an operator's identity.
     ///
     /// # Errors
-    /// [`IdentityError`] when a file is missing, is malformed, or is a key that others may read.
+    /// Returns an [`IdentityError`] if a file is missing or malformed, or if other users may read the key.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
         if secret::is_secret(dir) {
             return Self::issue_from_secret(dir, &secret::operator_role());
@@ -224,26 +255,31 @@ impl Identity {
         Self::load_certificate(dir).map_err(|error| advice::explain_certificate_error(dir, error))
     }
 
+    /// Reads the identity in a certificate directory.
     fn load_certificate(dir: &Path) -> Result<Self, IdentityError> {
         let [ca_path, cert_path, key_path] = files::identity_file_paths(dir);
         let key = files::read_private_key(&key_path)?;
         let authorities = files::read_trusted_cas(&ca_path)?;
         let (certificate, mut intermediates) = files::read_certificate_chain(&cert_path)?;
+
+        // A CA that is trusted directly need not be presented as an intermediate.
         intermediates.retain(|certificate| !authorities.contains(certificate));
         let identity = Self::from_der(authorities, certificate, intermediates, key)
             .map_err(|why| malformed_file_error(&cert_path, "certificate", why))?;
+
         // Validate the key, certificate and CAs at startup rather than at the first handshake.
         crate::tls::check_identity_for_tls(&identity)
             .map_err(|why| malformed_file_error(&cert_path, "identity", why.to_string()))?;
+
         Ok(identity)
     }
 
-    /// The identity for dialling or listening on `addr`: the one in `dir` if given, or else the shared development identity,
-    /// which is for loopback addresses only.
+    /// Returns the identity with which a process in `role` dials or listens on `addr`. That is the identity in `dir` if
+    /// a directory is given, and otherwise the development identity, which is for loopback addresses only.
     ///
     /// # Errors
-    /// [`IdentityError::Needed`] if `dir` is `None` and `addr` is not loopback; [`IdentityError::WrongRole`] if a node is given
-    /// an identity that is not its own. A client may use any identity.
+    /// Returns [`IdentityError::Needed`] if `dir` is `None` and `addr` is not a loopback address, and
+    /// [`IdentityError::WrongRole`] if a node is given an identity that is not its own. A client may use any identity.
     pub fn resolve(
         dir: Option<&Path>,
         addr: SocketAddr,
@@ -261,17 +297,20 @@ impl Identity {
         }
     }
 
-    /// As [`load`](Self::load), but the identity must have this role.
+    /// Loads the identity in `dir`, which must have the given `role`. If `dir` is the cluster's secret, issues an
+    /// identity for that role.
     fn load_as(dir: &Path, role: &CertificateRole) -> Result<Self, IdentityError> {
         if secret::is_secret(dir) {
             return Self::issue_from_secret(dir, role);
         }
+
         let identity = Self::load(dir)?;
         if identity.role() != role {
             let found = identity.role().clone();
             let wanted = role.clone();
             return Err(IdentityError::WrongRole { path: dir.into(), found, wanted });
         }
+
         Ok(identity)
     }
 
@@ -282,26 +321,28 @@ impl Identity {
             .map_err(|why| unusable_file_error(&path, "certificate", why))
     }
 
-    /// Which node or client this is.
+    /// Returns which node or client this is.
     pub fn role(&self) -> &CertificateRole {
         &self.0.name.role
     }
 
-    /// The cluster that it belongs to.
+    /// Returns the name of the cluster that the identity belongs to.
     pub fn cluster(&self) -> ClusterId {
         self.0.name.cluster
     }
 
-    /// Cluster and role together.
+    /// Returns the whole name in the certificate: the cluster and the role.
     pub fn name(&self) -> &CertificateName {
         &self.0.name
     }
 
-    /// The BLAKE3 hash of the certificate's public key.
+    /// Returns the BLAKE3 hash of the certificate's public key.
     pub fn fingerprint(&self) -> [u8; 32] {
         self.0.fingerprint
     }
 
+    /// Assembles an identity from its parts, without verifying that they match. Fails with a description if the
+    /// certificate has no valid name.
     pub(crate) fn from_der(
         authorities: Vec<CertificateDer<'static>>,
         certificate: CertificateDer<'static>,
@@ -321,7 +362,7 @@ impl Identity {
         })))
     }
 
-    /// A copy that is restricted to loopback addresses.
+    /// Returns a copy that may be used only with loopback addresses.
     fn restricted_to_loopback(self) -> Self {
         Identity(Arc::new(IdentityMaterial { loopback_only: true, ..self.0.duplicate() }))
     }
@@ -337,6 +378,7 @@ impl Identity {
         Ok(())
     }
 
+    /// Returns the certificates of the trusted CAs, oldest first.
     pub(crate) fn authorities(&self) -> &[CertificateDer<'static>] {
         &self.0.authorities
     }
@@ -347,15 +389,18 @@ impl Identity {
         authorities.any(|authority| blake3::hash(&authority.public_key) == key.0)
     }
 
+    /// Returns the certificate of this node or client, without the rest of its chain.
     pub(crate) fn certificate(&self) -> &CertificateDer<'static> {
         &self.0.certificate
     }
 
+    /// Returns a copy of the private key.
     pub(crate) fn key(&self) -> PrivateKeyDer<'static> {
         self.0.key.clone_key()
     }
 
-    /// Derives a separate secret for each purpose from the private key, or from the seed. Stable across restarts.
+    /// Derives a key for `purpose` that is the same after a restart. It is derived from the seed if the identity has
+    /// one, and otherwise from the private key.
     pub(crate) fn derived_secret(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, self.0.seed.as_ref().map_or(self.0.key.secret_der(), |seed| seed))
     }
@@ -370,9 +415,9 @@ pub fn read_certificate(der: &[u8]) -> Result<CertifiedPeer, String> {
 /// The authenticated identity of the other side of a connection, from its certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertifiedPeer {
-    /// Its cluster and role.
+    /// The cluster and the role that the certificate names.
     pub name: CertificateName,
-    /// The BLAKE3 hash of its public key, unchanged as long as it keeps the key.
+    /// The BLAKE3 hash of the certificate's public key. A new certificate for the same key has the same fingerprint.
     pub fingerprint: [u8; 32],
 }
 
@@ -383,12 +428,13 @@ impl CertifiedPeer {
             .map(|(name, fingerprint)| CertifiedPeer { name, fingerprint })
     }
 
-    /// A certificate's `notBefore`, in seconds since the Unix epoch.
+    /// Returns a certificate's `notBefore`, in seconds since the Unix epoch.
     pub(crate) fn not_before(certificate: &CertificateDer<'_>) -> u64 {
         name::not_before(certificate)
     }
 }
 
+/// Returns the command line that issues a certificate for `role`, for use in an error.
 fn command_that_issues_certificate(role: &CertificateRole) -> String {
     match role {
         CertificateRole::Node(id) => format!("`raftmap cert node --id {id} --cluster DIR --out DIR`"),
@@ -396,18 +442,19 @@ fn command_that_issues_certificate(role: &CertificateRole) -> String {
     }
 }
 
-/// The function that does what a command of [`command_that_issues_certificate`] does: a program that embeds a node may not have
-/// the command.
+/// Returns the name of the library function that does the same as `command`, which comes from
+/// [`command_that_issues_certificate`]. A program that embeds a node may not have the `raftmap` command.
 fn library_function_for_command(command: &str) -> &'static str {
     if command.contains("cert node") { "`identity::issue_node`" } else { "`identity::issue_client`" }
 }
 
-/// The error for a corrupt file, or one with the wrong kind of content.
+/// Returns the error for a file that is corrupt, or has the wrong kind of content. `what` is the expected content.
 fn malformed_file_error(path: &Path, what: &'static str, why: String) -> IdentityError {
     unusable_file_error(path, what, format!("{why}; restore it from a copy"))
 }
 
-/// The error for an intact file that is unusable as it is. `why` says what to do.
+/// Returns the error for an intact file that is unusable as it is. `what` is the expected content, and `why` must also
+/// say what to do.
 fn unusable_file_error(path: &Path, what: &'static str, why: String) -> IdentityError {
     IdentityError::Malformed { path: path.into(), what, why }
 }

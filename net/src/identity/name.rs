@@ -1,4 +1,17 @@
-//! Formats and strictly parses the name in a certificate.
+//! The name in a certificate: how it is written, and how it is read from X.509.
+//!
+//! The name is a URI among the certificate's subject alternative names. It consists of a cluster and a *role*:
+//!
+//! ```text
+//! raftmap://<32 hex digits>/node/3
+//! raftmap://<32 hex digits>/client/billing
+//! raftmap://<32 hex digits>/client/billing?v=1&read=users/
+//! ```
+//!
+//! The last form is that of a *restricted* client, which may access only the keys that its [`Rights`] name.
+//!
+//! Access is granted by this name, so parsing is strict: each name has exactly one accepted spelling. The functions
+//! here only read certificates. Signatures are verified in the `tls` module.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,11 +23,13 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use super::Rights;
 
 const CERTIFICATE_URI_SCHEME: &str = "raftmap://";
+/// The longest name of a client, in bytes, without its rights.
 const CLIENT_NAME_MAX: usize = 64;
 /// The prefix of the cluster id in a CA's common name.
 pub(super) const CA_NAME_PREFIX: &str = "raftmap cluster ";
 
-/// Identifies the certificates of one cluster: 16 bytes derived from the public key of its first CA. Displayed as 32 hex digits.
+/// The name that all certificates of one cluster share: 16 bytes, normally derived from the public key of the cluster's
+/// first CA. Displayed as 32 hex digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub [u8; 16]);
 
@@ -28,6 +43,7 @@ impl FromStr for ClusterId {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        // `from_str_radix` alone would also accept a sign, upper case and fewer digits.
         let digits = |c: u8| c.is_ascii_digit() || (b'a'..=b'f').contains(&c);
         match u128::from_str_radix(text, 16) {
             Ok(id) if text.len() == 32 && text.bytes().all(digits) => Ok(ClusterId(id.to_be_bytes())),
@@ -47,10 +63,11 @@ pub enum CertificateRole {
 }
 
 impl CertificateRole {
-    /// What a restricted client may access. `None`: the whole map.
+    /// Returns what a restricted client may access, or `None` if the role may access the whole map.
     pub fn rights(&self) -> Option<Rights> {
         let CertificateRole::Client(name) = self else { return None };
-        // A role from a certificate always parses. Any other gets no rights.
+
+        // The rights in a role that was read from a certificate always parse. Malformed rights allow nothing.
         name.split_once('?').map(|(_, rights)| rights.parse().unwrap_or_default())
     }
 }
@@ -73,6 +90,7 @@ impl FromStr for CertificateRole {
             Some(("client", name)) if is_client_role(name) => Some(CertificateRole::Client(name.into())),
             _ => None,
         };
+
         // Only the canonical form is accepted: "007" and "+7" are not node 7.
         role.filter(|role| role.to_string() == text)
             .ok_or_else(|| format!("role {text:?} is neither node nor client"))
@@ -106,18 +124,20 @@ impl FromStr for CertificateName {
     }
 }
 
-/// A client's name, with or without rights.
+/// Returns whether `text` is a valid client name, optionally followed by '?' and valid rights.
 pub(super) fn is_client_role(text: &str) -> bool {
     let is_restricted = |(name, rights): (_, &str)| is_client_name(name) && rights.parse::<Rights>().is_ok();
     is_client_name(text) || text.split_once('?').is_some_and(is_restricted)
 }
 
+/// Returns whether `name` is a valid client name without rights.
 pub(super) fn is_client_name(name: &str) -> bool {
     (1..=CLIENT_NAME_MAX).contains(&name.len())
         && name.bytes().all(|c| c.is_ascii_alphanumeric() || matches!(c, b'.' | b'_' | b'-'))
 }
 
-/// The name and the fingerprint of a certificate.
+/// Returns the name in a certificate, and its fingerprint: the BLAKE3 hash of its public key. The error describes what
+/// is wrong with the certificate.
 pub(super) fn read_name_and_fingerprint(
     certificate: &CertificateDer<'_>,
 ) -> Result<(CertificateName, [u8; 32]), String> {
@@ -125,13 +145,15 @@ pub(super) fn read_name_and_fingerprint(
     if !rest.is_empty() {
         return Err("bytes after the certificate".into());
     }
+
     let name = sole_uri(&parsed)?.parse()?;
     Ok((name, *blake3::hash(parsed.public_key().raw).as_bytes()))
 }
 
-/// Whether any of a certificate's names claims rights, even malformed ones or those of a later version.
+/// Returns whether any of a certificate's names claims rights, even malformed rights or rights of a later version.
 pub(crate) fn certificate_claims_restricted_rights(certificate: &CertificateDer<'_>) -> bool {
     let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return false };
+
     let claims = |name: &GeneralName<'_>| matches!(name, GeneralName::URI(uri) if uri.starts_with(CERTIFICATE_URI_SCHEME) && uri.contains('?'));
     parsed
         .subject_alternative_name()
@@ -140,7 +162,8 @@ pub(crate) fn certificate_claims_restricted_rights(certificate: &CertificateDer<
         .is_some_and(|names| names.value.general_names.iter().any(claims))
 }
 
-/// A certificate's `notBefore`, in seconds since the Unix epoch. 0 if it is earlier or cannot be parsed.
+/// Returns a certificate's `notBefore`, in seconds since the Unix epoch. Returns 0 if the date is before the epoch, or
+/// cannot be parsed.
 pub(super) fn not_before(certificate: &CertificateDer<'_>) -> u64 {
     let parsed = X509Certificate::from_der(certificate);
     parsed.ok().and_then(|(_, parsed)| parsed.validity().not_before.timestamp().try_into().ok()).unwrap_or(0)
@@ -148,19 +171,26 @@ pub(super) fn not_before(certificate: &CertificateDer<'_>) -> u64 {
 
 /// The parsed fields of a CA certificate.
 pub(super) struct CaCertificateInfo {
+    /// The cluster for which the CA issues certificates.
     pub(super) cluster: ClusterId,
     /// The DER-encoded subject public key info.
     pub(super) public_key: Vec<u8>,
+    /// The CA's own distinguished name, in DER.
     name: Vec<u8>,
+    /// The distinguished name of the CA that signed this CA's certificate, in DER. Equals `name` if it is self-signed.
     signed_by: Vec<u8>,
 }
 
 impl CaCertificateInfo {
+    /// Parses a CA's certificate, without verifying it.
     pub(super) fn read(certificate: &CertificateDer<'_>) -> Result<Self, String> {
         let (_, parsed) = X509Certificate::from_der(certificate).map_err(|why| why.to_string())?;
         let public_key = parsed.public_key().raw.to_vec();
+
+        // A CA that raftmap has made states the cluster in its common name. For any other CA, the key decides.
         let common_name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
         let named = common_name.and_then(|name| name.strip_prefix(CA_NAME_PREFIX)?.parse().ok());
+
         Ok(Self {
             cluster: named.unwrap_or_else(|| cluster_id_of_ca_key(&public_key)),
             public_key,
@@ -169,35 +199,37 @@ impl CaCertificateInfo {
         })
     }
 
-    /// Whether another CA cross-signed this CA, in a rotation.
+    /// Returns whether another CA has signed this CA's certificate, as the old CA does when it is replaced.
     pub(super) fn is_cross_signed(&self) -> bool {
         self.signed_by != self.name
     }
 
-    /// Whether `before` cross-signed this CA.
+    /// Returns whether the CA `before` has signed this CA's certificate. Compares names only.
     pub(super) fn is_cross_signed_by(&self, before: &Self) -> bool {
         self.is_cross_signed() && self.signed_by == before.name
     }
 
-    /// Whether this CA issued `certificate`. Compares names only; the signature is not verified.
+    /// Returns whether this CA has issued `certificate`. Compares names only; the signature is not verified.
     pub(super) fn is_issuer_of(&self, certificate: &CertificateDer<'_>) -> bool {
         X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.issuer().as_raw() == self.name)
     }
 }
 
-/// Derives the cluster id from the key of the first CA. Later CAs carry that id in their common name.
+/// Derives a cluster id from the public key of a cluster's first CA. Later CAs carry that id in their common name.
 pub(super) fn cluster_id_of_ca_key(public_key_info: &[u8]) -> ClusterId {
     let mut id = [0; 16];
     blake3::Hasher::new_derive_key("raftmap cluster id").update(public_key_info).finalize_xof().fill(&mut id);
     ClusterId(id)
 }
 
-/// Requires exactly one URI name: with two, the holder could choose its identity.
+/// Returns the certificate's URI name. Fails unless there is exactly one: with two, the holder could choose its
+/// identity.
 fn sole_uri<'a>(certificate: &'a X509Certificate<'_>) -> Result<&'a str, String> {
     let names = certificate
         .subject_alternative_name()
         .map_err(|why| why.to_string())?
         .ok_or("certificate has no alternative name")?;
+
     let mut uris = names.value.general_names.iter().filter_map(|name| match name {
         GeneralName::URI(uri) => Some(*uri),
         _ => None,

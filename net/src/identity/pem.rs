@@ -1,6 +1,6 @@
 //! Parses PEM text, and keeps private keys out of messages.
 //!
-//! A key reaches a message in two ways, and this module closes both:
+//! A key could reach a message in two ways, and this module prevents both:
 //!
 //! 1. A parser quotes the input that it cannot read. All PEM text is therefore parsed here, and a parser's error is
 //!    replaced by a fixed sentence. The error type, `&'static str`, cannot carry any input.
@@ -18,7 +18,8 @@ const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
 
 /// The end of the markers of every kind of private key.
 const KEY_MARKER_END: &str = "PRIVATE KEY-----";
-/// The start of any PEM file after it was encoded in base64 once more, as in the manifest of a Kubernetes Secret.
+/// The start of any PEM file that was encoded in base64 once more, as in the manifest of a Kubernetes Secret. It
+/// decodes to `-----BEGIN`.
 const ENCODED_PEM_START: &str = "LS0tLS1CRUdJTi";
 /// The fewest base64 digits in a row that may be a line of a key. The shortest key has 64.
 const KEY_LINE_DIGITS_MIN: usize = 32;
@@ -54,11 +55,14 @@ pub(super) fn select_certificates(text: &str, is_wanted: impl Fn(&CertificateDer
         .collect()
 }
 
+/// Returns a fixed sentence that says why `text` could not be parsed, and quotes nothing of it.
 fn describe_parse_error(error: &Error, text: &str) -> &'static str {
     match error {
         Error::MissingSectionEnd { .. } => "its END line is missing, so it may have been cut off",
         Error::IllegalSectionStart { .. } => "its BEGIN line is damaged",
         Error::Base64Decode(_) => "the text between its BEGIN and END lines is not base64",
+
+        // The expected section is missing. Say what the file has in its place.
         _ if text.trim().is_empty() => "the file is empty",
         _ if text.contains(ENCODED_PEM_START) => "the whole file is in base64, and must be decoded",
         _ if text.contains(CERTIFICATE_BEGIN) => "the file has a certificate instead",
@@ -96,13 +100,14 @@ pub fn hide_private_keys(message: &str) -> Cow<'_, str> {
     let mut shown = String::new();
     let mut rest = message;
     while let Some(start) = find_private_key(rest) {
-        // The key ends at the first character that neither PEM text nor an escaped line break can have.
+        // The key ends at the first character that can belong neither to PEM text nor to an escaped line break.
         let (before, from_key) = rest.split_at(start);
         let is_part_of_key =
             |next: char| is_base64_digit(next) || next.is_whitespace() || "\\-".contains(next);
         let length = from_key.find(|next| !is_part_of_key(next)).unwrap_or(from_key.len());
 
-        // A backslash before the key escapes a hidden character. One at its end escapes a character that stays.
+        // Keep JSON valid. A backslash just before the key escapes a character of the key, so it is removed too. A
+        // backslash at the key's end escapes the character that follows, so it stays.
         shown.extend([before.trim_end_matches('\\'), HIDDEN_KEY]);
         rest = &from_key[from_key[..length].trim_end_matches(['\\', '\n']).len()..];
     }
@@ -110,9 +115,13 @@ pub fn hide_private_keys(message: &str) -> Cow<'_, str> {
     if shown.is_empty() { message.into() } else { (shown + rest).into() }
 }
 
-/// Returns the offset at which the base64 digits of the first private key in `text` begin.
+/// Returns the offset at which the base64 digits of the first private key in `text` begin, or `None` if there is no
+/// key.
 pub fn find_private_key(text: &str) -> Option<usize> {
     let marker = text.find(KEY_MARKER_END);
+
+    // Look at each run of base64 digits. A long run is a key if it follows a key's marker, or if it contains the start
+    // of an encoded PEM file or of a key.
     let mut offset = 0;
     for piece in text.split_inclusive(|next| !is_base64_digit(next)) {
         let is_key = || {
@@ -123,13 +132,17 @@ pub fn find_private_key(text: &str) -> Option<usize> {
         if piece.len() >= KEY_LINE_DIGITS_MIN && is_key() {
             return Some(offset);
         }
+
         offset += piece.len();
     }
+
     None
 }
 
-/// Returns whether these base64 digits begin a key in PKCS #8, SEC1 or PKCS #1. All three are a DER sequence whose
-/// first element is the version 0 or 1. The patterns are for a sequence whose length takes one, two and three bytes.
+/// Returns whether these base64 digits begin a key in PKCS #8, SEC1 or PKCS #1.
+///
+/// All three formats are a DER sequence whose first element is the version, the integer 0 or 1. The three patterns are
+/// the base64 form of that beginning, for a sequence whose length field takes one, two and three bytes.
 fn is_start_of_encoded_key(digits: &[u8]) -> bool {
     matches!(
         digits,
@@ -139,6 +152,7 @@ fn is_start_of_encoded_key(digits: &[u8]) -> bool {
     )
 }
 
+/// Returns whether `character` belongs to the base64 alphabet, including its padding.
 fn is_base64_digit(character: char) -> bool {
     character.is_ascii_alphanumeric() || matches!(character, '+' | '/' | '=')
 }

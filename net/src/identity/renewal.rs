@@ -1,23 +1,31 @@
 //! Certificate renewal on a running node: checks that the files on disk can replace the identity in use.
+//!
+//! A node rereads its identity's directory from time to time, through [`Identity::renewed`]. The files may be half
+//! copied or belong elsewhere, so they are checked before anything changes. The `transition` module then decides how
+//! fast the node can move to the new identity without losing its peers.
 
 use std::path::Path;
 
 use super::{Identity, IdentityError, files, unusable_file_error};
 
 impl Identity {
-    /// Loads the replacement for this node identity from `dir`; `None` if it is unchanged. Reads files, so it may block.
+    /// Loads the replacement for this node identity from `dir`. Returns `None` if the files hold the same identity.
+    /// Reads files, so it may block.
     ///
     /// # Errors
-    /// [`IdentityError`] if the files are incomplete, do not match, belong to another node or cluster, or would be rejected by
-    /// peers. Keep the identity in use in that case.
+    /// Returns an [`IdentityError`] if the files are incomplete, do not match, belong to another node or cluster, or
+    /// would be rejected by peers. Keep the identity in use in that case.
     pub fn renewed(&self, dir: &Path) -> Result<Option<Self>, IdentityError> {
         let found = Self::load_as(dir, self.role())?;
         if found.is_same(self) {
             return Ok(None);
         }
+
         let theirs = found.cluster();
         let ours = self.cluster();
         if theirs != ours {
+            // An identity with a seed was issued in memory from the CA's own directory, which has no certificate file
+            // to blame.
             let [ca_path, cert_path, _] = files::identity_file_paths(dir);
             let path = if found.0.seed.is_some() { ca_path } else { cert_path };
             let why = format!(
@@ -26,12 +34,15 @@ impl Identity {
             );
             return Err(unusable_file_error(&path, "certificate", why));
         }
+
         found.check_node_certificate(dir)?;
         Ok(Some(found))
     }
 
-    /// Whether connections made with the two identities are interchangeable: the identities are equal, or are development
-    /// identities with the same name and CAs (a client's is generated in memory).
+    /// Returns whether connections made with the two identities are interchangeable.
+    ///
+    /// That holds for equal identities. It also holds for development identities with the same name and CAs, whose keys
+    /// may differ because a client's key is generated in memory.
     pub fn passes_for(&self, other: &Self) -> bool {
         let made_alike = self.0.loopback_only
             && other.0.loopback_only
@@ -40,11 +51,14 @@ impl Identity {
         made_alike || self.is_same(other)
     }
 
+    /// Returns whether the two identities were loaded from files with the same content.
     fn is_same(&self, other: &Self) -> bool {
-        // Two certificates from one secret always differ.
+        // A process that has the CA's key issues itself a new certificate at each load. Compare the seed instead, which
+        // depends only on the CA's key and the name.
         if self.0.seed.is_some() {
             return self.0.seed == other.0.seed && self.0.authorities == other.0.authorities;
         }
+
         self.0.authorities == other.0.authorities
             && self.0.certificate == other.0.certificate
             && self.0.intermediates == other.0.intermediates

@@ -1,9 +1,12 @@
-//! The key prefixes that a restricted client may read and write, as its certificate states them.
+//! The key prefixes that a *restricted* client may read and write, as its certificate states them.
 //!
-//! They follow the client's name in the certificate's URI, percent-encoded: `client/billing?v=1&read=users/&write=bills/`.
+//! The rights follow the client's name in the certificate's URI, with each prefix percent-encoded:
+//! `client/billing?v=1&read=users/&write=bills/`. This module only writes and parses that text. The node enforces the
+//! rights.
 //!
-//! Releases before 0.3.0 know no rights, so they must refuse such a certificate. Their QUIC listener cannot parse the name. Their
-//! Redis listener does not look at names, so the certificate also has [`RESTRICTED_KEY_USAGE_OID`] in place of `clientAuth`.
+//! Releases before 0.3.0 would not enforce rights, so they must refuse a restricted certificate. Their QUIC listener
+//! does, because it cannot parse the name. Their Redis listener does not look at names. To be refused there too, the
+//! certificate has the key usage [`RESTRICTED_KEY_USAGE_OID`] in place of `clientAuth`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -20,17 +23,23 @@ pub(crate) const RESTRICTED_KEY_USAGE_DER: &[u8] = &[
     246, 36, 129, 129, 156, 31, 132, 199, 246, 36,
 ];
 
+/// The text with which all rights begin.
 const RIGHTS_FORMAT_VERSION: &str = "v=1";
+/// The bytes of a prefix that are percent-encoded: all but letters, digits and the usual separators in keys.
 const PERCENT_ENCODED_CHARS: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'/').remove(b':').remove(b'-').remove(b'.').remove(b'_');
-/// The certificate travels in every handshake, and the prefixes are searched for every key of a request.
+/// The most prefixes in one certificate. The certificate travels in every handshake, and the prefixes are searched for
+/// every key of a request.
 const PREFIXES_MAX: usize = 32;
+/// The length of the longest prefix, in bytes.
 const PREFIX_BYTES_MAX: usize = 256;
 
 /// What a restricted client may access. The default is nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rights {
+    /// The prefixes of the keys that may only be read.
     read: Vec<Vec<u8>>,
+    /// The prefixes of the keys that may be read and written.
     write: Vec<Vec<u8>>,
 }
 
@@ -44,11 +53,13 @@ pub struct Rights {
 pub struct RightsError;
 
 impl Rights {
-    /// Allows reading the keys that start with a prefix in either list, and writing those with one in `write`. A write's result
-    /// reveals what was stored, so no key can be written but not read. The empty prefix matches every key.
+    /// Creates rights to read the keys that start with a prefix in either list, and to write the keys that start with a
+    /// prefix in `write`. The empty prefix matches every key.
+    ///
+    /// A writable key is always readable, because the result of a write reveals what was stored.
     ///
     /// # Errors
-    /// There are more than 32 prefixes, or one has more than 256 bytes.
+    /// Fails if there are more than 32 prefixes, or if a prefix has more than 256 bytes.
     pub fn new(read: Vec<Vec<u8>>, write: Vec<Vec<u8>>) -> Result<Self, RightsError> {
         let rights = Self { read, write };
         let fits = rights.readable().count() <= PREFIXES_MAX
@@ -56,12 +67,12 @@ impl Rights {
         if fits { Ok(rights) } else { Err(RightsError) }
     }
 
-    /// The prefixes of the keys that may be read, including the writable ones.
+    /// Returns the prefixes of the keys that may be read, including the writable keys.
     pub fn readable(&self) -> impl Iterator<Item = &[u8]> {
         self.read.iter().map(Vec::as_slice).chain(self.writable())
     }
 
-    /// The prefixes of the keys that may be written.
+    /// Returns the prefixes of the keys that may be written.
     pub fn writable(&self) -> impl Iterator<Item = &[u8]> {
         self.write.iter().map(Vec::as_slice)
     }
@@ -88,6 +99,8 @@ impl FromStr for Rights {
             let values = text.split('&').filter_map(|part| part.strip_prefix(name));
             values.take(PREFIXES_MAX + 1).map(|value| percent_decode_str(value).collect()).collect()
         };
+
+        // Writing the rights again must give the same text, which rejects unknown parts and other spellings.
         let rights = Self::new(all("read="), all("write=")).ok().filter(|rights| rights.to_string() == text);
         rights.ok_or_else(|| {
             format!("rights {text:?} are not {RIGHTS_FORMAT_VERSION}, then &read=PREFIX, then &write=PREFIX")

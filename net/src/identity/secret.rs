@@ -1,4 +1,8 @@
-//! One secret for a cluster: a process that is given the CA's own directory issues its certificate itself, in memory.
+//! The cluster's *secret* as an identity.
+//!
+//! The secret is the CA's own directory, with `ca.pem` and `ca-key.pem`. An operator may give the same secret to every
+//! process, and need not issue a certificate for each. A process then issues its own certificate in memory whenever it
+//! loads the directory: a node for its id, and a client as `operator`. Nothing is written to disk.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,34 +14,46 @@ use super::{
     IdentityError, IdentityMaterial, files,
 };
 
-/// The role of a client that holds the secret.
+/// Returns the role of a client that holds the secret. Whoever has the CA's key could issue any role, so this is the
+/// role with all rights.
 pub(super) fn operator_role() -> CertificateRole {
     CertificateRole::Client("operator".into())
 }
 
-/// Whether `dir` has the CA's key and no certificate. A dangling link counts as a certificate, and must not give more rights.
+/// Returns whether `dir` is a secret: it has the CA's key and no certificate.
+///
+/// A dangling link counts as a certificate. Otherwise a client whose certificate has gone missing would become an
+/// operator.
 pub(super) fn is_secret(dir: &Path) -> bool {
     let [_, certificate, _] = files::identity_file_paths(dir);
     dir.join(CA_KEY_FILE).exists() && certificate.symlink_metadata().is_err()
 }
 
 impl Identity {
-    /// A new identity for `role`, from the secret in `dir`.
+    /// Issues a new identity for `role` from the secret in `dir`.
     pub(super) fn issue_from_secret(dir: &Path, role: &CertificateRole) -> Result<Self, IdentityError> {
         let authority = Authority::load(dir)?;
         let issued = authority.issue(role)?;
+
+        // The private key is new at each start. Keys that must survive a restart, such as that for QUIC's stateless
+        // resets, are derived from this seed instead.
         let key = authority.issuer.key().serialized_der();
         let seed = blake3::derive_key(
             "raftmap identity from a secret",
             &[key, issued.name().to_string().as_bytes()].concat(),
         );
+
         Ok(Self(Arc::new(IdentityMaterial { seed: Some(seed), ..issued.0.duplicate() })))
     }
 }
 
+/// Describes the secret in `dir` for display, with the name that a client would get and the fingerprint of the CA's
+/// key.
 pub(super) fn summarize(dir: &Path) -> Result<CertificateSummary, IdentityError> {
     let authority = Authority::load(dir)?;
+    // A trial certificate shows which of the trusted CAs signs.
     let issued = authority.issue(&operator_role())?;
+
     Ok(CertificateSummary {
         name: CertificateName { cluster: authority.cluster(), role: operator_role() },
         fingerprint: Fingerprint(blake3::hash(&authority.issuer.key().subject_public_key_info()).into()),

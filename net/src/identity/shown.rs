@@ -1,4 +1,7 @@
-//! Inspects an identity's files for display. A certificate's private key is not read.
+//! Summarizes an identity's files, so that an operator can see whose certificate it is and which CA has signed it.
+//!
+//! [`show`] takes a single certificate file, a directory with a certificate, or the cluster's *secret*, which is the
+//! CA's own directory. It does not read a certificate's private key, and verifies no signature.
 
 use std::path::Path;
 
@@ -11,23 +14,23 @@ use super::{CertificateName, Fingerprint, IdentityError, advice, files, malforme
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CertificateSummary {
-    /// Its cluster and role.
+    /// The cluster and the role that the certificate names.
     pub name: CertificateName,
-    /// The fingerprint of its public key.
+    /// The fingerprint of the certificate's public key.
     pub fingerprint: Fingerprint,
     /// The number of trusted CAs; 0 for a single certificate file.
     pub authorities: usize,
     /// The position of the CA that signed the certificate, the oldest being 1; `None` if no trusted CA did.
     pub signed_by: Option<usize>,
-    /// The directory is the cluster's secret. The name is then the one that a client gets, and the fingerprint that of the CA's key,
-    /// which cannot be revoked.
+    /// Whether the directory is the cluster's secret. If so, `name` is the name that a client gets, and `fingerprint`
+    /// is that of the CA's key, which cannot be revoked.
     pub is_secret: bool,
 }
 
-/// Reads the identity in a directory, or a certificate in a file.
+/// Summarizes the identity in a directory, or the certificate in a file.
 ///
 /// # Errors
-/// [`IdentityError`] when a file is missing or malformed.
+/// Returns an [`IdentityError`] if a file is missing or malformed.
 pub fn show(path: &Path) -> Result<CertificateSummary, IdentityError> {
     if secret::is_secret(path) {
         return secret::summarize(path);
@@ -35,17 +38,22 @@ pub fn show(path: &Path) -> Result<CertificateSummary, IdentityError> {
     if !path.is_dir() {
         return summarize_certificate(path, false);
     }
+
     summarize_certificate(path, true).map_err(|error| advice::explain_certificate_error(path, error))
 }
 
+/// Summarizes the certificate in the directory `path` or, if `is_dir` is false, in the file `path`.
 fn summarize_certificate(path: &Path, is_dir: bool) -> Result<CertificateSummary, IdentityError> {
     let [ca_path, cert_path, _] = files::identity_file_paths(path);
     let cert_path = if is_dir { cert_path } else { path.into() };
     let (certificate, intermediates) = files::read_certificate_chain(&cert_path)?;
     let (name, fingerprint) = name::read_name_and_fingerprint(&certificate)
         .map_err(|why| malformed_file_error(&cert_path, "certificate", why))?;
+
+    // A single file comes without trusted CAs.
     let trusted = if is_dir { files::read_trusted_cas(&ca_path)? } else { Vec::new() };
     let signed_by = signer_position(&trusted, &[vec![certificate], intermediates].concat());
+
     Ok(CertificateSummary {
         name,
         fingerprint: Fingerprint(fingerprint),
@@ -55,7 +63,8 @@ fn summarize_certificate(path: &Path, is_dir: bool) -> Result<CertificateSummary
     })
 }
 
-/// The first of the `trusted` CAs that has signed a link of `chain`, counted from 1.
+/// Returns the position, counted from 1, of the first `trusted` CA that has issued a certificate in `chain`. Compares
+/// names only.
 pub(super) fn signer_position(trusted: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> Option<usize> {
     let has_signed = |authority| {
         CaCertificateInfo::read(authority)

@@ -1,9 +1,14 @@
-//! The way from the identity in use to the one in a node's new files, in steps that break no connection between members.
+//! Moves a running node from its identity in use to the identity in its new files, without breaking any connection
+//! between members.
 //!
-//! The files of a CA rotation reach the members in any order, and a member may miss some of them. A node that simply took its new
-//! files could stop trusting another member, or present a certificate which that member does not trust yet. A node that simply
-//! waited for the others could wait for ever, because they may be waiting for it. So a node takes each part of its new identity as
-//! soon as that part is harmless:
+//! When the cluster's CA is replaced (a *rotation*), the members first trust a new CA, then get certificates from it,
+//! and finally *drop* the old CA. The files of these steps reach the members in any order, and a member may miss some
+//! of them.
+//!
+//! A node that simply took its new files could stop trusting another member, or present a certificate which that member
+//! does not trust yet. A node that simply waited for the others could wait for ever, because they may be waiting for
+//! it. So a node calls [`Identity::step_towards`] repeatedly, and takes each part of its new identity as soon as that
+//! part is harmless:
 //!
 //! | the node                    | when                                                 |
 //! |-----------------------------|------------------------------------------------------|
@@ -31,7 +36,7 @@ pub struct MemberCertificate {
     pub id: u64,
     /// The address at the other end of the connection.
     pub address: SocketAddr,
-    /// The connection has just ended, and the member may come back with another certificate.
+    /// Whether the connection has just ended, so that the member may come back with another certificate.
     pub is_reconnecting: bool,
     /// The chain that the member has presented, leaf first.
     pub(crate) chain: Vec<CertificateDer<'static>>,
@@ -41,15 +46,17 @@ pub struct MemberCertificate {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct TransitionStep {
-    /// The identity to use from now on. `None`: the one in use stays.
+    /// The identity to use from now on, or `None` if the identity in use stays.
     pub identity: Option<Identity>,
     /// The members whose certificates are from a dropped CA, which the node therefore still trusts.
     pub outdated_members: Vec<u64>,
 }
 
 impl Identity {
-    /// The next step from this identity, which is in use, towards `wanted`. `is_refused` says whether one of the `members`
-    /// refuses the certificate of `wanted`. The node has arrived if none does, and the step names no outdated member.
+    /// Returns the next step from this identity, which is in use, towards `wanted`.
+    ///
+    /// `is_refused` says whether one of the connected `members` refuses the certificate of `wanted`. The transition is
+    /// complete when no member refuses it, and the step names no outdated member.
     #[doc(hidden)]
     pub fn step_towards(
         &self,
@@ -58,12 +65,15 @@ impl Identity {
         is_refused: bool,
     ) -> TransitionStep {
         let presented = if is_refused { self } else { wanted };
+
+        // Finds the CA that a chain depends on, if `wanted` has dropped that CA.
         let dropped_issuer_of = |chain: &[CertificateDer<'_>]| {
             if tls::is_trusted(wanted, chain) { None } else { self.issuer_of(chain) }
         };
 
         // A node that still presents its old certificate must also trust it, because it dials its own address.
         let mut needed = Vec::from_iter(dropped_issuer_of(&presented.chain()));
+
         let mut outdated_members = Vec::new();
         for member in members {
             if let Some(issuer) = dropped_issuer_of(&member.chain) {
@@ -72,33 +82,39 @@ impl Identity {
             }
         }
 
+        // Trust the dropped CAs that are still needed, and all CAs of `wanted`.
         let kept = self.authorities().iter().filter(|authority| needed.contains(authority));
         let next = presented.with_authorities(kept.chain(wanted.authorities()).cloned().collect());
+
         let is_new = next.chain() != self.chain() || next.authorities() != self.authorities();
         TransitionStep { identity: is_new.then_some(next), outdated_members }
     }
 
-    /// An identity with which to find out whether the members accept the certificate of `wanted`. It trusts every member that
-    /// this identity, which is in use, trusts. `None`: they do accept it, because both certificates are from one CA.
+    /// Returns an identity with which to test whether the members accept the certificate of `wanted`. It presents that
+    /// certificate, and also trusts every CA that this identity, which is in use, trusts.
+    ///
+    /// Returns `None` if no test is needed, because both certificates are from the same CA.
     #[doc(hidden)]
     pub fn trial_identity_for(&self, wanted: &Self) -> Option<Self> {
         let has_other_issuer = self.issuer_of(&self.chain()) != wanted.issuer_of(&wanted.chain());
         has_other_issuer.then(|| wanted.with_authorities([self.authorities(), wanted.authorities()].concat()))
     }
 
-    /// The fingerprint of the key of the CA that has issued this identity's certificate.
+    /// Returns the fingerprint of the key of the CA that has issued this identity's certificate, or `None` if no
+    /// trusted CA has.
     #[doc(hidden)]
     pub fn issuer_fingerprint(&self) -> Option<Fingerprint> {
         self.issuer_of(&self.chain()).and_then(fingerprint_of_authority)
     }
 
-    /// The fingerprints of the keys of the trusted CAs, oldest first.
+    /// Returns the fingerprints of the keys of the trusted CAs, oldest first.
     #[doc(hidden)]
     pub fn trusted_fingerprints(&self) -> Vec<Fingerprint> {
         self.authorities().iter().filter_map(fingerprint_of_authority).collect()
     }
 
-    /// The newest trusted CA that suffices to trust `chain`. Signatures decide, because two CAs may have the same name.
+    /// Returns the newest trusted CA that by itself suffices to trust `chain`. Signatures decide, because two CAs may
+    /// have the same name.
     fn issuer_of(&self, chain: &[CertificateDer<'_>]) -> Option<&CertificateDer<'static>> {
         let suffices = |authority: &&CertificateDer<'static>| {
             tls::is_trusted(&self.with_authorities(vec![(*authority).clone()]), chain)
@@ -106,13 +122,16 @@ impl Identity {
         self.authorities().iter().rev().find(suffices)
     }
 
-    /// A copy that trusts these CAs instead, and presents the same chain.
+    /// Returns a copy that trusts `authorities` instead, and presents the same chain.
     fn with_authorities(&self, authorities: Vec<CertificateDer<'static>>) -> Self {
+        // The chain may include one of the trusted CAs. Store it as an intermediate, so that the copy still presents
+        // it.
         let intermediates = self.chain().into_iter().skip(1).collect();
         Self(Arc::new(IdentityMaterial { authorities, intermediates, ..self.0.duplicate() }))
     }
 }
 
+/// Returns the fingerprint of a CA's key, or `None` if its certificate cannot be parsed.
 fn fingerprint_of_authority(authority: &CertificateDer<'_>) -> Option<Fingerprint> {
     let authority = CaCertificateInfo::read(authority).ok()?;
     Some(Fingerprint(blake3::hash(&authority.public_key).into()))

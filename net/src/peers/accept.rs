@@ -1,4 +1,14 @@
-//! Accepts connections: limits the number and duration of handshakes, then dispatches each connection by its ALPN protocol.
+//! Accepts the connections of peers and clients, which arrive on the same port.
+//!
+//! One task runs for the lifetime of the transport, and takes each new connection through these steps:
+//!
+//! 1. [`admit_handshake`] limits the number of concurrent handshakes, which anyone can begin. Each holds a *slot*, the
+//!    permit of a semaphore, until its side has been admitted or refused.
+//! 2. A task of the connection's own completes the TLS handshake, and checks the cluster and the trust of the
+//!    certificate.
+//! 3. The protocol that ALPN has negotiated decides the rest. A client is served by the `server` module. With a peer,
+//!    [`admit_peer`] exchanges *hellos*, the messages in which nodes introduce themselves, and passes the connection to
+//!    the *link*, the task that serves this peer.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +28,8 @@ use crate::stream::{self, CloseCode, StreamError};
 use crate::supervise::TransportTaskSupervisor;
 use crate::tls::{self, Alpn};
 
-/// Accepts connections until the transport stops. If the endpoint closes earlier, the transport is reported dead.
+/// Returns the task that accepts connections until the transport stops. If the endpoint or the runtime ends earlier,
+/// the task reports the transport as dead.
 pub(super) fn accept_task(shared: Arc<PeerTransportState>) -> impl Future<Output = ()> + Send {
     // Created outside the task, because the runtime may shut down before it first polls the task.
     let watch = RuntimeShutdownDetector(shared.tasks.clone());
@@ -28,18 +39,21 @@ pub(super) fn accept_task(shared: Arc<PeerTransportState>) -> impl Future<Output
     }
 }
 
+/// Starts a task for each admitted handshake, until the endpoint closes.
 async fn accept_connections(shared: Arc<PeerTransportState>) {
     let slots = Arc::new(Semaphore::new(shared.limits.handshakes));
     while let Some(incoming) = shared.endpoint.accept().await {
         let Some((incoming, slot)) = admit_handshake(&shared, &slots, incoming) else { continue };
         shared.tasks.spawn("handshake", accept_handshake_and_admit(shared.clone(), incoming, slot));
     }
+
     if !shared.tasks.is_stopping() {
         shared.tasks.report_transport_failure("the transport's socket is dead".into());
     }
 }
 
-/// Reports a runtime shutdown: if this is dropped before the transport was stopped, all tasks were dropped.
+/// A guard that reports the transport as dead if it is dropped before the transport was stopped. That happens when the
+/// runtime shuts down and drops all its tasks.
 struct RuntimeShutdownDetector(TransportTaskSupervisor);
 
 impl Drop for RuntimeShutdownDetector {
@@ -50,7 +64,8 @@ impl Drop for RuntimeShutdownDetector {
     }
 }
 
-/// Under load, a QUIC retry first validates the source address. At the handshake limit, new connections are ignored.
+/// Decides whether to begin a handshake, and returns the attempt with its slot if so. Returns `None` if the attempt was
+/// ignored because all slots are taken, or was answered with a QUIC retry.
 fn admit_handshake(
     shared: &PeerTransportState,
     slots: &Arc<Semaphore>,
@@ -61,22 +76,29 @@ fn admit_handshake(
         incoming.ignore();
         return None;
     };
+
+    // Under load, the sender must first prove its address, so that forged addresses cannot occupy the slots.
     let loaded = slots.available_permits() < shared.limits.handshakes * 3 / 4;
     if loaded && !incoming.remote_address_validated() && incoming.may_retry() {
         // Fails only if a retry is not allowed, which was just checked.
         let _ = incoming.retry();
         return None;
     }
+
     Some((incoming, slot))
 }
 
+/// Completes the TLS handshake, and admits the other side as a peer or a client. For a client, this task goes on to
+/// serve the connection.
 async fn accept_handshake_and_admit(
     shared: Arc<PeerTransportState>,
     incoming: Incoming,
     slot: OwnedSemaphorePermit,
 ) {
     let addr = incoming.remote_address();
+    // Note which certificate the handshake presents, so that the link notices a concurrent renewal.
     let presented = shared.trust.own_certificate();
+
     // `accept` itself can fail, on an invalid first packet.
     let shaken = async { incoming.accept()?.await };
     let connection = match tokio::time::timeout(shared.limits.handshake, shaken).await {
@@ -92,15 +114,19 @@ async fn accept_handshake_and_admit(
             return tracing::debug!(%addr, "handshake took too long");
         }
     };
+
+    // TLS has verified the chain. The certificate must also name this cluster, and its key must not be revoked.
     let admitted =
         tls::check_peer_handshake(&connection, &shared.identity).map_err(|refusal| refusal.to_string());
     let check_trust = || shared.trust.check(&connection).map_err(|distrust| distrust.to_string());
+
     match admitted.and_then(|admitted| check_trust().map(|()| admitted)) {
         Ok((alpn @ (Alpn::Peer | Alpn::LegacyPeer), certified)) => {
             admit_peer(&shared, connection, (alpn, &certified), presented).await;
         }
         Ok((Alpn::Client, certified)) => {
             let greeted = server::greet_client(&shared, connection, certified).await;
+            // The connection may last for long, and no longer counts as a handshake.
             drop(slot);
             if let Some(greeted) = greeted {
                 server::serve_client(&shared, greeted).await;
@@ -110,21 +136,24 @@ async fn accept_handshake_and_admit(
     }
 }
 
-/// Logs a certificate rejection between this node and one that dials in, in either direction. Otherwise only the dialler would
-/// log it.
+/// Logs a failed handshake with `addr` if one side has rejected the other's certificate. Otherwise only the dialling
+/// side would log the problem.
 fn log_certificate_rejection(shared: &PeerTransportState, addr: SocketAddr, error: &ConnectionError) {
     if !tls::is_tls_alert(error) {
         return;
     }
+
     let trouble = "it dials in, but one side rejects the other's certificate: both need the same secret, or certificates from it";
     let now = Instant::now();
 
+    // The handshake has proved no node id, so only the address can show that a peer has dialled.
     let is_there =
         |link: &&Arc<LinkToPeer>| link.addresses().iter().any(|address| address.parse() == Ok(addr));
     let link = shared.links.read().values().find(is_there).cloned();
     match link {
         Some(link) => {
-            // A node's own dials give a more exact cause, but under a fixed membership it does not dial smaller ids.
+            // This node's own dials would record a more exact cause, but under a fixed membership it does not dial
+            // smaller ids.
             if !shared.handler.members_may_change() {
                 shared.failed_handshakes.record(addr, trouble, now);
             }
@@ -137,7 +166,10 @@ fn log_certificate_rejection(shared: &PeerTransportState, addr: SocketAddr, erro
     }
 }
 
-/// Admits a peer connection. If membership can change, any node of the cluster is admitted: it may know a newer configuration.
+/// Exchanges hellos with a node that has dialled in, and passes the connection to its link. `presented` is the
+/// certificate that this node showed in the handshake.
+///
+/// If membership can change, any node of the cluster is admitted, because it may know a newer configuration.
 async fn admit_peer(
     shared: &Arc<PeerTransportState>,
     connection: Connection,
@@ -148,6 +180,8 @@ async fn admit_peer(
         Ok(node) => node,
         Err(refusal) => return refuse_connection(shared, &connection, &refusal.to_string()),
     };
+
+    // Under a fixed membership, only configured peers with smaller ids may dial.
     let is_fixed = !shared.handler.members_may_change();
     if node == shared.node || is_fixed && node > shared.node {
         return refuse_connection(
@@ -163,6 +197,7 @@ async fn admit_peer(
             &format!("node {node} is not a peer of node {}", shared.node),
         );
     }
+
     quic::widen_windows_for_peer(&connection);
     let greeting = greet::greet_as_acceptor(shared, RemotePeer { node, alpn }, connection.clone(), presented);
     match greet::greet_peer(shared.limits.handshake, connection.clone(), greeting).await {
@@ -170,7 +205,8 @@ async fn admit_peer(
         Err(error) => {
             count_greet_error(shared, &error);
 
-            // A connected peer breaks off its dial when it finds the same process at another address.
+            // A connected peer breaks off its dial when it finds this process again at another address. That is no
+            // failure worth logging.
             let is_broken_off = matches!(error, PeerHelloError::Connection(_) | PeerHelloError::Stream(_));
             let is_second_dial = is_broken_off && shared.links.connected_process(node).is_some();
             if !is_second_dial && let Some(link) = shared.links.get(node) {
@@ -193,6 +229,7 @@ fn count_greet_error(shared: &PeerTransportState, error: &PeerHelloError) {
     }
 }
 
+/// Counts a refusal, and closes the connection with `reason`.
 fn refuse_connection(shared: &PeerTransportState, connection: &Connection, reason: &str) {
     shared.counters.refused.increment();
     tracing::debug!(addr = %connection.remote_address(), reason, "connection refused");

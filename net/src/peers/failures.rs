@@ -1,7 +1,8 @@
 //! The handshakes that have failed lately, by the address of the other node.
 //!
-//! A node whose handshakes fail looks, from above, just like one whose peers are down, but the remedy is another. This record lets
-//! a node that waits for a leader name the true cause.
+//! To Raft, a peer that refuses this node's certificate or introduction looks just like a peer that is down. The remedy
+//! is different, though. The code that dials and accepts therefore records each refusal here, so that a node that waits
+//! for a leader can name the true cause.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,38 +16,45 @@ const FAILURE_LIFETIME: Duration = Duration::from_secs(30);
 /// The least time between two log lines about handshakes from unknown addresses, which any host can attempt.
 const STRANGER_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The recent failures of one transport's handshakes.
 #[derive(Debug, Default)]
 pub(super) struct FailedHandshakes {
     /// The cause and the time of the latest failure. Only addresses that this node dials are recorded, which bounds the map.
     by_address: Mutex<BTreeMap<SocketAddr, (String, Instant)>>,
+    /// When a failed handshake from an unknown address was last logged.
     stranger_logged_at: Mutex<Option<Instant>>,
 }
 
 impl FailedHandshakes {
-    /// Records a failure, and returns whether it differs from the one that was known for this address.
+    /// Records a failure, and returns whether its cause differs from the last known cause for `address`. Expired
+    /// failures are removed.
     pub(super) fn record(&self, address: SocketAddr, cause: &str, now: Instant) -> bool {
         let mut failures = lock(&self.by_address);
         failures.retain(|_, (_, at)| now < *at + FAILURE_LIFETIME);
+
         failures.insert(address, (cause.into(), now)).is_none_or(|(before, _)| before != cause)
     }
 
-    /// The latest attempt at this address has succeeded, or has failed before its handshake could.
+    /// Forgets the failure at `address`, because the latest attempt has succeeded, or has failed without a refusal.
     pub(super) fn forget(&self, address: SocketAddr) {
         lock(&self.by_address).remove(&address);
     }
 
-    /// All addresses with a recent failure, and the cause at the first of them.
+    /// Returns a sentence that names all addresses with a recent failure, and the cause at the first of them. Returns
+    /// `None` if there is no recent failure.
     pub(super) fn describe(&self, now: Instant) -> Option<String> {
         let failures = lock(&self.by_address);
         let mut recent = failures.iter().filter(|(_, (_, at))| now < *at + FAILURE_LIFETIME);
         let (address, (cause, _)) = recent.next()?;
+
         let others = Vec::from_iter(recent.map(|(other, _)| other.to_string()));
         let also =
             if others.is_empty() { String::new() } else { format!(" (and with {})", others.join(", ")) };
         Some(format!("the handshake with {address}{also} fails: {cause}"))
     }
 
-    /// Whether to log a failed handshake from an address that is not a member's.
+    /// Returns whether to log a failed handshake from an address that is not a member's. If so, starts a new interval
+    /// in which no further such failure is logged.
     pub(super) fn should_log_stranger(&self, now: Instant) -> bool {
         let mut logged_at = lock(&self.stranger_logged_at);
         let is_due = logged_at.is_none_or(|at| now >= at + STRANGER_LOG_INTERVAL);

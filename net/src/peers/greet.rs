@@ -1,4 +1,12 @@
-//! The hello exchange that opens a peer connection: each side introduces itself and learns whether the other accepts it.
+//! The hello exchange that opens a peer connection: each side introduces itself, and learns whether the other accepts
+//! it.
+//!
+//! A *hello* is an opaque message, which the node's [`PeerHandler`](super::PeerHandler), the *handler*, makes and
+//! checks. The exchange follows the TLS handshake, on the connection's first stream. `dial` calls [`greet_as_dialler`],
+//! and `accept` calls [`greet_as_acceptor`].
+//!
+//! The frames depend on the negotiated protocol. Releases before 0.3.0 know only `raftmap-peer/1`. Later releases
+//! prefer `raftmap-peer/2`, whose *extended* hello may carry more.
 //!
 //! | frame | from the side that | `raftmap-peer/2`                     | `raftmap-peer/1`                 |
 //! |-------|--------------------|--------------------------------------|----------------------------------|
@@ -32,8 +40,11 @@ const _: () = assert!(
 #[derive(Debug)]
 pub(super) struct EstablishedPeerConnection {
     pub(super) connection: Connection,
+    /// The sending half of the first stream, which goes on to carry urgent frames.
     pub(super) send: SendStream,
+    /// The receiving half of the first stream.
     pub(super) frames: FrameReader,
+    /// The hello of the other side.
     pub(super) hello: Bytes,
     /// Whether the node with the smaller id dialled.
     pub(super) dialled_by_smaller_id: bool,
@@ -42,19 +53,25 @@ pub(super) struct EstablishedPeerConnection {
 }
 
 impl EstablishedPeerConnection {
+    /// Returns the address and the hello of the process at the other end.
     pub(super) fn process(&self) -> PeerProcess {
         PeerProcess { addr: self.connection.remote_address(), hello: self.hello.clone() }
     }
 }
 
+/// Why a hello exchange failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PeerHelloError {
+    /// This node has refused the peer's hello, for this reason.
     #[error("the peer's hello message is refused: {0}")]
     Refused(String),
+    /// The peer has refused this node's hello, for this reason.
     #[error("{0}")]
     RefusedByPeer(String),
+    /// This node has dialled a process to which it is connected already.
     #[error("the two processes are connected already, so no second connection is needed")]
     Connected,
+    /// The exchange did not finish within this time.
     #[error("the peer connected, but sent no hello within {0:?}")]
     Silent(Duration),
     #[error(transparent)]
@@ -71,10 +88,12 @@ pub(super) struct RemotePeer {
 }
 
 impl RemotePeer {
+    /// Returns whether the connection uses `raftmap-peer/2`, with extended hellos and an explicit verdict.
     pub(super) fn supports_extended_hello(self) -> bool {
         self.alpn == Alpn::Peer
     }
 
+    /// Returns this node's hello, in the form that the peer's protocol supports.
     fn build_outgoing_hello(self, shared: &PeerTransportState, connection: &Connection) -> Bytes {
         if self.supports_extended_hello() {
             shared.handler.extended_hello(self.node, connection.remote_address())
@@ -84,7 +103,8 @@ impl RemotePeer {
     }
 }
 
-/// The dialling side of the hello.
+/// Runs the dialling side of the exchange. `address` is the dialled address as it was configured, and `presented` is
+/// the certificate that this node showed in the handshake.
 pub(super) async fn greet_as_dialler(
     shared: &PeerTransportState,
     remote: RemotePeer,
@@ -93,6 +113,8 @@ pub(super) async fn greet_as_dialler(
     presented: CertificateDer<'static>,
 ) -> Result<EstablishedPeerConnection, PeerHelloError> {
     let (mut send, mut frames, hello) = exchange_hellos(shared, remote, address, &connection).await?;
+
+    // Read the acceptor's verdict (frame 3).
     if remote.supports_extended_hello() {
         let Frame { payload: refusal, .. } = frames.next().await?;
         if !refusal.is_empty() {
@@ -100,7 +122,8 @@ pub(super) async fn greet_as_dialler(
         }
     }
 
-    // A process may have several addresses. Its second connection would replace a working one, and lose the frames on that.
+    // A process may have several addresses. A second connection to it would replace a working connection, and lose the
+    // frames in flight there.
     let answering = PeerProcess { addr: connection.remote_address(), hello: hello.clone() };
     if let Some(connected) = shared.links.connected_process(remote.node)
         && shared.handler.is_another(remote.node, &connected, &answering) == Ok(false)
@@ -108,8 +131,10 @@ pub(super) async fn greet_as_dialler(
         return Err(PeerHelloError::Connected);
     }
 
+    // Confirm the connection (frame 4). From here on, the stream carries urgent frames.
     write_frame(&mut send, HELLO, Bytes::new()).await?;
     frames.accept(FIRST_USER_KIND..=u8::MAX, shared.limits.urgent_frame);
+
     Ok(EstablishedPeerConnection {
         connection,
         send,
@@ -120,7 +145,8 @@ pub(super) async fn greet_as_dialler(
     })
 }
 
-/// Exchanges hellos as the dialling side, and has the handler check the peer's hello.
+/// Sends this node's hello as the dialling side, reads the peer's hello, and has the handler check it (frames 1 and 2).
+/// Returns the two halves of the stream, and the peer's hello.
 pub(super) async fn exchange_hellos(
     shared: &PeerTransportState,
     remote: RemotePeer,
@@ -133,14 +159,17 @@ pub(super) async fn exchange_hellos(
         false => remote.build_outgoing_hello(shared, connection),
     };
     write_frame(&mut send, HELLO, ours).await?;
+
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, PEER_HELLO_BYTES_MAX);
     let Frame { payload: hello, .. } = frames.next().await?;
     check_hello(shared, remote.node, &hello, connection, Some(address))
         .map_err(|why| refuse_greeting(connection, why))?;
+
     Ok((send, frames, hello))
 }
 
-/// The accepting side of the hello. No other frame is sent or received before both sides have accepted.
+/// Runs the accepting side of the exchange. `presented` is the certificate that this node showed in the handshake. No
+/// other frame is sent or received before both sides have accepted.
 pub(super) async fn greet_as_acceptor(
     shared: &PeerTransportState,
     remote: RemotePeer,
@@ -150,26 +179,35 @@ pub(super) async fn greet_as_acceptor(
     let (mut send, recv) = connection.accept_bi().await?;
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, PEER_HELLO_BYTES_MAX);
     let Frame { payload: hello, .. } = frames.next().await?;
+
     // Build our hello before the check: what the handler learns from the peer's hello must not change the one that we send.
     let ours = remote.build_outgoing_hello(shared, &connection);
     let refusal = check_hello(shared, remote.node, &hello, &connection, None).err();
+
+    // The old protocol refuses at once, without a hello.
     if let Some(why) = refusal.clone()
         && !remote.supports_extended_hello()
     {
         return Err(refuse_greeting(&connection, why));
     }
+
+    // Send this node's hello and its verdict (frames 2 and 3).
     write_frame(&mut send, HELLO, ours).await?;
     if remote.supports_extended_hello() {
-        // At least one byte, also where the handler gives no reason.
+        // An empty verdict means acceptance, so an empty reason is padded to one space.
         let verdict = refusal.as_ref().map_or_else(Bytes::new, |why| format!("{why:1}").into());
         write_frame(&mut send, HELLO, verdict).await?;
     }
-    // Closing would discard frames in flight, so wait for the dialling side to close a refused connection.
+
+    // Wait for the dialler's confirmation (frame 4). Wait after a refusal too, until the dialler closes the connection:
+    // closing it here would discard the frames in flight.
     let answer = frames.next().await;
     if let Some(why) = refusal {
         return Err(refuse_greeting(&connection, why));
     }
     answer?;
+
+    // From here on, the stream carries urgent frames.
     frames.accept(FIRST_USER_KIND..=u8::MAX, shared.limits.urgent_frame);
     Ok(EstablishedPeerConnection {
         connection,
@@ -181,6 +219,8 @@ pub(super) async fn greet_as_acceptor(
     })
 }
 
+/// Asks the handler whether to accept the `hello` of `peer`, and counts a refusal. `dialled` is the address that this
+/// node dialled, or `None` for an incoming connection. The error is the reason for the refusal.
 fn check_hello(
     shared: &PeerTransportState,
     peer: u64,
@@ -190,6 +230,8 @@ fn check_hello(
 ) -> Result<(), String> {
     let current_process = shared.links.connected_process(peer);
     let newer = PeerProcess { addr: connection.remote_address(), hello: hello.clone() };
+
+    // The handler may also refuse because it prefers the process that is connected already.
     let checked = shared.handler.check_peer(peer, &newer, dialled).and_then(|()| match current_process {
         Some(current_process) => shared.handler.is_another(peer, &current_process, &newer).map(|_| ()),
         None => Ok(()),
@@ -197,12 +239,14 @@ fn check_hello(
     checked.inspect_err(|_| shared.counters.refused.increment())
 }
 
+/// Closes the connection because this node refuses the peer's hello, and returns the matching error.
 fn refuse_greeting(connection: &Connection, why: String) -> PeerHelloError {
     stream::close(connection, CloseCode::Refused, &why);
     PeerHelloError::Refused(why)
 }
 
-/// Runs a hello exchange with a timeout, and closes the connection if it fails.
+/// Runs `greeting`, one side of a hello exchange, with the timeout `limit`. Closes the connection if the exchange
+/// fails.
 pub(super) async fn greet_peer<T>(
     limit: Duration,
     connection: Connection,
@@ -212,6 +256,7 @@ pub(super) async fn greet_peer<T>(
         Ok(result) => result,
         Err(_) => Err(PeerHelloError::Silent(limit)),
     };
+
     if let Err(error) = &result {
         // If the hello was refused, the connection is already closed and keeps that reason.
         stream::close(&connection, CloseCode::Refused, &error.to_string());

@@ -1,4 +1,17 @@
 //! The events and callbacks through which the transport talks to a node about its peers.
+//!
+//! The transport knows only node ids and certificates. Whether another node is welcome is decided by the
+//! [`PeerHandler`], from that node's *hello*: an opaque message with which each side introduces itself. For each
+//! connection, the transport calls the handler in these stages:
+//!
+//! 1. [`PeerHandler::hello`], or one of its variants, supplies this node's hello.
+//! 2. [`PeerHandler::check_peer`] accepts or refuses the hello of the other side.
+//! 3. If that node id is connected already, [`PeerHandler::is_another`] decides whether a different process has come.
+//! 4. [`PeerHandler::connected`] announces the connection.
+//! 5. [`PeerHandler::event`] delivers each frame, and finally the end of the connection.
+//!
+//! The remaining methods steer dialling, and report on *discovery*: the dialling of addresses at which an unknown node
+//! is expected.
 
 use std::net::SocketAddr;
 
@@ -35,7 +48,7 @@ pub enum TransportEvent {
     Frame {
         /// The sender's node id, from its certificate.
         peer: u64,
-        /// The stream it came on.
+        /// The traffic class of the stream on which the frame arrived.
         class: TrafficClass,
         /// The frame kind chosen by the sender, at least [`FIRST_USER_KIND`](crate::frame::FIRST_USER_KIND).
         kind: u8,
@@ -48,49 +61,57 @@ pub enum TransportEvent {
 
 /// The callbacks that a node implements for its peer connections.
 pub trait PeerHandler: Send + Sync + 'static {
-    /// The hello: the first message on a new connection to `peer`; at most 64 KiB.
+    /// Returns this node's hello, the first message on a new connection to `peer`. It must not exceed 64 KiB.
     fn hello(&self, peer: u64) -> Bytes;
 
-    /// The hello for a peer of version 0.3.0 or later at `addr`, which may carry more. Such a peer receives it even if its own
-    /// hello is refused.
+    /// Returns the hello for a peer at `addr` that runs version 0.3.0 or later, and so accepts a hello with further
+    /// content. Such a peer receives this hello even if its own hello is refused.
     fn extended_hello(&self, peer: u64, _addr: SocketAddr) -> Bytes {
         self.hello(peer)
     }
 
-    /// As [`extended_hello`](Self::extended_hello), on a connection that this node has dialled.
+    /// Returns the [extended hello](Self::extended_hello) for a connection that this node has dialled.
     fn hello_when_dialling(&self, peer: u64, addr: SocketAddr) -> Bytes {
         self.extended_hello(peer, addr)
     }
 
-    /// Whether [`check_peer`](Self::check_peer) is to see the node at an address of [`PeerTransport::seek`](super::PeerTransport::seek) even if its
-    /// id is connected from elsewhere. Must not block.
+    /// Returns whether [discovery](super::PeerTransport::seek) should pass the hello of every node that it finds to
+    /// [`check_peer`](Self::check_peer), even if that node's id is already connected from another address. Must not
+    /// block.
     fn checks_all_discovery_addresses(&self) -> bool {
         false
     }
 
-    /// Reports that a node of this cluster is at this address of [`PeerTransport::seek`](super::PeerTransport::seek), and that no other socket
-    /// address of it is silent. Its hello, if there was one, has been checked. Must not block.
+    /// Reports that [discovery](super::PeerTransport::seek) has found a node of this cluster at `address`. If hellos
+    /// were exchanged, that node's hello has been checked. Must not block.
+    ///
+    /// A host name may resolve to several socket addresses. No report is made while one of them is silent, because a
+    /// further node may be there.
     fn on_discovery_address_answered(&self, _address: &str) {}
 
-    /// In place of [`on_discovery_address_answered`](Self::on_discovery_address_answered), if the node there has this node's id. No hello was exchanged, so it may be another
-    /// process. Must not block.
+    /// Reports that discovery has found a node with this node's own id at `address`, in place of
+    /// [`on_discovery_address_answered`](Self::on_discovery_address_answered). No hello was exchanged, so that node may
+    /// be this process or another process. Must not block.
     fn on_discovery_found_own_node_id(&self, _address: &str) {}
 
-    /// Whether this node urgently needs peers. It then dials smaller ids without waiting for them to dial, and dials the
-    /// addresses of [`PeerTransport::seek`](super::PeerTransport::seek) even while a peer is connected. Must not block.
+    /// Returns whether this node urgently needs peers. It then dials smaller ids without waiting for them to dial, and
+    /// goes on with [discovery](super::PeerTransport::seek) even while a peer is connected. Must not block.
     fn seeks_peers(&self) -> bool {
         false
     }
 
-    /// Whether the process that is connected as `peer` may be keeping out the right one. The addresses of `peer` are then dialled
-    /// once a second, and [`is_another`](Self::is_another) decides which process stays connected. Must not block.
+    /// Returns whether the process that is connected as `peer` may be keeping out the right process with that id. The
+    /// addresses of `peer` are then dialled once a second, and [`is_another`](Self::is_another) decides which process
+    /// stays connected. Must not block.
     #[doc(hidden)]
     fn doubts_connection(&self, _peer: u64) -> bool {
         false
     }
 
-    /// Whether membership can change. If not, only the smaller id of two dials, and nodes that are not peers are refused, so a
-    /// second machine running as a member at another address reaches no node. Must not block.
+    /// Returns whether the cluster's membership can change. Must not block.
+    ///
+    /// If it cannot, only the smaller id of two nodes dials, and nodes that are not peers are refused. A second machine
+    /// that runs as a member at another address then reaches no node.
     fn members_may_change(&self) -> bool {
         true
     }
@@ -98,23 +119,25 @@ pub trait PeerHandler: Send + Sync + 'static {
     /// Validates the hello of `peer`. Must not block.
     ///
     /// # Errors
-    /// Why the connection is refused, as text for both sides' logs. It is retried later, with backoff.
+    /// Returns why the connection is refused, as text for both sides' logs. The connection is retried later, with
+    /// backoff.
     fn check_hello(&self, peer: u64, hello: &[u8]) -> Result<(), String>;
 
-    /// As [`check_hello`](Self::check_hello), for a handler that also checks the peer's address. `dialled` is the address that
-    /// this node dialled, as configured; `None` for an incoming connection.
+    /// Validates the hello and the address of `peer`. `dialled` is the address that this node dialled, as it was
+    /// configured, or `None` for an incoming connection. By default, this only calls
+    /// [`check_hello`](Self::check_hello).
     ///
     /// # Errors
-    /// As [`check_hello`](Self::check_hello).
+    /// Returns why the connection is refused, as [`check_hello`](Self::check_hello) does.
     fn check_peer(&self, peer: u64, process: &PeerProcess, _dialled: Option<&str>) -> Result<(), String> {
         self.check_hello(peer, &process.hello)
     }
 
-    /// Whether `newer`, which claims to be `peer`, is a different process from `current_process`, the one currently connected. If so,
-    /// its connection replaces the current one. Must not block.
+    /// Returns whether `newer`, which claims to be `peer`, is a different process from the connected `current_process`.
+    /// If so, the connection of `newer` replaces the current connection. Must not block.
     ///
     /// # Errors
-    /// Why the current connection is kept, as text for the other side.
+    /// Returns why the current connection is kept, as text for the other side.
     fn is_another(
         &self,
         _peer: u64,
@@ -124,8 +147,8 @@ pub trait PeerHandler: Send + Sync + 'static {
         Ok(current_process.hello != newer.hello)
     }
 
-    /// Called when `peer` has connected from `addr` with `hello`, before any frame of that connection. By default it delivers an
-    /// [`TransportEvent::Connected`]. Must not block.
+    /// Reports that `peer` has connected from `addr` with `hello`, before any frame of that connection. By default,
+    /// this delivers a [`TransportEvent::Connected`]. Must not block.
     fn connected(&self, peer: u64, _addr: SocketAddr, hello: Bytes) {
         let _nothing_to_refuse = self.event(TransportEvent::Connected { peer, hello });
     }
@@ -133,13 +156,13 @@ pub trait PeerHandler: Send + Sync + 'static {
     /// Handles an event. Runs on a transport task: it must not block, and a panic stops the transport.
     ///
     /// # Errors
-    /// Why a frame is invalid, as text for both sides' logs. The connection is closed with that reason.
+    /// Returns why a frame is invalid, as text for both sides' logs. The connection is closed with that reason.
     fn event(&self, event: TransportEvent) -> Result<(), String>;
 
     /// Accepts or refuses a snapshot that a peer offers. Runs on its own thread and may block, as may the writer.
     ///
     /// # Errors
-    /// Why the snapshot is refused, as text for the sender.
+    /// Returns why the snapshot is refused, as text for the sender.
     fn snapshot(&self, offer: SnapshotOffer) -> Result<SnapshotAccept, String>;
 
     /// Reports, at most once a minute, two processes that claim to be `peer` and keep displacing each other. Must not block.
@@ -149,7 +172,8 @@ pub trait PeerHandler: Send + Sync + 'static {
     }
 }
 
-/// One of two running processes that claim the same node id, as after a machine was cloned.
+/// The process at the other end of a peer connection. Two processes may claim the same node id, for example after a
+/// machine was cloned, and only their addresses and hellos tell them apart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PeerProcess {

@@ -1,4 +1,17 @@
-//! The link to one peer: its send queues, and the lifecycle of each connection from hello to close.
+//! The *link* to one peer: its send queues, and the task that keeps it connected.
+//!
+//! A link lasts as long as the other node is a peer or is connected, and has at most one connection at a time. Its
+//! task, [`run_peer_link`], repeats these steps:
+//!
+//! 1. Wait for a connection. The task dials the peer, and also watches its *inbox*, a channel through which other tasks
+//!    pass it established connections, such as those that the peer has dialled.
+//! 2. Open the send queues, tell the *handler* (the node's [`PeerHandler`](super::PeerHandler)), and start a task for
+//!    each direction of each stream.
+//! 3. Serve the connection until it closes, a stream fails, a newer connection replaces it, the peer is removed, or the
+//!    peer's certificate is no longer trusted.
+//! 4. Close the queues, stop the streams' tasks, and tell the handler.
+//!
+//! A connection has these streams:
 //!
 //! | stream                          | opened by       | carries                                             |
 //! |---------------------------------|-----------------|-----------------------------------------------------|
@@ -29,20 +42,24 @@ use crate::stream::{self, CloseCode, FrameReader, ReceiveCredit, StreamError, wr
 use crate::supervise::lock;
 use crate::tls;
 
+/// The QUIC priority of votes and heartbeats. Streams with a higher priority are sent first.
 const URGENT_STREAM_PRIORITY: i32 = 2;
+/// The QUIC priority of log entries: below urgent frames, and above snapshots.
 const LOG_STREAM_PRIORITY: i32 = 1;
 /// Connections shorter than this may be flapping, so not every one is logged.
 const SHORT_CONNECTION_DURATION: Duration = Duration::from_secs(1);
 /// The close reason after a certificate renewal.
 pub(super) const RENEWAL_CLOSE_REASON: &str = "reconnecting with a new certificate";
-/// How long the certificate of a disconnected member still counts. Members reconnect after each renewal, and a node that looks
-/// just then must not take them for dead.
+/// How long the certificate of a disconnected member is still reported. Members reconnect after each renewal of a
+/// certificate, and a node that checks just then must not conclude that they are down.
 const RECONNECT_GRACE: Duration = Duration::from_secs(5);
 /// Limit on the distinct connection errors that are remembered to avoid logging them repeatedly.
 const LOGGED_ERRORS_MAX: usize = 8;
 
-/// Accepted connections waiting for the link's task. It fills up only if a peer redials faster than the task takes them.
+/// A link's inbox: the established connections that wait for the link's task.
 pub(super) type PeerConnectionReceiver = mpsc::Receiver<EstablishedPeerConnection>;
+/// The capacity of a link's inbox. The inbox fills up only if a peer redials faster than the task takes the
+/// connections.
 const PENDING_CONNECTIONS_MAX: usize = 4;
 
 /// The desired state of a link.
@@ -56,20 +73,28 @@ pub(super) enum DesiredLinkState {
     Gone,
 }
 
+/// The state of one link, which its task shares with the rest of the transport.
 #[derive(Debug)]
 pub(crate) struct LinkToPeer {
+    /// The other node's id.
     pub(crate) peer: u64,
+    /// Whether the other node is wanted as a peer, and at which addresses. The link's task watches for changes.
     pub(super) target: watch::Sender<DesiredLinkState>,
+    /// The queue of outgoing urgent frames, which is open only while there is a connection.
     urgent: SendQueue,
+    /// The queue of outgoing log frames, which is open only while there is a connection.
     log: SendQueue,
+    /// The connection that is being served, and the process at its other end.
     current: Mutex<Option<(Connection, PeerProcess)>>,
     /// The peer's certificate on the latest connection, and when that connection ended, if it has.
     latest_certificate: Mutex<Option<(MemberCertificate, Option<Instant>)>>,
+    /// The sending end of the link's inbox.
     pub(super) accepted: mpsc::Sender<EstablishedPeerConnection>,
+    /// Whether a snapshot is being sent to the peer. Only one transfer may run at a time.
     pub(super) sending_snapshot: AtomicBool,
-    /// The connection (by stable id) and time of the latest snapshot delivery.
+    /// The latest delivery of a snapshot: the stable id of its connection, and when it finished.
     pub(super) delivered: Mutex<Option<(usize, Instant)>>,
-    /// The rate limit for log frames after that snapshot.
+    /// The rate limit for log frames while the peer catches up after a snapshot, if one is in force.
     pub(super) log_pace: Mutex<Option<RateLimit>>,
     /// The connection errors logged since the last established connection.
     failures: Mutex<Vec<String>>,
@@ -78,6 +103,7 @@ pub(crate) struct LinkToPeer {
 }
 
 impl LinkToPeer {
+    /// Creates a link without a connection. Returns the link, and the inbox for its task.
     pub(super) fn new(
         peer: u64,
         target: DesiredLinkState,
@@ -101,9 +127,11 @@ impl LinkToPeer {
             failures: Mutex::default(),
             brief: AtomicU32::new(0),
         };
+
         (Arc::new(link), inbox)
     }
 
+    /// Returns the send queue for frames of `class`.
     pub(super) fn queue(&self, class: TrafficClass) -> &SendQueue {
         match class {
             TrafficClass::Urgent => &self.urgent,
@@ -111,11 +139,12 @@ impl LinkToPeer {
         }
     }
 
+    /// Returns the connection that is being served, if any. It may have closed a moment ago.
     pub(super) fn connection(&self) -> Option<Connection> {
         lock(&self.current).as_ref().map(|(connection, _)| connection.clone())
     }
 
-    /// The process at the other end of the open connection, if any.
+    /// Returns the process at the other end of the connection, or `None` if no connection is open.
     pub(super) fn connected_process(&self) -> Option<PeerProcess> {
         let current = lock(&self.current);
         current
@@ -124,14 +153,14 @@ impl LinkToPeer {
             .map(|(_, process)| process.clone())
     }
 
-    /// The peer's certificate, if the peer is a member that is connected or may be reconnecting.
+    /// Returns the peer's certificate, if the peer is a member that is connected or may be reconnecting.
     pub(super) fn member_certificate(&self) -> Option<MemberCertificate> {
         let is_member = matches!(*self.target.borrow(), DesiredLinkState::Peer(_));
         let (certificate, ended) = lock(&self.latest_certificate).clone()?;
         (is_member && ended.is_none_or(|ended| ended.elapsed() < RECONNECT_GRACE)).then_some(certificate)
     }
 
-    /// The peer's addresses as they were given.
+    /// Returns the peer's addresses as they were configured. A node that is not a peer has none.
     pub(super) fn addresses(&self) -> Arc<[Arc<str>]> {
         match &*self.target.borrow() {
             DesiredLinkState::Peer(addresses) => addresses.clone(),
@@ -145,24 +174,30 @@ impl LinkToPeer {
         if failures.contains(&failure) {
             return;
         }
+
         tracing::warn!(
             peer = self.peer,
             addr = %self.addresses().join(", "),
             trouble = failure,
             "no connection to peer"
         );
+
+        // Remember the error, in place of the oldest if the list is full.
         if failures.len() == LOGGED_ERRORS_MAX {
             failures.remove(0);
         }
         failures.push(failure);
     }
 
-    /// Whether to log a connect or disconnect. Of consecutive short-lived connections, only the 1st, 2nd, 4th, 8th ...
+    /// Returns whether to log that the peer has connected or disconnected. In a series of short-lived connections, this
+    /// is true only after the 1st, 2nd, 4th, 8th ... of them.
     fn should_log_change(&self) -> bool {
         let brief = self.brief.load(Ordering::Relaxed);
         brief == 0 || brief.is_power_of_two()
     }
 
+    /// Records that a connection has ended after `time`. A long-lived connection ends a series of short-lived
+    /// connections.
     fn track_short_lived_connections(&self, time: Duration) {
         let brief = if time < SHORT_CONNECTION_DURATION {
             self.brief.load(Ordering::Relaxed).saturating_add(1)
@@ -172,30 +207,37 @@ impl LinkToPeer {
         self.brief.store(brief, Ordering::Relaxed);
     }
 
-    /// The pause after sending `bytes` of log frames; `None` if the log is not rate limited.
+    /// Records that `bytes` of log frames were sent, and returns how long to pause. Returns `None` if the log has no
+    /// rate limit, or its limit has expired.
     fn pause_after_log_bytes(&self, bytes: u64) -> Option<Duration> {
         let mut pace = lock(&self.log_pace);
         pace.take_if(|pace| pace.is_over(Instant::now()));
         pace.as_mut().map(|pace| pace.pause_after_sending(Instant::now(), bytes))
     }
 
+    /// Makes `connection` the link's current connection, and opens the send queues for it.
     fn attach_connection(&self, connection: &Connection, process: PeerProcess) {
         self.urgent.open();
         self.log.open();
+
         let certificate = |chain| {
             (MemberCertificate { id: self.peer, address: process.addr, is_reconnecting: false, chain }, None)
         };
         *lock(&self.latest_certificate) = tls::peer_chain(connection).map(certificate);
+
         *lock(&self.current) = Some((connection.clone(), process));
         lock(&self.failures).clear();
     }
 
+    /// Forgets the current connection, and discards the frames that were queued for it.
     fn detach_connection(&self) {
         *lock(&self.current) = None;
+
         if let Some((certificate, ended)) = &mut *lock(&self.latest_certificate) {
             certificate.is_reconnecting = true;
             *ended = Some(Instant::now());
         }
+
         *lock(&self.log_pace) = None;
         self.urgent.close();
         self.log.close();
@@ -208,29 +250,39 @@ pub(super) async fn run_peer_link(
     link: Arc<LinkToPeer>,
     mut inbox: PeerConnectionReceiver,
 ) {
+    // The connection that has replaced the previous connection, and is served next.
     let mut next = None;
     let mut rivals = DuplicateNodeDetector::default();
+    // The unlisted IP address from which the peer last connected, so that it is logged only once.
     let mut elsewhere = None;
     let mut pauses = DialBackoff::new(&shared, link.peer);
+
     while !shared.tasks.is_stopping() {
         let established = match next.take() {
             Some(established) => Some(established),
             None => wait_for_peer_connection(&shared, &link, &mut inbox, &mut pauses).await,
         };
+
+        // Without a connection, the task ends unless the link is wanted again.
         let Some(established) = established else {
             if shared.remove_if_unused(&link, &inbox) {
                 return;
             }
             continue;
         };
+
         let connection = established.connection.clone();
         let current = established.process();
         log_unlisted_address(&link, current.addr, &mut elsewhere);
         next = serve_connection(&shared, &link, established, &mut inbox).await;
-        // A replacement that this side did not dial means that a second process runs as this node: keep backing off.
+
+        // If the peer has replaced this connection with one that this process did not dial, a second process runs as
+        // this node. Keep backing off then, so that the two do not displace each other at full speed.
         if !stream::was_replaced(&connection) {
             pauses.reset();
         }
+
+        // Detect the reverse case: two processes that run as the peer.
         let Some(newer) = &next else {
             rivals.on_closed();
             continue;
@@ -242,7 +294,8 @@ pub(super) async fn run_peer_link(
     }
 }
 
-/// Waits for the next connection, dialled by either side. `None` if the node is not a peer or the transport is stopping.
+/// Waits for the next connection, dialled by either side. Returns `None` if the transport is stopping, or if the node
+/// is not a peer and the inbox is empty.
 async fn wait_for_peer_connection(
     shared: &PeerTransportState,
     link: &LinkToPeer,
@@ -250,11 +303,14 @@ async fn wait_for_peer_connection(
     pauses: &mut DialBackoff,
 ) -> Option<EstablishedPeerConnection> {
     let mut target = link.target.subscribe();
+    // Under a fixed membership, only the node with the smaller id dials.
     let dials = shared.node < link.peer || shared.handler.members_may_change();
+
     while !shared.tasks.is_stopping() {
         let DesiredLinkState::Peer(addresses) = target.borrow_and_update().clone() else {
             return inbox.try_recv().ok();
         };
+
         tokio::select! {
             // Poll the dial first: once it succeeds the other side considers itself connected, so it must not be dropped.
             biased;
@@ -267,10 +323,12 @@ async fn wait_for_peer_connection(
     None
 }
 
-/// Logs a peer that connects from an unlisted address: it has moved, or is behind something like a NAT.
+/// Logs a peer that connects `from` an address that is not configured for it: the peer has moved, or is behind
+/// something like a NAT. `elsewhere` remembers the last such IP address.
 fn log_unlisted_address(link: &LinkToPeer, from: SocketAddr, elsewhere: &mut Option<IpAddr>) {
     let addresses = link.addresses();
-    // A host name may resolve to any address, so only IP addresses are compared.
+
+    // A host name may resolve to any address, so compare only if every configured address is an IP address.
     let listed: Option<Vec<SocketAddr>> = addresses.iter().map(|address| address.parse().ok()).collect();
     if listed.is_some_and(|listed| has_peer_address_changed(&listed, from, elsewhere))
         && link.should_log_change()
@@ -280,7 +338,8 @@ fn log_unlisted_address(link: &LinkToPeer, from: SocketAddr, elsewhere: &mut Opt
     }
 }
 
-/// Whether the peer connects from an unlisted address, with another IP than the last time it did so.
+/// Returns whether `from` is missing from the `listed` addresses, and has another IP address than `elsewhere`, the last
+/// unlisted address. Stores an unlisted IP address in `elsewhere`.
 fn has_peer_address_changed(listed: &[SocketAddr], from: SocketAddr, elsewhere: &mut Option<IpAddr>) -> bool {
     let plain = |addr: &SocketAddr| (addr.ip().to_canonical(), addr.port());
     let known = listed.is_empty() || listed.iter().any(|addr| plain(addr) == plain(&from));
@@ -299,18 +358,22 @@ async fn serve_connection(
     let process = established.process();
     let EstablishedPeerConnection { connection, send, frames, hello, dialled_by_smaller_id, presented } =
         established;
+
     shared.counters.peer_connections.increment();
     if link.should_log_change() {
         tracing::info!(peer, addr = %process.addr, "peer connected");
     }
     link.attach_connection(&connection, process.clone());
     shared.failed_handshakes.forget(process.addr);
+
     // A renewal closes only established connections, so it missed one that was still in its handshake.
     if shared.trust.own_certificate() != presented {
         stream::close(&connection, CloseCode::Done, RENEWAL_CLOSE_REASON);
     }
+
     shared.handler.connected(peer, process.addr, hello);
 
+    // Serve the streams until something ends the connection.
     let mut streams = spawn_streams(shared, link, &connection, send, frames);
     let mut target = link.target.subscribe();
     let mut dialling = std::pin::pin!(dial::dial_while_in_doubt(shared, link));
@@ -341,9 +404,11 @@ async fn serve_connection(
         shared.counters.peer_replaced.increment();
         stream::close(&connection, CloseCode::Replaced, "replaced by a newer connection");
     }
+
     link.detach_connection();
     // Stop all readers before the next connection starts, so that no old frame is delivered after a new one.
     streams.shutdown().await;
+
     let reason =
         connection.close_reason().map(|error| stream::describe_connection_error(&error)).unwrap_or_default();
     if link.should_log_change() {
@@ -351,11 +416,13 @@ async fn serve_connection(
     }
     link.track_short_lived_connections(began.elapsed());
     let _nothing_to_refuse = shared.handler.event(TransportEvent::Disconnected { peer });
+
     newer
 }
 
-/// Decides whether `newer` replaces the current connection, given the current one's process and whether the smaller id dialled
-/// it. The error is the code and reason with which to close `newer`.
+/// Checks whether `newer` may replace the current connection. `current_process` is at the other end of the current
+/// connection, and `dialled_by_smaller_id` says which side opened it. The error is the code and reason with which to
+/// close `newer`.
 fn check_may_replace_connection(
     shared: &PeerTransportState,
     peer: u64,
@@ -364,7 +431,8 @@ fn check_may_replace_connection(
 ) -> Result<(), (CloseCode, String)> {
     match shared.handler.is_another(peer, current_process, &newer.process()) {
         Err(reason) => Err((CloseCode::Refused, reason)),
-        // Both sides see both connections, perhaps in different orders, and must keep the same one.
+        // Both nodes have dialled at once. They may see the two connections in different orders, and must keep the same
+        // connection.
         Ok(false) if dialled_by_smaller_id && !newer.dialled_by_smaller_id => {
             Err((CloseCode::Replaced, "both nodes dialled at once, and the other connection is kept".into()))
         }
@@ -372,6 +440,7 @@ fn check_may_replace_connection(
     }
 }
 
+/// Waits until the other node is removed from the peers.
 async fn wait_until_removed(target: &mut watch::Receiver<DesiredLinkState>) {
     // Cannot fail: the link owns the sender.
     let _ = target.wait_for(|target| *target == DesiredLinkState::Gone).await;
@@ -396,8 +465,10 @@ fn close_after_error(shared: &PeerTransportState, connection: &Connection, error
     }
 }
 
+/// The tasks that read and write the streams of one connection.
 type Streams = JoinSet<Result<(), StreamError>>;
 
+/// Waits until one of the stream tasks fails, and returns its error.
 async fn first_error(streams: &mut Streams) -> StreamError {
     loop {
         match streams.join_next().await {
@@ -409,6 +480,8 @@ async fn first_error(streams: &mut Streams) -> StreamError {
     }
 }
 
+/// Starts the tasks that read and write a connection's streams. `send` and `frames` are the halves of the first stream,
+/// on which the hellos were exchanged.
 fn spawn_streams(
     shared: &Arc<PeerTransportState>,
     link: &Arc<LinkToPeer>,
@@ -418,39 +491,48 @@ fn spawn_streams(
 ) -> Streams {
     let mut streams = Streams::new();
     let tasks = &shared.tasks;
+
     streams.spawn(tasks.with_panic_reporting("urgent writer", write_urgent_stream(link.clone(), send)));
     streams.spawn(tasks.with_panic_reporting(
         "urgent reader",
         read_peer_frames(shared.clone(), link.peer, TrafficClass::Urgent, frames),
     ));
+
     streams
         .spawn(tasks.with_panic_reporting("log writer", write_log_stream(link.clone(), connection.clone())));
     streams.spawn(tasks.with_panic_reporting(
         "log reader",
         accept_log_stream(shared.clone(), link.peer, connection.clone()),
     ));
+
     streams.spawn(tasks.with_panic_reporting(
         "snapshot",
         snapshot::receive_snapshots(shared.clone(), link.peer, connection.clone()),
     ));
+
     streams
 }
 
+/// Writes the link's urgent frames to `send` until the stream fails.
 async fn write_urgent_stream(link: Arc<LinkToPeer>, mut send: SendStream) -> Result<(), StreamError> {
     // Fails only on a closed stream, which the first write then reports.
     let _ = send.set_priority(URGENT_STREAM_PRIORITY);
     write_queue(&mut send, &link.urgent).await
 }
 
+/// Opens the outgoing log stream, and writes the link's log frames to it until it fails.
 async fn write_log_stream(link: Arc<LinkToPeer>, connection: Connection) -> Result<(), StreamError> {
     let mut send = connection.open_uni().await.map_err(|_| StreamError::Ended)?;
     let _ = send.set_priority(LOG_STREAM_PRIORITY);
+
     let mut pause = None;
     loop {
+        // Under a rate limit, write small batches, so that the pauses are spread evenly.
         let most = if pause.is_some() { BYTES_BETWEEN_PAUSES } else { STREAM_WINDOW as usize };
         let mut chunks = link.log.take_up_to(most).await;
         let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
         send.write_all_chunks(&mut chunks).await?;
+
         pause = link.pause_after_log_bytes(bytes);
         if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
             tokio::time::sleep(pause).await;
@@ -458,6 +540,7 @@ async fn write_log_stream(link: Arc<LinkToPeer>, connection: Connection) -> Resu
     }
 }
 
+/// Waits for the peer's log stream, and reads its frames until it fails.
 async fn accept_log_stream(
     shared: Arc<PeerTransportState>,
     peer: u64,
@@ -468,17 +551,20 @@ async fn accept_log_stream(
     read_peer_frames(shared, peer, TrafficClass::Log, frames).await
 }
 
+/// Passes each frame of a stream to the handler, until the stream fails or the handler rejects a frame.
 async fn read_peer_frames(
     shared: Arc<PeerTransportState>,
     peer: u64,
     class: TrafficClass,
     mut frames: FrameReader,
 ) -> Result<(), StreamError> {
+    // A frame holds credit until the node has processed it. The stream is not read while the credit is used up.
     let room = match class {
         TrafficClass::Urgent => shared.limits.urgent_queue,
         TrafficClass::Log => shared.limits.log_queue,
     };
     let room = Arc::new(Semaphore::new(room));
+
     loop {
         let Frame { kind, payload } = frames.next().await?;
         let credit = ReceiveCredit::take(&room, None, payload.len()).await;

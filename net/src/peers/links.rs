@@ -1,4 +1,14 @@
-//! A node's set of peer links, which changes at run time.
+//! A node's set of links, which changes while the node runs.
+//!
+//! A *link* is the state and the task that serve the connections with one other node (see the `link` module). Each link
+//! has a [`DesiredLinkState`], its *target*, which this module sets:
+//!
+//! - `Peer`: the node has listed the other node among its peers. The link dials whenever it has no connection.
+//! - `Guest`: the other node has connected without being listed. The link ends with its connection.
+//! - `Gone`: the other node was removed from the peers. The link closes its connection, and ends.
+//!
+//! New connections reach a link's task through a channel, its *inbox*. A connection is put into an inbox, and a link is
+//! removed, only under the write lock of the set. So no connection is ever handed to a task that has ended.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,7 +19,8 @@ use super::link::{self, DesiredLinkState, LinkToPeer, PeerConnectionReceiver};
 use super::{PeerProcess, PeerTransportState};
 use crate::stream::{self, CloseCode};
 
-/// With this many links, a node refuses connections from further nodes that are not its peers.
+/// The number of links at which a node refuses connections from further nodes that are not its peers. Peers always get
+/// a link.
 const PEER_LINKS_MAX: usize = 64;
 
 /// The links by node id. A link stays in the map while its task runs, so a peer has at most one.
@@ -17,19 +28,22 @@ const PEER_LINKS_MAX: usize = 64;
 pub(super) struct PeerLinks(RwLock<BTreeMap<u64, Arc<LinkToPeer>>>);
 
 impl PeerLinks {
+    /// Locks the set for reading.
     pub(super) fn read(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Arc<LinkToPeer>>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the link to `peer`, if there is one.
     pub(super) fn get(&self, peer: u64) -> Option<Arc<LinkToPeer>> {
         self.read().get(&peer).cloned()
     }
 
+    /// Returns the process that is connected as `peer`, if any.
     pub(super) fn connected_process(&self, peer: u64) -> Option<PeerProcess> {
         self.get(peer)?.connected_process()
     }
 
-    /// Whether `peer` is connected from `addr`; with `None`, whether any node is.
+    /// Returns whether `peer` is connected from `addr`. If `peer` is `None`, returns whether any node is.
     pub(super) fn is_connected_at(&self, peer: Option<u64>, addr: SocketAddr) -> bool {
         let links = self.read();
         let candidates = links.values().filter(|link| peer.is_none_or(|peer| peer == link.peer));
@@ -42,10 +56,12 @@ impl PeerLinks {
 }
 
 impl PeerTransportState {
-    /// See [`PeerTransport::set_peer_addresses`](super::PeerTransport::set_peer_addresses).
+    /// Replaces the set of peers and their addresses. See [`PeerTransport::set`](super::PeerTransport::set).
     pub(super) fn set_peer_addresses(self: &Arc<Self>, mut peers: BTreeMap<u64, Vec<Arc<str>>>) {
         peers.remove(&self.node);
         let mut links = self.links.write();
+
+        // Retire the links of former peers. Guests were never listed, and stay.
         for link in links.values().filter(|link| !peers.contains_key(&link.peer)) {
             link.target.send_if_modified(|target| match target {
                 DesiredLinkState::Peer(_) => {
@@ -55,6 +71,9 @@ impl PeerTransportState {
                 DesiredLinkState::Guest | DesiredLinkState::Gone => false,
             });
         }
+
+        // Update or start the link of each peer. An unchanged target must not wake the link, which would restart its
+        // dial.
         for (peer, addresses) in peers {
             let target = DesiredLinkState::Peer(addresses.into());
             match links.get(&peer) {
@@ -67,7 +86,8 @@ impl PeerTransportState {
         }
     }
 
-    /// Passes an established connection with `peer` to its link, creating the link if needed. Without room, closes the connection.
+    /// Passes an established connection with `peer` to its link, creating the link if needed. Closes the connection if
+    /// there are too many links, or if the link's inbox is full.
     pub(super) fn hand_to_link(self: &Arc<Self>, peer: u64, established: EstablishedPeerConnection) {
         let connection = established.connection.clone();
         if let Err(full) = self.queue_for_link(peer, established) {
@@ -75,6 +95,7 @@ impl PeerTransportState {
         }
     }
 
+    /// Puts a connection into the inbox of the link to `peer`. The error is the reason for refusing the connection.
     fn queue_for_link(
         self: &Arc<Self>,
         peer: u64,
@@ -88,9 +109,11 @@ impl PeerTransportState {
             }
             None => self.start_link(&mut links, peer, DesiredLinkState::Guest),
         };
+
         link.accepted.try_send(established).map_err(|_| "too many connections at once".into())
     }
 
+    /// Creates a link, adds it to the locked set `links`, and starts its task.
     fn start_link(
         self: &Arc<Self>,
         links: &mut BTreeMap<u64, Arc<LinkToPeer>>,
@@ -109,10 +132,13 @@ impl PeerTransportState {
         if matches!(*link.target.borrow(), DesiredLinkState::Peer(_)) {
             return false;
         }
+
         if inbox.is_empty() {
             links.remove(&link.peer);
             return true;
         }
+
+        // A connection has arrived in the meantime. Serve it as that of a guest.
         link.target.send_replace(DesiredLinkState::Guest);
         false
     }

@@ -1,17 +1,38 @@
 //! The node side of the transport: one UDP port for peers and clients, and one connection to each peer.
 //!
-//! Of two nodes, the one with the smaller id dials. The other dials after a second without a connection, as it may have moved. A
-//! node that [seeks peers](PeerHandler::seeks_peers) dials every new address immediately. Of two connections, the one that the
-//! smaller id dialled is kept. If that node dials again, the new connection replaces the old one immediately, because the dialler
-//! uses the new one. Nodes of this cluster that are not peers are admitted too: they may know a newer configuration. A node id
-//! has one connection, so a wrong process can keep out the right one: while the handler doubts a connection, dialling goes on.
+//! [`PeerTransport`] is the node's handle for sending. In the other direction, the transport calls the node's
+//! [`PeerHandler`], the *handler*. These terms are used throughout:
 //!
-//! On a connection, [`TrafficClass::Urgent`] frames have the stream with the highest priority, [`TrafficClass::Log`] frames a
-//! second stream, and each snapshot its own stream with the lowest priority.
+//! - A *peer*, or *member*, is another node that the transport was told to stay connected to.
+//! - A *link* is the state and the task for one other node. It outlives that node's successive connections.
+//! - A *hello* is the message with which each side introduces itself on a new connection.
+//! - To *seek* or *discover* is to dial an address without knowing which node is there.
 //!
-//! Sending never blocks: a frame for a peer that is disconnected, or whose queue is full, is dropped and counted, since Raft
-//! tolerates message loss. Receiving applies backpressure per stream through [`ReceiveCredit`]: a stream is read only while its
-//! unprocessed frames fit its limit.
+//! # Connecting
+//!
+//! 1. `dial` opens a connection, or `accept` receives one, and checks the other side's certificate.
+//! 2. `greet` exchanges the hellos, and the handler on each side may refuse the other.
+//! 3. `links` passes the connection to the node's link, and `link` serves it until it closes or is replaced.
+//!
+//! Of two nodes, the node with the smaller id dials. The other node also dials after a second or more without a
+//! connection, because it may have moved to an address that the first does not know. A node that [seeks
+//! peers](PeerHandler::seeks_peers) dials every new address immediately.
+//!
+//! If both nodes dial at once, both keep the connection that the smaller id dialled. If that node dials again, its new
+//! connection replaces the old connection immediately, because the dialler no longer uses the old one.
+//!
+//! Nodes of this cluster that are not peers are admitted too, since they may know a newer configuration. A node id has
+//! only one connection, so a wrong process with that id can keep out the right process. Dialling therefore goes on
+//! while the handler doubts a connection.
+//!
+//! # Sending and receiving
+//!
+//! On a connection, [`TrafficClass::Urgent`] frames have the stream with the highest priority, [`TrafficClass::Log`]
+//! frames have a second stream, and each snapshot has its own stream with the lowest priority.
+//!
+//! Sending never blocks. A frame for a peer that is disconnected, or whose queue is full, is dropped and counted, since
+//! Raft tolerates message loss. Receiving applies backpressure through [`ReceiveCredit`](crate::ReceiveCredit): a
+//! stream is read only while its unprocessed frames fit its limit.
 
 mod accept;
 mod dial;
@@ -94,7 +115,10 @@ pub enum TransportStartError {
     },
 }
 
-/// Why a renewed identity cannot be used, or not all of it yet.
+/// Why a renewed identity cannot be used, or can be used only in part for now.
+///
+/// The cluster's *secret*, which the messages mention, is the directory of its CA. Nodes issue their certificates from
+/// it.
 #[apply(debug_with_message)]
 #[derive(thiserror::Error)]
 #[non_exhaustive]
@@ -116,16 +140,18 @@ pub enum RenewError {
     Identity(#[from] TlsError),
 }
 
-/// Earlier releases load new files all at once or not at all, so two such members may wait for each other.
+/// The advice for members that lack the new files. Release 0.5.0 and earlier load new files all at once or not at all,
+/// so two members of those releases may wait for each other until they are restarted.
 const LAGGING_MEMBER_ADVICE: &str = "give every member the new secret, or a new certificate with the new ca.pem, and then restart \
                                      those of release 0.5.0 or earlier";
 
+/// Returns the start of a sentence about the given nodes: "node 1 is" or "nodes 1, 2 are".
 fn describe_nodes(ids: &[u64]) -> String {
     let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
     if ids.len() == 1 { format!("node {} is", ids.join("")) } else { format!("nodes {} are", ids.join(", ")) }
 }
 
-/// A hint on the likely cause of a bind error.
+/// Returns the likely cause of a bind error as text to append to its message, or an empty string.
 fn bind_error_advice(error: &std::io::Error) -> &'static str {
     match error.kind() {
         ErrorKind::AddrInUse => "; is another node running there?",
@@ -140,18 +166,19 @@ fn bind_error_advice(error: &std::io::Error) -> &'static str {
 /// A bound port that is not served yet. Binding early lets a second process detect the conflict before it changes anything.
 #[derive(Debug)]
 pub struct BoundPort {
-    /// `None`: see [`BoundPort::offline`].
+    /// The socket, or `None` for an [offline](BoundPort::offline) port.
     bound: Option<BoundSocket>,
 }
 
 impl BoundPort {
-    /// Binds `listen`. `timeout` is the timeout for a process or transport that holds the address to release it.
+    /// Binds `listen`, and waits up to `timeout` if another process or transport still holds the address.
     ///
     /// # Errors
-    /// [`TransportStartError::Bind`].
+    /// Returns [`TransportStartError::Bind`] if the address cannot be bound.
     ///
     /// # Panics
-    /// Outside a tokio runtime with time and I/O enabled. Panicking here is better than later, when something depends on them.
+    /// Panics outside a Tokio runtime with time and I/O enabled. That is better than a later panic, when the node
+    /// depends on them.
     pub async fn bind(
         listen: SocketAddr,
         limits: &TransportLimits,
@@ -165,20 +192,22 @@ impl BoundPort {
             .map_err(|source| TransportStartError::Bind { addr: listen, source })
     }
 
-    /// No port at all: a transport on it opens no socket, and has neither peers nor clients.
+    /// Returns a placeholder for no port at all. A transport that is started on it opens no socket, and has neither
+    /// peers nor clients.
     pub fn offline() -> Self {
         Self { bound: None }
     }
 
-    /// The bound address.
+    /// Returns the bound address.
     ///
     /// # Errors
-    /// The operating system's error if the socket is broken, or there is none.
+    /// Fails if the socket is broken, or if the port is offline.
     pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
         self.bound.as_ref().ok_or(std::io::ErrorKind::NotConnected)?.local_addr()
     }
 }
 
+/// How long [`PeerTransport::shutdown`] waits for the tasks to end and the connections to close.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node's running transport. Dropping it closes every connection without waiting.
@@ -189,6 +218,7 @@ pub struct PeerTransport {
 
 /// The state shared by the tasks of one transport.
 pub(crate) struct PeerTransportState {
+    /// This node's id.
     node: u64,
     /// The initial identity. A renewed identity has the same name and is valid for the same addresses.
     pub(crate) identity: Identity,
@@ -196,15 +226,25 @@ pub(crate) struct PeerTransportState {
     endpoint: Endpoint,
     /// Whether the endpoint listens on a loopback address.
     local: bool,
+    /// The settings for dialling a peer, which a renewal of the identity replaces.
     dial_config: Mutex<quinn::ClientConfig>,
+    /// The current identity with its trusted CAs, and the revoked keys.
     pub(crate) trust: CertificateTrust,
+    /// The link to each peer, and to each other node that is connected.
     links: PeerLinks,
+    /// The recent failures of handshakes, for the node's reports.
     failed_handshakes: FailedHandshakes,
+    /// The node's callbacks for peers.
     handler: Arc<dyn PeerHandler>,
+    /// The node's callback for clients.
     pub(crate) clients: Arc<dyn ClientService>,
+    /// One permit for each client that may still connect.
     pub(crate) client_slots: Arc<Semaphore>,
+    /// The credit, in bytes, for the unprocessed requests and the widened receive windows of all clients.
     pub(crate) requests_credit: Arc<Semaphore>,
+    /// The credit, in bytes, for large requests that are still arriving.
     pub(crate) large_requests: Arc<Semaphore>,
+    /// The part of `requests_credit` that receive windows may still take, in bytes.
     pub(crate) windows_share: Arc<Semaphore>,
     pub(crate) counters: Counters,
     pub(crate) tasks: TransportTaskSupervisor,
@@ -224,7 +264,7 @@ impl PeerTransport {
     /// `on_dead`. Blocks for up to a second if a stopping transport still holds the address.
     ///
     /// # Errors
-    /// [`TransportStartError`]; nothing was started.
+    /// Returns a [`TransportStartError`] if the configuration or the address is unusable. Nothing was started then.
     pub fn start(
         config: PeerConfig,
         handler: Arc<dyn PeerHandler>,
@@ -238,10 +278,11 @@ impl PeerTransport {
         Self::start_on(BoundPort { bound: Some(bound) }, config, handler, clients, on_dead, runtime)
     }
 
-    /// As [`start`](Self::start), on a port that is already bound to `config.listen`. Does not block.
+    /// Starts the transport like [`start`](Self::start), but on a port that is already bound to `config.listen`. Does
+    /// not block.
     ///
     /// # Errors
-    /// [`TransportStartError`]; nothing was started.
+    /// Returns a [`TransportStartError`] if the configuration or the socket is unusable. Nothing was started then.
     pub fn start_on(
         port: BoundPort,
         config: PeerConfig,
@@ -254,10 +295,13 @@ impl PeerTransport {
         let CertificateRole::Node(node) = *config.identity.role() else {
             return Err(TransportStartError::NotANode(config.identity.role().clone()));
         };
+
         let tasks = TransportTaskSupervisor::new(runtime.clone(), on_dead);
         let local = is_loopback(config.listen);
         let server_config = tls::server_config(&config.identity, &config.limits, local)?;
         let dial_config = tls::client_config(&config.identity, tls::Alpn::Peer, &config.limits, local)?;
+
+        // Open the endpoint, which both accepts and dials.
         let dead = |source| TransportStartError::Bind { addr: config.listen, source };
         let endpoint = match port.bound {
             Some(bound) => bound.drop_stale_packets().and_then(|()| {
@@ -272,6 +316,7 @@ impl PeerTransport {
             None => endpoint::open_offline_endpoint(&config.identity, &tasks),
         };
         let endpoint = endpoint.map_err(dead)?;
+
         let limits = config.limits;
         let shared = Arc::new(PeerTransportState {
             node,
@@ -292,10 +337,13 @@ impl PeerTransport {
             tasks,
             limits,
         });
+
+        // Start accepting, and start a link that dials each peer.
         shared.tasks.spawn("accept", accept::accept_task(shared.clone()));
         shared.set_peer_addresses(
             config.peers.into_iter().map(|(peer, addr)| (peer, vec![addr.to_string().into()])).collect(),
         );
+
         Ok(PeerTransport { shared })
     }
 
@@ -304,12 +352,13 @@ impl PeerTransport {
     /// [`Identity::renewed`], called on the identity in use.
     ///
     /// # Errors
-    /// [`RenewError`]; nothing is changed.
+    /// Returns a [`RenewError`], and changes nothing, if the identity is unusable or does not trust a connected member.
     pub fn renew(&self, identity: &Identity) -> Result<(), RenewError> {
         let PeerTransportState { limits, local, endpoint, dial_config, trust, links, .. } = &*self.shared;
         let links: Vec<_> = links.read().values().cloned().collect();
         let connections = || links.iter().filter_map(|link| link.connection());
-        // Only members can block a renewal. Another node's connection is simply closed.
+
+        // The renewal must not cut off a member. Any other node that is no longer trusted is simply disconnected.
         let members =
             links.iter().filter(|link| matches!(*link.target.borrow(), link::DesiredLinkState::Peer(_)));
         let is_stranger = |connection| trust::check_peer_is_trusted(identity, &connection).is_err();
@@ -318,24 +367,30 @@ impl PeerTransport {
         if !strangers.is_empty() {
             return Err(RenewError::Strangers(strangers));
         }
+
+        // Build both configurations before changing either, so that an error changes nothing.
         let server_config = tls::server_config(identity, limits, *local)?;
         let dialling = tls::client_config(identity, tls::Alpn::Peer, limits, *local)?;
         endpoint.set_server_config(Some(server_config));
         *lock(dial_config) = dialling;
+
+        // A peer sees a new certificate only in a new handshake.
         if trust.renew(identity) {
             let close = |connection| stream::close(&connection, CloseCode::Done, link::RENEWAL_CLOSE_REASON);
             connections().for_each(close);
         }
+
         Ok(())
     }
 
-    /// The certificates of the members that are connected, or were a moment ago.
+    /// Returns the certificates of the members that are connected, or were connected a moment ago.
     #[doc(hidden)]
     pub fn member_certificates(&self) -> Vec<MemberCertificate> {
         self.shared.links.read().values().filter_map(|link| link.member_certificate()).collect()
     }
 
-    /// Why handshakes with other nodes fail at present, and what to do about it. Silence is not such a failure. Never blocks.
+    /// Describes why handshakes with other nodes fail at present, and what to do about it. Returns `None` if none
+    /// fails. A node that does not answer at all does not count. Never blocks.
     #[doc(hidden)]
     pub fn describe_failed_handshakes(&self) -> Option<String> {
         self.shared.failed_handshakes.describe(std::time::Instant::now())
@@ -364,14 +419,14 @@ impl PeerTransport {
         }
     }
 
-    /// Replaces the set of revoked keys, given as in [`CertifiedPeer::fingerprint`](crate::CertifiedPeer::fingerprint).
-    /// Connections that use a revoked key are closed,
-    /// and new ones are refused. Never blocks, may be called from any thread.
+    /// Replaces the set of revoked keys, each given by its [fingerprint](crate::CertifiedPeer::fingerprint).
+    /// Connections that use a revoked key are closed, and new ones are refused. Never blocks, may be called from any
+    /// thread.
     pub fn revoke(&self, keys: &BTreeSet<[u8; 32]>) {
         self.shared.trust.revoke(keys);
     }
 
-    /// The fingerprint of this node's key.
+    /// Returns the fingerprint of this node's key.
     pub fn own_key(&self) -> Fingerprint {
         self.shared.trust.own_key()
     }
@@ -381,13 +436,14 @@ impl PeerTransport {
         self.shared.trust.is_authority_key(key)
     }
 
-    /// The key fingerprints of this node and of every connected node.
+    /// Returns the key fingerprints of this node and of every connected node, by node id.
     pub fn keys(&self) -> BTreeMap<u64, Fingerprint> {
         let links: Vec<_> = self.shared.links.read().values().cloned().collect();
         let key = |link: &Arc<LinkToPeer>| {
             let certified = trust::peer_certificate_of(&link.connection()?)?;
             Some((link.peer, Fingerprint(certified.fingerprint)))
         };
+
         let own = (self.shared.node, self.own_key());
         links.iter().filter_map(key).chain([own]).collect()
     }
@@ -405,11 +461,12 @@ impl PeerTransport {
         self.discover_peers_after(dial::DISCOVERY_INTERVAL, addresses);
     }
 
-    /// As [`seek`](Self::seek), without the pause before the first dial.
+    /// Discovers nodes like [`seek`](Self::seek), but without the pause of a second before the first dial.
     pub fn seek_peers_without_delay(&self, addresses: Vec<Arc<str>>) {
         self.discover_peers_after(Duration::ZERO, addresses);
     }
 
+    /// Starts a discovery task for each address, which first dials after `pause`.
     fn discover_peers_after(&self, pause: Duration, addresses: Vec<Arc<str>>) {
         for address in addresses {
             self.shared.tasks.spawn("seek", dial::discover_peer_at(self.shared.clone(), address, pause));
@@ -423,11 +480,13 @@ impl PeerTransport {
     /// exceeds the frame size limit of its class. `kind` is at least [`frame::FIRST_USER_KIND`].
     pub fn send(&self, to: u64, class: TrafficClass, kind: u8, parts: &[Bytes]) -> bool {
         debug_assert!(kind >= frame::FIRST_USER_KIND, "kind {kind} is the transport's own");
+
         let counters = &self.shared.counters;
         let queued = match self.shared.links.read().get(&to) {
             Some(link) => link.queue(class).push(kind, parts),
             None => Err(EnqueueError::Closed),
         };
+
         match queued {
             Ok(()) => return true,
             Err(EnqueueError::Closed) => counters.dropped_unconnected.increment(),
@@ -441,7 +500,8 @@ impl PeerTransport {
     /// `report` is called with the progress and finally, exactly once, with the result.
     ///
     /// # Errors
-    /// [`SnapshotSendError::NotConnected`], or [`SnapshotSendError::Busy`] during another transfer to `to`; `report` is not called.
+    /// Returns [`SnapshotSendError::NotConnected`], or [`SnapshotSendError::Busy`] during another transfer to `to`.
+    /// `report` is not called then.
     pub fn send_snapshot(
         &self,
         to: u64,
@@ -452,10 +512,11 @@ impl PeerTransport {
         self.send_streamed_snapshot(to, announcement, Arc::new(body), report)
     }
 
-    /// As [`send_snapshot`](Self::send_snapshot), with a body that is read incrementally.
+    /// Starts sending a snapshot like [`send_snapshot`](Self::send_snapshot), but reads the body piece by piece.
     ///
     /// # Errors
-    /// As [`send_snapshot`](Self::send_snapshot). A read error ends the transfer with [`SnapshotSendError::Lost`].
+    /// Fails in the same cases as [`send_snapshot`](Self::send_snapshot). An error from reading the body is reported
+    /// later, as [`SnapshotSendError::Lost`].
     pub fn send_streamed_snapshot(
         &self,
         to: u64,
@@ -479,37 +540,37 @@ impl PeerTransport {
         self.send_streamed_snapshot(to, announcement, body, report)
     }
 
-    /// Whether `peer` is connected.
+    /// Returns whether `peer` is connected.
     pub fn is_connected(&self, peer: u64) -> bool {
         self.shared.links.get(peer).is_some_and(|link| link.connection().is_some())
     }
 
-    /// The remote address of `peer`, if it is connected.
+    /// Returns the remote address of `peer`, or `None` if it is not connected.
     pub fn address(&self, peer: u64) -> Option<SocketAddr> {
         self.shared.links.get(peer)?.connected_process().map(|process| process.addr)
     }
 
-    /// The address that is listened on.
+    /// Returns the address that the transport listens on.
     ///
     /// # Errors
-    /// The operating system's error if the socket is broken.
+    /// Fails if the socket is broken.
     pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
         self.shared.endpoint.local_addr()
     }
 
-    /// The transport's counters since it started.
+    /// Returns the transport's counters since it started.
     pub fn stats(&self) -> TransportStats {
         self.shared.counters.read()
     }
 
-    /// All counters by name, including those that [`TransportStats`] lacks.
+    /// Returns the name and value of every counter, including the counters that [`TransportStats`] lacks.
     pub fn counters(&self) -> Vec<(&'static str, u64)> {
         let mut counters = self.shared.counters.named();
         counters.push(("net_datagrams_sent", self.shared.tasks.datagrams_sent()));
         counters
     }
 
-    /// The [`counters`](Self::counters) of a node that has no network: all are 0.
+    /// Returns the [`counters`](Self::counters) of a node that has no network: the same names, with the value 0.
     pub fn zeroed_counters() -> Vec<(&'static str, u64)> {
         let mut counters = Counters::default().named();
         counters.push(("net_datagrams_sent", 0));
@@ -519,12 +580,15 @@ impl PeerTransport {
     /// Closes every connection, notifies the other sides, and waits up to a second for all tasks to end. Works on any executor.
     pub async fn shutdown(&self) {
         self.shared.stop();
+
+        // Wait on the transport's own runtime, because the caller's executor may have no Tokio timer.
         let shared = self.shared.clone();
         let ended = async move {
             shared.tasks.wait_for_all_tasks().await;
             shared.endpoint.wait_idle().await;
         };
         let ended = async move { tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_ok() };
+
         // An error means that the runtime is gone, and every task with it.
         if let Ok(false) = self.shared.tasks.handle().spawn(ended).await {
             tracing::warn!("the transport's tasks did not end within {SHUTDOWN_TIMEOUT:?}");
@@ -539,6 +603,7 @@ impl Drop for PeerTransport {
 }
 
 impl PeerTransportState {
+    /// Signals all tasks to stop, and closes every connection.
     fn stop(&self) {
         self.tasks.stop();
         self.endpoint.close(quinn::VarInt::from_u32(CloseCode::Stopping as u32), b"stopping");

@@ -1,5 +1,12 @@
-//! Detects two processes with the same node certificate: a cloned machine, or a stale copy that was started again. They replace
-//! each other's connection endlessly. A restart looks different: its hello is new, and the replaced process does not return.
+//! Detects *rivals*: two running processes with the same node id, such as a cloned machine or a stale copy that was
+//! started again.
+//!
+//! A node keeps only one connection per node id, so rivals displace each other endlessly: B replaces A, A dials again
+//! and replaces B, and so on. The sign is therefore that a replaced process *returns*. After an ordinary restart, the
+//! new process introduces itself with a new hello, and the replaced process never returns.
+//!
+//! The task that serves a peer's connections has one [`DuplicateNodeDetector`], and tells it how each connection has
+//! ended.
 
 use std::time::{Duration, Instant};
 
@@ -8,30 +15,35 @@ use super::PeerProcess;
 /// Minimum interval between two reports of rivals.
 const DUPLICATE_NODE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Tracks the process whose connection was replaced last.
+/// Watches the connections of one node id for a replaced process that returns.
 #[derive(Debug, Default)]
 pub(super) struct DuplicateNodeDetector {
+    /// The process whose connection was replaced last, or `None` if the last connection simply closed.
     replaced: Option<PeerProcess>,
+    /// When rivals were last reported.
     reported_at: Option<Instant>,
 }
 
 impl DuplicateNodeDetector {
-    /// Records that `newer` replaced the open connection of `older`. Returns both if they alternate, at most once per
-    /// `DUPLICATE_NODE_REPORT_INTERVAL`.
+    /// Records that `newer` has replaced the open connection of `older`. Returns both processes if they are rivals that
+    /// should be reported, which is at most once per [`DUPLICATE_NODE_REPORT_INTERVAL`].
     pub(super) fn on_replaced(
         &mut self,
         older: PeerProcess,
         newer: &PeerProcess,
         now: Instant,
     ) -> Option<[PeerProcess; 2]> {
+        // A process that replaces its own connection has merely dialled again.
         let returned = older != *newer && self.replaced.as_ref() == Some(newer);
         self.replaced = Some(older.clone());
+
         let due = self
             .reported_at
             .is_none_or(|reported_at| now.duration_since(reported_at) >= DUPLICATE_NODE_REPORT_INTERVAL);
         if !returned || !due {
             return None;
         }
+
         self.reported_at = Some(now);
         Some([older, newer.clone()])
     }

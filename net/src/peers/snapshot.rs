@@ -1,4 +1,9 @@
-//! Snapshot transfer: each snapshot has its own stream, with the lowest priority on the connection.
+//! The transfer of a snapshot to a peer.
+//!
+//! Each snapshot has its own stream, with the lowest priority on the connection, so that it delays no heartbeat or log
+//! entry. The transport treats a snapshot as two opaque things: a short *announcement*, by which the receiver decides
+//! whether it wants the snapshot, and the *body*. A receiver that has kept part of the body from an interrupted
+//! transfer asks only for the rest.
 //!
 //! ```text
 //! sender                                        receiver
@@ -8,7 +13,12 @@
 //! end of the stream                             ->
 //!                                               <- DONE, or REFUSE  reason
 //! ```
+//!
 //! Numbers are little-endian. The unframed body needs no checksum here: the receiver verifies the file's digest.
+//!
+//! Both sides keep disk I/O off the runtime. The sender, [`start_sending_snapshot`], reads the [`SnapshotBody`] on a
+//! blocking thread, one *piece* ahead of the network. The receiver, [`receive_snapshots`], passes the body in *chunks*
+//! to a blocking thread that runs the node's [`SnapshotWriter`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,16 +37,18 @@ use crate::frame::{Frame, FrameError, SNAPSHOT_ACCEPT, SNAPSHOT_DONE, SNAPSHOT_O
 use crate::stream::{FrameReader, StreamError, write_frame};
 use crate::supervise::lock;
 
+/// The QUIC priority of a snapshot's stream, which is below that of every other stream.
 const SNAPSHOT_STREAM_PRIORITY: i32 = -1;
-/// Bytes read of the body at a time.
+/// The size of the pieces in which the sender reads the body, in bytes.
 const SNAPSHOT_SEND_READ_CHUNK_BYTES: u64 = 1024 * 1024;
-/// Bytes collected before the writer gets them.
+/// The size of the chunks in which the receiver passes the body to its writer, in bytes.
 const SNAPSHOT_RECEIVE_CHUNK_BYTES: usize = 256 * 1024;
-/// Chunks that may wait for the writer, which pauses for each sync.
+/// The number of chunks that may wait for the writer. They keep the network busy while the writer waits for a sync.
 const QUEUED_CHUNKS_MAX: usize = 16;
 /// Largest announcement or reason, in bytes.
 const SNAPSHOT_CONTROL_FRAME_BYTES_MAX: usize = 64 * 1024;
-/// A snapshot this soon after another on the same connection is not rate limited: the log has outrun the first snapshot.
+/// A snapshot that follows another within this time, on the same connection, is sent at full speed. The log has
+/// evidently grown faster than the rate-limited snapshot could be sent.
 const UNTHROTTLED_SNAPSHOT_RESEND_WINDOW: Duration = Duration::from_secs(60);
 
 /// A snapshot that a peer would like to send.
@@ -60,13 +72,13 @@ pub struct SnapshotAccept {
 
 /// The body of an outgoing snapshot. It is read in order, on a thread that may block on disk I/O.
 pub trait SnapshotBody: Send + Sync + 'static {
-    /// The length in bytes, which must not change.
+    /// Returns the length in bytes, which must not change.
     fn length(&self) -> u64;
 
     /// Reads `length` bytes at `offset`. The range is always within the body.
     ///
     /// # Errors
-    /// Why the transfer cannot go on.
+    /// Returns why the transfer cannot go on, as text.
     fn read(&self, offset: u64, length: usize) -> Result<Bytes, String>;
 }
 
@@ -87,17 +99,18 @@ pub trait SnapshotWriter: Send {
     /// Takes the next bytes of the body.
     ///
     /// # Errors
-    /// Why the transfer is aborted, as text for the sender.
+    /// Returns why the transfer is aborted, as text for the sender.
     fn chunk(&mut self, bytes: Bytes) -> Result<(), String>;
 
-    /// Called when the body is complete.
+    /// Checks and keeps the snapshot, once the body is complete.
     ///
     /// # Errors
-    /// Why the snapshot is rejected, as text for the sender.
+    /// Returns why the snapshot is rejected, as text for the sender.
     fn finish(self: Box<Self>) -> Result<(), String>;
 
-    /// Whether the sender may need long to produce the next bytes. Its silence then ends the transfer only with the connection, or
-    /// after [`TransportLimits::snapshot_verdict`](crate::TransportLimits::snapshot_verdict).
+    /// Returns whether the sender may need long to produce the next bytes. If so, the sender's silence ends the
+    /// transfer only when the connection closes, or after
+    /// [`TransportLimits::snapshot_verdict`](crate::TransportLimits::snapshot_verdict).
     fn expects_pauses(&self) -> bool {
         false
     }
@@ -108,10 +121,10 @@ pub trait SnapshotWriter: Send {
 pub enum SnapshotReport {
     /// This many bytes of the body have been sent, or were already at the receiver.
     Progress {
-        /// Counted from the start of the body.
+        /// The number of bytes, counted from the start of the body.
         sent: u64,
     },
-    /// The transfer is over; nothing follows. `Ok` means that the receiver has all of it and has kept it.
+    /// The transfer is over, and no further report follows. `Ok` means that the receiver has stored the whole snapshot.
     Ended(Result<(), SnapshotSendError>),
 }
 
@@ -142,9 +155,11 @@ impl From<StreamError> for SnapshotSendError {
     }
 }
 
+/// The sender's callback for the progress and the result of a transfer.
 type Report = Box<dyn FnMut(SnapshotReport) + Send>;
 
-/// Starts a transfer, if none to the same peer is under way.
+/// Starts a task that sends a snapshot to the peer of `link`. Fails if the peer is not connected, or if another
+/// transfer to it is under way.
 pub(super) fn start_sending_snapshot(
     shared: &Arc<PeerTransportState>,
     link: &Arc<LinkToPeer>,
@@ -156,21 +171,27 @@ pub(super) fn start_sending_snapshot(
     if link.sending_snapshot.swap(true, Ordering::SeqCst) {
         return Err(SnapshotSendError::Busy);
     }
+
     let shared = shared.clone();
     let link = link.clone();
     shared.clone().tasks.spawn("snapshot sender", async move {
+        // Limit the rate, unless a snapshot that has just been delivered did not let the peer catch up.
         let is_outrun = lock(&link.delivered).is_some_and(|(on, at)| {
             on == connection.stable_id() && at.elapsed() < UNTHROTTLED_SNAPSHOT_RESEND_WINDOW
         });
         let mut throttle = (!is_outrun).then(SnapshotThrottle::new);
+
         let sent =
             offer_and_send(&shared, &connection, announcement, body, throttle.as_mut(), &mut report).await;
+
+        // The log entries with which the peer now catches up inherit the snapshot's rate limit.
         if sent.is_ok() {
             let now = Instant::now();
             *lock(&link.delivered) = Some((connection.stable_id(), now));
             *lock(&link.log_pace) = throttle.and_then(|throttle| throttle.rate_after_snapshot(now));
             shared.counters.snapshots_sent.increment();
         }
+
         // Clear the flag first, so that the `report` callback can start the next transfer.
         link.sending_snapshot.store(false, Ordering::SeqCst);
         report(SnapshotReport::Ended(sent));
@@ -178,6 +199,8 @@ pub(super) fn start_sending_snapshot(
     Ok(())
 }
 
+/// Runs the sender's side of the protocol, from the offer to the receiver's verdict. Without a `throttle`, the body is
+/// sent at full speed.
 async fn offer_and_send(
     shared: &PeerTransportState,
     connection: &Connection,
@@ -189,28 +212,37 @@ async fn offer_and_send(
     let stall = shared.limits.snapshot_stall;
     let opened = with_stall_timeout(stall, connection.open_bi()).await?;
     let (mut send, recv) = opened.map_err(|error| SnapshotSendError::Lost(error.to_string()))?;
+
     // Fails only on a closed stream, which the first write then reports.
     let _ = send.set_priority(SNAPSHOT_STREAM_PRIORITY);
+
     let mut responses =
         FrameReader::new(recv, SNAPSHOT_ACCEPT..=SNAPSHOT_DONE, SNAPSHOT_CONTROL_FRAME_BYTES_MAX);
 
+    // Offer the snapshot, and learn from which offset the receiver needs it.
     let mut text = BytesMut::with_capacity(8 + announcement.len());
     text.put_u64_le(body.length());
     text.extend_from_slice(&announcement);
     with_stall_timeout(stall, write_frame(&mut send, SNAPSHOT_OFFER, text.freeze())).await??;
     let response = with_stall_timeout(shared.limits.snapshot_verdict, responses.next()).await??;
     let offset = accepted_offset(response, body.length())?;
+
     send_body(stall, &mut send, &mut responses, body, offset, throttle, report).await?;
+
+    // Wait until the receiver has checked and stored the snapshot.
     match with_stall_timeout(shared.limits.snapshot_verdict, responses.next()).await?? {
         Frame { kind: SNAPSHOT_DONE, .. } => Ok(()),
         other => Err(refusal_error(&other)),
     }
 }
 
+/// Returns the offset at which the receiver wants a body of `length` bytes to resume. Fails if its `response` to the
+/// offer is a refusal, or is malformed.
 fn accepted_offset(response: Frame, length: u64) -> Result<u64, SnapshotSendError> {
     if response.kind != SNAPSHOT_ACCEPT {
         return Err(refusal_error(&response));
     }
+
     let offset: Option<[u8; 8]> = response.payload[..].try_into().ok();
     offset
         .map(u64::from_le_bytes)
@@ -218,6 +250,8 @@ fn accepted_offset(response: Frame, length: u64) -> Result<u64, SnapshotSendErro
         .ok_or_else(|| SnapshotSendError::Lost("the receiver asks for an offset past the end".into()))
 }
 
+/// Sends the body from `offset` on, and ends the stream. Fails if a write makes no progress for the time `stall`, or if
+/// the receiver refuses the snapshot in the meantime.
 async fn send_body(
     stall: Duration,
     send: &mut SendStream,
@@ -230,14 +264,18 @@ async fn send_body(
     let mut sent = offset;
     let mut piece = Bytes::new();
     let mut next_read = PieceRead::start(&body, offset);
+
     while sent < body.length() {
+        // When a piece is used up, take the next piece and begin to read the one after it.
         if let Some(read) = next_read.take_if(|_| piece.is_empty()) {
             piece = read.finish().await?;
             next_read = PieceRead::start(&body, sent + piece.len() as u64);
         }
+
         let chunk = piece.split_to(piece.len().min(BYTES_BETWEEN_PAUSES));
         let length = chunk.len() as u64;
         sent += length;
+
         tokio::select! {
             biased;
             // Any response before the end of the body is a refusal: the rest need not be sent.
@@ -249,6 +287,8 @@ async fn send_body(
             },
         }
         report(SnapshotReport::Progress { sent });
+
+        // Keep each pause well below the time after which the receiver considers the transfer stalled.
         let pause = throttle
             .as_mut()
             .map_or(Duration::ZERO, |throttle| throttle.pause_after_sending(Instant::now(), length));
@@ -256,6 +296,7 @@ async fn send_body(
             tokio::time::sleep(pause.min(stall / 4)).await;
         }
     }
+
     send.finish().map_err(|error| SnapshotSendError::Lost(error.to_string()))
 }
 
@@ -267,7 +308,7 @@ struct PieceRead {
 }
 
 impl PieceRead {
-    /// `None` at the end of the body.
+    /// Starts reading the piece at `offset`. Returns `None` at the end of the body.
     fn start(body: &Arc<dyn SnapshotBody>, offset: u64) -> Option<Self> {
         let length = SNAPSHOT_SEND_READ_CHUNK_BYTES.min(body.length().saturating_sub(offset)) as usize;
         let body = body.clone();
@@ -275,6 +316,7 @@ impl PieceRead {
         (length > 0).then(|| Self { offset, length, thread: spawn_blocking(read) })
     }
 
+    /// Waits for the piece. Fails if the read failed, or returned another length than was asked for.
     async fn finish(self) -> Result<Bytes, SnapshotSendError> {
         let Self { offset, length, thread } = self;
         match thread.await.unwrap_or_else(|error| Err(error.to_string())) {
@@ -288,6 +330,7 @@ impl PieceRead {
     }
 }
 
+/// Returns the error for a response that ends the transfer early: a refusal, or a frame that is out of place.
 fn refusal_error(response: &Frame) -> SnapshotSendError {
     match response.kind {
         SNAPSHOT_REFUSE => {
@@ -297,6 +340,7 @@ fn refusal_error(response: &Frame) -> SnapshotSendError {
     }
 }
 
+/// Awaits `future`, and fails with [`SnapshotSendError::Stalled`] if that takes longer than `limit`.
 async fn with_stall_timeout<T>(
     limit: Duration,
     future: impl Future<Output = T>,
@@ -304,7 +348,8 @@ async fn with_stall_timeout<T>(
     tokio::time::timeout(limit, future).await.map_err(|_| SnapshotSendError::Stalled(limit))
 }
 
-/// Receives what a peer sends, one snapshot after the other. Ends with the connection.
+/// Receives the snapshots that `peer` sends, one after the other. Ends only with an error: when the connection closes,
+/// or when an offer violates the protocol.
 pub(super) async fn receive_snapshots(
     shared: Arc<PeerTransportState>,
     peer: u64,
@@ -312,6 +357,7 @@ pub(super) async fn receive_snapshots(
 ) -> Result<(), StreamError> {
     loop {
         let (mut send, recv) = connection.accept_bi().await.map_err(|_| StreamError::Ended)?;
+
         let (offer, body) =
             match with_stall_timeout(shared.limits.snapshot_stall, read_offer(peer, recv)).await {
                 Ok(Ok(offered)) => offered,
@@ -325,12 +371,14 @@ pub(super) async fn receive_snapshots(
                     continue;
                 }
             };
+
         match receive_snapshot(&shared, offer, &mut send, body).await {
             Ok(()) => shared.counters.snapshots_received.increment(),
             Err(SnapshotSendError::Refused(reason)) => {
                 if shared.counters.snapshots_refused.increment_and_should_log() {
                     tracing::warn!(peer, reason, "snapshot refused");
                 }
+
                 let mut text = Bytes::from(reason);
                 text.truncate(SNAPSHOT_CONTROL_FRAME_BYTES_MAX);
                 // The sender may be gone already, in which case it needs no response.
@@ -341,7 +389,7 @@ pub(super) async fn receive_snapshots(
     }
 }
 
-/// Whether the offer violates the protocol. A truncated offer does not: its sender gave up.
+/// Returns whether the offer violates the protocol. A truncated offer does not: its sender gave up.
 fn is_snapshot_offer_malformed(error: &StreamError) -> bool {
     match error {
         StreamError::Frame(error) => !matches!(error, FrameError::Truncated(_)),
@@ -368,18 +416,23 @@ async fn read_offer(peer: u64, recv: RecvStream) -> Result<(SnapshotOffer, RecvS
         FrameReader::new(recv, SNAPSHOT_OFFER..=SNAPSHOT_OFFER, 8 + SNAPSHOT_CONTROL_FRAME_BYTES_MAX);
     let mut text = frames.next().await?.payload;
     let body = frames.into_stream()?;
+
+    // The payload is the body's length, followed by the announcement.
     let length = text.split_to(8.min(text.len()));
     let length = length[..].try_into().map(u64::from_le_bytes);
     let length = length.map_err(|_| StreamError::Content("offer without a length".into()))?;
     Ok((SnapshotOffer { peer, announcement: text, length }, body))
 }
 
+/// Runs the receiver's side of the protocol for one offer. If the error is [`SnapshotSendError::Refused`], the caller
+/// sends its reason to the peer.
 async fn receive_snapshot(
     shared: &Arc<PeerTransportState>,
     offer: SnapshotOffer,
     send: &mut SendStream,
     mut recv: RecvStream,
 ) -> Result<(), SnapshotSendError> {
+    // Ask the node whether it wants the snapshot, and from which offset.
     let length = offer.length;
     let mut writing = SnapshotWriterHandle::start(shared, offer);
     let (offset, expects_pauses) =
@@ -388,8 +441,11 @@ async fn receive_snapshot(
     if offset > length {
         return Err(SnapshotSendError::Refused(format!("offset {offset} of {length} bytes")));
     }
+
     write_frame(send, SNAPSHOT_ACCEPT, offset.to_le_bytes().to_vec().into()).await?;
     copy_snapshot_body(stall, &mut recv, length - offset, &mut writing).await?;
+
+    // Confirm the snapshot only once the writer has stored it.
     with_stall_timeout(shared.limits.snapshot_verdict, writing.finish()).await??;
     write_frame(send, SNAPSHOT_DONE, Bytes::new()).await?;
     // QUIC retransmits the response until the sender has it; an error means that the sender is gone.
@@ -397,7 +453,8 @@ async fn receive_snapshot(
     Ok(())
 }
 
-/// Copies exactly `left` bytes to the writer, and then expects the end of the stream.
+/// Copies exactly `left` bytes to the writer, and then expects the end of the stream. Fails if the stream or the writer
+/// makes no progress for the time `stall`.
 async fn copy_snapshot_body(
     stall: Duration,
     recv: &mut RecvStream,
@@ -411,15 +468,18 @@ async fn copy_snapshot_body(
                 .await?
                 .map_err(StreamError::from)?;
         let Some(part) = part else { break };
+
         left = left
             .checked_sub(part.bytes.len() as u64)
             .ok_or_else(|| SnapshotSendError::Refused("more bytes than were announced".into()))?;
+
         chunk.extend_from_slice(&part.bytes);
         if chunk.len() >= SNAPSHOT_RECEIVE_CHUNK_BYTES {
             with_stall_timeout(stall, writing.chunk(chunk.split().freeze())).await??;
             chunk.reserve(SNAPSHOT_RECEIVE_CHUNK_BYTES);
         }
     }
+
     if left > 0 {
         return Err(SnapshotSendError::Refused(format!("{left} bytes fewer than were announced")));
     }
@@ -431,16 +491,21 @@ async fn copy_snapshot_body(
 
 /// A handle to the writer's thread, fed through a bounded queue. Dropping it early makes the thread drop the writer.
 struct SnapshotWriterHandle {
+    /// The queue to the thread, in which `None` marks the end of the body. The sender is dropped after a failure.
     chunks: Option<mpsc::Sender<Option<Bytes>>>,
+    /// Delivers the resume offset and [`SnapshotWriter::expects_pauses`] once the offer is accepted. Can be taken once.
     accepted: Option<oneshot::Receiver<(u64, bool)>>,
+    /// Delivers the thread's final result, whose error is the reason for a refusal. Can be taken once.
     verdict: Option<oneshot::Receiver<Result<(), String>>>,
 }
 
 impl SnapshotWriterHandle {
+    /// Starts a blocking thread that puts `offer` to the node, and then writes the body.
     fn start(shared: &Arc<PeerTransportState>, offer: SnapshotOffer) -> Self {
         let (chunks, inbox) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let (accept, accepted) = oneshot::channel();
         let (judge, verdict) = oneshot::channel();
+
         let reporter = shared.tasks.panic_reporter("snapshot writer");
         let shared = shared.clone();
         spawn_blocking(move || {
@@ -449,10 +514,11 @@ impl SnapshotWriterHandle {
             // The receiving task may be gone.
             let _ = judge.send(verdict);
         });
+
         SnapshotWriterHandle { chunks: Some(chunks), accepted: Some(accepted), verdict: Some(verdict) }
     }
 
-    /// The resume offset, and [`SnapshotWriter::expects_pauses`].
+    /// Waits until the node has accepted the offer. Returns the resume offset, and [`SnapshotWriter::expects_pauses`].
     async fn wait_for_writer(&mut self) -> Result<(u64, bool), SnapshotSendError> {
         match self.accepted.take() {
             Some(accepted) => match accepted.await {
@@ -463,12 +529,15 @@ impl SnapshotWriterHandle {
         }
     }
 
+    /// Queues the next bytes of the body, and waits if the queue is full.
     async fn chunk(&mut self, bytes: Bytes) -> Result<(), SnapshotSendError> {
         self.send_chunk(Some(bytes)).await
     }
 
+    /// Marks the end of the body, and waits until the writer has stored or rejected the snapshot.
     async fn finish(&mut self) -> Result<(), SnapshotSendError> {
         self.send_chunk(None).await?;
+
         match self.verdict.take() {
             Some(verdict) => match verdict.await {
                 Ok(verdict) => verdict.map_err(SnapshotSendError::Refused),
@@ -478,6 +547,7 @@ impl SnapshotWriterHandle {
         }
     }
 
+    /// Queues a chunk, or with `None` the end of the body. Fails with the thread's reason if the thread has ended.
     async fn send_chunk(&mut self, chunk: Option<Bytes>) -> Result<(), SnapshotSendError> {
         let given = match &self.chunks {
             Some(chunks) => chunks.send(chunk).await.is_ok(),
@@ -486,13 +556,14 @@ impl SnapshotWriterHandle {
         if given { Ok(()) } else { Err(self.failure_reason().await) }
     }
 
-    /// Why the writer's thread ended by itself.
+    /// Closes the queue, and returns the reason why the writer's thread has ended early.
     async fn failure_reason(&mut self) -> SnapshotSendError {
         self.chunks = None;
         let verdict = match self.verdict.take() {
             Some(verdict) => verdict.await.ok(),
             None => None,
         };
+
         SnapshotSendError::Refused(
             verdict.and_then(Result::err).unwrap_or_else(|| "the receiver failed".into()),
         )
@@ -510,6 +581,7 @@ fn write_received_snapshot(
     if accept.send((offset, writer.expects_pauses())).is_err() {
         return Err("the transfer was interrupted".into());
     }
+
     while let Some(given) = inbox.blocking_recv() {
         match given {
             // The transfer was interrupted: skip the queued chunks.

@@ -1,8 +1,17 @@
-//! Rate limiting for a snapshot transfer and for the log entries that follow it.
+//! Rate limiting for a snapshot transfer, and for the log entries that follow it.
 //!
-//! At full speed they fill the queue at the network's bottleneck, which delays the entries sent to every other member. So a
-//! snapshot briefly probes the bandwidth at full speed, then continues at a fraction of it. Latency would be a finer signal, but
-//! would let other traffic starve the snapshot.
+//! At full speed, a transfer fills the queue at the network's bottleneck, which delays the entries sent to every other
+//! member. So the transfer measures the bandwidth, and leaves a part of it unused. Latency would be a finer signal than
+//! bandwidth, but would let other traffic starve the snapshot.
+//!
+//! The sender calls [`SnapshotThrottle::pause_after_sending`] after each write, and sleeps for the returned time. The
+//! throttle alternates between two phases:
+//!
+//! 1. A *probe* sends at full speed, for at least 60 ms and 4 MiB, and measures the bandwidth.
+//! 2. *Pacing* then holds the transfer to 85 % of the best of the last three probes, for two seconds.
+//!
+//! After a long snapshot, the receiver needs the entries that were written in the meantime. They are paced at the same
+//! rate, by the [`RateLimit`] from [`SnapshotThrottle::rate_after_snapshot`].
 
 use std::time::{Duration, Instant};
 
@@ -12,38 +21,47 @@ use crate::quic::STREAM_WINDOW;
 pub(super) const BYTES_BETWEEN_PAUSES: usize = 64 * 1024;
 /// The fraction of the probed bandwidth to use. A probe underestimates the real bandwidth by about 5 %.
 const SNAPSHOT_BANDWIDTH_SHARE: f64 = 0.85;
-/// Maximum bytes in flight on a stream.
+/// The most bytes that a stream can have accepted without having delivered them.
 const IN_FLIGHT_BYTES_MAX: u64 = STREAM_WINDOW as u64;
+/// The shortest duration of a probe.
 const PROBE_TIME_MIN: Duration = Duration::from_millis(60);
+/// The fewest bytes of a probe. The bytes in flight are not counted as delivered, so they must be a small part.
 const PROBE_BYTES_MIN: u64 = 4 * IN_FLIGHT_BYTES_MAX;
-/// Interval between two probes, and therefore a snapshot's longest pause.
+/// The duration of the pacing between two probes, which is also the longest pause of a snapshot.
 const BANDWIDTH_PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the log keeps the snapshot's rate limit at most. The rate is not probed again: the log may have little to send.
+/// The longest time for which the log keeps a snapshot's rate limit. The log cannot probe again, because it may have
+/// too little to send.
 const REPLICATION_RATE_LIMIT_DURATION_MAX: Duration = Duration::from_secs(30);
 /// A rate limit that caused no pause for this long is lifted: the member has caught up, and commits may depend on it.
 const UNREACHED_RATE_LIMIT_EXPIRY: Duration = Duration::from_secs(3);
-/// The most lost time that is made up for: timers fire about this late.
+/// The most that a sender may fall behind its schedule and still make up for it. Timers fire about this late.
 const PACING_CATCH_UP_MAX: Duration = Duration::from_millis(4);
 
-/// A temporary rate limit, in bytes per second.
+/// A temporary limit on the rate at which a stream is written.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RateLimit {
+    /// The allowed rate, in bytes per second.
     rate: f64,
+    /// The time at which the next write is due, if the stream is written at exactly the allowed rate.
     next: Instant,
+    /// The time at which the limit ends in any case.
     until: Instant,
-    /// The end of the latest pause.
+    /// The end of the latest pause, or the start of the limit if it has caused no pause.
     held: Instant,
 }
 
 impl RateLimit {
+    /// Returns whether the limit has ended, because its time is up or because it has caused no pause for a while.
     pub(super) fn is_over(&self, now: Instant) -> bool {
         now >= self.until.min(self.held + UNREACHED_RATE_LIMIT_EXPIRY)
     }
 
     /// Records that the stream accepted `bytes` by `now`. Returns the pause before the next write.
     pub(super) fn pause_after_sending(&mut self, now: Instant, bytes: u64) -> Duration {
+        // A sender that was idle must not catch up in one burst, so most of its lag is written off.
         let lost = (now - self.next).saturating_sub(PACING_CATCH_UP_MAX);
         self.next = self.until.min(self.next + lost + Duration::from_secs_f64(bytes as f64 / self.rate));
+
         if self.next > now {
             self.held = self.next;
         }
@@ -54,13 +72,18 @@ impl RateLimit {
 /// The rate limiter of one snapshot transfer, which alternates between probing and pacing.
 pub(super) struct SnapshotThrottle {
     phase: ThrottlePhase,
-    /// Lower bounds on the bandwidth (bytes per second) from the latest probes. The best is used: any may have hit a slow fsync.
+    /// The bandwidths that the latest probes have measured, newest first, in bytes per second. Each is a lower bound,
+    /// because a probe may have met a slow fsync at the receiver. So the highest is used.
     probes: [Option<f64>; 3],
 }
 
+/// What a [`SnapshotThrottle`] is doing.
 enum ThrottlePhase {
+    /// The snapshot has been offered, and none of its body has been written.
     Offered,
+    /// The transfer runs at full speed. The stream has accepted `bytes` since the probe began.
     Probing { since: Instant, bytes: u64 },
+    /// The transfer is held to this limit until the next probe.
     Paced(RateLimit),
 }
 
@@ -69,7 +92,7 @@ impl SnapshotThrottle {
         Self { phase: ThrottlePhase::Offered, probes: [None; 3] }
     }
 
-    /// As [`RateLimit::pause_after_sending`].
+    /// Records that the stream has accepted `bytes` by `now`, and returns the pause before the next write.
     pub(super) fn pause_after_sending(&mut self, now: Instant, bytes: u64) -> Duration {
         match &mut self.phase {
             ThrottlePhase::Paced(pace) if !pace.is_over(now) => return pace.pause_after_sending(now, bytes),
@@ -83,8 +106,9 @@ impl SnapshotThrottle {
                     let carried = (*taken - IN_FLIGHT_BYTES_MAX) as f64 / (now - *since).as_secs_f64();
                     self.probes.rotate_right(1);
                     self.probes[0] = Some(carried);
+
                     let mut pace = self.rate_limit(now, BANDWIDTH_PROBE_INTERVAL);
-                    // The probe's own queue drains first.
+                    // Pause for the bytes in flight, so that the queue that the probe has built drains first.
                     let pause = pace.pause_after_sending(now, IN_FLIGHT_BYTES_MAX);
                     self.phase = ThrottlePhase::Paced(pace);
                     return pause;
@@ -94,7 +118,8 @@ impl SnapshotThrottle {
         Duration::ZERO
     }
 
-    /// The rate limit for the log after a delivered snapshot. `None` after a short snapshot, which had too few probes.
+    /// Returns the rate limit for the log after a delivered snapshot. Returns `None` after a short snapshot, which had
+    /// fewer than three probes.
     pub(super) fn rate_after_snapshot(&self, now: Instant) -> Option<RateLimit> {
         self.probes
             .iter()
@@ -102,7 +127,9 @@ impl SnapshotThrottle {
             .then(|| self.rate_limit(now, REPLICATION_RATE_LIMIT_DURATION_MAX))
     }
 
+    /// Returns a limit at a fraction of the best recent probe, which ends after `lasts`.
     fn rate_limit(&self, now: Instant, lasts: Duration) -> RateLimit {
+        // Starting from one byte per second keeps the rate above zero.
         let carried = self.probes.into_iter().flatten().fold(1.0, f64::max);
         RateLimit { rate: carried * SNAPSHOT_BANDWIDTH_SHARE, next: now, until: now + lasts, held: now }
     }

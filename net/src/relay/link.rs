@@ -1,4 +1,8 @@
-//! One direction of a relay: draws each datagram's faults from a seeded generator, and counts them.
+//! One direction of a relay's traffic, called a *link*, and the faults that it injects.
+//!
+//! For each datagram that arrives, the relay asks [`FaultyLink::draw_delivery`] whether to send it, after what delay,
+//! and whether to send a duplicate. The link draws the answer from a seeded generator, at the rates in its
+//! [`LinkFaults`], and counts what it has decided. A link has no socket: the relay does the sending.
 
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,21 +44,21 @@ impl LinkFaults {
 /// The datagram counters of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DatagramCounts {
-    /// Received.
+    /// Datagrams received.
     pub came: u64,
-    /// Sent, including duplicates.
+    /// Datagrams sent, including duplicates.
     pub went: u64,
-    /// Dropped by a partition.
+    /// Datagrams dropped by a partition.
     pub cut: u64,
-    /// Dropped by loss.
+    /// Datagrams dropped by random loss.
     pub lost: u64,
-    /// Sent twice.
+    /// Datagrams that were duplicated.
     pub doubled: u64,
-    /// Sent later than they came.
+    /// Datagrams that were given a delay, for any reason.
     pub delayed: u64,
-    /// Held back so that others overtake them.
+    /// Datagrams held back so that others overtake them.
     pub held: u64,
-    /// Dropped because the delay queue was full or the send failed.
+    /// Datagrams dropped because the delay queue was full or the send failed.
     pub overflowed: u64,
 }
 
@@ -72,19 +76,24 @@ impl AddAssign for DatagramCounts {
     }
 }
 
-/// The delays after which a datagram and its duplicate are sent; `None`: not sent.
+/// The delays after which a datagram and its duplicate are sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct DatagramSendDelays {
+    /// The delay of the datagram itself, or `None` if it is dropped.
     pub(super) first: Option<Duration>,
+    /// The delay of the duplicate, or `None` if there is no duplicate.
     pub(super) copy: Option<Duration>,
 }
 
+/// The fault settings and the counters of one direction.
 #[derive(Debug)]
 pub(super) struct FaultyLink {
+    /// The current settings, and the generator from which the faults are drawn.
     state: Mutex<(LinkFaults, FaultRng)>,
     counters: DatagramCounters,
 }
 
+/// The live form of [`DatagramCounts`], with the same fields.
 #[derive(Debug, Default)]
 struct DatagramCounters {
     came: AtomicU64,
@@ -102,7 +111,7 @@ fn increment_relay_counter(counter: &AtomicU64) {
 }
 
 impl FaultyLink {
-    /// A direction without faults, whose generator is seeded with `seed`.
+    /// Creates a link without faults, whose generator is seeded with `seed`.
     pub(super) fn new(seed: u64) -> Self {
         Self {
             state: Mutex::new((LinkFaults::default(), FaultRng(seed))),
@@ -123,12 +132,13 @@ impl FaultyLink {
         self.state().0
     }
 
-    /// Draws and counts the faults for a datagram that has just arrived.
+    /// Draws and counts the faults for a datagram that has just arrived, and returns when to send it.
     pub(super) fn draw_delivery(&self) -> DatagramSendDelays {
         let (delivery, decision) = {
             let (faults, rng) = &mut *self.state();
             draw_datagram_faults(faults, rng)
         };
+
         increment_relay_counter(&self.counters.came);
         match decision {
             FaultDecision::Cut => increment_relay_counter(&self.counters.cut),
@@ -136,20 +146,23 @@ impl FaultyLink {
             FaultDecision::Passed { held } if held => increment_relay_counter(&self.counters.held),
             FaultDecision::Passed { .. } => {}
         }
+
         if delivery.copy.is_some() {
             increment_relay_counter(&self.counters.doubled);
         }
         if delivery.first.is_some_and(|after| after > Duration::ZERO) {
             increment_relay_counter(&self.counters.delayed);
         }
+
         delivery
     }
 
-    /// Counts a successful or failed send.
+    /// Counts an attempt to send a datagram. `sent` says whether the attempt succeeded.
     pub(super) fn count_send_result(&self, sent: bool) {
         increment_relay_counter(if sent { &self.counters.went } else { &self.counters.overflowed });
     }
 
+    /// Returns the current values of the counters.
     pub(super) fn counts(&self) -> DatagramCounts {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let DatagramCounters { came, went, cut, lost, doubled, delayed, held, overflowed } = &self.counters;
@@ -166,12 +179,17 @@ impl FaultyLink {
     }
 }
 
+/// The fate of one datagram, for the counters.
 enum FaultDecision {
+    /// A partition drops the datagram.
     Cut,
+    /// Random loss drops the datagram.
     Lost,
+    /// The datagram is forwarded. `held` says whether it is held back so that others overtake it.
     Passed { held: bool },
 }
 
+/// Decides what happens to one datagram. The order of the draws fixes which faults a seed produces.
 fn draw_datagram_faults(faults: &LinkFaults, rng: &mut FaultRng) -> (DatagramSendDelays, FaultDecision) {
     if faults.cut {
         return (DatagramSendDelays::default(), FaultDecision::Cut);
@@ -179,11 +197,15 @@ fn draw_datagram_faults(faults: &LinkFaults, rng: &mut FaultRng) -> (DatagramSen
     if rng.chance_per_mille(faults.lost_per_mille) {
         return (DatagramSendDelays::default(), FaultDecision::Lost);
     }
+
     let held = rng.chance_per_mille(faults.held_per_mille);
     let upstream = if held { rng.up_to(DATAGRAM_REORDER_DELAY_MAX) } else { Duration::ZERO };
     let first = faults.delay + rng.up_to(faults.jitter) + upstream;
+
+    // A duplicate gets a delay of its own, even on a link without jitter.
     let doubled = rng.chance_per_mille(faults.doubled_per_mille);
     let copy = doubled.then(|| faults.delay + rng.up_to(faults.jitter.max(DATAGRAM_REORDER_DELAY_MAX)));
+
     (DatagramSendDelays { first: Some(first), copy }, FaultDecision::Passed { held })
 }
 
@@ -192,6 +214,7 @@ fn draw_datagram_faults(faults: &LinkFaults, rng: &mut FaultRng) -> (DatagramSen
 struct FaultRng(u64);
 
 impl FaultRng {
+    /// Returns the next 64 random bits.
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut mixed = self.0;
@@ -200,11 +223,12 @@ impl FaultRng {
         mixed ^ (mixed >> 31)
     }
 
+    /// Returns `true` with a probability of `per_mille` in a thousand.
     fn chance_per_mille(&mut self, per_mille: u16) -> bool {
         per_mille > 0 && self.next() % 1_000 < per_mille.into()
     }
 
-    /// A random duration up to `most`, which is nonzero if `most` is.
+    /// Returns a random duration from one microsecond to `most`, or zero if `most` is less than a microsecond.
     fn up_to(&mut self, most: Duration) -> Duration {
         let micros = u64::try_from(most.as_micros()).unwrap_or(u64::MAX);
         match micros {

@@ -1,5 +1,8 @@
-//! A UDP relay that injects network faults without needing privileges: partitions, loss, delay, duplication and reordering,
-//! separately for each direction. A direction's fault settings are its [`LinkFaults`]. For tests of raftmap and of applications.
+//! A UDP relay that injects network faults, for tests of raftmap and of applications.
+//!
+//! A [`Relay`] stands in front of one server, its *target*. Each address that sends to the relay is a *source*. The
+//! relay can partition, lose, delay, duplicate and reorder datagrams, and needs no privileges for that. The two
+//! directions, *there* (to the target) and *back*, each have their own [`LinkFaults`].
 //!
 //! ```text
 //! source ──> [listen | one socket for each source] ──> target
@@ -35,9 +38,10 @@ pub use link::DatagramCounts as Counts;
 pub use link::LinkFaults as Weather;
 pub use link::{DatagramCounts, LinkFaults};
 
-/// Limit on concurrent sources, each with its own socket. A further source evicts the least recently active one.
+/// The limit on concurrent sources, each of which has its own socket. A further source evicts the least recently active
+/// source.
 pub const SOURCES_MAX: usize = 512;
-/// Larger than any datagram.
+/// The size of a receive buffer, which is larger than any UDP datagram.
 const DATAGRAM_BYTES_MAX: usize = 64 * 1024;
 /// Requested size of each socket buffer. A smaller buffer would drop bursts, adding unintended loss.
 const SOCKET_BUFFER_BYTES: usize = 1 << 20;
@@ -47,7 +51,9 @@ const SOCKET_BUFFER_BYTES: usize = 1 << 20;
 pub struct Relay {
     address: SocketAddr,
     target: SocketAddr,
+    /// The fault settings and counters, shared with the task.
     routes: Arc<FaultyRoutes>,
+    /// The task that forwards the datagrams.
     task: JoinHandle<()>,
 }
 
@@ -55,11 +61,12 @@ impl Relay {
     /// Starts a relay from `listen` (port 0: any free port) to `target`, without faults. Runs on the current tokio runtime.
     ///
     /// # Errors
-    /// The address cannot be listened on.
+    /// Fails if `listen` cannot be bound.
     pub async fn bind(listen: SocketAddr, target: SocketAddr, seed: u64) -> io::Result<Self> {
         let front = Arc::new(bind_relay_socket(listen).await?);
         let address = front.local_addr()?;
         let routes = Arc::new(FaultyRoutes::new(seed));
+
         let relay_task = RelayTask {
             front,
             target,
@@ -69,20 +76,21 @@ impl Relay {
             tasks: JoinSet::new(),
         };
         let task = tokio::spawn(relay_task.run());
+
         Ok(Self { address, target, routes, task })
     }
 
-    /// The address that the relay listens on.
+    /// Returns the address that the relay listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The address that the relay forwards to.
+    /// Returns the address that the relay forwards to.
     pub fn target(&self) -> SocketAddr {
         self.target
     }
 
-    /// Sets the faults towards the target. Datagrams in flight still arrive.
+    /// Sets the default faults towards the target. Datagrams in flight still arrive.
     pub fn set_faults_to_target(&self, faults: LinkFaults) {
         self.routes.default_route().there.set_faults(faults);
     }
@@ -93,7 +101,7 @@ impl Relay {
         self.set_faults_to_target(faults);
     }
 
-    /// Sets the faults from the target back to the sources.
+    /// Sets the default faults from the target back to the sources.
     pub fn set_faults_from_target(&self, faults: LinkFaults) {
         self.routes.default_route().back.set_faults(faults);
     }
@@ -117,7 +125,7 @@ impl Relay {
         self.set_faults_for_source(source, there, back);
     }
 
-    /// The default fault settings, towards the target and back.
+    /// Returns the default fault settings: first towards the target, then back.
     pub fn default_faults(&self) -> (LinkFaults, LinkFaults) {
         self.routes.default_route().faults()
     }
@@ -128,7 +136,7 @@ impl Relay {
         self.default_faults()
     }
 
-    /// The fault settings in effect for one source, towards the target and back.
+    /// Returns the fault settings in effect for one source: first towards the target, then back.
     pub fn faults_for_source(&self, source: SocketAddr) -> (LinkFaults, LinkFaults) {
         self.routes.route_for_source(source).faults()
     }
@@ -139,7 +147,7 @@ impl Relay {
         self.faults_for_source(source)
     }
 
-    /// The datagram counters over all sources, towards the target and back.
+    /// Returns the datagram counters over all sources: first towards the target, then back.
     pub fn counts(&self) -> (DatagramCounts, DatagramCounts) {
         self.routes.counts()
     }
@@ -151,46 +159,58 @@ impl Drop for Relay {
     }
 }
 
+/// Binds a socket with large buffers, and waits until it can send.
 async fn bind_relay_socket(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = std::net::UdpSocket::bind(address)?;
+
     let buffers = socket2::SockRef::from(&socket);
     // The system may grant smaller buffers, which still work.
     let _smaller = buffers.set_recv_buffer_size(SOCKET_BUFFER_BYTES);
     let _smaller = buffers.set_send_buffer_size(SOCKET_BUFFER_BYTES);
+
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;
+
     // `try_send_to` only succeeds once the socket has been seen writable.
     socket.writable().await?;
     Ok(socket)
 }
 
-/// What the relay's task owns.
+/// The task that receives datagrams from all sources, and forwards them to the target.
 struct RelayTask {
+    /// The socket that the sources send to, and from which they get their replies.
     front: Arc<UdpSocket>,
     target: SocketAddr,
     routes: Arc<FaultyRoutes>,
     queue: DelayQueue,
+    /// The known sources, by their address.
     sources: BTreeMap<SocketAddr, RelaySourceState>,
     /// The return-path tasks and the delay queue's task, aborted on drop.
     tasks: JoinSet<()>,
 }
 
+/// What the relay keeps for one source.
 struct RelaySourceState {
     /// The socket from which this source's datagrams are sent to the target.
     upstream: Arc<UdpSocket>,
+    /// When the source last sent a datagram.
     heard: Instant,
+    /// The task that forwards the target's replies to this source.
     returning: tokio::task::AbortHandle,
 }
 
 impl RelayTask {
+    /// Forwards datagrams to the target until the task is aborted.
     async fn run(mut self) {
         self.tasks.spawn(self.queue.clone().run());
+
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         loop {
             // An error here concerns an earlier datagram, which simply counts as lost.
             let Ok((length, from)) = self.front.recv_from(&mut buffer).await else { continue };
             let Some(datagram) = buffer.get(..length) else { continue };
             let Ok(upstream) = self.upstream_socket(from).await else { continue };
+
             forward_datagram(
                 &self.routes.route_for_source(from).there,
                 &self.queue,
@@ -201,18 +221,21 @@ impl RelayTask {
         }
     }
 
-    /// The target-facing socket of a source, created on first use.
+    /// Returns the socket through which the source `from` reaches the target. For a new source, opens that socket and
+    /// starts the task of its return path.
     async fn upstream_socket(&mut self, from: SocketAddr) -> io::Result<Arc<UdpSocket>> {
         if let Some(source) = self.sources.get_mut(&from) {
             source.heard = Instant::now();
             return Ok(source.upstream.clone());
         }
+
         self.evict_idle_source();
         let any = match self.target.ip() {
             IpAddr::V4(_) => SocketAddr::from(([0; 4], 0)),
             IpAddr::V6(_) => SocketAddr::from(([0u16; 8], 0)),
         };
         let upstream = Arc::new(bind_relay_socket(any).await?);
+
         let back = RelayReturnPath {
             upstream: upstream.clone(),
             front: self.front.clone(),
@@ -222,17 +245,21 @@ impl RelayTask {
             queue: self.queue.clone(),
         };
         let returning = self.tasks.spawn(back.run());
+
         self.sources
             .insert(from, RelaySourceState { upstream: upstream.clone(), heard: Instant::now(), returning });
         Ok(upstream)
     }
 
+    /// Makes way for a new source: at the limit, forgets the source that has been silent for the longest time.
     fn evict_idle_source(&mut self) {
         // Reap finished tasks.
         while self.tasks.try_join_next().is_some() {}
+
         if self.sources.len() < SOURCES_MAX {
             return;
         }
+
         let silent = self.sources.iter().min_by_key(|(_, source)| source.heard).map(|(from, _)| *from);
         if let Some(source) = silent.and_then(|from| self.sources.remove(&from)) {
             source.returning.abort();
@@ -240,9 +267,11 @@ impl RelayTask {
     }
 }
 
-/// The return path to one source.
+/// The task that forwards the target's datagrams back to one source.
 struct RelayReturnPath {
+    /// The source's own socket, at which the target's datagrams arrive.
     upstream: Arc<UdpSocket>,
+    /// The relay's listening socket, from which the source expects replies.
     front: Arc<UdpSocket>,
     target: SocketAddr,
     source: SocketAddr,
@@ -251,6 +280,7 @@ struct RelayReturnPath {
 }
 
 impl RelayReturnPath {
+    /// Forwards datagrams to the source until the task is aborted. Ignores datagrams that are not from the target.
     async fn run(self) {
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         loop {
@@ -270,7 +300,8 @@ impl RelayReturnPath {
     }
 }
 
-/// Forwards, delays, duplicates or drops a datagram, as drawn by `link`.
+/// Forwards, delays, duplicates or drops a datagram, as `link` decides. The datagram leaves by the socket `through`,
+/// for the address `to`.
 fn forward_datagram(
     link: &Arc<FaultyLink>,
     queue: &DelayQueue,

@@ -1,4 +1,8 @@
-//! The relay's delay queue: datagrams ordered by the time they are due.
+//! The relay's delay queue, in which datagrams wait until they are due.
+//!
+//! A relay has one queue for all its sources and both directions. The tasks that receive datagrams add those that have
+//! drawn a delay with [`DelayQueue::push`]. A separate task, [`DelayQueue::run`], sleeps until the earliest datagram is
+//! due, and sends it.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -15,7 +19,7 @@ use super::link::FaultyLink;
 /// Limit on the delayed bytes in one relay; a datagram that does not fit is dropped.
 const DELAYED_BYTES_MAX: usize = 16 << 20;
 
-/// Delayed datagrams. Cheap to clone.
+/// A queue of delayed datagrams, ordered by the time at which they are due. Clones share the same queue.
 #[derive(Clone)]
 pub(super) struct DelayQueue {
     waiting: Arc<Mutex<DelayQueueState>>,
@@ -25,16 +29,22 @@ pub(super) struct DelayQueue {
 
 #[derive(Default)]
 struct DelayQueueState {
+    /// The waiting datagrams, with the earliest on top.
     datagrams: BinaryHeap<DelayedDatagram>,
+    /// The total size of the waiting datagrams.
     bytes: usize,
+    /// The arrival number of the newest datagram.
     number: u64,
 }
 
+/// A datagram that waits to be sent.
 struct DelayedDatagram {
     due: Instant,
     /// Arrival order, which breaks ties between equal due times.
     number: u64,
+    /// The direction in whose counters the send is recorded.
     link: Arc<FaultyLink>,
+    /// The socket from which the datagram is sent.
     through: Arc<UdpSocket>,
     to: SocketAddr,
     datagram: Vec<u8>,
@@ -45,6 +55,7 @@ impl DelayQueue {
         Self { waiting: Arc::default(), sooner: Arc::new(Notify::new()) }
     }
 
+    /// Locks the queue's state.
     fn waiting(&self) -> MutexGuard<'_, DelayQueueState> {
         // A panic elsewhere cannot leave the heap inconsistent.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
@@ -64,15 +75,19 @@ impl DelayQueue {
         if waiting.bytes + datagram.len() > DELAYED_BYTES_MAX {
             return false;
         }
+
         let sooner = waiting.datagrams.peek().is_none_or(|next| due < next.due);
         waiting.bytes += datagram.len();
         waiting.number += 1;
         let number = waiting.number;
+
         let link = link.clone();
         let through = through.clone();
         let datagram = datagram.to_vec();
         waiting.datagrams.push(DelayedDatagram { due, number, link, through, to, datagram });
         drop(waiting);
+
+        // The sending task sleeps until the datagram that was earliest so far, which would now be too late.
         if sooner {
             self.sooner.notify_one();
         }
@@ -92,15 +107,17 @@ impl DelayQueue {
         }
     }
 
-    /// Sends the datagrams that are due, and returns when the next one is.
+    /// Sends the datagrams that are due. Returns when the next datagram is due, or `None` if the queue is empty.
     fn send_due(&self) -> Option<Instant> {
         let now = Instant::now();
         let mut waiting = self.waiting();
+
         loop {
             let next = waiting.datagrams.peek()?.due;
             if next > now {
                 return Some(next);
             }
+
             let sent = waiting.datagrams.pop()?;
             waiting.bytes -= sent.datagram.len();
             sent.link.count_send_result(sent.through.try_send_to(&sent.datagram, sent.to).is_ok());
