@@ -98,9 +98,9 @@ impl NodeConnectError {
         match self {
             Self::Stranger { .. } | Self::OutOfReach(_) => true,
             Self::Refused { reason, .. } => {
-                [REVOKED_CLOSE_REASON, CA_DROPPED_CLOSE_REASON, tls::FOREIGN_CLUSTER_ERROR_PREFIX]
-                    .iter()
-                    .any(|it| reason.contains(it))
+                reason.contains(REVOKED_CLOSE_REASON)
+                    || reason.contains(CA_DROPPED_CLOSE_REASON)
+                    || reason.contains(tls::FOREIGN_CLUSTER_ERROR_PREFIX)
             }
             Self::Timeout { .. } | Self::Socket { .. } | Self::Dead => false,
         }
@@ -250,19 +250,20 @@ impl ClientEndpoint {
         // Subscribe before the handshake, so that `close_connections` also affects this attempt.
         let closing = self.0.closing.subscribe();
         let connecting = async move {
-            let greeted = tokio::time::timeout(timeout, this.connect_and_exchange_hellos(addr, hello)).await;
-            let greeted = greeted.map_err(|_| NodeConnectError::Timeout { addr, timeout })??;
+            let attempt = this.connect_and_exchange_hellos(addr, hello);
+            let greeted = match tokio::time::timeout(timeout, attempt).await {
+                Ok(greeted) => greeted?,
+                Err(_) => return Err(NodeConnectError::Timeout { addr, timeout }),
+            };
             Ok(this.0.spawn_connection(greeted, Box::new(handler), closing))
         };
 
         // Connect on the endpoint's own runtime, because the caller's executor may not be Tokio.
         let tasks = &self.0.tasks;
+        let task = tasks.handle().spawn(tasks.with_panic_reporting("connect", connecting));
+
         // A join error means that the task panicked or the runtime has shut down.
-        tasks
-            .handle()
-            .spawn(tasks.with_panic_reporting("connect", connecting))
-            .await
-            .unwrap_or(Err(NodeConnectError::Dead))
+        task.await.unwrap_or(Err(NodeConnectError::Dead))
     }
 
     /// Opens a QUIC connection to `addr`, checks the node's certificate, sends `hello` and reads the response. The
@@ -272,22 +273,8 @@ impl ClientEndpoint {
         addr: SocketAddr,
         hello: Bytes,
     ) -> Result<GreetedNodeConnection, NodeConnectError> {
-        let refused = |reason: String| NodeConnectError::Refused { addr, reason };
+        let connection = self.perform_handshake(addr).await?;
 
-        // Perform the TLS handshake.
-        self.0.identity.check_address_allowed(addr)?;
-        let endpoint = self.0.endpoint_for(addr)?;
-        let config = lock(&self.0.configs).config_for(addr);
-        let connecting = endpoint.connect_with(config, addr, SERVER_NAME);
-        let connection = connecting.map_err(|error| refused(error.to_string()))?;
-        let connection =
-            connection.await.map_err(|error| match tls::foreign_cluster_error(&error, &self.0.identity) {
-                Some(refusal) => NodeConnectError::Stranger { addr, refusal },
-                None if error == ConnectionError::TimedOut => {
-                    NodeConnectError::Timeout { addr, timeout: self.0.limits.idle }
-                }
-                None => refused(stream::describe_connection_error(&error)),
-            })?;
         // The guard closes the connection on every early return, and when this future is cancelled.
         let guard = CloseGuard(Some(connection.clone()));
 
@@ -296,22 +283,49 @@ impl ClientEndpoint {
             .and_then(|(_, certified)| tls::require_node(&certified, None))
             .map_err(|refusal| NodeConnectError::Stranger { addr, refusal })?;
 
-        // If the node closed the connection, its reason says more than the stream's error.
-        let lost = |error: StreamError| match connection.close_reason() {
-            Some(reason) => refused(stream::describe_connection_error(&reason)),
-            None => refused(error.to_string()),
-        };
-
         // Exchange hellos on the stream that will carry the requests and replies.
-        let (mut send, recv) =
-            connection.open_bi().await.map_err(|error| refused(stream::describe_connection_error(&error)))?;
-        write_frame(&mut send, HELLO, hello).await.map_err(lost)?;
+        let (mut send, recv) = connection.open_bi().await.map_err(|error| refusal_error(addr, &error))?;
+        write_frame(&mut send, HELLO, hello).await.map_err(|error| hello_error(addr, &connection, &error))?;
         let mut frames = FrameReader::new(recv, HELLO..=HELLO, CLIENT_HELLO_BYTES_MAX);
-        let Frame { payload: hello_response, .. } = frames.next().await.map_err(lost)?;
+        let Frame { payload: hello_response, .. } =
+            frames.next().await.map_err(|error| hello_error(addr, &connection, &error))?;
 
         frames.accept(REPLY..=REPLY, self.0.limits.reply_frame);
         guard.disarm();
         Ok(GreetedNodeConnection { connection, send, frames, node, hello_response })
+    }
+
+    /// Opens a QUIC connection to `addr`, and waits until its TLS handshake is complete.
+    async fn perform_handshake(&self, addr: SocketAddr) -> Result<quinn::Connection, NodeConnectError> {
+        self.0.identity.check_address_allowed(addr)?;
+        let endpoint = self.0.endpoint_for(addr)?;
+        let config = lock(&self.0.configs).config_for(addr);
+
+        let connecting = endpoint
+            .connect_with(config, addr, SERVER_NAME)
+            .map_err(|error| NodeConnectError::Refused { addr, reason: error.to_string() })?;
+
+        connecting.await.map_err(|error| match tls::foreign_cluster_error(&error, &self.0.identity) {
+            Some(refusal) => NodeConnectError::Stranger { addr, refusal },
+            None if error == ConnectionError::TimedOut => {
+                NodeConnectError::Timeout { addr, timeout: self.0.limits.idle }
+            }
+            None => refusal_error(addr, &error),
+        })
+    }
+}
+
+/// Returns the error for a connection to `addr` that has ended with `error` before it could be used.
+fn refusal_error(addr: SocketAddr, error: &ConnectionError) -> NodeConnectError {
+    NodeConnectError::Refused { addr, reason: stream::describe_connection_error(error) }
+}
+
+/// Returns the error for a stream that failed during the exchange of hellos. If the connection was closed, the reason
+/// for that says more than the stream's `error`.
+fn hello_error(addr: SocketAddr, connection: &quinn::Connection, error: &StreamError) -> NodeConnectError {
+    match connection.close_reason() {
+        Some(reason) => refusal_error(addr, &reason),
+        None => NodeConnectError::Refused { addr, reason: error.to_string() },
     }
 }
 
@@ -352,7 +366,7 @@ impl ClientEndpointState {
             return Err(NodeConnectError::Dead);
         }
 
-        let (slot, any) = match addr {
+        let (slot, any_port) = match addr {
             SocketAddr::V4(_) => (&self.v4, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))),
             SocketAddr::V6(_) => (&self.v6, SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0))),
         };
@@ -361,7 +375,7 @@ impl ClientEndpointState {
             return Ok(endpoint.clone());
         }
 
-        let opened = BoundSocket::bind_blocking(any, self.limits.socket_buffer)
+        let opened = BoundSocket::bind_blocking(any_port, self.limits.socket_buffer)
             .and_then(|bound| {
                 endpoint::open_quic_endpoint(bound, &self.identity, None, &self.limits, &self.tasks)
             })
@@ -394,12 +408,12 @@ impl ClientEndpointState {
         let writer = self.tasks.handle().spawn(self.tasks.with_panic_reporting("request writer", writer));
 
         // The reader owns the guard, so its end closes the connection and notifies the handler.
-        let mut handler = ReplyGuard { handler, connection: connection.clone(), queue: queue.clone() };
+        let mut guard = ReplyGuard { handler, connection: connection.clone(), queue: queue.clone() };
         self.tasks.spawn("reply reader", async move {
-            let closed = handler.connection.clone();
+            let connection = guard.connection.clone();
             tokio::select! {
-                error = read_replies(&mut frames, handler.handler.as_mut()) => handler.close_after_error(&error),
-                _ = closed.closed() => {}
+                error = read_replies(&mut frames, guard.handler.as_mut()) => guard.close_after_error(&error),
+                _ = connection.closed() => {}
                 Ok(()) = closing.changed() => {}
             }
             writer.abort();

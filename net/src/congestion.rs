@@ -26,6 +26,10 @@ const STANDING_QUEUE_ROUND_TRIPS: u32 = 4;
 const RANDOM_LOSS_PERCENT_MAX: u64 = 3;
 /// The approximate number of recent bytes over which the loss rate is measured.
 const LOSS_SAMPLE_BYTES: u64 = 1 << 20;
+/// The fewest bytes over which the loss rate is measured. A new connection's first losses say little about the rate.
+const LOSS_SAMPLE_BYTES_MIN: u64 = LOSS_SAMPLE_BYTES / 8;
+/// A packet is quick if its round trip exceeds the minimum by at most the minimum divided by this number.
+const QUICK_PACKET_MARGIN_DIVISOR: u32 = 4;
 
 /// Creates a [`TolerantCubic`] for each connection.
 #[derive(Debug)]
@@ -56,14 +60,16 @@ impl CongestionLossClassifier {
     /// Records an acknowledged packet of `bytes`. `rtt` is this packet's own round trip, and `rtt_min` is the shortest
     /// round trip seen on the path.
     fn on_ack(&mut self, now: Instant, bytes: u64, rtt: Duration, rtt_min: Duration) {
-        if rtt_min >= LONG_PATH_RTT_MIN && rtt <= rtt_min + rtt_min / 4 {
+        let is_long_path = rtt_min >= LONG_PATH_RTT_MIN;
+        if is_long_path && rtt <= rtt_min + rtt_min / QUICK_PACKET_MARGIN_DIVISOR {
             self.unqueued_until = Some(now + rtt_min * STANDING_QUEUE_ROUND_TRIPS);
         }
 
         self.acked = self.acked.saturating_add(bytes);
         if self.acked > LOSS_SAMPLE_BYTES {
             // Halving both counts keeps their ratio, and lets old losses fade.
-            (self.acked, self.lost) = (self.acked / 2, self.lost / 2);
+            self.acked /= 2;
+            self.lost /= 2;
         }
     }
 
@@ -71,9 +77,16 @@ impl CongestionLossClassifier {
     /// signalled congestion explicitly (ECN).
     fn on_loss(&mut self, now: Instant, bytes: u64) -> bool {
         self.lost = self.lost.saturating_add(bytes);
-        // A new connection's first losses say little about the rate, so assume a minimum sample.
-        let is_heavy = self.lost > self.acked.max(LOSS_SAMPLE_BYTES / 8) * RANDOM_LOSS_PERCENT_MAX / 100;
-        bytes == 0 || is_heavy || self.unqueued_until.is_none_or(|until| until < now)
+
+        let is_explicit = bytes == 0;
+        let sample = self.acked.max(LOSS_SAMPLE_BYTES_MIN);
+        let is_heavy = self.lost > sample * RANDOM_LOSS_PERCENT_MAX / 100;
+        if is_explicit || is_heavy {
+            return true;
+        }
+
+        // Light loss counts as random only while a recent quick packet rules out a queue.
+        self.unqueued_until.is_none_or(|until| until < now)
     }
 }
 
@@ -90,7 +103,8 @@ impl Controller for TolerantCubic {
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
-        if self.path.on_loss(now, lost_bytes) || is_persistent {
+        let shows_congestion = self.path.on_loss(now, lost_bytes);
+        if shows_congestion || is_persistent {
             self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
         }
     }

@@ -44,10 +44,10 @@ impl BoundSocket {
 
     /// Binds `addr`, blocking the thread for up to a second while the address is in use.
     pub(crate) fn bind_blocking(addr: SocketAddr, buffer: usize) -> io::Result<Self> {
-        let until = Instant::now() + BIND_TIMEOUT;
+        let deadline = Instant::now() + BIND_TIMEOUT;
         loop {
             match Self::new(addr, buffer) {
-                Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < until => {
+                Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
                     std::thread::sleep(BIND_RETRY_INTERVAL);
                 }
                 bound => return bound,
@@ -87,9 +87,13 @@ impl BoundSocket {
 
         // One byte of buffer suffices: the rest of each packet is discarded.
         let mut byte = [0; 1];
-        // An error means an empty buffer, or that an earlier packet bounced. A broken socket fails again later.
-        let _dropped =
-            (0..STALE_PACKETS_MAX).take_while(|_| self.socket.recv_from(&mut byte).is_ok()).count();
+        for _ in 0..STALE_PACKETS_MAX {
+            // An error means an empty buffer, or that an earlier packet bounced. A broken socket fails again later.
+            let received = self.socket.recv_from(&mut byte);
+            if received.is_err() {
+                break;
+            }
+        }
         Ok(())
     }
 
@@ -107,7 +111,9 @@ pub(crate) fn open_quic_endpoint(
     tasks: &TransportTaskSupervisor,
 ) -> io::Result<Endpoint> {
     // Only a node warns about small buffers, not a client.
-    if let (Some(got), Some(_)) = (bound.short, &server) {
+    if server.is_some()
+        && let Some(got) = bound.short
+    {
         let wanted = limits.socket_buffer;
         tracing::warn!(
             wanted,

@@ -43,6 +43,8 @@ pub(crate) const SNAPSHOT_DONE: u8 = 7;
 
 const FRAME_MAGIC: [u8; 4] = *b"rmap";
 const FRAME_VERSION: u8 = 1;
+/// The offset of the checksum in the header. The checksum covers the bytes before it, and the payload.
+const CRC_OFFSET: usize = 12;
 
 /// Why a frame is malformed. The only remedy is to close its connection.
 #[apply(debug_with_message)]
@@ -103,7 +105,8 @@ pub struct Frame {
 pub fn header(kind: u8, parts: &[Bytes]) -> Option<[u8; HEADER_LEN]> {
     let length: usize = parts.iter().map(Bytes::len).sum();
     let mut header = [0; HEADER_LEN];
-    let (checked, crc_field) = header.split_at_mut(12);
+    let (checked, crc_field) = header.split_at_mut(CRC_OFFSET);
+
     checked[..4].copy_from_slice(&FRAME_MAGIC);
     checked[4] = FRAME_VERSION;
     checked[5] = kind;
@@ -111,7 +114,7 @@ pub fn header(kind: u8, parts: &[Bytes]) -> Option<[u8; HEADER_LEN]> {
 
     let mut crc = crc32fast::Hasher::new();
     crc.update(checked);
-    for part in parts.iter() {
+    for part in parts {
         crc.update(part);
     }
     crc_field.copy_from_slice(&crc.finalize().to_le_bytes());
@@ -171,21 +174,24 @@ impl FrameDecoder {
         reason = "a failed decoder has no next item, so it is no iterator"
     )]
     pub fn next(&mut self) -> Result<Option<Frame>, FrameError> {
-        let Some(claim) = self.check_header()? else { return Ok(None) };
-        if self.buffer.len() < HEADER_LEN + claim.length {
+        let Some(header) = self.check_header()? else { return Ok(None) };
+        let frame_len = HEADER_LEN + header.length;
+        if self.buffer.len() < frame_len {
             return Ok(None);
         }
 
-        let frame = self.buffer.split_to(HEADER_LEN + claim.length).freeze();
+        let frame = self.buffer.split_to(frame_len).freeze();
         let payload = frame.slice(HEADER_LEN..);
 
         let mut crc = crc32fast::Hasher::new();
-        crc.update(&frame[..12]);
+        crc.update(&frame[..CRC_OFFSET]);
         crc.update(&payload);
-        match crc.finalize() {
-            found if found == claim.crc => Ok(Some(Frame { kind: claim.kind, payload })),
-            found => Err(FrameError::Checksum { kind: claim.kind, found, claimed: claim.crc }),
+        let found = crc.finalize();
+        if found != header.crc {
+            return Err(FrameError::Checksum { kind: header.kind, found, claimed: header.crc });
         }
+
+        Ok(Some(Frame { kind: header.kind, payload }))
     }
 
     /// Returns the payload length of the partly received frame, or `None` until its header is complete.
@@ -193,7 +199,7 @@ impl FrameDecoder {
     /// # Errors
     /// Returns a [`FrameError`] if the header is malformed.
     pub fn partial_frame_payload_len(&self) -> Result<Option<usize>, FrameError> {
-        Ok(self.check_header()?.map(|claim| claim.length))
+        Ok(self.check_header()?.map(|header| header.length))
     }
 
     /// The released name of [`Self::partial_frame_payload_len`].
@@ -213,6 +219,8 @@ impl FrameDecoder {
     /// Parses and checks the header at the start of the buffer. Returns `None` until the header is complete.
     fn check_header(&self) -> Result<Option<CheckedFrameHeader>, FrameError> {
         let Some(header) = self.buffer.first_chunk::<HEADER_LEN>() else { return Ok(None) };
+
+        // The bytes of the magic (m), the reserved field (r), the length (l) and the checksum (c).
         let [m0, m1, m2, m3, version, kind, r0, r1, l0, l1, l2, l3, c0, c1, c2, c3] = *header;
 
         if [m0, m1, m2, m3] != FRAME_MAGIC {

@@ -76,6 +76,7 @@ pub struct TransportLimits {
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl Default for TransportLimits {
     fn default() -> Self {
@@ -129,62 +130,77 @@ impl TransportLimits {
     /// # Errors
     /// Returns the first inconsistent pair of limits, with both values.
     pub fn validate(&self) -> Result<(), TransportLimitsError> {
-        let below = |low, low_value: Duration, high, high_value: Duration| {
-            check_limit_pair(
-                "below",
-                low_value < high_value,
-                (low, low_value.as_millis()),
-                (high, high_value.as_millis()),
-            )
-        };
+        check_below("keep_alive (ms)", self.keep_alive, "idle (ms)", self.idle)?;
+        check_below("keep_alive (ms)", self.keep_alive, "a year (ms)", DAY * 365)?;
+        check_below("backoff_min (ms)", self.backoff_min, "backoff_max (ms)", self.backoff_max)?;
 
-        let fits = |low, low_value: usize, high, high_value: usize| {
-            let room = high_value.saturating_sub(crate::frame::HEADER_LEN);
-            check_limit_pair(
-                "within",
-                low_value <= room,
-                (low, low_value as u128),
-                (high, high_value as u128),
-            )
-        };
-
-        below("keep_alive (ms)", self.keep_alive, "idle (ms)", self.idle)?;
-        below("keep_alive (ms)", self.keep_alive, "a year (ms)", Duration::from_secs(365 * 86_400))?;
-        below("backoff_min (ms)", self.backoff_min, "backoff_max (ms)", self.backoff_max)?;
-
-        fits("urgent_frame", self.urgent_frame, "urgent_queue", self.urgent_queue)?;
-        fits("log_frame", self.log_frame, "log_queue", self.log_queue)?;
-        fits("request_frame", self.request_frame, "request_queue", self.request_queue)?;
-        fits("request_frame", self.request_frame, "request_credit", self.request_credit)?;
-        fits("request_credit", self.request_credit, "all_requests_credit", self.all_requests_credit)?;
-        fits("request_frame", self.request_frame, "large_requests", self.large_requests)?;
+        // A frame that exceeds its queue could never be sent, and one that exceeds its credit could never be read.
+        check_fits("urgent_frame", self.urgent_frame, "urgent_queue", self.urgent_queue)?;
+        check_fits("log_frame", self.log_frame, "log_queue", self.log_queue)?;
+        check_fits("request_frame", self.request_frame, "request_queue", self.request_queue)?;
+        check_fits("request_frame", self.request_frame, "request_credit", self.request_credit)?;
+        check_fits("request_credit", self.request_credit, "all_requests_credit", self.all_requests_credit)?;
+        check_fits("request_frame", self.request_frame, "large_requests", self.large_requests)?;
 
         // A partly received request needs a usable timeout and rate.
-        below("nothing (ms)", Duration::ZERO, "request_patience (ms)", self.request_patience)?;
-        below("request_patience (ms)", self.request_patience, "a day (ms)", Duration::from_secs(86_400))?;
-        check_limit_pair(
-            "above",
-            self.request_pace > 0,
-            ("request_pace", self.request_pace as u128),
-            ("nothing", 0),
-        )?;
+        check_below("nothing (ms)", Duration::ZERO, "request_patience (ms)", self.request_patience)?;
+        check_below("request_patience (ms)", self.request_patience, "a day (ms)", DAY)?;
+        if self.request_pace == 0 {
+            return Err(TransportLimitsError {
+                low: "request_pace",
+                low_value: 0,
+                rule: "above",
+                high: "nothing",
+                high_value: 0,
+            });
+        }
 
-        // Credit is taken from semaphores, which count in a `u32`.
-        fits("large_requests", self.large_requests, "a u32", u32::MAX as usize)?;
-        fits("reply_frame", self.reply_frame, "reply_queue", self.reply_queue)?;
-        fits("all_requests_credit", self.all_requests_credit, "a u32", u32::MAX as usize)?;
-        fits("log_queue", self.log_queue, "a u32", u32::MAX as usize)
+        // Credit is taken from semaphores in amounts of type `u32`.
+        check_fits("large_requests", self.large_requests, "a u32", u32::MAX as usize)?;
+        check_fits("reply_frame", self.reply_frame, "reply_queue", self.reply_queue)?;
+        check_fits("all_requests_credit", self.all_requests_credit, "a u32", u32::MAX as usize)?;
+        check_fits("log_queue", self.log_queue, "a u32", u32::MAX as usize)
     }
 }
 
-/// Returns an error that names both limits and their values, unless the `rule` between them `holds`.
-fn check_limit_pair(
-    rule: &'static str,
-    holds: bool,
-    (low, low_value): (&'static str, u128),
-    (high, high_value): (&'static str, u128),
+/// Checks that the time limit named `low` is shorter than the time limit named `high`.
+fn check_below(
+    low: &'static str,
+    low_value: Duration,
+    high: &'static str,
+    high_value: Duration,
 ) -> Result<(), TransportLimitsError> {
-    if holds { Ok(()) } else { Err(TransportLimitsError { low, low_value, rule, high, high_value }) }
+    if low_value < high_value {
+        return Ok(());
+    }
+
+    Err(TransportLimitsError {
+        low,
+        low_value: low_value.as_millis(),
+        rule: "below",
+        high,
+        high_value: high_value.as_millis(),
+    })
+}
+
+/// Checks that the size limit named `low`, together with a frame header, fits into the size limit named `high`.
+fn check_fits(
+    low: &'static str,
+    low_value: usize,
+    high: &'static str,
+    high_value: usize,
+) -> Result<(), TransportLimitsError> {
+    if low_value <= high_value.saturating_sub(crate::frame::HEADER_LEN) {
+        return Ok(());
+    }
+
+    Err(TransportLimitsError {
+        low,
+        low_value: low_value as u128,
+        rule: "within",
+        high,
+        high_value: high_value as u128,
+    })
 }
 
 #[cfg(test)]

@@ -122,15 +122,21 @@ impl SendQueue {
         }
 
         let header = frame::header(kind, parts).ok_or(EnqueueError::Full)?;
-        self.enqueue(
-            spare,
-            |_| HEADER_LEN + length,
-            |state| {
-                // The shared frame is older, so it must come first.
-                state.finish_shared_frame();
-                state.add(&header, parts);
-            },
-        )
+
+        let mut state = lock(&self.state);
+        let was_empty = state.queued == 0;
+        state.reserve(HEADER_LEN + length, self.bounds.queue, spare)?;
+
+        // The shared frame is older, so it must come first.
+        state.finish_shared_frame();
+        state.add(&header, parts);
+        drop(state);
+
+        // The writer sleeps only on an empty queue.
+        if was_empty {
+            self.ready.notify_one();
+        }
+        Ok(())
     }
 
     /// Appends `message` to the shared frame. If there is no shared frame of this `kind`, or the message does not fit,
@@ -144,49 +150,22 @@ impl SendQueue {
         start: &[u8],
         message: &[u8],
     ) -> Result<(), EnqueueError> {
-        let most = PACK_BYTES_MAX.min(self.bounds.frame);
-        if start.len() + message.len() > most {
+        let payload_max = PACK_BYTES_MAX.min(self.bounds.frame);
+        if start.len() + message.len() > payload_max {
             return Err(EnqueueError::Full);
         }
 
-        let joins = |SendQueueState { pack: (open, pack), .. }: &SendQueueState| {
-            !pack.is_empty() && *open == kind && pack.len() + message.len() <= most
-        };
-        let bytes =
-            |state: &SendQueueState| message.len() + if joins(state) { 0 } else { HEADER_LEN + start.len() };
-
-        self.enqueue(spare, bytes, |state| {
-            if !joins(state) {
-                state.finish_shared_frame();
-                state.pack.0 = kind;
-                state.pack.1.extend_from_slice(start);
-            }
-            state.pack.1.extend_from_slice(message);
-        })
-    }
-
-    /// Checks under the lock that `bytes` fit with `spare` bytes left, calls `add` to queue them, and wakes the writer.
-    fn enqueue(
-        &self,
-        spare: usize,
-        bytes: impl FnOnce(&SendQueueState) -> usize,
-        add: impl FnOnce(&mut SendQueueState),
-    ) -> Result<(), EnqueueError> {
         let mut state = lock(&self.state);
-        if !state.open {
-            return Err(EnqueueError::Closed);
-        }
-
-        let waiting = state.queued + state.taken;
-        let bytes = bytes(&state);
-        let spare = if waiting == 0 { 0 } else { spare };
-        if waiting + bytes > self.bounds.queue.saturating_sub(spare) {
-            return Err(EnqueueError::Full);
-        }
-
         let was_empty = state.queued == 0;
-        state.queued += bytes;
-        add(&mut state);
+        if state.shared_frame_accepts(kind, message.len(), payload_max) {
+            state.reserve(message.len(), self.bounds.queue, spare)?;
+        } else {
+            state.reserve(HEADER_LEN + start.len() + message.len(), self.bounds.queue, spare)?;
+            state.begin_shared_frame(kind, start);
+        }
+
+        let (_, payload) = &mut state.pack;
+        payload.extend_from_slice(message);
         drop(state);
 
         // The writer sleeps only on an empty queue.
@@ -208,7 +187,7 @@ impl SendQueue {
     /// it is therefore tried only now and then.
     pub(crate) async fn take_batch(&self) -> Vec<Bytes> {
         // Wait for the first message.
-        let (queued, in_vain) = loop {
+        let (queued_before, lone_batches) = loop {
             {
                 let mut state = lock(&self.state);
                 state.taken = 0;
@@ -219,16 +198,17 @@ impl SendQueue {
             self.ready.notified().await;
         };
 
-        if in_vain < LONE_MESSAGES_PER_COALESCE_RETRY
-            || in_vain.is_multiple_of(LONE_MESSAGES_PER_COALESCE_RETRY)
-        {
+        let should_yield = lone_batches < LONE_MESSAGES_PER_COALESCE_RETRY
+            || lone_batches.is_multiple_of(LONE_MESSAGES_PER_COALESCE_RETRY);
+        if should_yield {
             tokio::task::yield_now().await;
         }
 
         // Remember whether further messages have arrived in the meantime.
         {
             let mut state = lock(&self.state);
-            state.empty_gathers = if state.queued > queued { 0 } else { in_vain.wrapping_add(1) };
+            let has_grown = state.queued > queued_before;
+            state.empty_gathers = if has_grown { 0 } else { lone_batches.wrapping_add(1) };
         }
 
         self.take().await
@@ -250,6 +230,41 @@ impl SendQueue {
 }
 
 impl SendQueueState {
+    /// Counts `bytes` as queued, which the caller must then add. Fails if the queue is closed, or if less than
+    /// `spare` of its `capacity` would stay free. An empty queue ignores `spare`.
+    #[inline]
+    fn reserve(&mut self, bytes: usize, capacity: usize, spare: usize) -> Result<(), EnqueueError> {
+        if !self.open {
+            return Err(EnqueueError::Closed);
+        }
+
+        let used = self.queued + self.taken;
+        let usable = if used == 0 { capacity } else { capacity.saturating_sub(spare) };
+        if used + bytes > usable {
+            return Err(EnqueueError::Full);
+        }
+
+        self.queued += bytes;
+        Ok(())
+    }
+
+    /// Returns whether there is a shared frame of `kind` that stays within `payload_max` if it grows by `bytes`.
+    #[inline]
+    fn shared_frame_accepts(&self, kind: u8, bytes: usize, payload_max: usize) -> bool {
+        let (shared_kind, payload) = &self.pack;
+        !payload.is_empty() && *shared_kind == kind && payload.len() + bytes <= payload_max
+    }
+
+    /// Finishes the current shared frame, and begins a new one of `kind` whose payload starts with `start`.
+    #[inline]
+    fn begin_shared_frame(&mut self, kind: u8, start: &[u8]) {
+        self.finish_shared_frame();
+
+        let (shared_kind, payload) = &mut self.pack;
+        *shared_kind = kind;
+        payload.extend_from_slice(start);
+    }
+
     /// Appends an encoded frame, copying its header and its small parts. The caller accounts for the bytes.
     fn add(&mut self, header: &[u8], parts: &[Bytes]) {
         self.tail.extend_from_slice(header);
@@ -266,12 +281,15 @@ impl SendQueueState {
 
     /// Gives the shared frame, if there is one, its header and appends it like any other frame.
     fn finish_shared_frame(&mut self) {
-        if !self.pack.1.is_empty() {
-            let payload = [self.pack.1.split().freeze()];
-            // Only a payload of 4 GiB or more has no header, and a shared frame is far shorter.
-            if let Some(header) = frame::header(self.pack.0, &payload) {
-                self.add(&header, &payload);
-            }
+        let (kind, payload) = &mut self.pack;
+        if payload.is_empty() {
+            return;
+        }
+
+        // Only a payload of 4 GiB or more has no header, and a shared frame is far shorter.
+        let parts = [payload.split().freeze()];
+        if let Some(header) = frame::header(*kind, &parts) {
+            self.add(&header, &parts);
         }
     }
 
@@ -297,7 +315,8 @@ impl SendQueueState {
         self.taken = self.queued.min(most);
         self.queued -= self.taken;
 
-        let mut taken = Vec::new();
+        // Move whole chunks into the batch, and split the last chunk if it is too long.
+        let mut batch = Vec::new();
         let mut left = self.taken;
         while left > 0
             && let Some(mut chunk) = self.chunks.pop_front()
@@ -306,10 +325,10 @@ impl SendQueueState {
                 self.chunks.push_front(chunk.split_off(left));
             }
             left -= chunk.len();
-            taken.push(chunk);
+            batch.push(chunk);
         }
 
-        Some(taken)
+        Some(batch)
     }
 }
 

@@ -40,6 +40,17 @@ const PEER_RECEIVE_WINDOW: u32 = 8 * 1024 * 1024;
 /// The limit on the unacknowledged bytes that are sent on a peer's connection.
 const PEER_SEND_WINDOW: u64 = 8 * 1024 * 1024;
 
+/// The round trip that is assumed until one is measured. It determines how soon a lost handshake packet is resent.
+const INITIAL_RTT: Duration = Duration::from_millis(20);
+/// The most bytes of TLS handshake data that a connection buffers when they arrive out of order.
+const CRYPTO_BUFFER_BYTES: usize = 16 * 1024;
+/// The number of packets that the other side may receive without acknowledging them at once.
+const UNACKNOWLEDGED_PACKETS_MAX: u32 = 10;
+/// The longest time for which the other side may delay an acknowledgement.
+const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
+/// The length of the connection ids that this side issues.
+const CONNECTION_ID_BYTES: usize = 8;
+
 /// Gives a peer's connection larger windows and more streams than a client's.
 pub(crate) fn widen_windows_for_peer(connection: &quinn::Connection) {
     connection.set_receive_window(VarInt::from_u32(PEER_RECEIVE_WINDOW));
@@ -79,12 +90,12 @@ pub(crate) fn transport_config(
         .send_window(u64::from(CONNECTION_WINDOW))
         .max_idle_timeout(limits.idle.try_into().ok())
         .keep_alive_interval(keep_alive)
-        .initial_rtt(Duration::from_millis(20))
+        .initial_rtt(INITIAL_RTT)
         .congestion_controller_factory(Arc::new(TolerantCubicFactory))
         .datagram_receive_buffer_size(None)
         .enable_segmentation_offload(limits.segmentation_offload)
         .allow_spin(false)
-        .crypto_buffer_size(16 * 1024)
+        .crypto_buffer_size(CRYPTO_BUFFER_BYTES)
         .mtu_discovery_config(Some(mtu_discovery(local)))
         .ack_frequency_config(Some(ack_frequency()));
     config
@@ -102,7 +113,9 @@ fn mtu_discovery(local: bool) -> MtuDiscoveryConfig {
 /// a packet to encrypt, send, receive and decrypt.
 fn ack_frequency() -> AckFrequencyConfig {
     let mut config = AckFrequencyConfig::default();
-    config.ack_eliciting_threshold(VarInt::from_u32(10)).max_ack_delay(Some(Duration::from_millis(5)));
+    config
+        .ack_eliciting_threshold(VarInt::from_u32(UNACKNOWLEDGED_PACKETS_MAX))
+        .max_ack_delay(Some(ACK_DELAY_MAX));
     config
 }
 
@@ -111,12 +124,12 @@ fn ack_frequency() -> AckFrequencyConfig {
 /// The key for stateless resets is derived from the identity, so it survives a restart. A restarted node can thus reset
 /// its old connections, and its peers notice the restart without waiting for a timeout.
 pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
-    let mut config =
-        EndpointConfig::new(Arc::new(StatelessResetKey(identity.derived_secret("raftmap stateless reset"))));
+    let reset_key = StatelessResetKey(identity.derived_secret("raftmap stateless reset"));
+    let mut config = EndpointConfig::new(Arc::new(reset_key));
 
     // Use connection ids without a checksum. Otherwise an id from before a restart would look invalid, and get no
     // stateless reset.
-    config.cid_generator(|| Box::new(quinn_proto::RandomConnectionIdGenerator::new(8)));
+    config.cid_generator(|| Box::new(quinn_proto::RandomConnectionIdGenerator::new(CONNECTION_ID_BYTES)));
 
     // Cannot fail: `MTU_LOOPBACK` is a constant above the minimum of 1200.
     let _ = config.max_udp_payload_size(MTU_LOOPBACK);
@@ -164,6 +177,9 @@ pub(crate) fn bind_udp_socket(
     let _refused = (socket.set_recv_buffer_size(wanted), socket.set_send_buffer_size(wanted));
     socket.bind(&addr.into())?;
 
-    let got = socket.recv_buffer_size()?.min(socket.send_buffer_size()?);
-    Ok((socket.convert(|socket| Ok(socket.into()))?, (got < wanted).then_some(got)))
+    let granted = socket.recv_buffer_size()?.min(socket.send_buffer_size()?);
+    let smaller_size = if granted < wanted { Some(granted) } else { None };
+
+    let socket = socket.convert(|socket| Ok(socket.into()))?;
+    Ok((socket, smaller_size))
 }

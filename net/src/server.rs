@@ -39,6 +39,9 @@ pub(crate) const CLIENT_HELLO_BYTES_MAX: usize = 16 * 1024;
 /// request at a time, so the limit on connections bounds the memory of small requests.
 const SMALL_REQUEST_BYTES: usize = 64 * 1024;
 
+/// The capacity of a reply queue, divided by this number, is reserved for the replies that must not be dropped.
+const REPLY_RESERVE_DIVISOR: usize = 4;
+
 /// The callback that a node implements to accept clients.
 pub trait ClientService: Send + Sync + 'static {
     /// Admits a new client, whose certificate is verified. `hello` is its first message, at most 16 KiB. Must not block. Returns
@@ -85,22 +88,32 @@ impl ReplySender {
             Ok(()) => true,
             Err(EnqueueError::Closed) => false,
             Err(EnqueueError::Full) => {
-                self.0.queue.close();
-
-                if self
-                    .0
-                    .shared
-                    .upgrade()
-                    .is_some_and(|shared| shared.counters.slow_readers.increment_and_should_log())
-                {
-                    let addr = self.0.connection.remote_address();
-                    tracing::info!(%addr, "client reads its replies too slowly");
-                }
-
-                stream::close(&self.0.connection, CloseCode::SlowReader, "replies are read too slowly");
+                self.disconnect_slow_reader();
                 false
             }
         }
+    }
+
+    /// Discards the queued replies and closes the connection, because the queue has overflowed.
+    fn disconnect_slow_reader(&self) {
+        self.0.queue.close();
+
+        let should_log = match self.0.shared.upgrade() {
+            Some(shared) => shared.counters.slow_readers.increment_and_should_log(),
+            None => false,
+        };
+        if should_log {
+            let addr = self.0.connection.remote_address();
+            tracing::info!(%addr, "client reads its replies too slowly");
+        }
+
+        stream::close(&self.0.connection, CloseCode::SlowReader, "replies are read too slowly");
+    }
+
+    /// Returns the bytes of the queue that a reply which may be dropped must leave free.
+    #[inline]
+    fn reserved_bytes(&self) -> usize {
+        self.0.queue.capacity_bytes() / REPLY_RESERVE_DIVISOR
     }
 
     /// Queues a reply that may be dropped, such as a large one that the client can request again. A quarter of the queue stays
@@ -109,7 +122,7 @@ impl ReplySender {
     /// # Errors
     /// [`SendError::Busy`] if the reply does not fit at the moment, [`SendError::Closed`] if the connection is closed.
     pub fn try_send(&self, parts: &[Bytes]) -> Result<(), SendError> {
-        Ok(self.0.queue.push_if_headroom_remains(self.0.queue.capacity_bytes() / 4, REPLY, parts)?)
+        Ok(self.0.queue.push_if_headroom_remains(self.reserved_bytes(), REPLY, parts)?)
     }
 
     /// Queues a small message that may share one reply with other messages, as
@@ -119,7 +132,7 @@ impl ReplySender {
     /// # Errors
     /// Fails in the same cases as [`try_send`](Self::try_send).
     pub fn try_send_packed(&self, start: &[u8], message: &[u8]) -> Result<(), SendError> {
-        Ok(self.0.queue.push_into_shared_frame(self.0.queue.capacity_bytes() / 4, REPLY, start, message)?)
+        Ok(self.0.queue.push_into_shared_frame(self.reserved_bytes(), REPLY, start, message)?)
     }
 
     /// Returns whether the connection is still open.
@@ -243,7 +256,8 @@ async fn read_client_requests(
     session: &mut dyn ClientSession,
 ) -> StreamError {
     // This connection's own credit. Each request also takes from the credit of all clients.
-    let room = Arc::new(Semaphore::new(shared.limits.request_credit));
+    let own_credit = Arc::new(Semaphore::new(shared.limits.request_credit));
+
     let limits = &shared.limits;
     let min_rate = MinimumRate {
         timeout: limits.request_patience,
@@ -257,21 +271,21 @@ async fn read_client_requests(
         let widen = |length| {
             quic::widen_window_for_request(connection, window.size(), window.extra_window_for_request(length))
         };
-        match frames.next_with_min_rate(min_rate, &shared.large_requests, widen).await {
-            Ok(Frame { payload, .. }) => {
-                // Adapt the receive window to the client's throughput.
-                if let Some(size) =
-                    window.on_frame_read(HEADER_LEN + payload.len(), || (Instant::now(), connection.rtt()))
-                {
-                    quic::set_receive_window(connection, size);
-                }
-
-                // While this waits for credit, the stream is not read, which slows the client down.
-                let credit = ReceiveCredit::take(&room, Some(&shared.requests_credit), payload.len()).await;
-                session.request(payload, credit);
-            }
+        let payload = match frames.next_with_min_rate(min_rate, &shared.large_requests, widen).await {
+            Ok(Frame { payload, .. }) => payload,
             Err(error) => return error,
+        };
+
+        // Adapt the receive window to the client's throughput.
+        let new_size =
+            window.on_frame_read(HEADER_LEN + payload.len(), || (Instant::now(), connection.rtt()));
+        if let Some(size) = new_size {
+            quic::set_receive_window(connection, size);
         }
+
+        // While this waits for credit, the stream is not read, which slows the client down.
+        let credit = ReceiveCredit::take(&own_credit, Some(&shared.requests_credit), payload.len()).await;
+        session.request(payload, credit);
     }
 }
 

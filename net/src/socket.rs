@@ -57,8 +57,9 @@ impl AsyncUdpSocket for CountingSocket {
         }
 
         // With segmentation offload, one call sends several packets of `segment_size` bytes.
-        let each = transmit.segment_size.unwrap_or(usize::MAX).max(1);
-        self.sent.fetch_add(transmit.contents.len().div_ceil(each) as u64, Ordering::Relaxed);
+        let packet_bytes = transmit.segment_size.unwrap_or(usize::MAX).max(1);
+        let packets = transmit.contents.len().div_ceil(packet_bytes);
+        self.sent.fetch_add(packets as u64, Ordering::Relaxed);
         Ok(())
     }
 
@@ -123,13 +124,13 @@ impl UdpPoller for RoomPoller {
         }
 
         // Keep the wait across polls, so that its waker stays registered.
-        let begun = wait.get_or_insert_with(|| {
+        let pending = wait.get_or_insert_with(|| {
             let socket = socket.clone();
             Box::pin(async move { socket.socket.writable().await })
         });
-        let ended = ready!(begun.as_mut().poll(cx));
+        let result = ready!(pending.as_mut().poll(cx));
         *wait = None;
-        Poll::Ready(ended)
+        Poll::Ready(result)
     }
 }
 

@@ -43,6 +43,9 @@ pub(crate) enum CloseCode {
 /// Byte limit of a close reason: enough for all of raftmap's reasons, and too small for a peer to flood the log.
 const CLOSE_REASON_BYTES_MAX: usize = 300;
 
+/// The most chunks that one read fetches from a stream. Each read takes the connection's lock.
+const CHUNKS_PER_READ: usize = 16;
+
 /// Closes a connection unless it is already closed, so that the first reason is the one reported.
 pub(crate) fn close(connection: &quinn::Connection, code: CloseCode, reason: &str) {
     if connection.close_reason().is_some() {
@@ -50,14 +53,14 @@ pub(crate) fn close(connection: &quinn::Connection, code: CloseCode, reason: &st
     }
 
     // The receiver decodes lossily, so a cut inside a character is harmless.
-    connection
-        .close(VarInt::from_u32(code as u32), &reason.as_bytes()[..reason.len().min(CLOSE_REASON_BYTES_MAX)]);
+    let length = reason.len().min(CLOSE_REASON_BYTES_MAX);
+    connection.close(VarInt::from_u32(code as u32), &reason.as_bytes()[..length]);
 }
 
 /// Returns whether the other side closed the connection in favour of another connection with the same node id.
 pub(crate) fn was_replaced(connection: &quinn::Connection) -> bool {
-    let replaced = VarInt::from_u32(CloseCode::Replaced as u32);
-    matches!(connection.close_reason(), Some(ConnectionError::ApplicationClosed(close)) if close.error_code == replaced)
+    let Some(ConnectionError::ApplicationClosed(close)) = connection.close_reason() else { return false };
+    close.error_code == VarInt::from_u32(CloseCode::Replaced as u32)
 }
 
 /// Formats a close reason received from the other side, escaped and truncated.
@@ -203,10 +206,10 @@ impl FrameReader {
                 None if self.decoder.finish().is_ok() => self.read_more().await?,
 
                 // A part of a header has arrived.
-                None => {
-                    let more = tokio::time::timeout(min_rate.timeout, self.read_more());
-                    more.await.map_err(|_| StreamError::SlowHeader)??;
-                }
+                None => match tokio::time::timeout(min_rate.timeout, self.read_more()).await {
+                    Ok(read) => read?,
+                    Err(_) => return Err(StreamError::SlowHeader),
+                },
 
                 Some(length) if length <= min_rate.small => {
                     return self.read_rest_of_frame(length, min_rate).await;
@@ -215,7 +218,7 @@ impl FrameReader {
                 // A large frame holds credit while it arrives, which bounds the memory of all partial frames.
                 Some(length) => {
                     // Until credit is available, the connection's receive window bounds the incoming bytes.
-                    let _room = ReceiveCredit::take(large, None, length).await;
+                    let _credit = ReceiveCredit::take(large, None, length).await;
                     widen(length);
                     return self.read_rest_of_frame(length, min_rate).await;
                 }
@@ -231,24 +234,25 @@ impl FrameReader {
         min_rate: MinimumRate,
     ) -> Result<Frame, StreamError> {
         let seconds = length.div_ceil(min_rate.bytes_per_second) as u64;
-        let until = Instant::now() + min_rate.timeout + Duration::from_secs(seconds);
+        let frame_deadline = Instant::now() + min_rate.timeout + Duration::from_secs(seconds);
 
         loop {
             if let Some(frame) = self.decoder.next()? {
                 return Ok(frame);
             }
 
-            let silent = Instant::now() + min_rate.timeout;
-            let more = tokio::time::timeout_at(until.min(silent), self.read_more());
-            more.await.map_err(|_| StreamError::Slow(length))??;
+            let pause_deadline = Instant::now() + min_rate.timeout;
+            match tokio::time::timeout_at(frame_deadline.min(pause_deadline), self.read_more()).await {
+                Ok(read) => read?,
+                Err(_) => return Err(StreamError::Slow(length)),
+            }
         }
     }
 
     /// Waits for more bytes and adds them to the decoder. The end of the stream is an error.
     async fn read_more(&mut self) -> Result<(), StreamError> {
         const EMPTY: Bytes = Bytes::new();
-        // Each read takes the connection's lock, so fetch several chunks at once.
-        let mut chunks = [EMPTY; 16];
+        let mut chunks = [EMPTY; CHUNKS_PER_READ];
         let Some(count) = self.stream.read_chunks(&mut chunks).await? else {
             self.decoder.finish()?;
             return Err(StreamError::Ended);
@@ -277,13 +281,12 @@ pub(crate) async fn write_frame(
     kind: u8,
     payload: Bytes,
 ) -> Result<(), StreamError> {
-    let parts = [payload];
-    let length = parts.iter().map(Bytes::len).sum::<usize>();
-    let too_long = FrameError::Length { kind, length: u32::MAX, limit: length };
+    let too_long = FrameError::Length { kind, length: u32::MAX, limit: payload.len() };
+    let mut parts = [payload];
     let header = frame::header(kind, &parts).ok_or(too_long)?;
 
     stream.write_all(&header).await?;
-    stream.write_all_chunks(&mut { parts }).await?;
+    stream.write_all_chunks(&mut parts).await?;
     Ok(())
 }
 
@@ -320,7 +323,9 @@ impl ReceiveCredit {
 
     /// Takes credit for `bytes` from both `own` and `shared`. Returns `None` if either has too little.
     pub(crate) fn try_take(own: &Arc<Semaphore>, shared: &Arc<Semaphore>, bytes: usize) -> Option<Self> {
-        let take = |from: &Arc<Semaphore>| from.clone().try_acquire_many_owned(bytes.try_into().ok()?).ok();
-        Some(ReceiveCredit { _room: Some((take(own)?, Some(take(shared)?))) })
+        let bytes = u32::try_from(bytes).ok()?;
+        let own = own.clone().try_acquire_many_owned(bytes).ok()?;
+        let shared = shared.clone().try_acquire_many_owned(bytes).ok()?;
+        Some(ReceiveCredit { _room: Some((own, Some(shared))) })
     }
 }

@@ -44,7 +44,8 @@ impl BusyConnectionDetector {
         self.resets += 1;
         if self.resets == BUSY_RESETS {
             let now = now();
-            *self = Self { since: now, resets: 0, is_busy: now.duration_since(self.since) < BUSY_WINDOW };
+            let is_busy = now.duration_since(self.since) < BUSY_WINDOW;
+            *self = Self { since: now, resets: 0, is_busy };
         }
         self.is_busy
     }
@@ -59,9 +60,11 @@ impl QuicTimer {
 
 impl AsyncTimer for QuicTimer {
     fn reset(mut self: Pin<&mut Self>, deadline: Instant) {
-        match self.reset_rate.record_reset(Instant::now) {
-            true => self.sleep.as_mut().reset(deadline.into()),
-            false => self.sleep.set(sleep_until(deadline.into())),
+        let is_busy = self.reset_rate.record_reset(Instant::now);
+        if is_busy {
+            self.sleep.as_mut().reset(deadline.into());
+        } else {
+            self.sleep.set(sleep_until(deadline.into()));
         }
     }
 

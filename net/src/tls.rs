@@ -13,6 +13,7 @@
 //!   their own.
 //! - If a server's CA is unknown, the error names the server's cluster, so that an operator can find the mistake.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,6 +39,15 @@ use crate::identity::{
 };
 use crate::limits::TransportLimits;
 use crate::quic::{INITIAL_RECEIVE_WINDOW, transport_config};
+
+/// The most bytes that are buffered for one incoming connection before the node decides whether to accept it.
+const INCOMING_BUFFER_BYTES: u64 = 64 * 1024;
+/// The most bytes that are buffered for all such connections together.
+const INCOMING_BUFFER_TOTAL_BYTES: u64 = 1024 * 1024;
+/// How long the token of a QUIC retry, which proves a sender's address, stays valid.
+const RETRY_TOKEN_LIFETIME: Duration = Duration::from_secs(5);
+/// The QUIC error codes that carry a TLS alert (RFC 9001, 4.8).
+const TLS_ALERT_ERROR_CODES: Range<u64> = 0x100..0x200;
 
 /// The application protocol of a connection, negotiated by ALPN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,8 +76,10 @@ impl Alpn {
     /// Returns the identifiers that a side offers when it dials with this protocol, including the fallback for older
     /// peers.
     fn offered(self) -> Vec<Vec<u8>> {
-        let fallback = (self == Alpn::Peer).then_some(Alpn::LegacyPeer);
-        std::iter::once(self).chain(fallback).map(|alpn| alpn.name().to_vec()).collect()
+        match self {
+            Alpn::Peer => vec![self.name().to_vec(), Alpn::LegacyPeer.name().to_vec()],
+            Alpn::LegacyPeer | Alpn::Client => vec![self.name().to_vec()],
+        }
     }
 }
 
@@ -180,8 +192,10 @@ pub(crate) fn server_config(
 
     // Anyone can begin a handshake, so bound what unauthenticated attempts may hold.
     config.migration(false).max_incoming(limits.handshakes);
-    config.incoming_buffer_size(64 * 1024).incoming_buffer_size_total(1024 * 1024);
-    config.retry_token_lifetime(Duration::from_secs(5));
+    config
+        .incoming_buffer_size(INCOMING_BUFFER_BYTES)
+        .incoming_buffer_size_total(INCOMING_BUFFER_TOTAL_BYTES);
+    config.retry_token_lifetime(RETRY_TOKEN_LIFETIME);
 
     Ok(config)
 }
@@ -207,44 +221,53 @@ pub(crate) fn check_identity_for_tls(identity: &Identity) -> Result<(), TlsError
 
 /// Checks that peers trusting the same CAs will accept this node certificate, both as a server and as a client.
 pub(crate) fn check_acceptable_to_peers(identity: &Identity) -> Result<(), String> {
-    // Build the verifiers that a peer uses when it dials this node, and when this node dials it.
-    let verifiers = || {
-        let roots = root_store(identity)?;
-        let provider = crypto_provider();
-        let dialling =
-            WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
-        Ok::<_, TlsError>((dialling, WebPkiClientVerifier::builder_with_provider(roots, provider).build()?))
-    };
-    let (dialling, dialled) = verifiers().map_err(|why| why.to_string())?;
-
+    let (server_verifier, client_verifier) = standard_verifiers(identity).map_err(|why| why.to_string())?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|why| why.to_string())?;
+
     let certificate = identity.certificate();
-    let moment = verification_time(identity.certificate());
+    let time = verification_time(certificate);
     let chain = identity.chain();
     let intermediates = chain.get(1..).unwrap_or_default();
 
-    dialling
-        .verify_server_cert(certificate, intermediates, &name, &[], moment)
-        .and_then(|_| dialled.verify_client_cert(certificate, intermediates, moment))
-        .map(|_| ())
-        .map_err(|why| match why {
-            rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
-                "no CA in ca.pem has signed it; add any intermediate CA to this file".into()
-            }
-            why => format!(
-                "{why}; it needs the DNS name {SERVER_NAME} and the usages serverAuth and clientAuth, and must not expire before \
-                 15 January 2027"
-            ),
-        })
+    // A node is the TLS server when a peer dials it, and the TLS client when it dials a peer.
+    server_verifier
+        .verify_server_cert(certificate, intermediates, &name, &[], time)
+        .map_err(explain_rejection)?;
+    client_verifier.verify_client_cert(certificate, intermediates, time).map_err(explain_rejection)?;
+    Ok(())
+}
+
+/// Returns the unmodified verifiers of rustls for servers and for clients, which trust the CAs of `identity`.
+fn standard_verifiers(
+    identity: &Identity,
+) -> Result<(Arc<WebPkiServerVerifier>, Arc<dyn ClientCertVerifier>), TlsError> {
+    let roots = root_store(identity)?;
+    let provider = crypto_provider();
+
+    let for_servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
+    let for_clients = WebPkiClientVerifier::builder_with_provider(roots, provider).build()?;
+    Ok((for_servers, for_clients))
+}
+
+/// Tells an operator why a node's own certificate was rejected, and what it needs.
+fn explain_rejection(why: rustls::Error) -> String {
+    match why {
+        rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
+            "no CA in ca.pem has signed it; add any intermediate CA to this file".into()
+        }
+        why => format!(
+            "{why}; it needs the DNS name {SERVER_NAME} and the usages serverAuth and clientAuth, and must not expire before \
+             15 January 2027"
+        ),
+    }
 }
 
 /// Returns whether `chain`, leaf first, leads to a CA that `identity` trusts. This does not prove that anyone holds the
 /// leaf's key, which the handshake has done.
 pub(crate) fn is_trusted(identity: &Identity, chain: &[CertificateDer<'_>]) -> bool {
-    let Some((certificate, vouching)) = chain.split_first() else { return false };
-    FixedTimeVerifier::of(identity).is_ok_and(|verifier| {
-        verifier.verify_client_cert(certificate, vouching, FIXED_VALIDATION_TIME).is_ok()
-    })
+    let Some((leaf, intermediates)) = chain.split_first() else { return false };
+    let Ok(verifier) = FixedTimeVerifier::of(identity) else { return false };
+    verifier.verify_client_cert(leaf, intermediates, FIXED_VALIDATION_TIME).is_ok()
 }
 
 /// Returns the TLS settings of a node that accepts connections. Every client must present a certificate.
@@ -342,47 +365,43 @@ impl ServerCertVerifier for ClusterVerifier {
 
 /// Verifies the certificate of a side that dials in, as rustls does, but at [`verification_time`]. It also accepts the
 /// key usage of a restricted client.
-///
-/// The fields are the standard verifier and the CAs that it trusts.
 #[derive(Debug)]
-struct FixedTimeVerifier(Arc<dyn ClientCertVerifier>, Arc<RootCertStore>);
+struct FixedTimeVerifier {
+    /// The verifier of rustls, for every certificate but a restricted client's.
+    standard: Arc<dyn ClientCertVerifier>,
+    /// The trusted CAs.
+    trusted: Arc<RootCertStore>,
+}
 
 impl FixedTimeVerifier {
     /// Creates a verifier that trusts the CAs of `identity`.
     fn of(identity: &Identity) -> Result<Self, TlsError> {
-        let roots = root_store(identity)?;
-        Ok(Self(
-            WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto_provider()).build()?,
-            roots,
-        ))
+        let trusted = root_store(identity)?;
+        let standard =
+            WebPkiClientVerifier::builder_with_provider(trusted.clone(), crypto_provider()).build()?;
+        Ok(Self { standard, trusted })
     }
 
     /// Returns whether `leaf` is a valid certificate of a restricted client: its name claims rights, it allows the
     /// restricted key usage, and its chain leads to a trusted CA.
     fn is_restricted_client(&self, leaf: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>]) -> bool {
+        if !certificate_claims_restricted_rights(leaf) {
+            return false;
+        }
+        let Ok(parsed) = EndEntityCert::try_from(leaf) else { return false };
+
         let algorithms = crypto_provider().signature_verification_algorithms.all;
         let usage = KeyUsage::required_if_present(RESTRICTED_KEY_USAGE_DER);
-        let is_valid = |parsed: EndEntityCert<'_>| {
-            parsed
-                .verify_for_usage(
-                    algorithms,
-                    &self.1.roots,
-                    intermediates,
-                    verification_time(leaf),
-                    usage,
-                    None,
-                    None,
-                )
-                .is_ok()
-        };
-
-        certificate_claims_restricted_rights(leaf) && EndEntityCert::try_from(leaf).is_ok_and(is_valid)
+        let time = verification_time(leaf);
+        parsed
+            .verify_for_usage(algorithms, &self.trusted.roots, intermediates, time, usage, None, None)
+            .is_ok()
     }
 }
 
 impl ClientCertVerifier for FixedTimeVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.0.root_hint_subjects()
+        self.standard.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -395,7 +414,7 @@ impl ClientCertVerifier for FixedTimeVerifier {
         if self.is_restricted_client(end_entity, intermediates) {
             return Ok(ClientCertVerified::assertion());
         }
-        self.0.verify_client_cert(end_entity, intermediates, verification_time(end_entity))
+        self.standard.verify_client_cert(end_entity, intermediates, verification_time(end_entity))
     }
 
     fn verify_tls12_signature(
@@ -404,7 +423,7 @@ impl ClientCertVerifier for FixedTimeVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.verify_tls12_signature(message, cert, dss)
+        self.standard.verify_tls12_signature(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -413,11 +432,11 @@ impl ClientCertVerifier for FixedTimeVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.verify_tls13_signature(message, cert, dss)
+        self.standard.verify_tls13_signature(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
+        self.standard.supported_verify_schemes()
     }
 }
 
@@ -435,14 +454,14 @@ pub(crate) fn foreign_cluster_error(error: &quinn::ConnectionError, ours: &Ident
     (theirs != ours).then_some(AdmitError::Cluster { theirs, ours })
 }
 
-/// Returns whether a handshake failed with a TLS alert, on either side (RFC 9001, 4.8).
+/// Returns whether a handshake failed with a TLS alert, on either side.
 pub(crate) fn is_tls_alert(error: &quinn::ConnectionError) -> bool {
     let code = match error {
         quinn::ConnectionError::TransportError(error) => error.code,
         quinn::ConnectionError::ConnectionClosed(close) => close.error_code,
         _ => return false,
     };
-    (0x100..0x200).contains(&u64::from(code))
+    TLS_ALERT_ERROR_CODES.contains(&u64::from(code))
 }
 
 /// The time at which certificates are validated, in place of the clock: 15 January 2027. Boards without a battery boot
@@ -452,8 +471,8 @@ const FIXED_VALIDATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::fro
 /// Returns the time at which `certificate` must be valid: [`FIXED_VALIDATION_TIME`], or its `notBefore` if that is
 /// later.
 fn verification_time(certificate: &CertificateDer<'_>) -> UnixTime {
-    FIXED_VALIDATION_TIME
-        .max(UnixTime::since_unix_epoch(Duration::from_secs(CertifiedPeer::not_before(certificate))))
+    let not_before = Duration::from_secs(CertifiedPeer::not_before(certificate));
+    FIXED_VALIDATION_TIME.max(UnixTime::since_unix_epoch(not_before))
 }
 
 /// A clock that always returns [`FIXED_VALIDATION_TIME`].
@@ -488,7 +507,9 @@ pub(crate) fn ring_provider() -> CryptoProvider {
 /// Returns the CAs that `identity` trusts, in the form that the verifiers take.
 fn root_store(identity: &Identity) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
-    identity.authorities().iter().try_for_each(|authority| roots.add(authority.clone()))?;
+    for authority in identity.authorities() {
+        roots.add(authority.clone())?;
+    }
     Ok(Arc::new(roots))
 }
 
@@ -506,7 +527,7 @@ mod tests {
             let client = authority
                 .issue_with_cluster_id_override(ours.cluster(), &CertificateRole::Client(name.into()))
                 .unwrap();
-            let verifiers: [&dyn ClientCertVerifier; 2] = [&verifier, &*verifier.0];
+            let verifiers: [&dyn ClientCertVerifier; 2] = [&verifier, &*verifier.standard];
             verifiers.map(|verifier| {
                 verifier.verify_client_cert(client.certificate(), &[], FIXED_VALIDATION_TIME).is_ok()
             })

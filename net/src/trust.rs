@@ -68,9 +68,10 @@ impl CertificateTrust {
     /// Makes `identity` the current identity, whose CAs are trusted. Returns whether this side's certificate has
     /// changed too.
     pub(crate) fn renew(&self, identity: &Identity) -> bool {
-        let mut before = identity.clone();
-        self.0.send_modify(|state| std::mem::swap(&mut state.identity, &mut before));
-        before.certificate() != identity.certificate()
+        // After the swap, `previous` holds the identity that was in use.
+        let mut previous = identity.clone();
+        self.0.send_modify(|state| std::mem::swap(&mut state.identity, &mut previous));
+        previous.certificate() != identity.certificate()
     }
 
     /// Replaces the set of revoked keys. The connections are checked again only if the set has changed.
@@ -145,5 +146,6 @@ pub(crate) fn check_peer_is_trusted(identity: &Identity, connection: &Connection
 
 /// Returns the name and fingerprint in the other side's certificate, or `None` if they cannot be read.
 pub(crate) fn peer_certificate_of(connection: &Connection) -> Option<CertifiedPeer> {
-    CertifiedPeer::read(tls::peer_chain(connection)?.first()?).ok()
+    let chain = tls::peer_chain(connection)?;
+    CertifiedPeer::read(chain.first()?).ok()
 }

@@ -37,10 +37,16 @@ const WINDOW_WIDENING_RTT_MIN: Duration = Duration::from_millis(1);
 /// How long a client must send little before its window narrows.
 const WINDOW_NARROWING_DELAY: Duration = Duration::from_secs(1);
 
+/// A window widens if the client sends at least the window's size divided by this number in each round trip.
+const WIDENING_USE_DIVISOR: u128 = 4;
+/// A window narrows if the client sends less than the smallest window divided by this number in each round trip.
+const NARROWING_USE_DIVISOR: u128 = 8;
+
 /// Returns how many bytes of the credit for requests all windows together may hold: at most half. The remainder always
 /// covers the requests of any one connection.
 pub(crate) fn window_budget(limits: &TransportLimits) -> usize {
-    (limits.all_requests_credit / 2).min(limits.all_requests_credit.saturating_sub(limits.request_credit))
+    let beyond_one_connection = limits.all_requests_credit.saturating_sub(limits.request_credit);
+    (limits.all_requests_credit / 2).min(beyond_one_connection)
 }
 
 /// The receive window of one client connection. Dropping the window returns its credit.
@@ -113,32 +119,36 @@ impl ReceiveWindow {
         // A measurement ends after half a window, or after the narrowing delay if the client is slow.
         let (now, rtt) = clock();
         let elapsed = now.saturating_duration_since(self.since);
-        let is_calm = elapsed >= WINDOW_NARROWING_DELAY;
-        if self.read < self.size / 2 && !is_calm {
+        let has_delay_passed = elapsed >= WINDOW_NARROWING_DELAY;
+        if self.read < self.size / 2 && !has_delay_passed {
             return None;
         }
 
-        let per_round_trip = self.read as u128 * rtt.as_micros() / elapsed.as_micros().max(1);
+        let bytes_per_rtt = self.read as u128 * rtt.as_micros() / elapsed.as_micros().max(1);
         self.since = now;
         self.read = 0;
 
         // Widen a window that limits a distant client, and narrow a window that is hardly used.
-        if rtt >= WINDOW_WIDENING_RTT_MIN && per_round_trip >= self.size as u128 / 4 {
-            self.widen()
-        } else if is_calm && per_round_trip < RECEIVE_WINDOW_MIN as u128 / 8 {
-            self.narrow()
-        } else {
-            None
+        let is_distant = rtt >= WINDOW_WIDENING_RTT_MIN;
+        if is_distant && bytes_per_rtt >= self.size as u128 / WIDENING_USE_DIVISOR {
+            return self.widen();
         }
+        if has_delay_passed && bytes_per_rtt < RECEIVE_WINDOW_MIN as u128 / NARROWING_USE_DIVISOR {
+            return self.narrow();
+        }
+        None
     }
 
     /// Widens the window by one step, and returns the new size. Returns `None` if the window is at its largest, still
     /// has an excess, or gets no credit.
     fn widen(&mut self) -> Option<usize> {
-        let wider = Some((self.size * WINDOW_GROWTH_FACTOR).min(RECEIVE_WINDOW_MAX))
-            .filter(|wider| *wider > self.size && self.excess == 0)?;
+        let wider = (self.size * WINDOW_GROWTH_FACTOR).min(RECEIVE_WINDOW_MAX);
+        if wider <= self.size || self.excess > 0 {
+            return None;
+        }
 
-        self.credit.push(ReceiveCredit::try_take(&self.share, &self.requests_credit, wider - self.size)?);
+        let credit = ReceiveCredit::try_take(&self.share, &self.requests_credit, wider - self.size)?;
+        self.credit.push(credit);
         self.size = wider;
         Some(wider)
     }
@@ -146,11 +156,13 @@ impl ReceiveWindow {
     /// Narrows the window to the smallest size, and returns that size. Returns `None` if the window is already at its
     /// smallest. The credit is kept to cover the excess.
     fn narrow(&mut self) -> Option<usize> {
-        (self.size > RECEIVE_WINDOW_MIN).then(|| {
-            self.excess = self.size - RECEIVE_WINDOW_MIN;
-            self.size = RECEIVE_WINDOW_MIN;
-            RECEIVE_WINDOW_MIN
-        })
+        if self.size <= RECEIVE_WINDOW_MIN {
+            return None;
+        }
+
+        self.excess = self.size - RECEIVE_WINDOW_MIN;
+        self.size = RECEIVE_WINDOW_MIN;
+        Some(RECEIVE_WINDOW_MIN)
     }
 }
 

@@ -15,6 +15,7 @@ use raftmap_process::without_forks;
 use super::files::{self, identity_io_error};
 use super::{CA_FILE, CA_KEY_FILE, IdentityError, secret};
 
+// Sentences that the errors below share.
 const BOTH_LAYOUTS: &str = "an identity is the directory of the cluster's secret, with ca.pem and ca-key.pem, or a \
                             directory with ca.pem, cert.pem and key.pem";
 const IF_SECRET_IS_LOST: &str = "if no copy of the secret is left, make a new one for all members with `cluster::authority_for` and a data directory";
@@ -74,9 +75,6 @@ fn unusable_directory_error(dir: &Path, cause: &io::Error) -> IdentityError {
 
 /// Returns the error for a directory in which loading did not find the file `missing`.
 fn incomplete_directory_error(dir: &Path, missing: &Path, if_lost: &str) -> IdentityError {
-    let no_identity =
-        |why| identity_io_error("read the identity in", dir, io::Error::new(ErrorKind::NotFound, why));
-
     // A certificate or its key shows that a certificate directory was meant, so `missing` is the right file to name.
     if has_certificate_files(dir) && !secret::is_secret(dir) {
         let why = format!(
@@ -87,23 +85,33 @@ fn incomplete_directory_error(dir: &Path, missing: &Path, if_lost: &str) -> Iden
 
     // A recursive copy to a directory that exists already puts the files one level deeper.
     if let Some(nested) = find_nested_identity(dir) {
-        return no_identity(format!(
-            "the files are one level deeper, as in {}; name that directory, or move its files up; {BOTH_LAYOUTS}",
-            nested.display()
-        ));
+        return no_identity_error(
+            dir,
+            format!(
+                "the files are one level deeper, as in {}; name that directory, or move its files up; {BOTH_LAYOUTS}",
+                nested.display()
+            ),
+        );
     }
 
     // Otherwise the secret was meant. Name the file that the secret lacks.
-    let absent = match [CA_FILE, CA_KEY_FILE].map(|name| dir.join(name).exists()) {
-        [true, _] => CA_KEY_FILE,
-        [false, true] => CA_FILE,
-        [false, false] => return no_identity(format!("it has none of the files; {BOTH_LAYOUTS}")),
+    let absent = if dir.join(CA_FILE).exists() {
+        CA_KEY_FILE
+    } else if dir.join(CA_KEY_FILE).exists() {
+        CA_FILE
+    } else {
+        return no_identity_error(dir, format!("it has none of the files; {BOTH_LAYOUTS}"));
     };
 
     let why = format!(
         "the file is missing; {BOTH_LAYOUTS}; copy the directory again, as a user who may read all of it; {IF_SECRET_IS_LOST}"
     );
     missing_file_error(&dir.join(absent), why)
+}
+
+/// Returns the error for a `dir` that holds no identity at all, with the explanation `why`.
+fn no_identity_error(dir: &Path, why: String) -> IdentityError {
+    identity_io_error("read the identity in", dir, io::Error::new(ErrorKind::NotFound, why))
 }
 
 /// Returns the error for the missing file `path`, with the explanation `why`.
@@ -113,8 +121,8 @@ fn missing_file_error(path: &Path, why: String) -> IdentityError {
 
 /// Returns whether `dir` has a certificate or a certificate's key, if only as a dangling link.
 fn has_certificate_files(dir: &Path) -> bool {
-    let [_, certificate, key] = files::identity_file_paths(dir);
-    [certificate, key].iter().any(|path| path.symlink_metadata().is_ok())
+    let paths = files::identity_file_paths(dir);
+    paths.certificate.symlink_metadata().is_ok() || paths.key.symlink_metadata().is_ok()
 }
 
 /// Returns the first subdirectory, by name, that holds a secret or a certificate.

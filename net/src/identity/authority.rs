@@ -50,8 +50,9 @@ pub fn issue_node(cluster_dir: &Path, id: u64, out: &Path) -> Result<(), Identit
 /// # Errors
 /// Returns [`IdentityError::ClientName`] if the name is invalid, and otherwise fails like [`issue_node`].
 pub fn issue_client(cluster_dir: &Path, name: &str, out: &Path) -> Result<(), IdentityError> {
-    Authority::load(cluster_dir)?
-        .issue_to(&CertificateRole::Client(check_unrestricted_name(name)?.into()), out)
+    let authority = Authority::load(cluster_dir)?;
+    let name = check_unrestricted_name(name)?;
+    authority.issue_to(&CertificateRole::Client(name.into()), out)
 }
 
 /// Returns `name` if it is a valid client name. A name with rights appended to it is refused.
@@ -70,8 +71,9 @@ pub fn issue_restricted_client(
     rights: &Rights,
     out: &Path,
 ) -> Result<(), IdentityError> {
-    Authority::load(cluster_dir)?
-        .issue_to(&CertificateRole::Client(format!("{}?{rights}", check_unrestricted_name(name)?)), out)
+    let authority = Authority::load(cluster_dir)?;
+    let name = check_unrestricted_name(name)?;
+    authority.issue_to(&CertificateRole::Client(format!("{name}?{rights}")), out)
 }
 
 /// A cluster's certificate authority (CA), with its private key.
@@ -154,15 +156,7 @@ impl Authority {
         let cert_path = dir.join(CA_FILE);
         let key_path = dir.join(CA_KEY_FILE);
 
-        let key = files::read_private_key(&key_path)?;
-        let key = KeyPair::try_from(key.secret_der()).map_err(|_| {
-            if matches!(key, PrivateKeyDer::Pkcs8(_)) {
-                let why = "it is damaged, or of an unsupported algorithm";
-                return malformed_file_error(&key_path, "private key", why.into());
-            }
-            let why = "it is SEC1 or PKCS #1, and PKCS #8 is needed; convert it with: openssl pkcs8 -topk8 -nocrypt";
-            unusable_file_error(&key_path, "private key", why.into())
-        })?;
+        let key = read_signing_key(&key_path)?;
 
         let trusted = files::read_trusted_cas(&cert_path)?;
         let trusted_pem = pem::select_certificates(&files::read_pem_text(&cert_path)?, |_| true);
@@ -194,7 +188,7 @@ impl Authority {
         files::make_dir(dir)?;
 
         // Beside a certificate, the new secret would never be used as an identity.
-        files::ensure_absent(dir, &[CA_FILE, CA_KEY_FILE, CERT_FILE, files::KUBERNETES_FILES[1]])?;
+        files::ensure_absent(dir, &[CA_FILE, CA_KEY_FILE, CERT_FILE, files::KUBERNETES_CERT_FILE])?;
 
         files::exclude_from_git(dir)?;
         files::write_new_file(&dir.join(CA_KEY_FILE), PRIVATE_FILE_MODE, &self.issuer.key().serialize_pem())?;
@@ -307,6 +301,22 @@ impl Authority {
         Identity::from_der(self.trusted.clone(), certificate, Vec::new(), key)
             .map_err(|why| malformed_file_error(Path::new("new certificate"), "certificate", why))
     }
+}
+
+/// Reads a CA's private key, which must be in the format PKCS #8.
+fn read_signing_key(path: &Path) -> Result<KeyPair, IdentityError> {
+    let key = files::read_private_key(path)?;
+    if let Ok(key_pair) = KeyPair::try_from(key.secret_der()) {
+        return Ok(key_pair);
+    }
+
+    if matches!(key, PrivateKeyDer::Pkcs8(_)) {
+        let why = "it is damaged, or of an unsupported algorithm";
+        return Err(malformed_file_error(path, "private key", why.into()));
+    }
+
+    let why = "it is SEC1 or PKCS #1, and PKCS #8 is needed; convert it with: openssl pkcs8 -topk8 -nocrypt";
+    Err(unusable_file_error(path, "private key", why.into()))
 }
 
 /// Returns the parameters and key usages of a CA certificate with the given `name`.

@@ -66,22 +66,22 @@ pub fn dev_identity(role: &CertificateRole) -> Result<Identity, IdentityError> {
 /// # Errors
 /// Fails in the same cases as [`dev_identity`].
 pub fn dev_identity_beside(data: &Path, role: &CertificateRole) -> Result<Identity, IdentityError> {
-    let homeless = match dev_certificates_dir() {
+    let no_directory = match dev_certificates_dir() {
         Ok(dir) => return dev_identity_in(&dir, role),
-        Err(homeless) => homeless,
+        Err(no_directory) => no_directory,
     };
 
     // A directory that the user has chosen gets no fallback.
     if path_from_env("RAFTMAP_DEV_DIR").is_some() {
-        return Err(homeless);
+        return Err(no_directory);
     }
 
     // Use a directory beside `data` if one can be made that is private to this user, and otherwise one inside `data`.
     let data = std::path::absolute(data).map_err(|source| identity_io_error("find", data, source))?;
-    let ours =
-        |dir: &PathBuf| files::make_dir(dir).and_then(|()| check_private_dir(dir, current_uid())).is_ok();
-    let beside = data.parent().map(|parent| parent.join(DEV_DIR_NAME_BESIDE_DATA)).filter(ours);
-    let dir = beside.unwrap_or_else(|| data.join(DEV_DIR_NAME_BESIDE_DATA));
+    let dir = match data.parent().map(|parent| parent.join(DEV_DIR_NAME_BESIDE_DATA)) {
+        Some(beside) if make_private_dir(&beside).is_ok() => beside,
+        _ => data.join(DEV_DIR_NAME_BESIDE_DATA),
+    };
     files::make_dir(&dir)?;
 
     tracing::warn!(
@@ -150,13 +150,13 @@ fn populate_once(
     }
 
     // A killed process may have left a staging directory.
-    let new = dir.join(STAGING_DIR_NAME);
-    if new.exists() {
-        fs::remove_dir_all(&new).map_err(|source| identity_io_error("remove", &new, source))?;
+    let staging = dir.join(STAGING_DIR_NAME);
+    if staging.exists() {
+        fs::remove_dir_all(&staging).map_err(|source| identity_io_error("remove", &staging, source))?;
     }
 
-    fill(&new)?;
-    fs::rename(&new, place).map_err(|source| identity_io_error("rename", &new, source))?;
+    fill(&staging)?;
+    fs::rename(&staging, place).map_err(|source| identity_io_error("rename", &staging, source))?;
     files::sync_dir_and_parent(dir)
 }
 
@@ -168,6 +168,12 @@ fn lock_dev_dir(dir: &Path) -> Result<ParentOnly<File>, IdentityError> {
     })
     .map_err(|source| identity_io_error("open", &path, source))?;
     files::lock_file(file, &path)
+}
+
+/// Creates `dir` if it is missing, and checks that it is private to this user.
+fn make_private_dir(dir: &Path) -> Result<(), IdentityError> {
+    files::make_dir(dir)?;
+    check_private_dir(dir, current_uid())
 }
 
 /// Checks that `dir` belongs to `user` and is closed to others. Another user who owned the directory could swap the CA,
@@ -183,36 +189,46 @@ fn check_private_dir(dir: &Path, user: u32) -> Result<(), IdentityError> {
 /// Locates the development identity's directory and creates it.
 pub(super) fn dev_certificates_dir() -> Result<PathBuf, IdentityError> {
     if let Some(dir) = path_from_env("RAFTMAP_DEV_DIR") {
-        return files::make_dir(&dir).map(|()| dir);
+        files::make_dir(&dir)?;
+        return Ok(dir);
     }
 
-    // A system service has no HOME, but its user has a home directory, where commands look too. A missing home directory, such as
-    // Debian's /nonexistent, is intentional: do not create it, although root could.
-    let home = || env::home_dir().filter(|home| home.exists());
-    let state = path_from_env("XDG_STATE_HOME").or_else(|| home().map(|home| home.join(".local/state")));
-
-    let nowhere = |dir: &Path, why: &dyn std::fmt::Display| {
-        let advice =
-            format!("{why}; set RAFTMAP_DEV_DIR to a directory of your own that lasts, or name an identity");
-        identity_io_error(
-            "make the development identity in",
-            dir,
-            std::io::Error::new(ErrorKind::NotFound, advice),
-        )
+    let Some(state_dir) = user_state_dir() else {
+        return Err(no_dev_dir_error(Path::new("~/.local/state"), &"this user has no home directory"));
     };
 
-    let Some(state) = state else {
-        return Err(nowhere(Path::new("~/.local/state"), &"this user has no home directory"));
-    };
-
-    let dir = state.join("raftmap/dev");
+    let dir = state_dir.join("raftmap/dev");
     match files::make_dir(&dir) {
-        Err(IdentityError::Io { source, .. }) => Err(nowhere(&dir, &source)),
-        made => made.map(|()| dir),
+        Ok(()) => Ok(dir),
+        Err(IdentityError::Io { source, .. }) => Err(no_dev_dir_error(&dir, &source)),
+        Err(other) => Err(other),
     }
 }
 
-/// The path in an environment variable. An empty value counts as unset.
+/// Returns the directory in which this user's programs keep their state, or `None` if the user has none.
+fn user_state_dir() -> Option<PathBuf> {
+    if let Some(dir) = path_from_env("XDG_STATE_HOME") {
+        return Some(dir);
+    }
+
+    // A system service has no HOME, but its user has a home directory, where commands look too. A missing home
+    // directory, such as Debian's /nonexistent, is intentional: do not create it, although root could.
+    let home = env::home_dir().filter(|home| home.exists())?;
+    Some(home.join(".local/state"))
+}
+
+/// Returns the error for a development identity that cannot be kept in `dir`, with advice.
+fn no_dev_dir_error(dir: &Path, why: &dyn std::fmt::Display) -> IdentityError {
+    let advice =
+        format!("{why}; set RAFTMAP_DEV_DIR to a directory of your own that lasts, or name an identity");
+    identity_io_error(
+        "make the development identity in",
+        dir,
+        std::io::Error::new(ErrorKind::NotFound, advice),
+    )
+}
+
+/// Returns the path in an environment variable. An empty value counts as unset.
 fn path_from_env(name: &str) -> Option<PathBuf> {
     env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }

@@ -30,7 +30,8 @@ pub fn record_dev_cluster_id_at_port(port: u16, name: Option<ClusterId>) -> Opti
     let path = name_file_path(port)?;
 
     files::replace_file(&path, files::PRIVATE_FILE_MODE, &name.to_string()).ok()?;
-    files::lock_file(files::open_file(&path).ok()?, &path).ok()
+    let file = files::open_file(&path).ok()?;
+    files::lock_file(file, &path).ok()
 }
 
 /// Returns the cluster name that the running node at a loopback `port` has recorded, if any.

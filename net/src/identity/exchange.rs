@@ -74,11 +74,11 @@ pub fn new_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     // An earlier crash between the two writes below has left a successor in `ca.pem` whose key is lost, and that has
     // signed nothing. Remove any such CA.
     let mut kept = authority.trusted_pem.clone();
-    let stillborn = authority.cross_signed_successor_cas();
-    for unused in stillborn.iter() {
+    let keyless_cas = authority.cross_signed_successor_cas();
+    for unused in &keyless_cas {
         kept = files::pem_without_certificate(&kept, unused);
     }
-    if authority.trusted.len() - stillborn.len() >= TRUSTED_CAS_MAX {
+    if authority.trusted.len() - keyless_cas.len() >= TRUSTED_CAS_MAX {
         return Err(ExchangeError::Full { path });
     }
 
@@ -99,14 +99,11 @@ pub fn drop_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     let _held_until_return = files::lock_dir(dir)?;
     let authority = Authority::load(dir)?;
     let path = dir.join(CA_FILE);
-    let Some(before) = authority.previous_ca() else { return Err(ExchangeError::NotBegun { path }) };
+    let Some(previous) = authority.previous_ca() else { return Err(ExchangeError::NotBegun { path }) };
 
     files::replace_file(&dir.join(CA_BUNDLE_BACKUP_FILE), PUBLIC_FILE_MODE, &authority.trusted_pem)?;
-    files::replace_file(
-        &path,
-        PUBLIC_FILE_MODE,
-        &files::pem_without_certificate(&authority.trusted_pem, before),
-    )?;
+    let remaining = files::pem_without_certificate(&authority.trusted_pem, previous);
+    files::replace_file(&path, PUBLIC_FILE_MODE, &remaining)?;
 
     Ok(authority.cluster())
 }
@@ -123,10 +120,10 @@ impl Authority {
     /// Returns the trusted CAs that this CA has cross-signed.
     fn cross_signed_successor_cas(&self) -> Vec<CertificateDer<'static>> {
         let Some(own) = self.own_ca_certificate_info() else { return Vec::new() };
-        let follows = |other: &&CertificateDer<'_>| {
+        let is_successor = |other: &&CertificateDer<'_>| {
             CaCertificateInfo::read(other).is_ok_and(|other| other.is_cross_signed_by(&own))
         };
-        self.trusted.iter().filter(follows).cloned().collect()
+        self.trusted.iter().filter(is_successor).cloned().collect()
     }
 
     /// Returns this CA's own certificate, parsed. Among the trusted CAs, it is recognized by its key.
@@ -143,17 +140,23 @@ impl Identity {
     /// Returns the chain that is presented in handshakes, leaf first. The chain includes the issuing CA's certificate
     /// if that is cross-signed, for peers that trust only the previous CA.
     pub(crate) fn chain(&self) -> Vec<CertificateDer<'static>> {
-        let has_signed = |authority: &&CertificateDer<'_>| {
-            CaCertificateInfo::read(authority)
-                .is_ok_and(|signer| signer.is_cross_signed() && signer.is_issuer_of(self.certificate()))
-        };
-        let signer = self.authorities().iter().find(has_signed);
-        let signer = signer.filter(|signer| !self.0.intermediates.contains(signer)).cloned();
+        let mut chain = vec![self.certificate().clone()];
+        chain.extend_from_slice(&self.0.intermediates);
 
-        std::iter::once(self.certificate().clone())
-            .chain(self.0.intermediates.clone())
-            .chain(signer)
-            .collect()
+        if let Some(issuer) = self.cross_signed_issuer()
+            && !self.0.intermediates.contains(issuer)
+        {
+            chain.push(issuer.clone());
+        }
+        chain
+    }
+
+    /// Returns the trusted CA that has issued this identity's certificate, if that CA is cross-signed.
+    fn cross_signed_issuer(&self) -> Option<&CertificateDer<'static>> {
+        self.authorities().iter().find(|authority| match CaCertificateInfo::read(authority) {
+            Ok(info) => info.is_cross_signed() && info.is_issuer_of(self.certificate()),
+            Err(_) => false,
+        })
     }
 }
 

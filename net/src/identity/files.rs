@@ -31,10 +31,24 @@ const CERTIFICATE_CHAIN_MAX: usize = 8;
 pub(super) const PRIVATE_FILE_MODE: u32 = 0o600;
 /// The permissions of a certificate: anyone may read it.
 pub(super) const PUBLIC_FILE_MODE: u32 = 0o644;
+/// The permissions of a new directory: only its owner may enter it.
+const PRIVATE_DIR_MODE: u32 = 0o700;
+
+/// The bits of a file's mode that are permissions, as opposed to the file's type.
+const PERMISSION_BITS: u32 = 0o7777;
+const OWNER_WRITE_BIT: u32 = 0o200;
+const GROUP_READ_BIT: u32 = 0o040;
+const GROUP_AND_OTHERS_BITS: u32 = 0o077;
+
+/// The user id of root.
 const ROOT_UID: u32 = 0;
 
-/// The names of the CA bundle, the certificate and the key in a TLS Secret of Kubernetes.
-pub(super) const KUBERNETES_FILES: [&str; 3] = ["ca.crt", "tls.crt", "tls.key"];
+/// The name of the CA bundle in a TLS Secret of Kubernetes.
+const KUBERNETES_CA_FILE: &str = "ca.crt";
+/// The name of the certificate in a TLS Secret of Kubernetes.
+pub(super) const KUBERNETES_CERT_FILE: &str = "tls.crt";
+/// The name of the private key in a TLS Secret of Kubernetes.
+const KUBERNETES_KEY_FILE: &str = "tls.key";
 
 /// The `.gitignore` of a new identity. It names each file, because the directory may also hold the user's own files.
 const GIT_IGNORE_TEXT: &str = "\
@@ -66,18 +80,23 @@ pub(super) fn write_new_file(path: &Path, mode: u32, content: &str) -> Result<()
 /// Replaces a file atomically and durably.
 pub(super) fn replace_file(path: &Path, mode: u32, content: &str) -> Result<(), IdentityError> {
     // The plain extension `new` is avoided, because the user may keep the next certificate under that name.
-    let new = path.with_extension("raftmap-new");
-    match fs::remove_file(&new) {
-        Err(source) if source.kind() != ErrorKind::NotFound => {
-            return Err(identity_io_error("remove", &new, source));
-        }
-        // The temporary file did not exist, or was left by a killed process.
-        Err(_) | Ok(()) => {}
+    let staging = path.with_extension("raftmap-new");
+
+    // A killed process may have left the staging file.
+    let removed = fs::remove_file(&staging);
+    if let Err(source) = removed
+        && source.kind() != ErrorKind::NotFound
+    {
+        return Err(identity_io_error("remove", &staging, source));
     }
 
-    write_new_file(&new, mode, content)?;
-    fs::rename(&new, path).map_err(|source| identity_io_error("replace", path, source))?;
-    path.parent().map_or(Ok(()), sync_dir_and_parent)
+    write_new_file(&staging, mode, content)?;
+    fs::rename(&staging, path).map_err(|source| identity_io_error("replace", path, source))?;
+
+    match path.parent() {
+        Some(dir) => sync_dir_and_parent(dir),
+        None => Ok(()),
+    }
 }
 
 /// Locks `dir` against concurrent changes until the returned file is dropped.
@@ -119,17 +138,34 @@ pub(super) fn exclude_from_git(dir: &Path) -> Result<(), IdentityError> {
 pub(super) fn make_dir(dir: &Path) -> Result<(), IdentityError> {
     DirBuilder::new()
         .recursive(true)
-        .mode(0o700)
+        .mode(PRIVATE_DIR_MODE)
         .create(dir)
         .map_err(|source| identity_io_error("make", dir, source))
 }
 
-/// Returns the paths of the CA bundle, the certificate and the key of the identity in `dir`. The names of Kubernetes
-/// are used if the directory has a `tls.crt` and no `cert.pem`.
-pub(super) fn identity_file_paths(dir: &Path) -> [PathBuf; 3] {
-    let own = [CA_FILE, CERT_FILE, KEY_FILE];
-    let is_kubernetes = !dir.join(CERT_FILE).exists() && dir.join(KUBERNETES_FILES[1]).exists();
-    if is_kubernetes { KUBERNETES_FILES } else { own }.map(|name| dir.join(name))
+/// The paths of the three files of an identity.
+pub(super) struct IdentityPaths {
+    /// The bundle of trusted CAs.
+    pub(super) ca: PathBuf,
+    /// The certificate, and any intermediate CAs.
+    pub(super) certificate: PathBuf,
+    /// The certificate's private key.
+    pub(super) key: PathBuf,
+}
+
+/// Returns the paths of the identity in `dir`. The names of Kubernetes are used if the directory has a `tls.crt` and
+/// no `cert.pem`.
+pub(super) fn identity_file_paths(dir: &Path) -> IdentityPaths {
+    let is_kubernetes = !dir.join(CERT_FILE).exists() && dir.join(KUBERNETES_CERT_FILE).exists();
+    if is_kubernetes {
+        return IdentityPaths {
+            ca: dir.join(KUBERNETES_CA_FILE),
+            certificate: dir.join(KUBERNETES_CERT_FILE),
+            key: dir.join(KUBERNETES_KEY_FILE),
+        };
+    }
+
+    IdentityPaths { ca: dir.join(CA_FILE), certificate: dir.join(CERT_FILE), key: dir.join(KEY_FILE) }
 }
 
 /// Reads the first `most` certificates in a file. Fails if there is none.
@@ -178,7 +214,7 @@ pub(super) fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Id
 /// Rejects a file or directory that is open to other users. `wanted` is the mode that the error recommends.
 pub(super) fn check_permissions(path: &Path, wanted: u32) -> Result<(), IdentityError> {
     let metadata = fs::metadata(path).map_err(|source| identity_io_error("read", path, source))?;
-    let mode = metadata.mode() & 0o7777;
+    let mode = metadata.mode() & PERMISSION_BITS;
     if has_private_permissions(mode, metadata.uid(), current_uid()) {
         return Ok(());
     }
@@ -191,8 +227,12 @@ pub(super) fn check_permissions(path: &Path, wanted: u32) -> Result<(), Identity
 /// Normally the group and others may have no permission at all. The group may read the file if root owns it and this
 /// process cannot write it: that is a mounted secret, or a key provided for one service.
 fn has_private_permissions(mode: u32, owner: u32, user: u32) -> bool {
-    let given = owner == ROOT_UID && (user != ROOT_UID || mode & 0o200 == 0);
-    mode & if given { 0o037 } else { 0o077 } == 0
+    let is_own_writable_file = user == ROOT_UID && mode & OWNER_WRITE_BIT != 0;
+    let group_may_read = owner == ROOT_UID && !is_own_writable_file;
+
+    let forbidden =
+        if group_may_read { GROUP_AND_OTHERS_BITS & !GROUP_READ_BIT } else { GROUP_AND_OTHERS_BITS };
+    mode & forbidden == 0
 }
 
 /// Returns the effective user id of this process.
@@ -225,9 +265,9 @@ pub(super) fn path_without_keys(path: &Path) -> PathBuf {
 
 /// Returns the error for a file that cannot be opened. If this user may not read the file, the error names its owner.
 fn open_error(path: &Path, source: std::io::Error) -> IdentityError {
-    let owner = fs::metadata(path).ok().filter(|_| source.kind() == ErrorKind::PermissionDenied);
-    let Some(owner) = owner.map(|metadata| metadata.uid()) else {
-        return identity_io_error("open", path, source);
+    let owner = match fs::metadata(path) {
+        Ok(metadata) if source.kind() == ErrorKind::PermissionDenied => metadata.uid(),
+        _ => return identity_io_error("open", path, source),
     };
 
     let why = format!(
@@ -254,7 +294,8 @@ pub(super) fn read_pem_text(path: &Path) -> Result<String, IdentityError> {
         return Err(unusable_file_error(path, "PEM text", why.into()));
     }
 
-    Ok(pem::restore_line_breaks(String::from_utf8_lossy(&content).replace('\u{feff}', "")))
+    let text = String::from_utf8_lossy(&content).replace('\u{feff}', "");
+    Ok(pem::restore_line_breaks(text))
 }
 
 #[cfg(test)]

@@ -257,19 +257,19 @@ impl Identity {
 
     /// Reads the identity in a certificate directory.
     fn load_certificate(dir: &Path) -> Result<Self, IdentityError> {
-        let [ca_path, cert_path, key_path] = files::identity_file_paths(dir);
-        let key = files::read_private_key(&key_path)?;
-        let authorities = files::read_trusted_cas(&ca_path)?;
-        let (certificate, mut intermediates) = files::read_certificate_chain(&cert_path)?;
+        let paths = files::identity_file_paths(dir);
+        let key = files::read_private_key(&paths.key)?;
+        let authorities = files::read_trusted_cas(&paths.ca)?;
+        let (certificate, mut intermediates) = files::read_certificate_chain(&paths.certificate)?;
 
         // A CA that is trusted directly need not be presented as an intermediate.
         intermediates.retain(|certificate| !authorities.contains(certificate));
         let identity = Self::from_der(authorities, certificate, intermediates, key)
-            .map_err(|why| malformed_file_error(&cert_path, "certificate", why))?;
+            .map_err(|why| malformed_file_error(&paths.certificate, "certificate", why))?;
 
         // Validate the key, certificate and CAs at startup rather than at the first handshake.
         crate::tls::check_identity_for_tls(&identity)
-            .map_err(|why| malformed_file_error(&cert_path, "identity", why.to_string()))?;
+            .map_err(|why| malformed_file_error(&paths.certificate, "identity", why.to_string()))?;
 
         Ok(identity)
     }
@@ -285,15 +285,20 @@ impl Identity {
         addr: SocketAddr,
         role: &CertificateRole,
     ) -> Result<Self, IdentityError> {
-        match dir {
-            Some(dir) => match role {
-                CertificateRole::Node(_) => {
-                    Self::load_as(dir, role).and_then(|node| node.check_node_certificate(dir).map(|()| node))
-                }
-                CertificateRole::Client(_) => Self::load(dir),
-            },
-            None if is_loopback(addr) => dev_identity(role),
-            None => Err(IdentityError::Needed { addr, command: command_that_issues_certificate(role) }),
+        let Some(dir) = dir else {
+            if is_loopback(addr) {
+                return dev_identity(role);
+            }
+            return Err(IdentityError::Needed { addr, command: command_that_issues_certificate(role) });
+        };
+
+        match role {
+            CertificateRole::Node(_) => {
+                let identity = Self::load_as(dir, role)?;
+                identity.check_node_certificate(dir)?;
+                Ok(identity)
+            }
+            CertificateRole::Client(_) => Self::load(dir),
         }
     }
 
@@ -316,7 +321,7 @@ impl Identity {
 
     /// Rejects a node certificate that members or clients trusting the same CAs would reject.
     fn check_node_certificate(&self, dir: &Path) -> Result<(), IdentityError> {
-        let [_, path, _] = files::identity_file_paths(dir);
+        let path = files::identity_file_paths(dir).certificate;
         crate::tls::check_acceptable_to_peers(self)
             .map_err(|why| unusable_file_error(&path, "certificate", why))
     }
@@ -402,7 +407,10 @@ impl Identity {
     /// Derives a key for `purpose` that is the same after a restart. It is derived from the seed if the identity has
     /// one, and otherwise from the private key.
     pub(crate) fn derived_secret(&self, purpose: &str) -> [u8; 32] {
-        blake3::derive_key(purpose, self.0.seed.as_ref().map_or(self.0.key.secret_der(), |seed| seed))
+        match &self.0.seed {
+            Some(seed) => blake3::derive_key(purpose, seed),
+            None => blake3::derive_key(purpose, self.0.key.secret_der()),
+        }
     }
 }
 

@@ -44,9 +44,9 @@ impl FromStr for ClusterId {
 
     fn from_str(text: &str) -> Result<Self, String> {
         // `from_str_radix` alone would also accept a sign, upper case and fewer digits.
-        let digits = |c: u8| c.is_ascii_digit() || (b'a'..=b'f').contains(&c);
+        let is_canonical = text.len() == 32 && text.bytes().all(|c| matches!(c, b'0'..=b'9' | b'a'..=b'f'));
         match u128::from_str_radix(text, 16) {
-            Ok(id) if text.len() == 32 && text.bytes().all(digits) => Ok(ClusterId(id.to_be_bytes())),
+            Ok(id) if is_canonical => Ok(ClusterId(id.to_be_bytes())),
             _ => Err(format!("cluster id {text:?} is not 32 lower-case hex digits")),
         }
     }
@@ -92,8 +92,10 @@ impl FromStr for CertificateRole {
         };
 
         // Only the canonical form is accepted: "007" and "+7" are not node 7.
-        role.filter(|role| role.to_string() == text)
-            .ok_or_else(|| format!("role {text:?} is neither node nor client"))
+        match role {
+            Some(role) if role.to_string() == text => Ok(role),
+            _ => Err(format!("role {text:?} is neither node nor client")),
+        }
     }
 }
 
@@ -126,8 +128,10 @@ impl FromStr for CertificateName {
 
 /// Returns whether `text` is a valid client name, optionally followed by '?' and valid rights.
 pub(super) fn is_client_role(text: &str) -> bool {
-    let is_restricted = |(name, rights): (_, &str)| is_client_name(name) && rights.parse::<Rights>().is_ok();
-    is_client_name(text) || text.split_once('?').is_some_and(is_restricted)
+    match text.split_once('?') {
+        Some((name, rights)) => is_client_name(name) && rights.parse::<Rights>().is_ok(),
+        None => is_client_name(text),
+    }
 }
 
 /// Returns whether `name` is a valid client name without rights.
@@ -153,20 +157,19 @@ pub(super) fn read_name_and_fingerprint(
 /// Returns whether any of a certificate's names claims rights, even malformed rights or rights of a later version.
 pub(crate) fn certificate_claims_restricted_rights(certificate: &CertificateDer<'_>) -> bool {
     let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return false };
+    let Ok(Some(names)) = parsed.subject_alternative_name() else { return false };
 
-    let claims = |name: &GeneralName<'_>| matches!(name, GeneralName::URI(uri) if uri.starts_with(CERTIFICATE_URI_SCHEME) && uri.contains('?'));
-    parsed
-        .subject_alternative_name()
-        .ok()
-        .flatten()
-        .is_some_and(|names| names.value.general_names.iter().any(claims))
+    names.value.general_names.iter().any(|name| match name {
+        GeneralName::URI(uri) => uri.starts_with(CERTIFICATE_URI_SCHEME) && uri.contains('?'),
+        _ => false,
+    })
 }
 
 /// Returns a certificate's `notBefore`, in seconds since the Unix epoch. Returns 0 if the date is before the epoch, or
 /// cannot be parsed.
 pub(super) fn not_before(certificate: &CertificateDer<'_>) -> u64 {
-    let parsed = X509Certificate::from_der(certificate);
-    parsed.ok().and_then(|(_, parsed)| parsed.validity().not_before.timestamp().try_into().ok()).unwrap_or(0)
+    let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return 0 };
+    u64::try_from(parsed.validity().not_before.timestamp()).unwrap_or(0)
 }
 
 /// The parsed fields of a CA certificate.
@@ -189,10 +192,10 @@ impl CaCertificateInfo {
 
         // A CA that raftmap has made states the cluster in its common name. For any other CA, the key decides.
         let common_name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
-        let named = common_name.and_then(|name| name.strip_prefix(CA_NAME_PREFIX)?.parse().ok());
+        let stated_cluster = common_name.and_then(|name| name.strip_prefix(CA_NAME_PREFIX)?.parse().ok());
 
         Ok(Self {
-            cluster: named.unwrap_or_else(|| cluster_id_of_ca_key(&public_key)),
+            cluster: stated_cluster.unwrap_or_else(|| cluster_id_of_ca_key(&public_key)),
             public_key,
             name: parsed.subject().as_raw().to_vec(),
             signed_by: parsed.issuer().as_raw().to_vec(),
@@ -204,9 +207,9 @@ impl CaCertificateInfo {
         self.signed_by != self.name
     }
 
-    /// Returns whether the CA `before` has signed this CA's certificate. Compares names only.
-    pub(super) fn is_cross_signed_by(&self, before: &Self) -> bool {
-        self.is_cross_signed() && self.signed_by == before.name
+    /// Returns whether the CA `signer` has signed this CA's certificate. Compares names only.
+    pub(super) fn is_cross_signed_by(&self, signer: &Self) -> bool {
+        self.is_cross_signed() && self.signed_by == signer.name
     }
 
     /// Returns whether this CA has issued `certificate`. Compares names only; the signature is not verified.

@@ -23,6 +23,8 @@ const KEY_MARKER_END: &str = "PRIVATE KEY-----";
 const ENCODED_PEM_START: &str = "LS0tLS1CRUdJTi";
 /// The fewest base64 digits in a row that may be a line of a key. The shortest key has 64.
 const KEY_LINE_DIGITS_MIN: usize = 32;
+/// The number of base64 digits by which [`is_start_of_encoded_key`] recognizes a key.
+const KEY_START_DIGITS: usize = 9;
 /// The text that a message shows in place of a key.
 const HIDDEN_KEY: &str = "(a private key, which is not shown)";
 
@@ -48,11 +50,19 @@ pub(super) fn parse_certificates(
 /// Returns the text of the certificates that `is_wanted` accepts, and nothing else of `text`. A file of certificates
 /// may also hold a key, which must not be copied along with them.
 pub(super) fn select_certificates(text: &str, is_wanted: impl Fn(&CertificateDer<'_>) -> bool) -> String {
-    text.split_inclusive(CERTIFICATE_END)
-        .filter(|part| CertificateDer::from_pem_slice(part.as_bytes()).is_ok_and(|found| is_wanted(&found)))
-        .filter_map(|part| part.get(part.rfind(CERTIFICATE_BEGIN)?..))
-        .flat_map(|certificate| [certificate, "\n"])
-        .collect()
+    let mut selected = String::new();
+
+    // Each part ends with a certificate, before which there may be any other text.
+    for part in text.split_inclusive(CERTIFICATE_END) {
+        let Ok(certificate) = CertificateDer::from_pem_slice(part.as_bytes()) else { continue };
+        if is_wanted(&certificate)
+            && let Some(begin) = part.rfind(CERTIFICATE_BEGIN)
+        {
+            selected.push_str(&part[begin..]);
+            selected.push('\n');
+        }
+    }
+    selected
 }
 
 /// Returns a fixed sentence that says why `text` could not be parsed, and quotes nothing of it.
@@ -102,14 +112,13 @@ pub fn hide_private_keys(message: &str) -> Cow<'_, str> {
     while let Some(start) = find_private_key(rest) {
         // The key ends at the first character that can belong neither to PEM text nor to an escaped line break.
         let (before, from_key) = rest.split_at(start);
-        let is_part_of_key =
-            |next: char| is_base64_digit(next) || next.is_whitespace() || "\\-".contains(next);
         let length = from_key.find(|next| !is_part_of_key(next)).unwrap_or(from_key.len());
 
         // Keep JSON valid. A backslash just before the key escapes a character of the key, so it is removed too. A
         // backslash at the key's end escapes the character that follows, so it stays.
         shown.extend([before.trim_end_matches('\\'), HIDDEN_KEY]);
-        rest = &from_key[from_key[..length].trim_end_matches(['\\', '\n']).len()..];
+        let key = from_key[..length].trim_end_matches(['\\', '\n']);
+        rest = &from_key[key.len()..];
     }
 
     if shown.is_empty() { message.into() } else { (shown + rest).into() }
@@ -124,12 +133,8 @@ pub fn find_private_key(text: &str) -> Option<usize> {
     // of an encoded PEM file or of a key.
     let mut offset = 0;
     for piece in text.split_inclusive(|next| !is_base64_digit(next)) {
-        let is_key = || {
-            marker.is_some_and(|marker| marker < offset)
-                || piece.contains(ENCODED_PEM_START)
-                || piece.as_bytes().windows(9).any(is_start_of_encoded_key)
-        };
-        if piece.len() >= KEY_LINE_DIGITS_MIN && is_key() {
+        let follows_marker = marker.is_some_and(|marker| marker < offset);
+        if piece.len() >= KEY_LINE_DIGITS_MIN && (follows_marker || contains_encoded_key(piece)) {
             return Some(offset);
         }
 
@@ -137,6 +142,17 @@ pub fn find_private_key(text: &str) -> Option<usize> {
     }
 
     None
+}
+
+/// Returns whether a run of base64 `digits` contains the start of a key, or of an encoded PEM file.
+fn contains_encoded_key(digits: &str) -> bool {
+    digits.contains(ENCODED_PEM_START)
+        || digits.as_bytes().windows(KEY_START_DIGITS).any(is_start_of_encoded_key)
+}
+
+/// Returns whether `character` can occur in PEM text, whose line breaks may be escaped.
+fn is_part_of_key(character: char) -> bool {
+    is_base64_digit(character) || character.is_whitespace() || "\\-".contains(character)
 }
 
 /// Returns whether these base64 digits begin a key in PKCS #8, SEC1 or PKCS #1.

@@ -26,8 +26,8 @@ impl Identity {
         if theirs != ours {
             // An identity with a seed was issued in memory from the CA's own directory, which has no certificate file
             // to blame.
-            let [ca_path, cert_path, _] = files::identity_file_paths(dir);
-            let path = if found.0.seed.is_some() { ca_path } else { cert_path };
+            let paths = files::identity_file_paths(dir);
+            let path = if found.0.seed.is_some() { paths.ca } else { paths.certificate };
             let why = format!(
                 "it belongs to cluster {theirs}, this node to {ours}; restart a node that has not joined a cluster yet, and give \
                  any other the files of its own cluster"
@@ -44,11 +44,11 @@ impl Identity {
     /// That holds for equal identities. It also holds for development identities with the same name and CAs, whose keys
     /// may differ because a client's key is generated in memory.
     pub fn passes_for(&self, other: &Self) -> bool {
-        let made_alike = self.0.loopback_only
+        let is_same_dev_identity = self.0.loopback_only
             && other.0.loopback_only
             && self.0.authorities == other.0.authorities
             && self.0.name == other.0.name;
-        made_alike || self.is_same(other)
+        is_same_dev_identity || self.is_same(other)
     }
 
     /// Returns whether the two identities were loaded from files with the same content.

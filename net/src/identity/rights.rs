@@ -81,12 +81,13 @@ impl Rights {
 impl fmt::Display for Rights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(RIGHTS_FORMAT_VERSION)?;
-        self.read
-            .iter()
-            .try_for_each(|prefix| write!(f, "&read={}", percent_encode(prefix, PERCENT_ENCODED_CHARS)))?;
-        self.write
-            .iter()
-            .try_for_each(|prefix| write!(f, "&write={}", percent_encode(prefix, PERCENT_ENCODED_CHARS)))
+        for prefix in &self.read {
+            write!(f, "&read={}", percent_encode(prefix, PERCENT_ENCODED_CHARS))?;
+        }
+        for prefix in &self.write {
+            write!(f, "&write={}", percent_encode(prefix, PERCENT_ENCODED_CHARS))?;
+        }
+        Ok(())
     }
 }
 
@@ -95,17 +96,23 @@ impl FromStr for Rights {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let all = |name| {
-            let values = text.split('&').filter_map(|part| part.strip_prefix(name));
-            values.take(PREFIXES_MAX + 1).map(|value| percent_decode_str(value).collect()).collect()
-        };
+        let parsed = Self::new(decode_prefixes(text, "read="), decode_prefixes(text, "write="));
 
         // Writing the rights again must give the same text, which rejects unknown parts and other spellings.
-        let rights = Self::new(all("read="), all("write=")).ok().filter(|rights| rights.to_string() == text);
-        rights.ok_or_else(|| {
-            format!("rights {text:?} are not {RIGHTS_FORMAT_VERSION}, then &read=PREFIX, then &write=PREFIX")
-        })
+        match parsed {
+            Ok(rights) if rights.to_string() == text => Ok(rights),
+            _ => Err(format!(
+                "rights {text:?} are not {RIGHTS_FORMAT_VERSION}, then &read=PREFIX, then &write=PREFIX"
+            )),
+        }
     }
+}
+
+/// Returns the decoded values of the parts of `text` that begin with `label`. Stops one past the limit, which is
+/// enough to show that there are too many.
+fn decode_prefixes(text: &str, label: &str) -> Vec<Vec<u8>> {
+    let values = text.split('&').filter_map(|part| part.strip_prefix(label));
+    values.take(PREFIXES_MAX + 1).map(|value| percent_decode_str(value).collect()).collect()
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ pub(super) fn operator_role() -> CertificateRole {
 /// A dangling link counts as a certificate. Otherwise a client whose certificate has gone missing would become an
 /// operator.
 pub(super) fn is_secret(dir: &Path) -> bool {
-    let [_, certificate, _] = files::identity_file_paths(dir);
+    let certificate = files::identity_file_paths(dir).certificate;
     dir.join(CA_KEY_FILE).exists() && certificate.symlink_metadata().is_err()
 }
 

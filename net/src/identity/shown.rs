@@ -36,22 +36,27 @@ pub fn show(path: &Path) -> Result<CertificateSummary, IdentityError> {
         return secret::summarize(path);
     }
     if !path.is_dir() {
-        return summarize_certificate(path, false);
+        return summarize_certificate(path, None);
     }
 
-    summarize_certificate(path, true).map_err(|error| advice::explain_certificate_error(path, error))
+    let paths = files::identity_file_paths(path);
+    summarize_certificate(&paths.certificate, Some(paths.ca.as_path()))
+        .map_err(|error| advice::explain_certificate_error(path, error))
 }
 
-/// Summarizes the certificate in the directory `path` or, if `is_dir` is false, in the file `path`.
-fn summarize_certificate(path: &Path, is_dir: bool) -> Result<CertificateSummary, IdentityError> {
-    let [ca_path, cert_path, _] = files::identity_file_paths(path);
-    let cert_path = if is_dir { cert_path } else { path.into() };
-    let (certificate, intermediates) = files::read_certificate_chain(&cert_path)?;
+/// Summarizes the certificate in the file `cert_path`. `ca_path` is the file of trusted CAs, if there is one.
+fn summarize_certificate(
+    cert_path: &Path,
+    ca_path: Option<&Path>,
+) -> Result<CertificateSummary, IdentityError> {
+    let (certificate, intermediates) = files::read_certificate_chain(cert_path)?;
     let (name, fingerprint) = name::read_name_and_fingerprint(&certificate)
-        .map_err(|why| malformed_file_error(&cert_path, "certificate", why))?;
+        .map_err(|why| malformed_file_error(cert_path, "certificate", why))?;
 
-    // A single file comes without trusted CAs.
-    let trusted = if is_dir { files::read_trusted_cas(&ca_path)? } else { Vec::new() };
+    let trusted = match ca_path {
+        Some(ca_path) => files::read_trusted_cas(ca_path)?,
+        None => Vec::new(),
+    };
     let signed_by = signer_position(&trusted, &[vec![certificate], intermediates].concat());
 
     Ok(CertificateSummary {
@@ -66,9 +71,11 @@ fn summarize_certificate(path: &Path, is_dir: bool) -> Result<CertificateSummary
 /// Returns the position, counted from 1, of the first `trusted` CA that has issued a certificate in `chain`. Compares
 /// names only.
 pub(super) fn signer_position(trusted: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> Option<usize> {
-    let has_signed = |authority| {
-        CaCertificateInfo::read(authority)
-            .is_ok_and(|signer| chain.iter().any(|link| signer.is_issuer_of(link)))
-    };
-    trusted.iter().position(has_signed).map(|place| place + 1)
+    for (index, authority) in trusted.iter().enumerate() {
+        let Ok(authority) = CaCertificateInfo::read(authority) else { continue };
+        if chain.iter().any(|certificate| authority.is_issuer_of(certificate)) {
+            return Some(index + 1);
+        }
+    }
+    None
 }

@@ -7,15 +7,22 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use raftmap_process::error::{apply, debug_with_message};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::CertificateDer;
 use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
 use super::files;
+
+/// How long a connection must be silent before TCP begins to send keepalive probes.
+const KEEP_ALIVE_IDLE_TIME: Duration = Duration::from_secs(60);
 
 /// The underlying error of a [`TcpTlsError`].
 type Cause = Box<dyn std::error::Error + Send + Sync>;
@@ -45,23 +52,14 @@ impl TcpTls {
     /// Returns a [`TcpTlsError`] that names the missing or invalid file.
     pub fn load(dir: &Path) -> Result<Self, TcpTlsError> {
         let provider = Arc::new(crate::tls::ring_provider());
-        let [ca_path, cert_path, key_path] = files::identity_file_paths(dir);
+        let paths = files::identity_file_paths(dir);
 
-        let certificates = |path: &Path| Ok::<_, Cause>(files::read_certificates(path, usize::MAX)?);
-        let clients = load_file(ca_path, |path| {
-            // Only an absent `ca.pem` turns client authentication off. A dangling symlink must not.
-            if path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
-                return Ok(WebPkiClientVerifier::no_client_auth());
-            }
-
-            let mut roots = RootCertStore::empty();
-            certificates(path)?.into_iter().try_for_each(|authority| roots.add(authority))?;
-            Ok(WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone()).build()?)
-        })?;
+        let clients = load_file(paths.ca, |path| client_verifier(path, &provider))?;
         let checks_clients = clients.client_auth_mandatory();
+        let chain = load_file(paths.certificate, read_all_certificates)?;
 
-        let chain = load_file(cert_path, certificates)?;
-        load_file(key_path, |path| {
+        // A key that does not match the certificate is reported as an error of the key's file.
+        load_file(paths.key, |path| {
             let key = files::read_private_key(path)?;
             let config =
                 ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
@@ -87,12 +85,9 @@ impl TcpTls {
 
         // Refuse a certificate that limits its client to some key prefixes, because nothing behind this connection
         // would enforce that. TLS has let it pass if another CA issued it with the usage `clientAuth`.
-        if stream
-            .get_ref()
-            .1
-            .peer_certificates()
-            .and_then(<[_]>::first)
-            .is_some_and(super::certificate_claims_restricted_rights)
+        let (_, session) = stream.get_ref();
+        if let Some([leaf, ..]) = session.peer_certificates()
+            && super::certificate_claims_restricted_rights(leaf)
         {
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
@@ -109,8 +104,31 @@ impl TcpTls {
 /// # Errors
 /// Fails if the connection has ended already.
 pub fn keep_alive(stream: &TcpStream) -> io::Result<()> {
-    let probes = socket2::TcpKeepalive::new().with_time(std::time::Duration::from_secs(60));
+    let probes = socket2::TcpKeepalive::new().with_time(KEEP_ALIVE_IDLE_TIME);
     socket2::SockRef::from(stream).set_tcp_keepalive(&probes)
+}
+
+/// Returns a verifier that requires a client certificate from one of the CAs in `ca_path`. If there is no such file,
+/// the verifier asks for no certificate.
+fn client_verifier(
+    ca_path: &Path,
+    provider: &Arc<CryptoProvider>,
+) -> Result<Arc<dyn ClientCertVerifier>, Cause> {
+    // Only an absent file turns client authentication off. A dangling symlink must not.
+    if ca_path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+        return Ok(WebPkiClientVerifier::no_client_auth());
+    }
+
+    let mut roots = RootCertStore::empty();
+    for authority in read_all_certificates(ca_path)? {
+        roots.add(authority)?;
+    }
+    Ok(WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone()).build()?)
+}
+
+/// Reads every certificate in a file. The limits for raftmap's own identities do not apply here.
+fn read_all_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Cause> {
+    Ok(files::read_certificates(path, usize::MAX)?)
 }
 
 /// Calls `make` with `path`, and attributes any error to that file.

@@ -66,17 +66,12 @@ impl Identity {
     ) -> TransitionStep {
         let presented = if is_refused { self } else { wanted };
 
-        // Finds the CA that a chain depends on, if `wanted` has dropped that CA.
-        let dropped_issuer_of = |chain: &[CertificateDer<'_>]| {
-            if tls::is_trusted(wanted, chain) { None } else { self.issuer_of(chain) }
-        };
-
         // A node that still presents its old certificate must also trust it, because it dials its own address.
-        let mut needed = Vec::from_iter(dropped_issuer_of(&presented.chain()));
+        let mut needed = Vec::from_iter(self.dropped_issuer_of(wanted, &presented.chain()));
 
         let mut outdated_members = Vec::new();
         for member in members {
-            if let Some(issuer) = dropped_issuer_of(&member.chain) {
+            if let Some(issuer) = self.dropped_issuer_of(wanted, &member.chain) {
                 needed.push(issuer);
                 outdated_members.push(member.id);
             }
@@ -96,8 +91,10 @@ impl Identity {
     /// Returns `None` if no test is needed, because both certificates are from the same CA.
     #[doc(hidden)]
     pub fn trial_identity_for(&self, wanted: &Self) -> Option<Self> {
-        let has_other_issuer = self.issuer_of(&self.chain()) != wanted.issuer_of(&wanted.chain());
-        has_other_issuer.then(|| wanted.with_authorities([self.authorities(), wanted.authorities()].concat()))
+        if self.issuer_of(&self.chain()) == wanted.issuer_of(&wanted.chain()) {
+            return None;
+        }
+        Some(wanted.with_authorities([self.authorities(), wanted.authorities()].concat()))
     }
 
     /// Returns the fingerprint of the key of the CA that has issued this identity's certificate, or `None` if no
@@ -111,6 +108,15 @@ impl Identity {
     #[doc(hidden)]
     pub fn trusted_fingerprints(&self) -> Vec<Fingerprint> {
         self.authorities().iter().filter_map(fingerprint_of_authority).collect()
+    }
+
+    /// Returns the CA of this identity on which `chain` depends, if `wanted` no longer trusts that chain.
+    fn dropped_issuer_of(
+        &self,
+        wanted: &Self,
+        chain: &[CertificateDer<'_>],
+    ) -> Option<&CertificateDer<'static>> {
+        if tls::is_trusted(wanted, chain) { None } else { self.issuer_of(chain) }
     }
 
     /// Returns the newest trusted CA that by itself suffices to trust `chain`. Signatures decide, because two CAs may

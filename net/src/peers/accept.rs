@@ -28,6 +28,9 @@ use crate::stream::{self, CloseCode, StreamError};
 use crate::supervise::TransportTaskSupervisor;
 use crate::tls::{self, Alpn};
 
+/// A node is under load when fewer than this many quarters of its slots for handshakes are free.
+const CALM_FREE_SLOTS_QUARTERS: usize = 3;
+
 /// Returns the task that accepts connections until the transport stops. If the endpoint or the runtime ends earlier,
 /// the task reports the transport as dead.
 pub(super) fn accept_task(shared: Arc<PeerTransportState>) -> impl Future<Output = ()> + Send {
@@ -78,8 +81,8 @@ fn admit_handshake(
     };
 
     // Under load, the sender must first prove its address, so that forged addresses cannot occupy the slots.
-    let loaded = slots.available_permits() < shared.limits.handshakes * 3 / 4;
-    if loaded && !incoming.remote_address_validated() && incoming.may_retry() {
+    let is_under_load = slots.available_permits() < shared.limits.handshakes * CALM_FREE_SLOTS_QUARTERS / 4;
+    if is_under_load && !incoming.remote_address_validated() && incoming.may_retry() {
         // Fails only if a retry is not allowed, which was just checked.
         let _ = incoming.retry();
         return None;
@@ -95,37 +98,18 @@ async fn accept_handshake_and_admit(
     incoming: Incoming,
     slot: OwnedSemaphorePermit,
 ) {
-    let addr = incoming.remote_address();
     // Note which certificate the handshake presents, so that the link notices a concurrent renewal.
     let presented = shared.trust.own_certificate();
 
-    // `accept` itself can fail, on an invalid first packet.
-    let shaken = async { incoming.accept()?.await };
-    let connection = match tokio::time::timeout(shared.limits.handshake, shaken).await {
-        Ok(Ok(connection)) => connection,
-        // Any host can attempt a handshake, so most failures are only logged at debug level.
-        Ok(Err(error)) => {
-            shared.counters.refused.increment();
-            log_certificate_rejection(&shared, addr, &error);
-            return tracing::debug!(%addr, %error, "handshake failed");
-        }
-        Err(_) => {
-            shared.counters.refused.increment();
-            return tracing::debug!(%addr, "handshake took too long");
-        }
-    };
+    let Some(connection) = complete_handshake(&shared, incoming).await else { return };
 
-    // TLS has verified the chain. The certificate must also name this cluster, and its key must not be revoked.
-    let admitted =
-        tls::check_peer_handshake(&connection, &shared.identity).map_err(|refusal| refusal.to_string());
-    let check_trust = || shared.trust.check(&connection).map_err(|distrust| distrust.to_string());
-
-    match admitted.and_then(|admitted| check_trust().map(|()| admitted)) {
+    match check_certificate(&shared, &connection) {
         Ok((alpn @ (Alpn::Peer | Alpn::LegacyPeer), certified)) => {
-            admit_peer(&shared, connection, (alpn, &certified), presented).await;
+            admit_peer(&shared, connection, alpn, &certified, presented).await;
         }
         Ok((Alpn::Client, certified)) => {
             let greeted = server::greet_client(&shared, connection, certified).await;
+
             // The connection may last for long, and no longer counts as a handshake.
             drop(slot);
             if let Some(greeted) = greeted {
@@ -134,6 +118,42 @@ async fn accept_handshake_and_admit(
         }
         Err(refusal) => refuse_connection(&shared, &connection, &refusal),
     }
+}
+
+/// Runs the TLS handshake of an incoming connection. Returns `None` if it fails or times out. Anyone can attempt a
+/// handshake, so most failures are logged only at debug level.
+async fn complete_handshake(shared: &PeerTransportState, incoming: Incoming) -> Option<Connection> {
+    let addr = incoming.remote_address();
+
+    // `accept` itself can fail, on an invalid first packet.
+    let handshake = async { incoming.accept()?.await };
+
+    match tokio::time::timeout(shared.limits.handshake, handshake).await {
+        Ok(Ok(connection)) => Some(connection),
+        Ok(Err(error)) => {
+            shared.counters.refused.increment();
+            log_certificate_rejection(shared, addr, &error);
+            tracing::debug!(%addr, %error, "handshake failed");
+            None
+        }
+        Err(_) => {
+            shared.counters.refused.increment();
+            tracing::debug!(%addr, "handshake took too long");
+            None
+        }
+    }
+}
+
+/// Checks what TLS does not: that the other side's certificate names this cluster, and is still trusted. Returns the
+/// negotiated protocol and who the other side is, or the reason for refusing it.
+fn check_certificate(
+    shared: &PeerTransportState,
+    connection: &Connection,
+) -> Result<(Alpn, CertifiedPeer), String> {
+    let (alpn, certified) =
+        tls::check_peer_handshake(connection, &shared.identity).map_err(|refusal| refusal.to_string())?;
+    shared.trust.check(connection).map_err(|distrust| distrust.to_string())?;
+    Ok((alpn, certified))
 }
 
 /// Logs a failed handshake with `addr` if one side has rejected the other's certificate. Otherwise only the dialling
@@ -147,9 +167,9 @@ fn log_certificate_rejection(shared: &PeerTransportState, addr: SocketAddr, erro
     let now = Instant::now();
 
     // The handshake has proved no node id, so only the address can show that a peer has dialled.
-    let is_there =
+    let has_this_address =
         |link: &&Arc<LinkToPeer>| link.addresses().iter().any(|address| address.parse() == Ok(addr));
-    let link = shared.links.read().values().find(is_there).cloned();
+    let link = shared.links.read().values().find(has_this_address).cloned();
     match link {
         Some(link) => {
             // This node's own dials would record a more exact cause, but under a fixed membership it does not dial
@@ -159,10 +179,12 @@ fn log_certificate_rejection(shared: &PeerTransportState, addr: SocketAddr, erro
             }
             link.log_connection_error(trouble.into());
         }
-        None if shared.failed_handshakes.should_log_stranger(now) => {
-            tracing::warn!(%addr, trouble, "no connection to a client or a new node");
+        None => {
+            let should_log = shared.failed_handshakes.should_log_stranger(now);
+            if should_log {
+                tracing::warn!(%addr, trouble, "no connection to a client or a new node");
+            }
         }
-        None => {}
     }
 }
 
@@ -173,30 +195,14 @@ fn log_certificate_rejection(shared: &PeerTransportState, addr: SocketAddr, erro
 async fn admit_peer(
     shared: &Arc<PeerTransportState>,
     connection: Connection,
-    (alpn, certified): (Alpn, &CertifiedPeer),
+    alpn: Alpn,
+    certified: &CertifiedPeer,
     presented: CertificateDer<'static>,
 ) {
-    let node = match tls::require_node(certified, None) {
+    let node = match check_may_dial_in(shared, certified) {
         Ok(node) => node,
-        Err(refusal) => return refuse_connection(shared, &connection, &refusal.to_string()),
+        Err(reason) => return refuse_connection(shared, &connection, &reason),
     };
-
-    // Under a fixed membership, only configured peers with smaller ids may dial.
-    let is_fixed = !shared.handler.members_may_change();
-    if node == shared.node || is_fixed && node > shared.node {
-        return refuse_connection(
-            shared,
-            &connection,
-            &format!("node {node} must not dial node {}", shared.node),
-        );
-    }
-    if is_fixed && shared.links.get(node).is_none() {
-        return refuse_connection(
-            shared,
-            &connection,
-            &format!("node {node} is not a peer of node {}", shared.node),
-        );
-    }
 
     quic::widen_windows_for_peer(&connection);
     let greeting = greet::greet_as_acceptor(shared, RemotePeer { node, alpn }, connection.clone(), presented);
@@ -214,6 +220,22 @@ async fn admit_peer(
             }
         }
     }
+}
+
+/// Returns the id of the node that has dialled in, or the reason why it may not connect as a peer.
+fn check_may_dial_in(shared: &PeerTransportState, certified: &CertifiedPeer) -> Result<u64, String> {
+    let node = tls::require_node(certified, None).map_err(|refusal| refusal.to_string())?;
+
+    // Under a fixed membership, only configured peers with smaller ids may dial.
+    let is_fixed = !shared.handler.members_may_change();
+    if node == shared.node || (is_fixed && node > shared.node) {
+        return Err(format!("node {node} must not dial node {}", shared.node));
+    }
+    if is_fixed && shared.links.get(node).is_none() {
+        return Err(format!("node {node} is not a peer of node {}", shared.node));
+    }
+
+    Ok(node)
 }
 
 /// Counts a failed hello exchange. Refused hellos were already counted when they were checked.

@@ -21,6 +21,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quinn::Connection;
 use raftmap_process::runtime::lookup_host;
 
 use super::PeerTransportState;
@@ -111,6 +112,8 @@ const LARGER_NODE_ID_DIAL_BACKOFF: RangeInclusive<Duration> =
 const EAGERLY_DIALLING_LARGER_IDS: usize = 2;
 /// The most socket addresses that are tried for one host name.
 const RESOLVED_ADDRESSES_MAX: usize = 8;
+/// The number of equal steps into which jitter divides the upper half of a pause.
+const JITTER_STEPS: u32 = 1000;
 
 /// Dials an address whose node id is unknown, until the transport stops. The first round begins after `pause`. A round
 /// is skipped if a peer is connected and the handler asks for no more peers.
@@ -119,32 +122,32 @@ pub(super) async fn discover_peer_at(
     address: Arc<str>,
     mut pause: Duration,
 ) {
-    let addresses = [address];
-    let is_connected = || shared.links.read().values().any(|link| link.connected_process().is_some());
-
     while !shared.tasks.is_stopping() {
         tokio::select! {
-            () = tokio::time::sleep(std::mem::replace(&mut pause, DISCOVERY_INTERVAL)) => {}
+            () = tokio::time::sleep(pause) => {}
             () = shared.tasks.wait_for_stop_signal() => return,
         }
-        if is_connected() && !shared.handler.seeks_peers() {
+        pause = DISCOVERY_INTERVAL;
+
+        let has_connection = shared.links.read().values().any(|link| link.connected_process().is_some());
+        if has_connection && !shared.handler.seeks_peers() {
             continue;
         }
 
         let mut heard = RoundAnswers::default();
-        if let Ok((node, established)) = dial_any(&shared, None, &addresses, &mut heard).await {
+        let dialled = dial_any(&shared, None, std::slice::from_ref(&address), &mut heard).await;
+        if let Ok((node, established)) = dialled {
             shared.hand_to_link(node, established);
         }
 
         // Report what is at the address only if the answer is complete: a silent socket address may hide another node.
-        if heard.own_id && !heard.silence {
-            for address in addresses.iter() {
-                shared.handler.on_discovery_found_own_node_id(address);
-            }
-        } else if heard.answer && !heard.silence {
-            for address in addresses.iter() {
-                shared.handler.on_discovery_address_answered(address);
-            }
+        if heard.silence {
+            continue;
+        }
+        if heard.own_id {
+            shared.handler.on_discovery_found_own_node_id(&address);
+        } else if heard.answer {
+            shared.handler.on_discovery_address_answered(&address);
         }
     }
 }
@@ -211,16 +214,9 @@ pub(super) async fn dial_until_connected(
 ) -> EstablishedPeerConnection {
     let mut has_failed = false;
     loop {
-        // If this node has one of the next larger ids after the peer's, it dials eagerly.
-        let between = link.peer..shared.node;
-        let is_neighbour =
-            !between.is_empty() && shared.links.read().range(between).count() <= EAGERLY_DIALLING_LARGER_IDS;
-        let longest = match (is_neighbour, has_failed) {
-            (false, _) => Duration::MAX,
-            (true, false) => *LARGER_NODE_ID_DIAL_BACKOFF.start() / 2,
-            (true, true) => shared.limits.backoff_max,
-        };
-        tokio::time::sleep(pauses.next(shared.handler.seeks_peers()).min(longest)).await;
+        let longest = longest_pause(shared, link.peer, has_failed);
+        let pause = pauses.next(shared.handler.seeks_peers()).min(longest);
+        tokio::time::sleep(pause).await;
 
         match dial_any(shared, Some(link.peer), addresses, &mut RoundAnswers::default()).await {
             Ok((_, established)) => return established,
@@ -234,6 +230,23 @@ pub(super) async fn dial_until_connected(
 
         has_failed = true;
     }
+}
+
+/// Returns the cap on the pause before dialling `peer`. There is a cap only if this node is one of the
+/// [`EAGERLY_DIALLING_LARGER_IDS`] after that peer. `has_failed` says whether an earlier round has failed.
+fn longest_pause(shared: &PeerTransportState, peer: u64, has_failed: bool) -> Duration {
+    if shared.node <= peer {
+        return Duration::MAX;
+    }
+
+    // The range includes the peer, so the count is this node's position after it.
+    let position = shared.links.read().range(peer..shared.node).count();
+    if position > EAGERLY_DIALLING_LARGER_IDS {
+        return Duration::MAX;
+    }
+
+    // The first pause leaves the peer the least time that it ever gets to dial first.
+    if has_failed { shared.limits.backoff_max } else { *LARGER_NODE_ID_DIAL_BACKOFF.start() / 2 }
 }
 
 /// Runs one round: dials each socket address of `addresses` in turn, until a connection is established. Expects the
@@ -271,7 +284,9 @@ async fn dial_any(
 
             match dial(shared, peer, address, addr).await {
                 Ok(established) => {
-                    (heard.answer, heard.silence) = (true, heard.silence || found.peek().is_some());
+                    // An unknown node may be at a socket address that is left untried.
+                    heard.answer = true;
+                    heard.silence |= found.peek().is_some();
                     return Ok(established);
                 }
                 Err(error) => {
@@ -283,20 +298,27 @@ async fn dial_any(
         }
     }
 
-    Err(match &failures[..] {
+    Err(describe_failures(&failures))
+}
+
+/// Returns one message for all `failures` of a round, each of which is an address and what went wrong there.
+fn describe_failures(failures: &[(&Arc<str>, String)]) -> String {
+    match failures {
         [] => "no address is known".into(),
         [(_, failure)] => failure.clone(),
         several => {
             several.iter().map(|(at, failure)| format!("{at}: {failure}")).collect::<Vec<_>>().join("; ")
         }
-    })
+    }
 }
 
 /// Keeps the cause of a failed dial for the node's reports, if a certificate or a hello was refused. After any other
 /// failure, the cause that was recorded for `addr` is out of date, and is forgotten.
 fn record_failure(shared: &PeerTransportState, peer: Option<u64>, addr: SocketAddr, error: &DialError) {
-    if !error.is_about_identity() && !error.is_about_hello() {
-        return shared.failed_handshakes.forget(addr);
+    let is_refusal = error.is_about_identity() || error.is_about_hello();
+    if !is_refusal {
+        shared.failed_handshakes.forget(addr);
+        return;
     }
 
     // Log only a new problem with a certificate during discovery. A link logs the failures of its own dials, and the
@@ -318,61 +340,18 @@ async fn dial(
 ) -> Result<(u64, EstablishedPeerConnection), DialError> {
     shared.identity.check_address_allowed(addr)?;
 
-    // Read the certificate before the settings, so that a concurrent renewal is noticed later.
-    let limit = shared.limits.handshake;
+    // Note the certificate before the handshake begins, so that the link notices a concurrent renewal.
     let presented = shared.trust.own_certificate();
-    let config = lock(&shared.dial_config).clone();
-
-    let connecting = shared.endpoint.connect_with(config, addr, SERVER_NAME)?;
-    let connection = tokio::time::timeout(limit, connecting).await.map_err(|_| DialError::Timeout(limit))?;
-    let connection =
-        connection.map_err(|error| match tls::foreign_cluster_error(&error, &shared.identity) {
-            Some(refusal) => DialError::Refused(refusal),
-            None => DialError::Handshake(error),
-        })?;
-
-    // The certificate must be that of a node in this cluster.
-    let refuse = |refusal: AdmitError| {
-        shared.counters.refused.increment();
-        stream::close(&connection, CloseCode::Refused, &refusal.to_string());
-        DialError::Refused(refusal)
-    };
-    let (alpn, certified) = tls::check_peer_handshake(&connection, &shared.identity).map_err(refuse)?;
-    let node = tls::require_node(&certified, None).map_err(refuse)?;
-    let remote = RemotePeer { node, alpn };
-
-    // If a particular peer is expected, the certificate must be that peer's.
-    if let Err(refusal) = tls::require_node(&certified, peer) {
-        // Still show the handler which node now has the peer's address: it may belong to a restored cluster.
-        if remote.supports_extended_hello() && node != shared.node && shared.trust.check(&connection).is_ok()
-        {
-            let _no_link =
-                tokio::time::timeout(limit, greet::exchange_hellos(shared, remote, address, &connection))
-                    .await;
-        }
-        return Err(refuse(refusal));
-    }
-
-    if node == shared.node {
-        stream::close(&connection, CloseCode::Done, "this is the node itself");
-        return Err(DialError::Itself);
-    }
-
-    if let Err(distrust) = shared.trust.check(&connection) {
-        stream::close(&connection, CloseCode::Refused, &distrust.to_string());
-        return Err(DialError::Distrusted(distrust));
-    }
+    let connection = perform_handshake(shared, addr).await?;
+    let remote = identify_node(shared, peer, address, &connection).await?;
+    let limit = shared.limits.handshake;
 
     // Discovery needs no second connection to a node, but the handler may want to see that node's hello.
-    let is_connected = shared.links.connected_process(node).is_some();
-    if peer.is_none() && is_connected && !shared.handler.doubts_connection(node) {
+    let is_connected = shared.links.connected_process(remote.node).is_some();
+    if peer.is_none() && is_connected && !shared.handler.doubts_connection(remote.node) {
         if remote.supports_extended_hello() && shared.handler.checks_all_discovery_addresses() {
-            greet::greet_peer(
-                limit,
-                connection.clone(),
-                greet::exchange_hellos(shared, remote, address, &connection),
-            )
-            .await?;
+            let exchange = greet::exchange_hellos(shared, remote, address, &connection);
+            greet::greet_peer(limit, connection.clone(), exchange).await?;
         }
         stream::close(&connection, CloseCode::Done, "already connected");
         return Err(DialError::Connected);
@@ -380,15 +359,75 @@ async fn dial(
 
     quic::widen_windows_for_peer(&connection);
     let greeting = greet::greet_as_dialler(shared, remote, address, connection.clone(), presented);
-    let greeted = greet::greet_peer(limit, connection.clone(), greeting).await;
+    let error = match greet::greet_peer(limit, connection.clone(), greeting).await {
+        Ok(established) => return Ok((remote.node, established)),
+        Err(error) => error,
+    };
 
-    // In TLS 1.3 the dialling side finishes first, so it learns only during the hellos that its certificate was refused.
-    greeted.map(|established| (node, established)).map_err(|error| {
-        connection
-            .close_reason()
-            .filter(trust::is_certificate_refusal)
-            .map_or(error.into(), DialError::Handshake)
+    // In TLS 1.3 the dialling side finishes first, so it learns only during the hellos that its certificate was
+    // refused.
+    match connection.close_reason() {
+        Some(reason) if trust::is_certificate_refusal(&reason) => Err(DialError::Handshake(reason)),
+        _ => Err(DialError::Greet(error)),
+    }
+}
+
+/// Opens a QUIC connection to `addr`, and waits until its TLS handshake is complete.
+async fn perform_handshake(shared: &PeerTransportState, addr: SocketAddr) -> Result<Connection, DialError> {
+    let config = lock(&shared.dial_config).clone();
+    let connecting = shared.endpoint.connect_with(config, addr, SERVER_NAME)?;
+
+    let limit = shared.limits.handshake;
+    let handshake = tokio::time::timeout(limit, connecting).await.map_err(|_| DialError::Timeout(limit))?;
+
+    handshake.map_err(|error| match tls::foreign_cluster_error(&error, &shared.identity) {
+        Some(refusal) => DialError::Refused(refusal),
+        None => DialError::Handshake(error),
     })
+}
+
+/// Checks that the other side of `connection` is another node of this cluster, that it is trusted, and that it is
+/// `peer` if a peer is expected. Closes the connection if it is not. `address` is the address that was dialled.
+async fn identify_node(
+    shared: &PeerTransportState,
+    peer: Option<u64>,
+    address: &str,
+    connection: &Connection,
+) -> Result<RemotePeer, DialError> {
+    let (alpn, certified) = tls::check_peer_handshake(connection, &shared.identity)
+        .map_err(|refusal| refuse_node(shared, connection, refusal))?;
+    let node =
+        tls::require_node(&certified, None).map_err(|refusal| refuse_node(shared, connection, refusal))?;
+    let remote = RemotePeer { node, alpn };
+
+    // Another node has the expected peer's address. The handler still gets to see its hello, because the node may
+    // belong to a cluster that was restored from a backup.
+    if let Err(refusal) = tls::require_node(&certified, peer) {
+        if remote.supports_extended_hello() && node != shared.node && shared.trust.check(connection).is_ok() {
+            let exchange = greet::exchange_hellos(shared, remote, address, connection);
+            let _no_link = tokio::time::timeout(shared.limits.handshake, exchange).await;
+        }
+        return Err(refuse_node(shared, connection, refusal));
+    }
+
+    if node == shared.node {
+        stream::close(connection, CloseCode::Done, "this is the node itself");
+        return Err(DialError::Itself);
+    }
+
+    if let Err(distrust) = shared.trust.check(connection) {
+        stream::close(connection, CloseCode::Refused, &distrust.to_string());
+        return Err(DialError::Distrusted(distrust));
+    }
+
+    Ok(remote)
+}
+
+/// Counts a refusal of the dialled node, closes the connection with it, and returns it as an error.
+fn refuse_node(shared: &PeerTransportState, connection: &Connection, refusal: AdmitError) -> DialError {
+    shared.counters.refused.increment();
+    stream::close(connection, CloseCode::Refused, &refusal.to_string());
+    DialError::Refused(refusal)
 }
 
 /// Chooses the pause before each round of dials to one peer.
@@ -397,24 +436,24 @@ pub(super) struct DialBackoff {
     /// Whether this node has the smaller id, and so is the side that normally dials.
     dials_first: bool,
     /// Whether the next round is the first to its addresses, and so may skip its pause.
-    hurry: bool,
+    is_first_round: bool,
 }
 
 impl DialBackoff {
     /// Creates the backoff for dialling `peer`. The pauses are much longer if this node has the larger id.
     pub(super) fn new(shared: &PeerTransportState, peer: u64) -> Self {
         let dials_first = shared.node < peer;
-        let first = shared.limits.backoff_min..=shared.limits.backoff_max;
-        Self {
-            backoff: Backoff::new(if dials_first { first } else { LARGER_NODE_ID_DIAL_BACKOFF }),
-            dials_first,
-            hurry: true,
-        }
+        let range = if dials_first {
+            shared.limits.backoff_min..=shared.limits.backoff_max
+        } else {
+            LARGER_NODE_ID_DIAL_BACKOFF
+        };
+        Self { backoff: Backoff::new(range), dials_first, is_first_round: true }
     }
 
     /// Marks the next dial as the first to new addresses, which may skip the backoff.
     pub(super) fn skip_next_backoff(&mut self) {
-        self.hurry = true;
+        self.is_first_round = true;
     }
 
     /// Resets the backoff after a healthy connection.
@@ -427,8 +466,11 @@ impl DialBackoff {
     /// The first round to new addresses has no pause. If both sides dial at once, though, one connection may replace
     /// the other, so the node with the larger id risks that only while it seeks peers.
     fn next(&mut self, seeks_peers: bool) -> Duration {
-        let hurry = std::mem::take(&mut self.hurry) && (self.dials_first || seeks_peers);
-        if hurry { Duration::ZERO } else { self.backoff.next() }
+        let is_first_round = std::mem::take(&mut self.is_first_round);
+        if is_first_round && (self.dials_first || seeks_peers) {
+            return Duration::ZERO;
+        }
+        self.backoff.next()
     }
 }
 
@@ -455,8 +497,9 @@ impl Backoff {
         self.next = full.saturating_mul(2).min(*self.range.end());
 
         // A new `RandomState` has new random keys: good enough for jitter.
-        let spread = RandomState::new().hash_one(()) % 1000;
-        full / 2 + full / 2_000 * u32::try_from(spread).unwrap_or(0)
+        let step = RandomState::new().hash_one(()) % u64::from(JITTER_STEPS);
+        let jitter = full / (2 * JITTER_STEPS) * u32::try_from(step).unwrap_or(0);
+        full / 2 + jitter
     }
 }
 

@@ -32,7 +32,10 @@ impl FailedHandshakes {
         let mut failures = lock(&self.by_address);
         failures.retain(|_, (_, at)| now < *at + FAILURE_LIFETIME);
 
-        failures.insert(address, (cause.into(), now)).is_none_or(|(before, _)| before != cause)
+        match failures.insert(address, (cause.into(), now)) {
+            Some((previous_cause, _)) => previous_cause != cause,
+            None => true,
+        }
     }
 
     /// Forgets the failure at `address`, because the latest attempt has succeeded, or has failed without a refusal.

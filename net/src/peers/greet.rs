@@ -154,9 +154,10 @@ pub(super) async fn exchange_hellos(
     connection: &Connection,
 ) -> Result<(SendStream, FrameReader, Bytes), PeerHelloError> {
     let (mut send, recv) = connection.open_bi().await?;
-    let ours = match remote.supports_extended_hello() {
-        true => shared.handler.hello_when_dialling(remote.node, connection.remote_address()),
-        false => remote.build_outgoing_hello(shared, connection),
+    let ours = if remote.supports_extended_hello() {
+        shared.handler.hello_when_dialling(remote.node, connection.remote_address())
+    } else {
+        shared.handler.hello(remote.node)
     };
     write_frame(&mut send, HELLO, ours).await?;
 
@@ -195,17 +196,20 @@ pub(super) async fn greet_as_acceptor(
     write_frame(&mut send, HELLO, ours).await?;
     if remote.supports_extended_hello() {
         // An empty verdict means acceptance, so an empty reason is padded to one space.
-        let verdict = refusal.as_ref().map_or_else(Bytes::new, |why| format!("{why:1}").into());
+        let verdict = match &refusal {
+            Some(why) => Bytes::from(format!("{why:1}")),
+            None => Bytes::new(),
+        };
         write_frame(&mut send, HELLO, verdict).await?;
     }
 
     // Wait for the dialler's confirmation (frame 4). Wait after a refusal too, until the dialler closes the connection:
     // closing it here would discard the frames in flight.
-    let answer = frames.next().await;
+    let confirmation = frames.next().await;
     if let Some(why) = refusal {
         return Err(refuse_greeting(&connection, why));
     }
-    answer?;
+    confirmation?;
 
     // From here on, the stream carries urgent frames.
     frames.accept(FIRST_USER_KIND..=u8::MAX, shared.limits.urgent_frame);
@@ -231,12 +235,19 @@ fn check_hello(
     let current_process = shared.links.connected_process(peer);
     let newer = PeerProcess { addr: connection.remote_address(), hello: hello.clone() };
 
+    let mut checked = shared.handler.check_peer(peer, &newer, dialled);
+
     // The handler may also refuse because it prefers the process that is connected already.
-    let checked = shared.handler.check_peer(peer, &newer, dialled).and_then(|()| match current_process {
-        Some(current_process) => shared.handler.is_another(peer, &current_process, &newer).map(|_| ()),
-        None => Ok(()),
-    });
-    checked.inspect_err(|_| shared.counters.refused.increment())
+    if checked.is_ok()
+        && let Some(current_process) = current_process
+    {
+        checked = shared.handler.is_another(peer, &current_process, &newer).map(|_| ());
+    }
+
+    if checked.is_err() {
+        shared.counters.refused.increment();
+    }
+    checked
 }
 
 /// Closes the connection because this node refuses the peer's hello, and returns the matching error.

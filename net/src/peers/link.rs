@@ -131,6 +131,11 @@ impl LinkToPeer {
         (Arc::new(link), inbox)
     }
 
+    /// Returns whether the other node is a configured peer, rather than a guest or a former peer.
+    pub(super) fn is_peer(&self) -> bool {
+        matches!(*self.target.borrow(), DesiredLinkState::Peer(_))
+    }
+
     /// Returns the send queue for frames of `class`.
     pub(super) fn queue(&self, class: TrafficClass) -> &SendQueue {
         match class {
@@ -147,17 +152,24 @@ impl LinkToPeer {
     /// Returns the process at the other end of the connection, or `None` if no connection is open.
     pub(super) fn connected_process(&self) -> Option<PeerProcess> {
         let current = lock(&self.current);
-        current
-            .as_ref()
-            .filter(|(connection, _)| connection.close_reason().is_none())
-            .map(|(_, process)| process.clone())
+        let (connection, process) = current.as_ref()?;
+        if connection.close_reason().is_some() {
+            return None;
+        }
+        Some(process.clone())
     }
 
     /// Returns the peer's certificate, if the peer is a member that is connected or may be reconnecting.
     pub(super) fn member_certificate(&self) -> Option<MemberCertificate> {
-        let is_member = matches!(*self.target.borrow(), DesiredLinkState::Peer(_));
+        if !self.is_peer() {
+            return None;
+        }
+
         let (certificate, ended) = lock(&self.latest_certificate).clone()?;
-        (is_member && ended.is_none_or(|ended| ended.elapsed() < RECONNECT_GRACE)).then_some(certificate)
+        match ended {
+            Some(ended) if ended.elapsed() >= RECONNECT_GRACE => None,
+            Some(_) | None => Some(certificate),
+        }
     }
 
     /// Returns the peer's addresses as they were configured. A node that is not a peer has none.
@@ -220,10 +232,13 @@ impl LinkToPeer {
         self.urgent.open();
         self.log.open();
 
-        let certificate = |chain| {
-            (MemberCertificate { id: self.peer, address: process.addr, is_reconnecting: false, chain }, None)
-        };
-        *lock(&self.latest_certificate) = tls::peer_chain(connection).map(certificate);
+        let certificate = tls::peer_chain(connection).map(|chain| MemberCertificate {
+            id: self.peer,
+            address: process.addr,
+            is_reconnecting: false,
+            chain,
+        });
+        *lock(&self.latest_certificate) = certificate.map(|certificate| (certificate, None));
 
         *lock(&self.current) = Some((connection.clone(), process));
         lock(&self.failures).clear();
@@ -254,7 +269,7 @@ pub(super) async fn run_peer_link(
     let mut next = None;
     let mut rivals = DuplicateNodeDetector::default();
     // The unlisted IP address from which the peer last connected, so that it is logged only once.
-    let mut elsewhere = None;
+    let mut last_unlisted_ip = None;
     let mut pauses = DialBackoff::new(&shared, link.peer);
 
     while !shared.tasks.is_stopping() {
@@ -265,7 +280,8 @@ pub(super) async fn run_peer_link(
 
         // Without a connection, the task ends unless the link is wanted again.
         let Some(established) = established else {
-            if shared.remove_if_unused(&link, &inbox) {
+            let is_removed = shared.remove_if_unused(&link, &inbox);
+            if is_removed {
                 return;
             }
             continue;
@@ -273,7 +289,7 @@ pub(super) async fn run_peer_link(
 
         let connection = established.connection.clone();
         let current = established.process();
-        log_unlisted_address(&link, current.addr, &mut elsewhere);
+        log_unlisted_address(&link, current.addr, &mut last_unlisted_ip);
         next = serve_connection(&shared, &link, established, &mut inbox).await;
 
         // If the peer has replaced this connection with one that this process did not dial, a second process runs as
@@ -287,7 +303,8 @@ pub(super) async fn run_peer_link(
             rivals.on_closed();
             continue;
         };
-        if let Some(both) = rivals.on_replaced(current, &newer.process(), Instant::now()) {
+        let both = rivals.on_replaced(current, &newer.process(), Instant::now());
+        if let Some(both) = both {
             shared.counters.rivals.increment();
             shared.handler.rivals(link.peer, both);
         }
@@ -324,26 +341,33 @@ async fn wait_for_peer_connection(
 }
 
 /// Logs a peer that connects `from` an address that is not configured for it: the peer has moved, or is behind
-/// something like a NAT. `elsewhere` remembers the last such IP address.
-fn log_unlisted_address(link: &LinkToPeer, from: SocketAddr, elsewhere: &mut Option<IpAddr>) {
+/// something like a NAT. `last_ip` remembers the last such IP address.
+fn log_unlisted_address(link: &LinkToPeer, from: SocketAddr, last_ip: &mut Option<IpAddr>) {
     let addresses = link.addresses();
 
     // A host name may resolve to any address, so compare only if every configured address is an IP address.
     let listed: Option<Vec<SocketAddr>> = addresses.iter().map(|address| address.parse().ok()).collect();
-    if listed.is_some_and(|listed| has_peer_address_changed(&listed, from, elsewhere))
-        && link.should_log_change()
-    {
+    let Some(listed) = listed else { return };
+
+    let is_new_address = has_peer_address_changed(&listed, from, last_ip);
+    if is_new_address && link.should_log_change() {
         let listed = addresses.join(", ");
         tracing::info!(peer = link.peer, %from, listed, "a member connects from an address other than its configured one");
     }
 }
 
-/// Returns whether `from` is missing from the `listed` addresses, and has another IP address than `elsewhere`, the last
-/// unlisted address. Stores an unlisted IP address in `elsewhere`.
-fn has_peer_address_changed(listed: &[SocketAddr], from: SocketAddr, elsewhere: &mut Option<IpAddr>) -> bool {
-    let plain = |addr: &SocketAddr| (addr.ip().to_canonical(), addr.port());
-    let known = listed.is_empty() || listed.iter().any(|addr| plain(addr) == plain(&from));
-    !known && elsewhere.replace(from.ip().to_canonical()) != Some(from.ip().to_canonical())
+/// Returns whether `from` is missing from the `listed` addresses, and has another IP address than `last_ip`, the last
+/// unlisted address. Stores an unlisted IP address in `last_ip`.
+fn has_peer_address_changed(listed: &[SocketAddr], from: SocketAddr, last_ip: &mut Option<IpAddr>) -> bool {
+    // An IPv6 socket reports IPv4 addresses in their mapped form, so compare the canonical forms.
+    let ip = from.ip().to_canonical();
+    let is_listed = listed.iter().any(|addr| addr.ip().to_canonical() == ip && addr.port() == from.port());
+    if listed.is_empty() || is_listed {
+        return false;
+    }
+
+    let previous = last_ip.replace(ip);
+    previous != Some(ip)
 }
 
 /// Serves one connection until it closes. Returns the newer connection that replaced it, if any.
@@ -379,16 +403,19 @@ async fn serve_connection(
     let mut dialling = std::pin::pin!(dial::dial_while_in_doubt(shared, link));
     let newer = loop {
         tokio::select! {
+            // This future never finishes. What it finds arrives through the inbox.
             never = &mut dialling => match never {},
             _ = connection.closed() => break None,
             error = first_error(&mut streams) => {
                 close_after_error(shared, &connection, &error);
                 break None;
             }
-            Some(newer) = inbox.recv() => match check_may_replace_connection(shared, peer, (&process, dialled_by_smaller_id), &newer) {
-                Ok(()) => break Some(newer),
-                Err((code, reason)) => stream::close(&newer.connection, code, &reason),
-            },
+            Some(newer) = inbox.recv() => {
+                match check_may_replace_connection(shared, peer, &process, dialled_by_smaller_id, &newer) {
+                    Ok(()) => break Some(newer),
+                    Err((code, reason)) => stream::close(&newer.connection, code, &reason),
+                }
+            }
             () = wait_until_removed(&mut target) => {
                 stream::close(&connection, CloseCode::Done, &format!("no longer a peer of node {}", shared.node));
                 break None;
@@ -426,7 +453,8 @@ async fn serve_connection(
 fn check_may_replace_connection(
     shared: &PeerTransportState,
     peer: u64,
-    (current_process, dialled_by_smaller_id): (&PeerProcess, bool),
+    current_process: &PeerProcess,
+    dialled_by_smaller_id: bool,
     newer: &EstablishedPeerConnection,
 ) -> Result<(), (CloseCode, String)> {
     match shared.handler.is_another(peer, current_process, &newer.process()) {
@@ -492,23 +520,18 @@ fn spawn_streams(
     let mut streams = Streams::new();
     let tasks = &shared.tasks;
 
-    streams.spawn(tasks.with_panic_reporting("urgent writer", write_urgent_stream(link.clone(), send)));
-    streams.spawn(tasks.with_panic_reporting(
-        "urgent reader",
-        read_peer_frames(shared.clone(), link.peer, TrafficClass::Urgent, frames),
-    ));
+    let urgent_writer = write_urgent_stream(link.clone(), send);
+    let urgent_reader = read_peer_frames(shared.clone(), link.peer, TrafficClass::Urgent, frames);
+    streams.spawn(tasks.with_panic_reporting("urgent writer", urgent_writer));
+    streams.spawn(tasks.with_panic_reporting("urgent reader", urgent_reader));
 
-    streams
-        .spawn(tasks.with_panic_reporting("log writer", write_log_stream(link.clone(), connection.clone())));
-    streams.spawn(tasks.with_panic_reporting(
-        "log reader",
-        accept_log_stream(shared.clone(), link.peer, connection.clone()),
-    ));
+    let log_writer = write_log_stream(link.clone(), connection.clone());
+    let log_reader = accept_log_stream(shared.clone(), link.peer, connection.clone());
+    streams.spawn(tasks.with_panic_reporting("log writer", log_writer));
+    streams.spawn(tasks.with_panic_reporting("log reader", log_reader));
 
-    streams.spawn(tasks.with_panic_reporting(
-        "snapshot",
-        snapshot::receive_snapshots(shared.clone(), link.peer, connection.clone()),
-    ));
+    let snapshot_receiver = snapshot::receive_snapshots(shared.clone(), link.peer, connection.clone());
+    streams.spawn(tasks.with_panic_reporting("snapshot", snapshot_receiver));
 
     streams
 }
@@ -525,7 +548,7 @@ async fn write_log_stream(link: Arc<LinkToPeer>, connection: Connection) -> Resu
     let mut send = connection.open_uni().await.map_err(|_| StreamError::Ended)?;
     let _ = send.set_priority(LOG_STREAM_PRIORITY);
 
-    let mut pause = None;
+    let mut pause: Option<Duration> = None;
     loop {
         // Under a rate limit, write small batches, so that the pauses are spread evenly.
         let most = if pause.is_some() { BYTES_BETWEEN_PAUSES } else { STREAM_WINDOW as usize };
@@ -534,7 +557,9 @@ async fn write_log_stream(link: Arc<LinkToPeer>, connection: Connection) -> Resu
         send.write_all_chunks(&mut chunks).await?;
 
         pause = link.pause_after_log_bytes(bytes);
-        if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
+        if let Some(pause) = pause
+            && !pause.is_zero()
+        {
             tokio::time::sleep(pause).await;
         }
     }
@@ -559,15 +584,15 @@ async fn read_peer_frames(
     mut frames: FrameReader,
 ) -> Result<(), StreamError> {
     // A frame holds credit until the node has processed it. The stream is not read while the credit is used up.
-    let room = match class {
+    let credit_bytes = match class {
         TrafficClass::Urgent => shared.limits.urgent_queue,
         TrafficClass::Log => shared.limits.log_queue,
     };
-    let room = Arc::new(Semaphore::new(room));
+    let free_credit = Arc::new(Semaphore::new(credit_bytes));
 
     loop {
         let Frame { kind, payload } = frames.next().await?;
-        let credit = ReceiveCredit::take(&room, None, payload.len()).await;
+        let credit = ReceiveCredit::take(&free_credit, None, payload.len()).await;
         let event = TransportEvent::Frame { peer, class, kind, payload, credit };
         shared.handler.event(event).map_err(StreamError::Content)?;
     }

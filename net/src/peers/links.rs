@@ -33,6 +33,11 @@ impl PeerLinks {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns all links, so that the caller can use them without holding the lock.
+    pub(super) fn all(&self) -> Vec<Arc<LinkToPeer>> {
+        self.read().values().cloned().collect()
+    }
+
     /// Returns the link to `peer`, if there is one.
     pub(super) fn get(&self, peer: u64) -> Option<Arc<LinkToPeer>> {
         self.read().get(&peer).cloned()
@@ -76,13 +81,16 @@ impl PeerTransportState {
         // dial.
         for (peer, addresses) in peers {
             let target = DesiredLinkState::Peer(addresses.into());
-            match links.get(&peer) {
-                Some(link) => {
-                    link.target
-                        .send_if_modified(|before| std::mem::replace(before, target.clone()) != target);
-                }
-                None => drop(self.start_link(&mut links, peer, target)),
-            }
+            let Some(link) = links.get(&peer) else {
+                self.start_link(&mut links, peer, target);
+                continue;
+            };
+
+            link.target.send_if_modified(|current| {
+                let is_changed = *current != target;
+                *current = target;
+                is_changed
+            });
         }
     }
 
@@ -90,8 +98,9 @@ impl PeerTransportState {
     /// there are too many links, or if the link's inbox is full.
     pub(super) fn hand_to_link(self: &Arc<Self>, peer: u64, established: EstablishedPeerConnection) {
         let connection = established.connection.clone();
-        if let Err(full) = self.queue_for_link(peer, established) {
-            stream::close(&connection, CloseCode::Refused, &full);
+        let queued = self.queue_for_link(peer, established);
+        if let Err(reason) = queued {
+            stream::close(&connection, CloseCode::Refused, &reason);
         }
     }
 
@@ -129,7 +138,7 @@ impl PeerTransportState {
     /// Removes a disconnected link, unless it is needed again. Returns whether it was removed, in which case its task ends.
     pub(super) fn remove_if_unused(&self, link: &LinkToPeer, inbox: &PeerConnectionReceiver) -> bool {
         let mut links = self.links.write();
-        if matches!(*link.target.borrow(), DesiredLinkState::Peer(_)) {
+        if link.is_peer() {
             return false;
         }
 

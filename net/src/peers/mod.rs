@@ -186,10 +186,9 @@ impl BoundPort {
     ) -> Result<Self, TransportStartError> {
         let bound = BoundSocket::bind_with_retries(listen, limits.socket_buffer, timeout)
             .await
-            .and_then(BoundSocket::check_runtime_drivers);
-        bound
-            .map(|bound| Self { bound: Some(bound) })
-            .map_err(|source| TransportStartError::Bind { addr: listen, source })
+            .and_then(BoundSocket::check_runtime_drivers)
+            .map_err(|source| TransportStartError::Bind { addr: listen, source })?;
+        Ok(Self { bound: Some(bound) })
     }
 
     /// Returns a placeholder for no port at all. A transport that is started on it opens no socket, and has neither
@@ -204,6 +203,21 @@ impl BoundPort {
     /// Fails if the socket is broken, or if the port is offline.
     pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
         self.bound.as_ref().ok_or(std::io::ErrorKind::NotConnected)?.local_addr()
+    }
+
+    /// Opens a QUIC endpoint that serves this port. The endpoint of an offline port has no socket.
+    fn open_endpoint(
+        self,
+        config: &PeerConfig,
+        server_config: quinn::ServerConfig,
+        tasks: &TransportTaskSupervisor,
+    ) -> std::io::Result<Endpoint> {
+        let Some(bound) = self.bound else {
+            return endpoint::open_offline_endpoint(&config.identity, tasks);
+        };
+
+        bound.drop_stale_packets()?;
+        endpoint::open_quic_endpoint(bound, &config.identity, Some(server_config), &config.limits, tasks)
     }
 }
 
@@ -302,20 +316,9 @@ impl PeerTransport {
         let dial_config = tls::client_config(&config.identity, tls::Alpn::Peer, &config.limits, local)?;
 
         // Open the endpoint, which both accepts and dials.
-        let dead = |source| TransportStartError::Bind { addr: config.listen, source };
-        let endpoint = match port.bound {
-            Some(bound) => bound.drop_stale_packets().and_then(|()| {
-                endpoint::open_quic_endpoint(
-                    bound,
-                    &config.identity,
-                    Some(server_config),
-                    &config.limits,
-                    &tasks,
-                )
-            }),
-            None => endpoint::open_offline_endpoint(&config.identity, &tasks),
-        };
-        let endpoint = endpoint.map_err(dead)?;
+        let endpoint = port
+            .open_endpoint(&config, server_config, &tasks)
+            .map_err(|source| TransportStartError::Bind { addr: config.listen, source })?;
 
         let limits = config.limits;
         let shared = Arc::new(PeerTransportState {
@@ -340,9 +343,8 @@ impl PeerTransport {
 
         // Start accepting, and start a link that dials each peer.
         shared.tasks.spawn("accept", accept::accept_task(shared.clone()));
-        shared.set_peer_addresses(
-            config.peers.into_iter().map(|(peer, addr)| (peer, vec![addr.to_string().into()])).collect(),
-        );
+        let addresses = config.peers.into_iter().map(|(peer, addr)| (peer, vec![addr.to_string().into()]));
+        shared.set_peer_addresses(addresses.collect());
 
         Ok(PeerTransport { shared })
     }
@@ -355,29 +357,26 @@ impl PeerTransport {
     /// Returns a [`RenewError`], and changes nothing, if the identity is unusable or does not trust a connected member.
     pub fn renew(&self, identity: &Identity) -> Result<(), RenewError> {
         let PeerTransportState { limits, local, endpoint, dial_config, trust, links, .. } = &*self.shared;
-        let links: Vec<_> = links.read().values().cloned().collect();
-        let connections = || links.iter().filter_map(|link| link.connection());
+        let links = links.all();
 
         // The renewal must not cut off a member. Any other node that is no longer trusted is simply disconnected.
-        let members =
-            links.iter().filter(|link| matches!(*link.target.borrow(), link::DesiredLinkState::Peer(_)));
-        let is_stranger = |connection| trust::check_peer_is_trusted(identity, &connection).is_err();
-        let strangers: Vec<u64> =
-            members.filter(|link| link.connection().is_some_and(is_stranger)).map(|link| link.peer).collect();
+        let strangers = members_not_trusted_by(identity, &links);
         if !strangers.is_empty() {
             return Err(RenewError::Strangers(strangers));
         }
 
         // Build both configurations before changing either, so that an error changes nothing.
         let server_config = tls::server_config(identity, limits, *local)?;
-        let dialling = tls::client_config(identity, tls::Alpn::Peer, limits, *local)?;
+        let client_config = tls::client_config(identity, tls::Alpn::Peer, limits, *local)?;
         endpoint.set_server_config(Some(server_config));
-        *lock(dial_config) = dialling;
+        *lock(dial_config) = client_config;
 
         // A peer sees a new certificate only in a new handshake.
-        if trust.renew(identity) {
-            let close = |connection| stream::close(&connection, CloseCode::Done, link::RENEWAL_CLOSE_REASON);
-            connections().for_each(close);
+        let has_new_certificate = trust.renew(identity);
+        if has_new_certificate {
+            for connection in links.iter().filter_map(|link| link.connection()) {
+                stream::close(&connection, CloseCode::Done, link::RENEWAL_CLOSE_REASON);
+            }
         }
 
         Ok(())
@@ -399,7 +398,7 @@ impl PeerTransport {
     /// Closes every peer connection because this node's hello has changed. Peers reconnect within a few milliseconds. Never
     /// blocks, may be called from any thread.
     pub fn reconnect_all_peers(&self) {
-        let links: Vec<_> = self.shared.links.read().values().cloned().collect();
+        let links = self.shared.links.all();
         for connection in links.iter().filter_map(|link| link.connection()) {
             stream::close(&connection, CloseCode::Done, "reconnecting with a new hello");
         }
@@ -438,14 +437,17 @@ impl PeerTransport {
 
     /// Returns the key fingerprints of this node and of every connected node, by node id.
     pub fn keys(&self) -> BTreeMap<u64, Fingerprint> {
-        let links: Vec<_> = self.shared.links.read().values().cloned().collect();
-        let key = |link: &Arc<LinkToPeer>| {
-            let certified = trust::peer_certificate_of(&link.connection()?)?;
-            Some((link.peer, Fingerprint(certified.fingerprint)))
-        };
+        let mut keys = BTreeMap::new();
+        for link in self.shared.links.all() {
+            if let Some(connection) = link.connection()
+                && let Some(certified) = trust::peer_certificate_of(&connection)
+            {
+                keys.insert(link.peer, Fingerprint(certified.fingerprint));
+            }
+        }
 
-        let own = (self.shared.node, self.own_key());
-        links.iter().filter_map(key).chain([own]).collect()
+        keys.insert(self.shared.node, self.own_key());
+        keys
     }
 
     /// Replaces the set of peers. Each is dialled at the first of its addresses (`host:port` or `ip:port`) that works; names are
@@ -587,13 +589,25 @@ impl PeerTransport {
             shared.tasks.wait_for_all_tasks().await;
             shared.endpoint.wait_idle().await;
         };
-        let ended = async move { tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_ok() };
+        let ends_in_time = async move { tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_ok() };
 
         // An error means that the runtime is gone, and every task with it.
-        if let Ok(false) = self.shared.tasks.handle().spawn(ended).await {
+        if let Ok(false) = self.shared.tasks.handle().spawn(ends_in_time).await {
             tracing::warn!("the transport's tasks did not end within {SHUTDOWN_TIMEOUT:?}");
         }
     }
+}
+
+/// Returns the ids of the connected members among `links` whose certificates are from no CA that `identity` trusts.
+fn members_not_trusted_by(identity: &Identity, links: &[Arc<LinkToPeer>]) -> Vec<u64> {
+    let mut untrusted = Vec::new();
+    for link in links.iter().filter(|link| link.is_peer()) {
+        let Some(connection) = link.connection() else { continue };
+        if trust::check_peer_is_trusted(identity, &connection).is_err() {
+            untrusted.push(link.peer);
+        }
+    }
+    untrusted
 }
 
 impl Drop for PeerTransport {

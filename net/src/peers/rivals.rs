@@ -34,13 +34,16 @@ impl DuplicateNodeDetector {
         now: Instant,
     ) -> Option<[PeerProcess; 2]> {
         // A process that replaces its own connection has merely dialled again.
-        let returned = older != *newer && self.replaced.as_ref() == Some(newer);
+        let is_another_process = older != *newer;
+        let has_returned = is_another_process && self.replaced.as_ref() == Some(newer);
         self.replaced = Some(older.clone());
+        if !has_returned {
+            return None;
+        }
 
-        let due = self
-            .reported_at
-            .is_none_or(|reported_at| now.duration_since(reported_at) >= DUPLICATE_NODE_REPORT_INTERVAL);
-        if !returned || !due {
+        if let Some(reported_at) = self.reported_at
+            && now.duration_since(reported_at) < DUPLICATE_NODE_REPORT_INTERVAL
+        {
             return None;
         }
 

@@ -47,6 +47,10 @@ const SNAPSHOT_RECEIVE_CHUNK_BYTES: usize = 256 * 1024;
 const QUEUED_CHUNKS_MAX: usize = 16;
 /// Largest announcement or reason, in bytes.
 const SNAPSHOT_CONTROL_FRAME_BYTES_MAX: usize = 64 * 1024;
+/// The size of a length or an offset in a frame, which is a `u64`.
+const NUMBER_BYTES: usize = size_of::<u64>();
+/// The sender pauses for at most the stall timeout divided by this number, so that the receiver does not give up.
+const STALL_TIMEOUT_TO_PAUSE_RATIO: u32 = 4;
 /// A snapshot that follows another within this time, on the same connection, is sent at full speed. The log has
 /// evidently grown faster than the rate-limited snapshot could be sent.
 const UNTHROTTLED_SNAPSHOT_RESEND_WINDOW: Duration = Duration::from_secs(60);
@@ -168,7 +172,8 @@ pub(super) fn start_sending_snapshot(
     mut report: Report,
 ) -> Result<(), SnapshotSendError> {
     let connection = link.connection().ok_or(SnapshotSendError::NotConnected)?;
-    if link.sending_snapshot.swap(true, Ordering::SeqCst) {
+    let was_sending = link.sending_snapshot.swap(true, Ordering::SeqCst);
+    if was_sending {
         return Err(SnapshotSendError::Busy);
     }
 
@@ -176,10 +181,8 @@ pub(super) fn start_sending_snapshot(
     let link = link.clone();
     shared.clone().tasks.spawn("snapshot sender", async move {
         // Limit the rate, unless a snapshot that has just been delivered did not let the peer catch up.
-        let is_outrun = lock(&link.delivered).is_some_and(|(on, at)| {
-            on == connection.stable_id() && at.elapsed() < UNTHROTTLED_SNAPSHOT_RESEND_WINDOW
-        });
-        let mut throttle = (!is_outrun).then(SnapshotThrottle::new);
+        let is_repeat = has_just_delivered_snapshot(&link, &connection);
+        let mut throttle = if is_repeat { None } else { Some(SnapshotThrottle::new()) };
 
         let sent =
             offer_and_send(&shared, &connection, announcement, body, throttle.as_mut(), &mut report).await;
@@ -197,6 +200,12 @@ pub(super) fn start_sending_snapshot(
         report(SnapshotReport::Ended(sent));
     });
     Ok(())
+}
+
+/// Returns whether a snapshot was delivered on `connection` within [`UNTHROTTLED_SNAPSHOT_RESEND_WINDOW`].
+fn has_just_delivered_snapshot(link: &LinkToPeer, connection: &Connection) -> bool {
+    let Some((connection_id, delivered_at)) = *lock(&link.delivered) else { return false };
+    connection_id == connection.stable_id() && delivered_at.elapsed() < UNTHROTTLED_SNAPSHOT_RESEND_WINDOW
 }
 
 /// Runs the sender's side of the protocol, from the offer to the receiver's verdict. Without a `throttle`, the body is
@@ -220,10 +229,10 @@ async fn offer_and_send(
         FrameReader::new(recv, SNAPSHOT_ACCEPT..=SNAPSHOT_DONE, SNAPSHOT_CONTROL_FRAME_BYTES_MAX);
 
     // Offer the snapshot, and learn from which offset the receiver needs it.
-    let mut text = BytesMut::with_capacity(8 + announcement.len());
-    text.put_u64_le(body.length());
-    text.extend_from_slice(&announcement);
-    with_stall_timeout(stall, write_frame(&mut send, SNAPSHOT_OFFER, text.freeze())).await??;
+    let mut offer = BytesMut::with_capacity(NUMBER_BYTES + announcement.len());
+    offer.put_u64_le(body.length());
+    offer.extend_from_slice(&announcement);
+    with_stall_timeout(stall, write_frame(&mut send, SNAPSHOT_OFFER, offer.freeze())).await??;
     let response = with_stall_timeout(shared.limits.snapshot_verdict, responses.next()).await??;
     let offset = accepted_offset(response, body.length())?;
 
@@ -243,11 +252,11 @@ fn accepted_offset(response: Frame, length: u64) -> Result<u64, SnapshotSendErro
         return Err(refusal_error(&response));
     }
 
-    let offset: Option<[u8; 8]> = response.payload[..].try_into().ok();
-    offset
-        .map(u64::from_le_bytes)
-        .filter(|offset| *offset <= length)
-        .ok_or_else(|| SnapshotSendError::Lost("the receiver asks for an offset past the end".into()))
+    let encoded = <[u8; NUMBER_BYTES]>::try_from(&response.payload[..]);
+    match encoded.map(u64::from_le_bytes) {
+        Ok(offset) if offset <= length => Ok(offset),
+        _ => Err(SnapshotSendError::Lost("the receiver asks for an offset past the end".into())),
+    }
 }
 
 /// Sends the body from `offset` on, and ends the stream. Fails if a write makes no progress for the time `stall`, or if
@@ -267,7 +276,9 @@ async fn send_body(
 
     while sent < body.length() {
         // When a piece is used up, take the next piece and begin to read the one after it.
-        if let Some(read) = next_read.take_if(|_| piece.is_empty()) {
+        if piece.is_empty()
+            && let Some(read) = next_read.take()
+        {
             piece = read.finish().await?;
             next_read = PieceRead::start(&body, sent + piece.len() as u64);
         }
@@ -275,29 +286,43 @@ async fn send_body(
         let chunk = piece.split_to(piece.len().min(BYTES_BETWEEN_PAUSES));
         let length = chunk.len() as u64;
         sent += length;
-
-        tokio::select! {
-            biased;
-            // Any response before the end of the body is a refusal: the rest need not be sent.
-            response = responses.next() => return Err(refusal_error(&response?)),
-            written = with_stall_timeout(stall, send.write_chunk(chunk)) => match written? {
-                // A receiver that refuses stops the stream first, so its reason may still be on the way.
-                Err(WriteError::Stopped(_)) => return Err(refusal_error(&with_stall_timeout(stall, responses.next()).await??)),
-                written => written.map_err(StreamError::from)?,
-            },
-        }
+        write_body_chunk(stall, send, responses, chunk).await?;
         report(SnapshotReport::Progress { sent });
 
-        // Keep each pause well below the time after which the receiver considers the transfer stalled.
-        let pause = throttle
-            .as_mut()
-            .map_or(Duration::ZERO, |throttle| throttle.pause_after_sending(Instant::now(), length));
-        if !pause.is_zero() {
-            tokio::time::sleep(pause.min(stall / 4)).await;
+        if let Some(throttle) = &mut throttle {
+            let pause = throttle.pause_after_sending(Instant::now(), length);
+            if !pause.is_zero() {
+                tokio::time::sleep(pause.min(stall / STALL_TIMEOUT_TO_PAUSE_RATIO)).await;
+            }
         }
     }
 
     send.finish().map_err(|error| SnapshotSendError::Lost(error.to_string()))
+}
+
+/// Writes one chunk of the body, and watches for an early refusal in the meantime.
+async fn write_body_chunk(
+    stall: Duration,
+    send: &mut SendStream,
+    responses: &mut FrameReader,
+    chunk: Bytes,
+) -> Result<(), SnapshotSendError> {
+    let written = tokio::select! {
+        biased;
+        // Any response before the end of the body is a refusal: the rest need not be sent.
+        response = responses.next() => return Err(refusal_error(&response?)),
+        written = with_stall_timeout(stall, send.write_chunk(chunk)) => written?,
+    };
+
+    match written {
+        Ok(()) => Ok(()),
+        // A receiver that refuses stops the stream first, so its reason may still be on the way.
+        Err(WriteError::Stopped(_)) => {
+            let response = with_stall_timeout(stall, responses.next()).await??;
+            Err(refusal_error(&response))
+        }
+        Err(error) => Err(SnapshotSendError::from(StreamError::from(error))),
+    }
 }
 
 /// The read of one piece of the body. It runs on a blocking thread while the piece before it is sent.
@@ -311,9 +336,13 @@ impl PieceRead {
     /// Starts reading the piece at `offset`. Returns `None` at the end of the body.
     fn start(body: &Arc<dyn SnapshotBody>, offset: u64) -> Option<Self> {
         let length = SNAPSHOT_SEND_READ_CHUNK_BYTES.min(body.length().saturating_sub(offset)) as usize;
+        if length == 0 {
+            return None;
+        }
+
         let body = body.clone();
-        let read = move || body.read(offset, length);
-        (length > 0).then(|| Self { offset, length, thread: spawn_blocking(read) })
+        let thread = spawn_blocking(move || body.read(offset, length));
+        Some(Self { offset, length, thread })
     }
 
     /// Waits for the piece. Fails if the read failed, or returned another length than was asked for.
@@ -341,6 +370,8 @@ fn refusal_error(response: &Frame) -> SnapshotSendError {
 }
 
 /// Awaits `future`, and fails with [`SnapshotSendError::Stalled`] if that takes longer than `limit`.
+///
+/// If the future itself returns a `Result`, callers write `??`: once for the timeout, and once for the future.
 async fn with_stall_timeout<T>(
     limit: Duration,
     future: impl Future<Output = T>,
@@ -358,35 +389,41 @@ pub(super) async fn receive_snapshots(
     loop {
         let (mut send, recv) = connection.accept_bi().await.map_err(|_| StreamError::Ended)?;
 
-        let (offer, body) =
-            match with_stall_timeout(shared.limits.snapshot_stall, read_offer(peer, recv)).await {
-                Ok(Ok(offered)) => offered,
-                Ok(Err(error)) if is_snapshot_offer_malformed(&error) => return Err(error),
-                Ok(Err(error)) => {
-                    count_incomplete_offer(&shared, peer, &error);
-                    continue;
-                }
-                Err(error) => {
-                    count_incomplete_offer(&shared, peer, &error);
-                    continue;
-                }
-            };
+        let offered = with_stall_timeout(shared.limits.snapshot_stall, read_offer(peer, recv)).await;
+        let (offer, body) = match offered {
+            Ok(Ok(offered)) => offered,
+            Ok(Err(error)) if is_snapshot_offer_malformed(&error) => return Err(error),
+
+            // An offer that breaks off or stalls does no harm to the connection.
+            Ok(Err(error)) => {
+                count_incomplete_offer(&shared, peer, &error);
+                continue;
+            }
+            Err(stalled) => {
+                count_incomplete_offer(&shared, peer, &stalled);
+                continue;
+            }
+        };
 
         match receive_snapshot(&shared, offer, &mut send, body).await {
             Ok(()) => shared.counters.snapshots_received.increment(),
-            Err(SnapshotSendError::Refused(reason)) => {
-                if shared.counters.snapshots_refused.increment_and_should_log() {
-                    tracing::warn!(peer, reason, "snapshot refused");
-                }
-
-                let mut text = Bytes::from(reason);
-                text.truncate(SNAPSHOT_CONTROL_FRAME_BYTES_MAX);
-                // The sender may be gone already, in which case it needs no response.
-                let _ = write_frame(&mut send, SNAPSHOT_REFUSE, text).await;
-            }
+            Err(SnapshotSendError::Refused(reason)) => send_refusal(&shared, peer, &mut send, reason).await,
             Err(error) => tracing::info!(peer, %error, "snapshot not received"),
         }
     }
+}
+
+/// Counts a refused snapshot, and sends the `reason` to `peer`.
+async fn send_refusal(shared: &PeerTransportState, peer: u64, send: &mut SendStream, reason: String) {
+    if shared.counters.snapshots_refused.increment_and_should_log() {
+        tracing::warn!(peer, reason, "snapshot refused");
+    }
+
+    let mut text = Bytes::from(reason);
+    text.truncate(SNAPSHOT_CONTROL_FRAME_BYTES_MAX);
+
+    // The sender may be gone already, in which case it needs no response.
+    let _ = write_frame(send, SNAPSHOT_REFUSE, text).await;
 }
 
 /// Returns whether the offer violates the protocol. A truncated offer does not: its sender gave up.
@@ -412,16 +449,22 @@ fn count_incomplete_offer(shared: &PeerTransportState, peer: u64, error: &dyn st
 
 /// Reads a peer's offer. Also returns the stream that will carry the body.
 async fn read_offer(peer: u64, recv: RecvStream) -> Result<(SnapshotOffer, RecvStream), StreamError> {
-    let mut frames =
-        FrameReader::new(recv, SNAPSHOT_OFFER..=SNAPSHOT_OFFER, 8 + SNAPSHOT_CONTROL_FRAME_BYTES_MAX);
-    let mut text = frames.next().await?.payload;
+    let mut frames = FrameReader::new(
+        recv,
+        SNAPSHOT_OFFER..=SNAPSHOT_OFFER,
+        NUMBER_BYTES + SNAPSHOT_CONTROL_FRAME_BYTES_MAX,
+    );
+    let payload = frames.next().await?.payload;
     let body = frames.into_stream()?;
 
     // The payload is the body's length, followed by the announcement.
-    let length = text.split_to(8.min(text.len()));
-    let length = length[..].try_into().map(u64::from_le_bytes);
-    let length = length.map_err(|_| StreamError::Content("offer without a length".into()))?;
-    Ok((SnapshotOffer { peer, announcement: text, length }, body))
+    let Some(length) = payload.first_chunk::<NUMBER_BYTES>() else {
+        return Err(StreamError::Content("offer without a length".into()));
+    };
+    let length = u64::from_le_bytes(*length);
+    let announcement = payload.slice(NUMBER_BYTES..);
+
+    Ok((SnapshotOffer { peer, announcement, length }, body))
 }
 
 /// Runs the receiver's side of the protocol for one offer. If the error is [`SnapshotSendError::Refused`], the caller
@@ -435,7 +478,7 @@ async fn receive_snapshot(
     // Ask the node whether it wants the snapshot, and from which offset.
     let length = offer.length;
     let mut writing = SnapshotWriterHandle::start(shared, offer);
-    let (offset, expects_pauses) =
+    let AcceptedOffer { offset, expects_pauses } =
         with_stall_timeout(shared.limits.snapshot_verdict, writing.wait_for_writer()).await??;
     let stall = if expects_pauses { shared.limits.snapshot_verdict } else { shared.limits.snapshot_stall };
     if offset > length {
@@ -489,12 +532,28 @@ async fn copy_snapshot_body(
     Ok(())
 }
 
+/// What the writer's thread reports when the node has accepted an offer.
+struct AcceptedOffer {
+    /// The number of bytes of the body that the node has already.
+    offset: u64,
+    /// The answer of [`SnapshotWriter::expects_pauses`].
+    expects_pauses: bool,
+}
+
+/// A message to the writer's thread.
+enum WriterInput {
+    /// The next bytes of the body.
+    Chunk(Bytes),
+    /// The body is complete.
+    End,
+}
+
 /// A handle to the writer's thread, fed through a bounded queue. Dropping it early makes the thread drop the writer.
 struct SnapshotWriterHandle {
-    /// The queue to the thread, in which `None` marks the end of the body. The sender is dropped after a failure.
-    chunks: Option<mpsc::Sender<Option<Bytes>>>,
-    /// Delivers the resume offset and [`SnapshotWriter::expects_pauses`] once the offer is accepted. Can be taken once.
-    accepted: Option<oneshot::Receiver<(u64, bool)>>,
+    /// The queue to the thread, or `None` after a failure.
+    chunks: Option<mpsc::Sender<WriterInput>>,
+    /// Delivers the acceptance of the offer, and is closed after a refusal. Can be taken once.
+    accepted: Option<oneshot::Receiver<AcceptedOffer>>,
     /// Delivers the thread's final result, whose error is the reason for a refusal. Can be taken once.
     verdict: Option<oneshot::Receiver<Result<(), String>>>,
 }
@@ -504,7 +563,7 @@ impl SnapshotWriterHandle {
     fn start(shared: &Arc<PeerTransportState>, offer: SnapshotOffer) -> Self {
         let (chunks, inbox) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let (accept, accepted) = oneshot::channel();
-        let (judge, verdict) = oneshot::channel();
+        let (send_verdict, verdict) = oneshot::channel();
 
         let reporter = shared.tasks.panic_reporter("snapshot writer");
         let shared = shared.clone();
@@ -512,61 +571,58 @@ impl SnapshotWriterHandle {
             let _reporter = reporter;
             let verdict = write_received_snapshot(&shared, offer, accept, inbox);
             // The receiving task may be gone.
-            let _ = judge.send(verdict);
+            let _ = send_verdict.send(verdict);
         });
 
         SnapshotWriterHandle { chunks: Some(chunks), accepted: Some(accepted), verdict: Some(verdict) }
     }
 
-    /// Waits until the node has accepted the offer. Returns the resume offset, and [`SnapshotWriter::expects_pauses`].
-    async fn wait_for_writer(&mut self) -> Result<(u64, bool), SnapshotSendError> {
-        match self.accepted.take() {
-            Some(accepted) => match accepted.await {
-                Ok(accepted) => Ok(accepted),
-                Err(_) => Err(self.failure_reason().await),
-            },
-            None => Err(self.failure_reason().await),
+    /// Waits until the node has accepted the offer. Fails with the reason if the node has refused it.
+    async fn wait_for_writer(&mut self) -> Result<AcceptedOffer, SnapshotSendError> {
+        if let Some(receiver) = self.accepted.take()
+            && let Ok(accepted) = receiver.await
+        {
+            return Ok(accepted);
         }
+        Err(self.failure_reason().await)
     }
 
     /// Queues the next bytes of the body, and waits if the queue is full.
     async fn chunk(&mut self, bytes: Bytes) -> Result<(), SnapshotSendError> {
-        self.send_chunk(Some(bytes)).await
+        self.send_input(WriterInput::Chunk(bytes)).await
     }
 
     /// Marks the end of the body, and waits until the writer has stored or rejected the snapshot.
     async fn finish(&mut self) -> Result<(), SnapshotSendError> {
-        self.send_chunk(None).await?;
+        self.send_input(WriterInput::End).await?;
 
-        match self.verdict.take() {
-            Some(verdict) => match verdict.await {
-                Ok(verdict) => verdict.map_err(SnapshotSendError::Refused),
-                Err(_) => Err(SnapshotSendError::Refused("the receiver failed".into())),
-            },
-            None => Err(SnapshotSendError::Refused("the receiver failed".into())),
+        if let Some(receiver) = self.verdict.take()
+            && let Ok(verdict) = receiver.await
+        {
+            return verdict.map_err(SnapshotSendError::Refused);
         }
+        Err(SnapshotSendError::Refused("the receiver failed".into()))
     }
 
-    /// Queues a chunk, or with `None` the end of the body. Fails with the thread's reason if the thread has ended.
-    async fn send_chunk(&mut self, chunk: Option<Bytes>) -> Result<(), SnapshotSendError> {
-        let given = match &self.chunks {
-            Some(chunks) => chunks.send(chunk).await.is_ok(),
+    /// Queues `input` for the thread. Fails with the thread's reason if the thread has ended.
+    async fn send_input(&mut self, input: WriterInput) -> Result<(), SnapshotSendError> {
+        let is_queued = match &self.chunks {
+            Some(chunks) => chunks.send(input).await.is_ok(),
             None => false,
         };
-        if given { Ok(()) } else { Err(self.failure_reason().await) }
+        if is_queued { Ok(()) } else { Err(self.failure_reason().await) }
     }
 
     /// Closes the queue, and returns the reason why the writer's thread has ended early.
     async fn failure_reason(&mut self) -> SnapshotSendError {
         self.chunks = None;
-        let verdict = match self.verdict.take() {
-            Some(verdict) => verdict.await.ok(),
-            None => None,
-        };
 
-        SnapshotSendError::Refused(
-            verdict.and_then(Result::err).unwrap_or_else(|| "the receiver failed".into()),
-        )
+        if let Some(receiver) = self.verdict.take()
+            && let Ok(Err(reason)) = receiver.await
+        {
+            return SnapshotSendError::Refused(reason);
+        }
+        SnapshotSendError::Refused("the receiver failed".into())
     }
 }
 
@@ -574,21 +630,27 @@ impl SnapshotWriterHandle {
 fn write_received_snapshot(
     shared: &PeerTransportState,
     offer: SnapshotOffer,
-    accept: oneshot::Sender<(u64, bool)>,
-    mut inbox: mpsc::Receiver<Option<Bytes>>,
+    accept: oneshot::Sender<AcceptedOffer>,
+    mut inbox: mpsc::Receiver<WriterInput>,
 ) -> Result<(), String> {
     let SnapshotAccept { offset, mut writer } = shared.handler.snapshot(offer)?;
-    if accept.send((offset, writer.expects_pauses())).is_err() {
+    let accepted = AcceptedOffer { offset, expects_pauses: writer.expects_pauses() };
+    let is_received = accept.send(accepted).is_ok();
+    if !is_received {
         return Err("the transfer was interrupted".into());
     }
 
-    while let Some(given) = inbox.blocking_recv() {
-        match given {
-            // The transfer was interrupted: skip the queued chunks.
-            _ if inbox.is_closed() => break,
-            Some(chunk) => writer.chunk(chunk)?,
-            None => return writer.finish(),
+    while let Some(input) = inbox.blocking_recv() {
+        // The handle is gone, so the transfer was interrupted. Skip the queued chunks.
+        if inbox.is_closed() {
+            break;
+        }
+
+        match input {
+            WriterInput::Chunk(chunk) => writer.chunk(chunk)?,
+            WriterInput::End => return writer.finish(),
         }
     }
+
     Err("the transfer was interrupted".into())
 }

@@ -59,8 +59,9 @@ impl RateLimit {
     /// Records that the stream accepted `bytes` by `now`. Returns the pause before the next write.
     pub(super) fn pause_after_sending(&mut self, now: Instant, bytes: u64) -> Duration {
         // A sender that was idle must not catch up in one burst, so most of its lag is written off.
-        let lost = (now - self.next).saturating_sub(PACING_CATCH_UP_MAX);
-        self.next = self.until.min(self.next + lost + Duration::from_secs_f64(bytes as f64 / self.rate));
+        let written_off = (now - self.next).saturating_sub(PACING_CATCH_UP_MAX);
+        let time_at_rate = Duration::from_secs_f64(bytes as f64 / self.rate);
+        self.next = self.until.min(self.next + written_off + time_at_rate);
 
         if self.next > now {
             self.held = self.next;
@@ -95,43 +96,54 @@ impl SnapshotThrottle {
     /// Records that the stream has accepted `bytes` by `now`, and returns the pause before the next write.
     pub(super) fn pause_after_sending(&mut self, now: Instant, bytes: u64) -> Duration {
         match &mut self.phase {
-            ThrottlePhase::Paced(pace) if !pace.is_over(now) => return pace.pause_after_sending(now, bytes),
-            ThrottlePhase::Offered | ThrottlePhase::Paced(_) => {
-                self.phase = ThrottlePhase::Probing { since: now, bytes: 0 }
-            }
-            ThrottlePhase::Probing { since, bytes: taken } => {
-                *taken += bytes;
-                if now - *since >= PROBE_TIME_MIN && *taken >= PROBE_BYTES_MIN {
-                    // Count only bytes that have certainly arrived: an overestimate would last for three probes.
-                    let carried = (*taken - IN_FLIGHT_BYTES_MAX) as f64 / (now - *since).as_secs_f64();
-                    self.probes.rotate_right(1);
-                    self.probes[0] = Some(carried);
+            ThrottlePhase::Paced(limit) if !limit.is_over(now) => limit.pause_after_sending(now, bytes),
 
-                    let mut pace = self.rate_limit(now, BANDWIDTH_PROBE_INTERVAL);
-                    // Pause for the bytes in flight, so that the queue that the probe has built drains first.
-                    let pause = pace.pause_after_sending(now, IN_FLIGHT_BYTES_MAX);
-                    self.phase = ThrottlePhase::Paced(pace);
-                    return pause;
+            // Begin the first probe, or the next probe once the pacing is over.
+            ThrottlePhase::Offered | ThrottlePhase::Paced(_) => {
+                self.phase = ThrottlePhase::Probing { since: now, bytes: 0 };
+                Duration::ZERO
+            }
+
+            ThrottlePhase::Probing { since, bytes: accepted } => {
+                *accepted += bytes;
+                let elapsed = now - *since;
+                if elapsed < PROBE_TIME_MIN || *accepted < PROBE_BYTES_MIN {
+                    return Duration::ZERO;
                 }
+
+                // Count only bytes that have certainly arrived: an overestimate would last for three probes.
+                let bandwidth = (*accepted - IN_FLIGHT_BYTES_MAX) as f64 / elapsed.as_secs_f64();
+                self.begin_pacing(now, bandwidth)
             }
         }
-        Duration::ZERO
+    }
+
+    /// Ends a probe that has measured `bandwidth` bytes per second, and returns the first pause of the pacing.
+    fn begin_pacing(&mut self, now: Instant, bandwidth: f64) -> Duration {
+        self.probes.rotate_right(1);
+        self.probes[0] = Some(bandwidth);
+
+        // Pause for the bytes in flight, so that the queue that the probe has built drains first.
+        let mut limit = self.rate_limit(now, BANDWIDTH_PROBE_INTERVAL);
+        let pause = limit.pause_after_sending(now, IN_FLIGHT_BYTES_MAX);
+        self.phase = ThrottlePhase::Paced(limit);
+        pause
     }
 
     /// Returns the rate limit for the log after a delivered snapshot. Returns `None` after a short snapshot, which had
     /// fewer than three probes.
     pub(super) fn rate_after_snapshot(&self, now: Instant) -> Option<RateLimit> {
-        self.probes
-            .iter()
-            .all(Option::is_some)
-            .then(|| self.rate_limit(now, REPLICATION_RATE_LIMIT_DURATION_MAX))
+        if self.probes.iter().any(Option::is_none) {
+            return None;
+        }
+        Some(self.rate_limit(now, REPLICATION_RATE_LIMIT_DURATION_MAX))
     }
 
     /// Returns a limit at a fraction of the best recent probe, which ends after `lasts`.
     fn rate_limit(&self, now: Instant, lasts: Duration) -> RateLimit {
         // Starting from one byte per second keeps the rate above zero.
-        let carried = self.probes.into_iter().flatten().fold(1.0, f64::max);
-        RateLimit { rate: carried * SNAPSHOT_BANDWIDTH_SHARE, next: now, until: now + lasts, held: now }
+        let bandwidth = self.probes.into_iter().flatten().fold(1.0, f64::max);
+        RateLimit { rate: bandwidth * SNAPSHOT_BANDWIDTH_SHARE, next: now, until: now + lasts, held: now }
     }
 }
 

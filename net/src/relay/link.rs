@@ -143,8 +143,8 @@ impl FaultyLink {
         match decision {
             FaultDecision::Cut => increment_relay_counter(&self.counters.cut),
             FaultDecision::Lost => increment_relay_counter(&self.counters.lost),
-            FaultDecision::Passed { held } if held => increment_relay_counter(&self.counters.held),
-            FaultDecision::Passed { .. } => {}
+            FaultDecision::Passed { held: true } => increment_relay_counter(&self.counters.held),
+            FaultDecision::Passed { held: false } => {}
         }
 
         if delivery.copy.is_some() {
@@ -199,8 +199,8 @@ fn draw_datagram_faults(faults: &LinkFaults, rng: &mut FaultRng) -> (DatagramSen
     }
 
     let held = rng.chance_per_mille(faults.held_per_mille);
-    let upstream = if held { rng.up_to(DATAGRAM_REORDER_DELAY_MAX) } else { Duration::ZERO };
-    let first = faults.delay + rng.up_to(faults.jitter) + upstream;
+    let hold_back = if held { rng.up_to(DATAGRAM_REORDER_DELAY_MAX) } else { Duration::ZERO };
+    let first = faults.delay + rng.up_to(faults.jitter) + hold_back;
 
     // A duplicate gets a delay of its own, even on a link without jitter.
     let doubled = rng.chance_per_mille(faults.doubled_per_mille);

@@ -114,7 +114,7 @@ impl Relay {
 
     /// Sets the faults of one source, towards the target and back. The default settings no longer apply to that source.
     pub fn set_faults_for_source(&self, source: SocketAddr, there: LinkFaults, back: LinkFaults) {
-        let route = self.routes.route_from(source);
+        let route = self.routes.own_route_for_source(source);
         route.there.set_faults(there);
         route.back.set_faults(back);
     }
@@ -211,13 +211,8 @@ impl RelayTask {
             let Some(datagram) = buffer.get(..length) else { continue };
             let Ok(upstream) = self.upstream_socket(from).await else { continue };
 
-            forward_datagram(
-                &self.routes.route_for_source(from).there,
-                &self.queue,
-                &upstream,
-                self.target,
-                datagram,
-            );
+            let route = self.routes.route_for_source(from);
+            forward_datagram(&route.there, &self.queue, &upstream, self.target, datagram);
         }
     }
 
@@ -230,13 +225,13 @@ impl RelayTask {
         }
 
         self.evict_idle_source();
-        let any = match self.target.ip() {
+        let any_port = match self.target.ip() {
             IpAddr::V4(_) => SocketAddr::from(([0; 4], 0)),
             IpAddr::V6(_) => SocketAddr::from(([0u16; 8], 0)),
         };
-        let upstream = Arc::new(bind_relay_socket(any).await?);
+        let upstream = Arc::new(bind_relay_socket(any_port).await?);
 
-        let back = RelayReturnPath {
+        let return_path = RelayReturnPath {
             upstream: upstream.clone(),
             front: self.front.clone(),
             target: self.target,
@@ -244,7 +239,7 @@ impl RelayTask {
             routes: self.routes.clone(),
             queue: self.queue.clone(),
         };
-        let returning = self.tasks.spawn(back.run());
+        let returning = self.tasks.spawn(return_path.run());
 
         self.sources
             .insert(from, RelaySourceState { upstream: upstream.clone(), heard: Instant::now(), returning });
@@ -260,8 +255,9 @@ impl RelayTask {
             return;
         }
 
-        let silent = self.sources.iter().min_by_key(|(_, source)| source.heard).map(|(from, _)| *from);
-        if let Some(source) = silent.and_then(|from| self.sources.remove(&from)) {
+        let longest_silent = self.sources.iter().min_by_key(|(_, source)| source.heard);
+        let Some((&address, _)) = longest_silent else { return };
+        if let Some(source) = self.sources.remove(&address) {
             source.returning.abort();
         }
     }
@@ -288,13 +284,8 @@ impl RelayReturnPath {
             if from == self.target
                 && let Some(datagram) = buffer.get(..length)
             {
-                forward_datagram(
-                    &self.routes.route_for_source(self.source).back,
-                    &self.queue,
-                    &self.front,
-                    self.source,
-                    datagram,
-                );
+                let route = self.routes.route_for_source(self.source);
+                forward_datagram(&route.back, &self.queue, &self.front, self.source, datagram);
             }
         }
     }
@@ -310,10 +301,16 @@ fn forward_datagram(
     datagram: &[u8],
 ) {
     let delivery = link.draw_delivery();
-    for after in [delivery.first, delivery.copy].into_iter().flatten() {
-        if after.is_zero() {
-            link.count_send_result(through.try_send_to(datagram, to).is_ok());
-        } else if !queue.push(after, link, through, to, datagram) {
+    for delay in [delivery.first, delivery.copy].into_iter().flatten() {
+        if delay.is_zero() {
+            let is_sent = through.try_send_to(datagram, to).is_ok();
+            link.count_send_result(is_sent);
+            continue;
+        }
+
+        // A queued datagram is counted when it is sent.
+        let is_queued = queue.push(delay, link, through, to, datagram);
+        if !is_queued {
             link.count_send_result(false);
         }
     }

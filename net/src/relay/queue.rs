@@ -76,7 +76,7 @@ impl DelayQueue {
             return false;
         }
 
-        let sooner = waiting.datagrams.peek().is_none_or(|next| due < next.due);
+        let is_earliest = waiting.datagrams.peek().is_none_or(|next| due < next.due);
         waiting.bytes += datagram.len();
         waiting.number += 1;
         let number = waiting.number;
@@ -88,7 +88,7 @@ impl DelayQueue {
         drop(waiting);
 
         // The sending task sleeps until the datagram that was earliest so far, which would now be too late.
-        if sooner {
+        if is_earliest {
             self.sooner.notify_one();
         }
         true
@@ -118,9 +118,10 @@ impl DelayQueue {
                 return Some(next);
             }
 
-            let sent = waiting.datagrams.pop()?;
-            waiting.bytes -= sent.datagram.len();
-            sent.link.count_send_result(sent.through.try_send_to(&sent.datagram, sent.to).is_ok());
+            let delayed = waiting.datagrams.pop()?;
+            waiting.bytes -= delayed.datagram.len();
+            let is_sent = delayed.through.try_send_to(&delayed.datagram, delayed.to).is_ok();
+            delayed.link.count_send_result(is_sent);
         }
     }
 }

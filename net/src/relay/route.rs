@@ -57,7 +57,7 @@ impl FaultyRoutes {
     }
 
     /// Returns the source's own route, and creates it if the source has used the default route so far.
-    pub(super) fn route_from(&self, source: SocketAddr) -> FaultyRoute {
+    pub(super) fn own_route_for_source(&self, source: SocketAddr) -> FaultyRoute {
         let mut per_source = self.lock_per_source();
         // Give each route a different seed.
         let seed = self.seed.wrapping_add(1 + per_source.len() as u64);
