@@ -1,4 +1,8 @@
-//! Queries to a single server, leader or not (status, metrics, the digest of its map), and [`init`], which bootstraps a cluster.
+//! Administration: queries to a single server, and [`init`], which bootstraps a cluster.
+//!
+//! A [`Clerk`] finds the leader and retries. The queries here instead ask exactly the server that is named, whether it
+//! leads or not, for its status, its metrics or the digest of its map. Each query opens a connection of its own, and
+//! fails if the server does not respond within its timeout.
 
 mod conversation;
 mod init;
@@ -24,7 +28,7 @@ use crate::wire::cluster::ClusterInfo;
 use crate::wire::members::{Members, NodeInfo};
 use crate::wire::report::{NodeReport, Readiness};
 
-/// The status of the node at `server`.
+/// Returns the status of the node at `server`.
 ///
 /// # Errors
 /// [`Error::NoAnswer`] if the node does not respond within `timeout`. Other errors if it refuses, or there is no usable identity.
@@ -32,6 +36,7 @@ pub async fn status(server: SocketAddr, options: &ConnectOptions, timeout: Durat
     into_status(request_once(server, options, timeout, RequestBody::Status).await?)
 }
 
+/// Extracts the status from the response to a status request.
 fn into_status(answer: ResponseBody) -> Result<NodeStatus> {
     match answer {
         ResponseBody::Status(status) => Ok(*status),
@@ -39,7 +44,7 @@ fn into_status(answer: ResponseBody) -> Result<NodeStatus> {
     }
 }
 
-/// The metrics of the node at `server`, counted since it started.
+/// Returns the metrics of the node at `server`, counted since it started.
 ///
 /// # Errors
 /// As [`status`]; [`Error::Unsupported`] if the node runs version 0.1.0, which does not support this request.
@@ -50,7 +55,8 @@ pub async fn metrics(server: SocketAddr, options: &ConnectOptions, timeout: Dura
     }
 }
 
-/// The members, as the node at `server` knows them. [`Clerk::members`](crate::Clerk::members) asks the leader, which knows more.
+/// Returns the members, as the node at `server` knows them. [`Clerk::members`](crate::Clerk::members) asks the leader,
+/// which knows more.
 ///
 /// # Errors
 /// As [`metrics`].
@@ -61,7 +67,7 @@ pub async fn members(server: SocketAddr, options: &ConnectOptions, timeout: Dura
     }
 }
 
-/// What the node at `server` is waiting for, why it is being rebuilt, and which peers it refuses.
+/// Returns what the node at `server` is waiting for, why it is being rebuilt, and which peers it refuses.
 ///
 /// # Errors
 /// As [`metrics`].
@@ -72,7 +78,7 @@ pub async fn node_info(server: SocketAddr, options: &ConnectOptions, timeout: Du
     }
 }
 
-/// Which cluster the node at `server` belongs to.
+/// Returns which cluster the node at `server` belongs to.
 ///
 /// # Errors
 /// As [`status`]; [`Error::Unsupported`] if the node runs version 0.2.0 or earlier.
@@ -87,7 +93,8 @@ pub async fn cluster_info(
     }
 }
 
-/// All that the node at `server` reports about itself, over one connection and within one `timeout`.
+/// Returns all that the node at `server` reports about itself, over one connection and within one `timeout`. If only
+/// the status arrives, the other parts of the report are left empty.
 ///
 /// # Errors
 /// As [`status`].
@@ -95,6 +102,7 @@ pub async fn report(server: SocketAddr, options: &ConnectOptions, timeout: Durat
     report_via_endpoint(options.new_endpoint(&[server.into()])?, server, timeout).await
 }
 
+/// Requests a report like [`report`], through an existing `endpoint`.
 pub(crate) async fn report_via_endpoint(
     endpoint: ClientEndpoint,
     server: SocketAddr,
@@ -104,7 +112,10 @@ pub(crate) async fn report_via_endpoint(
     report.ok_or_else(|| asked.err().unwrap_or(Error::NoAnswer { deadline: timeout }))
 }
 
-/// The parts of a report that arrived, and why the others did not.
+/// Requests the parts of a report one after another, beginning with the status.
+///
+/// Returns the report with the parts that have arrived, or `None` if not even the status has. The second value is the
+/// error that ended the requests early, if any.
 async fn request_report_parts(
     endpoint: ClientEndpoint,
     server: SocketAddr,
@@ -115,36 +126,41 @@ async fn request_report_parts(
         let mut conversation = AdminConnection::connect(server, endpoint, timeout).await?;
         let report =
             report.insert(NodeReport::new(into_status(conversation.request(RequestBody::Status).await?)?));
+
         for ask in NodeReport::OPTIONAL_REQUESTS {
             report.add_response(conversation.request(ask).await?);
         }
         if let Some(ask) = report.follow_up_request() {
             report.add_response(conversation.request(ask).await?);
         }
+
         Ok(())
     })
     .await;
+
     (report, asked)
 }
 
-/// Whether the node at `server` is ready. A quorum has `timeout` to confirm the leader and the node to catch up. The caller
-/// must be able to reach the leader too.
+/// Returns whether the node at `server` is ready to serve. Within `timeout`, a quorum must confirm the leader, and the
+/// node must catch up. The caller must be able to reach the leader too.
 ///
 /// # Errors
 /// As [`status`].
 pub async fn readiness(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Readiness> {
-    // A part that was lost must not pass for one that an earlier release lacks.
+    // Accept a partial report only from an older release, which does not support all requests. A part that was lost for
+    // another reason is an error.
     let whole_report = || async move {
         match request_report_parts(options.new_endpoint(&[server.into()])?, server, timeout).await {
             (Some(report), Ok(()) | Err(Error::Unsupported(_))) => Ok(report),
             (_, asked) => Err(asked.err().unwrap_or(Error::NoAnswer { deadline: timeout })),
         }
     };
+
     Clerk::connect(&[server], options)?.check_readiness(whole_report, timeout).await
 }
 
-/// The applied index of the node at `server`, and the BLAKE3 digest of its map and sessions at that index. The digest is equal on
-/// all nodes that have applied the same entries.
+/// Returns the applied index of the node at `server`, and the BLAKE3 digest of its map and sessions at that index. The
+/// digest is equal on all nodes that have applied the same entries.
 ///
 /// # Errors
 /// As [`status`].
@@ -159,6 +175,7 @@ pub async fn digest(
     }
 }
 
+/// Connects to `server`, sends one request, and returns the response, all within `timeout`.
 async fn request_once(
     server: SocketAddr,
     options: &ConnectOptions,
@@ -172,9 +189,10 @@ async fn request_once(
     .await
 }
 
+/// Runs `conversation`, and fails with [`Error::NoAnswer`] if it takes longer than `timeout`.
 async fn with_timeout<T>(timeout: Duration, conversation: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::select! {
-        // The handshake times out at the same moment, but with a different error.
+        // Check the timer first. The handshake times out at the same moment, but with a different error.
         biased;
         () = tokio::time::sleep(timeout) => Err(Error::NoAnswer { deadline: timeout }),
         answer = conversation => answer,

@@ -1,12 +1,17 @@
-//! Size-limited encoding and decoding. This module encapsulates serde and bincode.
+//! Encodes and decodes messages and stored values, with limits on their size. No other module uses bincode directly.
 //!
 //! The format is bincode 2's standard configuration: little-endian, varint integers, enums by variant number, structs in field
 //! order. Variants and fields may therefore only be added at the end, which the golden tests of each format enforce.
 //!
-//! Input from a disk or a peer is untrusted. Its length is checked first, no length inside it is trusted until that many bytes
-//! are present, and trailing bytes and non-canonical encodings are refused. Byte string fields use `octets` and text fields use
-//! `text`: both borrow from the slice and copy once, whereas `Vec<u8>` and `String` would allocate first. Lists, whose elements
-//! may take more memory than input bytes, use `deserialize_at_most`.
+//! Input from a disk or a peer is untrusted. Its total length is checked first, and no length inside it is trusted
+//! until that many bytes are present. Trailing bytes are refused. So is any encoding that is not *canonical*, that is,
+//! not exactly what the encoder would have written, because equal values must have equal hashes.
+//!
+//! To keep a false length from causing a large allocation, fields use the helpers of this module:
+//!
+//! - Byte strings use `octets`, and text uses `text`. Both borrow from the input and then copy once, whereas `Vec<u8>`
+//!   and `String` would allocate first.
+//! - Lists use `deserialize_at_most`, because their elements may take more memory than input bytes.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -18,27 +23,27 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use thiserror::Error;
 
-/// No message is longer than this many bytes, whatever limit the caller gives: 64 MiB.
+/// The longest message in bytes, whatever limit the caller gives: 64 MiB.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The initial buffer capacity. Most messages fit, which avoids repeated reallocation.
+/// The initial capacity of an encoding buffer, in bytes. Most messages fit, which avoids repeated reallocation.
 const ENCODE_BUFFER_CAPACITY: usize = 128;
 
 /// Why encoding or decoding failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CodecError {
-    /// More bytes than allowed here. Nothing was read or written.
+    /// The message is longer than its limit. Nothing was read or written.
     #[error("message of {length} bytes is over the limit of {limit}")]
     TooLong {
-        /// Bytes of the message.
+        /// The length of the message in bytes.
         length: usize,
-        /// Bytes allowed.
+        /// The limit in bytes.
         limit: usize,
     },
     /// The bytes cannot be decoded: they are corrupt, or from a release with more variants.
     #[error("message of {length} bytes is malformed: {detail}")]
     Malformed {
-        /// Bytes of the message.
+        /// The length of the message in bytes.
         length: usize,
         /// The decoder's error.
         detail: String,
@@ -46,7 +51,7 @@ pub enum CodecError {
     /// Bytes follow a complete value, which raftmap's encoder never produces.
     #[error("message has {extra} trailing bytes")]
     Trailing {
-        /// Bytes left over.
+        /// The number of bytes after the value.
         extra: usize,
     },
     /// The format cannot represent the value. This indicates a bug in raftmap.
@@ -72,33 +77,36 @@ pub(crate) fn encode_into<T: Serialize>(
 ) -> Result<(), CodecError> {
     let start = out.len();
     let written = bincode::serde::encode_into_std_write(value, out, config::standard());
+
     let limit = limit.min(MESSAGE_BYTES_MAX);
     let outcome = match written {
         Ok(length) if length > limit => Err(CodecError::TooLong { length, limit }),
         Ok(_) => Ok(()),
         Err(error) => Err(CodecError::Unencodable { detail: error.to_string() }),
     };
+
     if outcome.is_err() {
         out.truncate(start);
     }
     outcome
 }
 
-/// The encoded length of `value`.
+/// Returns the length of the encoding of `value` in bytes, without storing the encoding.
 pub(crate) fn encoded_length<T: Serialize>(value: &T) -> usize {
     let mut size = SizeWriter::default();
-    // What cannot be encoded is refused before it is proposed.
+    // The error can be ignored, because a value that cannot be encoded is refused before it is proposed to the log.
     let _encodable = bincode::serde::encode_into_writer(value, &mut size, config::standard());
     size.bytes_written
 }
 
-/// A checksum of the encoding of `value`, computed without buffering it.
+/// Returns the CRC-32 of the encoding of `value`, without storing the encoding.
 pub(crate) fn checksum<T: Serialize>(value: &T) -> u32 {
     let mut checksum = ChecksumWriter(crc32fast::Hasher::new());
     let _encodable = bincode::serde::encode_into_writer(value, &mut checksum, config::standard());
     checksum.0.finalize()
 }
 
+/// A writer that feeds its bytes to a checksum.
 struct ChecksumWriter(crc32fast::Hasher);
 
 impl Writer for ChecksumWriter {
@@ -118,7 +126,8 @@ where
     Ok(value)
 }
 
-/// As [`decode`], without encoding the value again to compare: for bytes that are neither stored nor hashed.
+/// Decodes like [`decode`], but skips the check for a canonical encoding, which encodes the value again. Use it only
+/// for bytes that are neither stored nor hashed.
 pub(crate) fn decode_without_canonical_check<'de, T: Deserialize<'de>>(
     bytes: &'de [u8],
     limit: usize,
@@ -128,8 +137,10 @@ pub(crate) fn decode_without_canonical_check<'de, T: Deserialize<'de>>(
     if length > limit {
         return Err(CodecError::TooLong { length, limit });
     }
-    // bincode limits memory rather than bytes read (a one-byte integer counts as up to 16), and its limit is a compile-time
-    // constant. Each size class allows 16 bytes of memory per byte of its longest message.
+
+    // bincode limits memory rather than bytes read, and a one-byte integer may take up to 16 bytes. Its limit is a
+    // compile-time constant, so messages are sorted into three size classes. Each class allows 16 bytes of memory per
+    // byte of its longest message.
     match length {
         0..=0xFFF => decode_with_memory_limit::<T, 0x1_0000>(bytes),
         0x1000..=0xF_FFFF => decode_with_memory_limit::<T, 0x100_0000>(bytes),
@@ -146,7 +157,8 @@ fn check_canonical<T: Serialize>(value: &T, bytes: &[u8]) -> Result<(), CodecErr
     })
 }
 
-/// A writer that accepts only these bytes, comparing without copying.
+/// A writer that compares instead of storing. It holds the bytes that are still expected, and fails at the first
+/// difference.
 struct ComparingWriter<'a>(&'a [u8]);
 
 impl Writer for ComparingWriter<'_> {
@@ -156,19 +168,21 @@ impl Writer for ComparingWriter<'_> {
     }
 }
 
+/// Decodes one value from all of `bytes`, and fails if that would take more than `MEMORY` bytes of memory.
 fn decode_with_memory_limit<'de, T: Deserialize<'de>, const MEMORY: usize>(
     bytes: &'de [u8],
 ) -> Result<T, CodecError> {
     let decoded = bincode::serde::borrow_decode_from_slice(bytes, config::standard().with_limit::<MEMORY>());
     let (value, read) =
         decoded.map_err(|error| CodecError::Malformed { length: bytes.len(), detail: error.to_string() })?;
+
     match bytes.len().saturating_sub(read) {
         0 => Ok(value),
         extra => Err(CodecError::Trailing { extra }),
     }
 }
 
-/// For `#[serde(with = "crate::codec::octets")]` on a field of [`bytes::Bytes`].
+/// Encodes a field of [`bytes::Bytes`]. Use it as `#[serde(with = "crate::codec::octets")]`.
 pub(crate) mod octets {
     use bytes::Bytes;
     use serde::{Deserialize, Deserializer, Serializer};
@@ -182,7 +196,7 @@ pub(crate) mod octets {
     }
 }
 
-/// For `#[serde(with = "crate::codec::optional_octets")]` on a field of `Option<Bytes>`.
+/// Encodes a field of `Option<Bytes>`. Use it as `#[serde(with = "crate::codec::optional_octets")]`.
 pub(crate) mod optional_octets {
     use bytes::Bytes;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -196,7 +210,7 @@ pub(crate) mod optional_octets {
     }
 }
 
-/// For `#[serde(with = "crate::codec::text")]` on a field of `String`.
+/// Encodes a field of `String`. Use it as `#[serde(with = "crate::codec::text")]`.
 pub(crate) mod text {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -209,13 +223,14 @@ pub(crate) mod text {
     }
 }
 
-/// For `#[serde(with = "crate::codec::named_numbers")]` on a field of `BTreeMap<String, u64>`: more than 4,096 names are refused.
+/// Encodes a field of `BTreeMap<String, u64>`, such as a node's metrics. Use it as
+/// `#[serde(with = "crate::codec::named_numbers")]`.
 pub(crate) mod named_numbers {
     use std::collections::BTreeMap;
 
     use serde::{Deserializer, Serialize, Serializer};
 
-    /// Real messages have a few dozen.
+    /// The most names that are decoded. Real messages have a few dozen.
     const NAMES_MAX: usize = 4096;
 
     pub(crate) fn serialize<S: Serializer>(
@@ -233,8 +248,8 @@ pub(crate) mod named_numbers {
     }
 }
 
-/// For `#[serde(deserialize_with = "crate::codec::deserialize_at_most::<MAX, _, _>")]` on a field of `Vec<T>`: refuses a list of
-/// more than `MAX` elements, and allocates only as elements are decoded.
+/// Decodes a field of `Vec<T>`, and refuses a list of more than `MAX` elements. Memory is allocated only as elements
+/// are decoded. Use it as `#[serde(deserialize_with = "crate::codec::deserialize_at_most::<MAX, _, _>")]`.
 pub(crate) fn deserialize_at_most<'de, const MAX: usize, T, D>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     T: Deserialize<'de>,
@@ -243,6 +258,7 @@ where
     deserializer.deserialize_seq(BoundedVecVisitor::<T, MAX>(PhantomData))
 }
 
+/// The serde visitor behind [`deserialize_at_most`].
 struct BoundedVecVisitor<T, const MAX: usize>(PhantomData<T>);
 
 impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedVecVisitor<T, MAX> {
@@ -264,10 +280,14 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedVecVisi
     }
 }
 
-/// Reads the same encoding without serde and without copies, for the hot path of applying a write.
+/// A cursor that reads bincode's encoding by hand, without serde and without copies, for the hot path of applying a
+/// write. It holds the bytes that have not been read yet.
+///
+/// Every method returns `None` if the input ends early or is not canonical.
 pub(crate) struct ZeroCopyDecoder<'a>(pub(crate) &'a [u8]);
 
 impl<'a> ZeroCopyDecoder<'a> {
+    /// Reads the next `N` bytes.
     pub(crate) fn read_byte_array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (array, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;
@@ -275,9 +295,14 @@ impl<'a> ZeroCopyDecoder<'a> {
     }
 
     /// Reads a varint, which must be in its canonical (shortest) encoding.
+    ///
+    /// A first byte up to 250 is the number itself. The bytes 251, 252 and 253 announce a little-endian number of 2, 4
+    /// and 8 bytes.
     #[inline]
     pub(crate) fn read_varint(&mut self) -> Option<u64> {
         let [first] = self.read_byte_array()?;
+
+        // `least` is the smallest number that needs an encoding of this length.
         let (number, least) = match first {
             ..=250 => return Some(first.into()),
             251 => (u16::from_le_bytes(self.read_byte_array()?).into(), 251),
@@ -293,7 +318,8 @@ impl<'a> ZeroCopyDecoder<'a> {
         self.read_varint().map(|number| (number >> 1).cast_signed() ^ -(number & 1).cast_signed())
     }
 
-    /// Reads an `Option`, whose content `read` reads.
+    /// Reads an `Option`, using `read` for its content. The outer `None` means that the input is invalid, and
+    /// `Some(None)` that the value is absent.
     pub(crate) fn read_option<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
         match self.read_byte_array()? {
             [0] => Some(None),
@@ -302,6 +328,7 @@ impl<'a> ZeroCopyDecoder<'a> {
         }
     }
 
+    /// Reads a byte string: its length as a varint, and then its bytes.
     #[inline]
     pub(crate) fn read_length_prefixed(&mut self) -> Option<&'a [u8]> {
         let length = usize::try_from(self.read_varint()?).ok()?;

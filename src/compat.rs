@@ -1,5 +1,10 @@
-//! The names that released versions have for items that were renamed or moved since. They are hidden from the documentation, and cause no
-//! warning, except `insert`: code that is ported from another map must not call it by mistake. `tests/released/face` compiles against each of them.
+//! Keeps the names from earlier releases working, for items that have been renamed or moved since.
+//!
+//! Each item here is an alias, or forwards to the item with the current name, where the documentation is. The old names
+//! are hidden from the documentation and cause no warning. The exceptions are `insert` and `insert_for`, which are
+//! deprecated: they store under a *new* key, and code that is ported from another map must not call them by mistake.
+//!
+//! The tests in `tests/released/face` compile against each of these names.
 
 #![allow(missing_docs, clippy::missing_errors_doc, reason = "the new names have the documentation")]
 
@@ -17,15 +22,17 @@ pub use crate::typed::*;
 use crate::{Attempt, Clerk, Keys, Node, NodeOptions, Pair, Result, Transaction, blocking};
 pub use crate::{cluster::*, errors::*, results::*, settings::*};
 
+/// The old names that the module `admin` re-exports.
 pub(crate) mod in_admin {
     pub use crate::admin::{metrics as figures, node_info as about};
 }
 
+/// The old names that the module `results` re-exports.
 pub(crate) mod in_results {
     pub use crate::clerk::PushedKey as InsertedKey;
 }
 
-/// Defines `insert` and `insert_for`, which were renamed to `push` and `push_for`.
+/// Hides and deprecates the given methods `insert` and `insert_for`, whose current names are `push` and `push_for`.
 macro_rules! inserts {
     ($($method:item)*) => {$(
         #[doc(hidden)]
@@ -38,7 +45,7 @@ macro_rules! inserts {
     )*};
 }
 
-// Each method is hidden by itself: cargo-semver-checks takes the methods of a hidden `impl` for removed.
+// Each method is hidden separately, because cargo-semver-checks treats the methods of a hidden `impl` as removed.
 impl Clerk {
     inserts! {
         pub async fn insert(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Bytes> {

@@ -1,4 +1,7 @@
-//! A node's settings, validated once at startup.
+//! The basic settings of a node, and their validation.
+//!
+//! [`NodeConfig`] is a plain struct, which is validated once when the node starts. `NodeOptions` wraps it and adds the
+//! less common settings.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,8 +14,11 @@ use raftmap_storage::types::NodeId;
 pub use crate::kv::Limits;
 use crate::raft::entry::VOTERS_MAX;
 
-/// A node's settings. Only [`limits`](Self::limits) and the ids of [`peers`](Self::peers) must be equal on all members; they are
-/// written to the log at bootstrap. The limits never change. For membership changes see [`NodeOptions`](crate::NodeOptions).
+/// A node's settings.
+///
+/// Only [`limits`](Self::limits) and the ids of [`peers`](Self::peers) must be equal on all members. They are written
+/// to the log when the cluster is created, and the limits never change. For membership changes, see
+/// [`NodeOptions`](crate::NodeOptions).
 ///
 /// ```
 /// let config = raftmap::NodeConfig::new(1, "data/1", "127.0.0.1:7001".parse()?);
@@ -21,8 +27,8 @@ use crate::raft::entry::VOTERS_MAX;
 /// ```
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// This member's id, at least 1. Never start it with a stale copy of its data directory, nor with an emptied one while any
-    /// member supports only protocol version 1.
+    /// This member's id, at least 1. Never start a member with a stale copy of its data directory. While any member
+    /// supports only protocol version 1, do not start a member with an emptied directory either.
     pub id: u64,
     /// The data directory, for the write-ahead log and snapshots: on a local disk, one directory per node. A relative path
     /// depends on the working directory; the node logs the resolved path.
@@ -32,13 +38,16 @@ pub struct NodeConfig {
     /// All members including this one, with the addresses at which the others reach them, all of one address family. If empty,
     /// this node runs alone, as an embedded map with a log.
     pub peers: BTreeMap<u64, SocketAddr>,
-    /// The size limit of the Raft log in bytes, at least 1,000. Default 64 MiB; `None` disables compaction, and keeps the map in
-    /// memory. The map is snapshotted by three quarters of the limit, and the log stays below twice the limit plus one entry of
-    /// the largest size.
-    /// Members may have different limits: after an election a member may have to hold as much as another's limit allowed.
+    /// The *bound* of the Raft log: its size limit in bytes, at least 1,000. The default is 64 MiB. `None` disables
+    /// compaction, and keeps the map in memory.
     ///
-    /// The default limit [grows with the map](crate::NodeOptions::let_log_follow_map), which makes writes to a large one faster.
-    /// Any other is kept, and so is 64 MiB after [`NodeOptions::keep_log_bound`](crate::NodeOptions::keep_log_bound).
+    /// A snapshot of the map is taken by the time the log reaches three quarters of the bound. The log stays below
+    /// twice the bound, plus one entry of the largest size. Members may have different bounds, but after an election a
+    /// member may have to hold as much log as another member's bound allowed.
+    ///
+    /// The default bound [grows with the map](crate::NodeOptions::let_log_follow_map), which makes writes to a large
+    /// map faster. Any other bound is fixed, and so is 64 MiB after
+    /// [`NodeOptions::keep_log_bound`](crate::NodeOptions::keep_log_bound).
     ///
     /// Each snapshot writes the whole map, so two kinds of node let the bound grow with the map:
     ///
@@ -47,10 +56,13 @@ pub struct NodeConfig {
     /// | a member with the default bound, or after `NodeOptions::let_log_follow_map` | half of the map | 64 MiB | 64 MiB | 300 MiB | 2 GiB, the most |
     /// | `Node::open`, `blocking::Map::open` | eight times the map, up to 256 MiB; or four thirds of it, if that is more | 128 MiB | 256 MiB | 800 MiB | 2 GiB |
     ///
-    /// The first row counts the latest snapshot, the second the map at its largest since then. A node whose disk may lack room
-    /// for the next snapshot compacts as if the bound had not grown, and on a small disk the bound is at most a quarter of what
-    /// two snapshots leave. With tables a snapshot writes only the changes, so the bound does not grow, and is at most two thirds
-    /// of a share and 256 MiB.
+    /// In the first row, the size of the map is that of the latest snapshot. In the second row, it is the largest size
+    /// since that snapshot. A node whose disk may be too full for the next snapshot compacts as if the bound had not
+    /// grown. On a small disk, the bound is at most a quarter of the space that two snapshots leave.
+    ///
+    /// If the map has outgrown memory and is kept in tables on disk, a snapshot writes only the changes. The bound then
+    /// does not grow. It is at most 256 MiB, and at most two thirds of the node's *memory share*, the size of map that
+    /// it keeps in memory.
     ///
     /// A node that starts with more log than its bound allows delays writes until it has written a snapshot. Members stagger
     /// their first snapshots, so that they do not all write at once. While writes arrive and the log is below the bound, a large
@@ -65,11 +77,13 @@ pub struct NodeConfig {
     /// | compacted log files, kept for reuse as `tmp-*` | no more than the log has needed at once; deleted after 10 s without reuse, or if the disk is nearly full |
     /// | snapshots | each as large as the map; two while one is written, more during a transfer |
     pub max_raft_state: Option<u64>,
-    /// The cluster's secret, which [`new_cluster`](crate::net::identity::new_cluster) makes and from which the node issues its own
-    /// certificate, or a directory with `ca.pem`, `cert.pem` and `key.pem`. `None` uses the development identity, which works on loopback addresses
-    /// only and can open any cluster's log.
+    /// The directory with the node's credentials. This is either the cluster's secret, which
+    /// [`new_cluster`](crate::net::identity::new_cluster) creates and from which the node issues its own certificate,
+    /// or a directory with `ca.pem`, `cert.pem` and `key.pem`.
+    ///
+    /// `None` uses the development identity, which works on loopback addresses only and can open any cluster's log.
     pub identity: Option<PathBuf>,
-    /// The replicated limits of keys, values and sessions.
+    /// The limits on keys, values and sessions, which are the same on all members.
     pub limits: Limits,
     /// The heartbeat interval and the election timeouts.
     pub timing: Timing,
@@ -97,19 +111,23 @@ impl Default for Timing {
     }
 }
 
-/// The unit in which the Raft core counts the times in `Timing`.
+/// The length of a tick, the unit in which the Raft core counts the times in `Timing`.
 pub(crate) const RAFT_TICK: Duration = Duration::from_millis(10);
-/// The lowest size limit of the log: one small entry, a hard state and a no-op must fit.
+
+/// The lowest size limit of the log, in bytes. One small entry, a hard state and a no-op must fit.
 pub const MAX_RAFT_STATE_MIN: u64 = 1_000;
-/// The least memory that a member can be given. Its process needs more than that before it holds a key.
+
+/// The least memory that a member can be given, in bytes. Its process needs more than that before it holds a key.
 pub(crate) const MEMBER_MEMORY_MIN: u64 = 16 << 20;
-/// The least memory that a private map can be given. A smaller number is meant as MiB or GiB.
+
+/// The least memory that a private map can be given, in bytes. A smaller number was probably meant as MiB or GiB.
 pub(crate) const PRIVATE_MAP_MEMORY_MIN: u64 = 1 << 20;
-/// The default size limit of the log.
+
+/// The default size limit of the log, in bytes.
 pub const MAX_RAFT_STATE_DEFAULT: u64 = 64 << 20;
 
 impl NodeConfig {
-    /// The settings of a single node without peers, with defaults for everything else.
+    /// Returns the settings of a single node without peers, with defaults for everything else.
     pub fn new(id: u64, dir: impl Into<PathBuf>, listen: SocketAddr) -> Self {
         Self {
             id,
@@ -123,7 +141,7 @@ impl NodeConfig {
         }
     }
 
-    /// The members by id, this one included.
+    /// Returns the addresses of the members by id, including this node.
     pub fn members(&self) -> BTreeMap<NodeId, SocketAddr> {
         let mut members: BTreeMap<_, _> =
             self.peers.iter().map(|(id, address)| (NodeId(*id), *address)).collect();
@@ -137,23 +155,26 @@ impl NodeConfig {
     /// The first invalid setting, with its value and limit.
     pub fn validate(&self) -> Result<(), ConfigError> {
         check_peer_ids(self.id, self.peers.keys().copied().collect())?;
+
         let mut by_address = BTreeMap::new();
         for (id, address) in &self.peers {
             if let Some(other) = by_address.insert(address, id) {
                 return Err(ConfigError::SameAddress { address: *address, ids: (*other, *id) });
             }
         }
+
         if let Some(bound) = self.max_raft_state
             && bound < MAX_RAFT_STATE_MIN
         {
             return Err(ConfigError::LogTooSmall { bound, least: MAX_RAFT_STATE_MIN });
         }
+
         self.limits.validate().map_err(|error| ConfigError::Limits(error.to_string()))?;
         self.timing.validate()
     }
 }
 
-/// Checks the ids in a list of peers, which is empty or has the node's own.
+/// Checks the node's own `id` and the ids of its `peers`. The list must either be empty or include the node itself.
 pub(crate) fn check_peer_ids(id: u64, peers: Vec<u64>) -> Result<(), ConfigError> {
     match peers.len() {
         _ if id == 0 || peers.contains(&0) => Err(ConfigError::ZeroId),
@@ -164,21 +185,24 @@ pub(crate) fn check_peer_ids(id: u64, peers: Vec<u64>) -> Result<(), ConfigError
 }
 
 impl Timing {
+    /// Checks that the times can be counted in ticks, and leave room for heartbeats and for random timeouts.
     fn validate(&self) -> Result<(), ConfigError> {
         if self.heartbeat < RAFT_TICK {
             return Err(ConfigError::HeartbeatTooShort { heartbeat: self.heartbeat, least: RAFT_TICK });
         }
+
         let least = self.heartbeat.saturating_mul(4);
         if self.election_min < least {
             return Err(ConfigError::ElectionTooShort { election: self.election_min, least });
         }
+
         if self.election_max < self.election_min.saturating_add(RAFT_TICK) {
             return Err(ConfigError::ElectionRange { min: self.election_min, max: self.election_max });
         }
         Ok(())
     }
 
-    /// The heartbeat interval and the shortest and longest election timeout, in ticks.
+    /// Returns the heartbeat interval, the shortest election timeout and the longest election timeout, in ticks.
     pub(crate) fn heartbeat_and_election_ticks(&self) -> (u32, u32, u32) {
         (
             duration_to_ticks(self.heartbeat).max(1),

@@ -1,7 +1,8 @@
 //! Converts the crate's other errors into [`Error`], so that one `Result` serves a whole program.
 //!
-//! An error that holds a call's [`Error`] becomes that error, so an unknown outcome stays one. A change that goes on becomes
-//! [`Error::Unfinished`], and anything else [`Error::Other`].
+//! An error that wraps the [`Error`] of a call is unwrapped, so that a write with an unknown outcome is still
+//! recognized as such. An error about a change that continues in the cluster becomes [`Error::Unfinished`]. Any other
+//! error becomes [`Error::Other`].
 
 use raftmap_net::IdentityError;
 
@@ -15,6 +16,7 @@ use crate::errors::{
 };
 use crate::restore::RestoreError;
 
+/// Implements the conversion of each listed error type into [`Error::Other`].
 macro_rules! others {
     ($($other:ty),*) => {$(
         impl From<$other> for Error {
@@ -38,7 +40,9 @@ others!(
 others!(BackupError, RestoreError, SourceError);
 #[cfg(feature = "redis")]
 others!(crate::redis::ListenError);
-// A program meets these while it prepares a start: `free_addresses` returns one, and parsing a listen address the other.
+
+// A program meets these two while it prepares a start: `free_addresses` returns an I/O error, and parsing a listen
+// address returns the other.
 others!(std::io::Error, std::net::AddrParseError);
 
 impl From<MemberError> for Error {
@@ -67,12 +71,12 @@ impl From<InitError> for Error {
     }
 }
 
-/// The cause alone. As after a loop of puts, the rows before the failure are stored.
+/// Keeps only the cause of a failed load. As after a loop of puts, the rows before the failure are stored.
 impl<E: Into<Box<dyn std::error::Error + Send + Sync>>, P> From<LoadError<E, P>> for Error {
     fn from(error: LoadError<E, P>) -> Self {
         match error.cause {
             BulkLoadStopCause::Map(error) => error,
-            // The rows may come from a map too.
+            // The source of the rows may be another map, whose error is then passed on as it is.
             BulkLoadStopCause::Row(error) => error.into().downcast().map_or_else(Self::Other, |error| *error),
         }
     }
@@ -81,7 +85,8 @@ impl<E: Into<Box<dyn std::error::Error + Send + Sync>>, P> From<LoadError<E, P>>
 #[cfg(feature = "mapreduce")]
 impl From<crate::mapreduce::Error> for Error {
     fn from(error: crate::mapreduce::Error) -> Self {
-        // Even a failed call stays wrapped: the job's message says that it can be resumed, and `is_in_doubt` looks inside.
+        // Even a failed call stays wrapped, because the job's message says that the job can be resumed. `is_in_doubt`
+        // still finds the wrapped error.
         Self::Other(error.into())
     }
 }

@@ -1,17 +1,20 @@
-//! Reads gzip data as `gzip -d` does: any number of members, and then any number of zeros, with which tapes and raw volumes pad it.
+//! Decompresses gzip data as `gzip -d` does, for backups and imports.
+//!
+//! A gzip file is a series of *members*, each of them compressed separately. Tapes and raw volumes pad the file with
+//! zeros. [`GzipReader`] reads all members and accepts such padding, but refuses any other bytes after the last member.
 
 use std::io::{self, BufRead, BufReader, Read};
 
 use flate2::bufread::GzDecoder;
 
-/// The decompressed bytes of `R`.
+/// A reader that yields the decompressed bytes of the gzip data in `R`.
 pub struct GzipReader<R> {
-    /// `None` after the last member.
+    /// The decoder of the current gzip member. `None` after the last member.
     member: Option<GzDecoder<BufReader<R>>>,
 }
 
 impl<R: Read> GzipReader<R> {
-    /// `input` begins with the first member.
+    /// Creates a reader for `input`, which must begin with a gzip member.
     pub fn new(input: R) -> Self {
         Self { member: Some(GzDecoder::new(BufReader::new(input))) }
     }
@@ -24,6 +27,8 @@ impl<R: Read> Read for GzipReader<R> {
             if length > 0 || buffer.is_empty() {
                 return Ok(length);
             }
+
+            // This member has ended. Continue with the next member, if there is one.
             let has_next = !is_at_padding(member.get_mut())?;
             self.member =
                 self.member.take().filter(|_| has_next).map(|ended| GzDecoder::new(ended.into_inner()));
@@ -32,16 +37,20 @@ impl<R: Read> Read for GzipReader<R> {
     }
 }
 
-/// Whether no member follows. Reads the padding to its end.
+/// Returns whether the rest of `input` is padding, so that no member follows. Consumes the padding, and fails if other
+/// bytes follow the zeros.
 fn is_at_padding(input: &mut impl BufRead) -> io::Result<bool> {
+    // A member never begins with a zero.
     if input.fill_buf()?.first().is_some_and(|first| *first != 0) {
         return Ok(false);
     }
+
     loop {
         let zeros = input.fill_buf()?;
         if zeros.iter().any(|byte| *byte != 0) {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "other bytes follow the gzip data"));
         }
+
         match zeros.len() {
             0 => return Ok(true),
             length => input.consume(length),

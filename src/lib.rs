@@ -141,11 +141,11 @@
 //!
 //! The manual, in `docs/` of this package, states every guarantee in full, and explains how to add, replace and remove members.
 
-// Re-exported here, for its macros.
+// Storage is re-exported with `extern crate`, so that its macro `sometimes!` is in scope in every module.
 #[macro_use(sometimes)]
 pub extern crate raftmap_storage as storage;
 
-/// The size of a costly unit test: `few`, or `all` if `RAFTMAP_EXHAUSTIVE` is set, as in `.ci/full slow`.
+/// Chooses the size of a costly unit test: `few`, or `all` if `RAFTMAP_EXHAUSTIVE` is set, as in `.ci/full slow`.
 #[cfg(test)]
 macro_rules! sample {
     ($few:expr, $all:expr) => {
@@ -230,7 +230,7 @@ pub mod cluster {
     pub use crate::wire::report::{NodeReport, Readiness};
 }
 
-/// The errors besides [`Error`], and the details within it.
+/// The error types other than [`Error`], and the types that its variants contain.
 pub mod errors {
     pub use crate::clerk::error::Limit;
     pub use crate::clerk::{BulkLoadStopCause, ConnectError, LoadError, MemberError, Pending, PutManyError};
@@ -254,14 +254,14 @@ pub mod results {
     pub use crate::kv::{Command, Page, PairRef, Reply, Scan, WithTtl};
 }
 
-/// The finer settings of nodes and clients, and their defaults.
+/// The less common settings of nodes and clients, and their defaults.
 pub mod settings {
     pub use crate::clerk::{DEFAULT_DEADLINE, Reads};
     pub use crate::config::{Limits, MAX_RAFT_STATE_DEFAULT, MAX_RAFT_STATE_MIN, Timing};
     pub use crate::node::Repair;
 }
 
-/// The manual's examples, compiled and run.
+/// Includes the manual's pages, so that their examples are compiled and run as tests.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 #[doc = include_str!("../docs/private-maps.md")]

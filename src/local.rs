@@ -1,4 +1,7 @@
-//! A whole cluster in one process, for experiments and tests: real QUIC on loopback, real logs, one data directory per node.
+//! Runs a whole cluster in one process, for experiments and tests.
+//!
+//! Nothing is simulated: the nodes talk QUIC on loopback, and each writes a real log in its own data directory. The
+//! members of a new cluster must know each other's addresses before they start, so this module also finds free ports.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -16,7 +19,7 @@ use crate::config::NodeConfig;
 use crate::node::core::stop::chain;
 use crate::node::{Node, StartError};
 
-/// How long [`local_cluster`] waits for each node.
+/// How long [`local_cluster`] waits for each node to serve.
 pub(crate) const LOCAL_CLUSTER_READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts `nodes` members on free loopback ports, in the directories `1`, `2`, … under `dir`, and waits until all serve.
@@ -24,17 +27,19 @@ pub(crate) const LOCAL_CLUSTER_READY_TIMEOUT: Duration = Duration::from_secs(60)
 /// # Errors
 /// A node failed to start, or a node did not serve within a minute.
 pub async fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Node>, StartError> {
+    // Start all nodes before waiting for any, because none can serve without a quorum.
     let mut cluster = Vec::new();
     for config in local_configs(nodes, dir.as_ref())? {
         cluster.push(Node::start(config).await?);
     }
+
     for node in &cluster {
         node.wait_ready(LOCAL_CLUSTER_READY_TIMEOUT).await.map_err(not_ready_error)?;
     }
     Ok(cluster)
 }
 
-/// The settings of the members of a [`local_cluster`].
+/// Returns the settings for each of the `nodes` members of a [`local_cluster`] under `dir`.
 pub(crate) fn local_configs(nodes: u64, dir: &Path) -> Result<Vec<NodeConfig>, StartError> {
     let peers = free_addresses(nodes).map_err(|source| StartError::Io { path: dir.into(), source })?;
     let config = |(&id, &listen): (&u64, _)| NodeConfig {
@@ -44,13 +49,16 @@ pub(crate) fn local_configs(nodes: u64, dir: &Path) -> Result<Vec<NodeConfig>, S
     Ok(peers.iter().map(config).collect())
 }
 
+/// Wraps the error of a failed wait for a node that has started.
 pub(crate) fn not_ready_error(error: impl std::error::Error) -> StartError {
     StartError::NotReady(chain(&error))
 }
 
-/// Node ids from 1, each with a loopback address that was free a moment ago. No two calls in a process return the same address.
-/// The ports lie outside the ephemeral range, so only a socket that names one can take it. A child process that is starting may
-/// hold a port for a moment longer; a node waits for that.
+/// Returns the node ids from 1 to `nodes`, each with a loopback address that was free a moment ago.
+///
+/// No two calls in a process return the same address. The ports lie outside the range from which the system assigns
+/// ports, so only a socket that names such a port can take it. A child process that is starting may hold a port for a
+/// moment longer, and a node waits for that.
 ///
 /// # Errors
 /// The system has no free port left.
@@ -58,13 +66,16 @@ pub fn free_addresses(nodes: u64) -> io::Result<BTreeMap<u64, SocketAddr>> {
     (1..=nodes).map(|id| Ok((id, free_address()?))).collect()
 }
 
-/// Above the ports of most services, and below the ephemeral range.
+/// The ports for local nodes. They lie above the ports of most services, and below the range from which the system
+/// assigns ports.
 const LOOPBACK_NODE_PORTS: Range<u16> = 16_384..32_768;
 
+/// Returns the next loopback address in [`LOOPBACK_NODE_PORTS`] that can be bound.
 fn free_address() -> io::Result<SocketAddr> {
     static NEXT: OnceLock<AtomicU16> = OnceLock::new();
     let probe = |port| without_forks(|| UdpSocket::bind((Ipv4Addr::LOCALHOST, port))?.local_addr());
-    // Concurrent processes start at different ports.
+
+    // Begin at a random port, so that concurrent processes are unlikely to pick the same ports.
     let next = NEXT.get_or_init(|| AtomicU16::new(RandomState::new().hash_one(()) as u16));
     for _ in LOOPBACK_NODE_PORTS {
         let port = LOOPBACK_NODE_PORTS.start
@@ -73,6 +84,8 @@ fn free_address() -> io::Result<SocketAddr> {
             return Ok(address);
         }
     }
+
+    // The whole range is taken, so let the system choose.
     probe(0)
 }
 

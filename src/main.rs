@@ -1,4 +1,5 @@
-//! The `raftmap` command: a node, calls on a cluster, and looks at both. `raftmap help` tells the rest.
+//! The entry point of the `raftmap` command, which runs a node, makes calls on a map, and inspects clusters and data
+//! directories. The subcommands are in `cli`, and `raftmap help` lists them.
 
 mod cli;
 

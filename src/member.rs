@@ -1,7 +1,9 @@
-//! The short way to a cluster: one call starts a member, and one more, made once, begins the cluster.
+//! The simplest way to run a cluster: [`Node::start_member`] starts a member, and [`Node::init_cluster`], called once,
+//! creates the cluster.
 //!
-//! Both take everything from one list of the members, which is the same on every machine. They add no rule of their own. The
-//! member runs with [`NodeOptions::join`], so it never bootstraps by itself, and [`admin::init`] begins the cluster.
+//! Both take everything from one list of the members, which is the same on every machine. They are only a convenience,
+//! and add no rule of their own. The member runs with [`NodeOptions::join`], so it never creates a cluster by itself,
+//! and [`admin::init`] creates the cluster.
 
 use std::fmt::Display;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -54,12 +56,13 @@ impl Node {
         members: impl IntoIterator<Item = (u64, impl Display)>,
         secret: impl Into<PathBuf>,
     ) -> impl Future<Output = Result<Self, StartError>> {
+        // Parse the list before the future is polled, so that the future does not hold `members`.
         let start = member_options(dir.into(), id, members, secret.into()).map(Self::start);
         async move { start?.await }
     }
 
-    /// Begins the cluster of the members that this node was [started with](Self::start_member), and returns once it serves. Call it
-    /// on any one of them. All must be running within `timeout`.
+    /// Creates the cluster of the members that this node was [started with](Self::start_member), and returns once the
+    /// cluster serves. Call it on any one of those members. All of them must be running within `timeout`.
     ///
     /// An existing cluster is left unchanged, so the call may be repeated. Still, do not make it at every start: if all members
     /// ever start without their volumes, it would begin a second, empty cluster.
@@ -79,13 +82,14 @@ impl Node {
     }
 }
 
-/// Why a map that is not from `start_member` cannot begin a cluster.
+/// The error message for `init_cluster` on a map that was not started with a list of members.
 pub(crate) const NO_LIST_OF_MEMBERS: &str =
     "this map has no list of members: start it with `start_member`, or pass the list to `admin::init`";
 
 impl NodeOptions {
-    /// As [`join`](Self::join), from the list that [`Node::start_member`] takes: the id and the `host:port` of each member. The node
-    /// advertises its own entry and reloads its identity by itself, and [`Node::init_cluster`] can begin the cluster.
+    /// Joins a cluster like [`join`](Self::join), given the list that [`Node::start_member`] takes: the id and the
+    /// `host:port` of each member. The node advertises its own entry and reloads its identity by itself, and
+    /// [`Node::init_cluster`] can create the cluster.
     ///
     /// ```
     /// use raftmap::{NodeConfig, NodeOptions};
@@ -108,7 +112,7 @@ impl NodeOptions {
     }
 }
 
-/// The options of [`Node::start_member`].
+/// Returns the options with which [`Node::start_member`] starts its node.
 pub(crate) fn member_options(
     dir: PathBuf,
     id: u64,
@@ -121,13 +125,16 @@ pub(crate) fn member_options(
     Ok(list.add_to(NodeOptions::of(config)))
 }
 
-/// A valid list of members, and the entry of the node that is about to start.
+/// A validated list of members.
 struct MemberList {
+    /// The id and the address of each member, including the node that is about to start.
     members: Vec<(u64, Address)>,
+    /// The address of the node that is about to start.
     own_address: Address,
 }
 
 impl MemberList {
+    /// Parses and validates `entries`, which must include the node `own_id`.
     fn parse(
         own_id: u64,
         entries: impl IntoIterator<Item = (u64, impl Display)>,
@@ -148,6 +155,7 @@ impl MemberList {
         Ok(Self { own_address: own_address.clone(), members })
     }
 
+    /// Returns `options` set to join the listed members, and to advertise the node's own entry.
     fn add_to(self, options: NodeOptions) -> NodeOptions {
         let addresses = self.members.iter().map(|(_, address)| address.clone());
         let mut options = options.join(addresses).advertise(self.own_address);
@@ -156,6 +164,7 @@ impl MemberList {
     }
 }
 
+/// Parses the address of the member `id`. Refuses a wildcard such as `0.0.0.0`, which other members cannot dial.
 fn parse_member_address(id: u64, text: &str) -> Result<Address, OptionsError> {
     let invalid = |why: &dyn Display| OptionsError::Members { why: format!("node {id} has {text:?}: {why}") };
     let address: Address = text.parse().map_err(|error| invalid(&error))?;
@@ -167,11 +176,12 @@ fn parse_member_address(id: u64, text: &str) -> Result<Address, OptionsError> {
     Ok(address)
 }
 
-/// Where a member listens, given the address at which the others reach it.
+/// Returns the address that a member listens on, given the address at which the others reach it.
 fn listen_address_for(advertised: &Address) -> SocketAddr {
     if let Some(socket) = advertised.socket() {
         return socket;
     }
+
     let port = advertised.port();
     if advertised.is_loopback() {
         return (Ipv4Addr::LOCALHOST, port).into();

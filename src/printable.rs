@@ -1,13 +1,17 @@
-//! Text that is safe to show. Keys, values, paths and peers' messages may hold characters that command a terminal, reorder a line
-//! or hide in it. The command's output and the HTTP listener's responses pass through here where they leave the process.
+//! Escapes text so that it is safe to display.
 //!
-//! The escapes are JSON's, so a JSON text keeps its value. `printf %b` in bash decodes them too.
+//! Keys, values, paths and peers' messages may contain characters that control a terminal, reorder a line, or are
+//! invisible. The command's output and the HTTP listener's responses therefore pass through this module before they
+//! leave the process.
+//!
+//! Characters are escaped as `\uXXXX`, as in JSON, so an escaped JSON text keeps its value. `printf %b` in bash decodes
+//! these escapes too.
 
 use std::borrow::Cow;
 use std::fmt::Write;
 
-/// Whether a character acts on a display instead of showing on it. Joiners are not among these: scripts and emoji need them.
-/// `page.js` has the same list.
+/// Returns whether a character acts on a display instead of showing on it. Joiners do not count, because some scripts
+/// and emoji need them. The status page's `page.js` has the same list.
 fn is_display_control(character: char) -> bool {
     character.is_control()
         || matches!(character,
@@ -15,21 +19,21 @@ fn is_display_control(character: char) -> bool {
             '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{206f}'
             // Line and paragraph separators.
             | '\u{2028}' | '\u{2029}'
-            // Without width: two keys would look the same.
+            // Characters without width, which would make two different keys look the same.
             | '\u{200b}' | '\u{2060}'..='\u{2064}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}')
 }
 
-/// Text of any number of lines: line feeds and tabs stay.
+/// Escapes the control characters in a text of any number of lines. Line feeds and tabs are kept.
 pub fn escape_controls(text: &str) -> Cow<'_, str> {
     escape_where(text, |character| is_display_control(character) && !matches!(character, '\n' | '\t'))
 }
 
-/// Text that must stay within one line or one cell.
+/// Escapes all control characters, including line feeds and tabs, for text that must stay within one line or one cell.
 pub fn escape_to_one_line(text: &str) -> Cow<'_, str> {
     escape_where(text, is_display_control)
 }
 
-/// Like [`escape_controls`], with `\xHH` for each byte that is not UTF-8.
+/// Escapes like [`escape_controls`], and writes `\xHH` for each byte that is not valid UTF-8.
 pub fn escape_bytes(bytes: &[u8]) -> String {
     let mut shown = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -39,10 +43,12 @@ pub fn escape_bytes(bytes: &[u8]) -> String {
     shown
 }
 
+/// Escapes the characters for which `is_escaped` returns `true`. Allocates only if there are any.
 fn escape_where(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
     if !text.contains(&is_escaped) {
         return text.into();
     }
+
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {
         match is_escaped(character) {

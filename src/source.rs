@@ -1,7 +1,14 @@
-//! Opens whatever was given as a backup. Its [`PathKind`] is found out first: a plain backup is read in place, a pipe or a gzipped
-//! one through an unnamed temporary file, and anything else is named.
+//! Opens a *source*: whatever path a user has given as a backup, to check it or to restore from it.
 //!
-//! What a stream can make this write is bounded twice: by the free space, and by its checksums, which are verified as it arrives.
+//! The path's [`PathKind`] decides what happens:
+//!
+//! - A plain backup file is read in place.
+//! - A pipe or a gzipped file can only be read once and in order, but a backup's reader needs random access. Such a
+//!   *stream* is therefore *spooled*: copied to an unnamed temporary file.
+//! - Anything else is refused, with an error that says what it is.
+//!
+//! A stream may be endless, or may expand enormously when it is decompressed. Two checks keep it from filling the disk:
+//! the copy may use only a part of the free space, and the backup's checksums are verified while it arrives.
 
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
@@ -15,15 +22,17 @@ use raftmap_storage::snapshot::{ArrivingSnapshotVerifier, SnapshotError, Snapsho
 use crate::gzip::GzipReader;
 use crate::progress::{ProgressReporter, Step};
 
-/// Bytes at the end of a stream that are not verified yet. A short stream is so seen whole, which tells more of what it is.
+/// How many bytes the verification of a stream stays behind the copy. A shorter stream is thus copied completely before
+/// it is judged, which allows a more exact error about what it is.
 const BACKUP_STREAM_UNVERIFIED_TAIL_BYTES: u64 = 16 << 20;
 
-/// Why something that was given as a backup was not read as one. It is not known to be damaged.
+/// Why a path that was given as a backup could not be read as a backup. None of these errors means that a backup is
+/// damaged.
 #[apply(debug_with_message)]
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum SourceError {
-    /// It is something else.
+    /// The source is not a backup, but another kind of file or directory.
     #[error(
         "{}{} is {kind}, and cannot be read as a backup; {}",
         if *gzipped { "the content of " } else { "" }, path.display(), kind.advice()
@@ -32,19 +41,19 @@ pub enum SourceError {
     OtherKind {
         /// The source.
         path: PathBuf,
-        /// What it is.
+        /// What the source is.
         kind: PathKind,
-        /// `kind` is that of the content after decompression.
+        /// Whether `kind` describes the content after decompression.
         gzipped: bool,
     },
-    /// It is a terminal.
+    /// The source is a terminal.
     #[error("a backup is binary data, and {} is a terminal: use a pipe or name a file", path.display())]
     #[non_exhaustive]
     Terminal {
         /// The source.
         path: PathBuf,
     },
-    /// Its gzip data is cut short or invalid.
+    /// The source's gzip data is cut short or invalid.
     #[error("cannot decompress {}: its gzip data is cut short or invalid; use another copy", path.display())]
     #[non_exhaustive]
     Gzip {
@@ -53,7 +62,7 @@ pub enum SourceError {
         /// The decoder's error.
         source: io::Error,
     },
-    /// It cannot be opened or read.
+    /// The source cannot be opened or read.
     #[error("cannot read {}", path.display())]
     #[non_exhaustive]
     Read {
@@ -62,7 +71,7 @@ pub enum SourceError {
         /// The I/O error.
         source: io::Error,
     },
-    /// Its temporary copy cannot be written.
+    /// The temporary copy of the source cannot be written.
     #[error("cannot pass {} through {}; set TMPDIR to a directory with room for it", path.display(), dir.display())]
     #[non_exhaustive]
     Spool {
@@ -75,25 +84,27 @@ pub enum SourceError {
     },
 }
 
-/// Why a source gave no reader.
+/// Why a source could not be opened as a backup.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OpenSourceError {
+    /// The source is not a backup, or cannot be read.
     #[error(transparent)]
     Source(#[from] SourceError),
-    /// It is a backup, and fails a check.
+    /// The source is a backup, but fails a check.
     #[error(transparent)]
     Backup(#[from] SnapshotError),
 }
 
 /// What a source turned out to be.
 pub(crate) enum SourceKind {
-    /// A backup file, a directory that may hold a log, or nothing: the caller opens it by its path.
+    /// A backup file, a snapshot file, or a directory that may hold a log, which the caller opens by its path. `None`
+    /// if nothing exists at the path.
     InPlace(Option<PathKind>),
-    /// The backup in a stream, complete and verified.
+    /// A backup that has arrived as a stream, and is completely copied and verified.
     Received(Box<SnapshotFileReader>),
 }
 
-/// Finds out what `path` is, and receives it if it is a stream.
+/// Finds out what `path` is. If it is a stream, also copies it to a temporary file and verifies it.
 pub(crate) fn identify_restore_source(
     fs: &impl Fs,
     path: &Path,
@@ -111,7 +122,7 @@ pub(crate) fn identify_restore_source(
     }
 }
 
-/// Opens and verifies a backup.
+/// Opens and verifies the backup at `path`, which may be a file or a stream, but not a directory.
 pub(crate) fn open_backup(
     path: &Path,
     progress: &ProgressReporter,
@@ -127,31 +138,37 @@ pub(crate) fn open_backup(
     }
 }
 
+/// Copies the stream at `path` to a temporary file, and returns a reader for the verified copy.
 fn spool_backup(path: &Path, progress: &ProgressReporter) -> Result<SnapshotFileReader, OpenSourceError> {
     let input = open_file_pipe_or_stdin(path).map_err(|source| read_error(path, source))?;
     if input.is_terminal() {
         return Err(SourceError::Terminal { path: path.into() }.into());
     }
+
     let dir = std::env::temp_dir();
-    // A tenth is left to the other programs that need the directory.
+    // Leave a tenth of the free space to the other programs that need the directory.
     let room = OsFs.available_space(&dir).map_or(u64::MAX, |free| free - free / 10);
     BackupInputStream::new(path, input)?.spool_to_temp_file(&dir, room, progress)
 }
 
-/// A source that is read in order, and decompressed if need be.
+/// A source that is read in order, one piece at a time, and is decompressed if it is gzipped.
 struct BackupInputStream<'a> {
+    /// The source's path, for error messages.
     path: &'a Path,
+    /// The rest of the source, after decompression.
     input: Box<dyn Read + 'a>,
     gzipped: bool,
-    /// The last bytes read; none at the end.
+    /// The piece that was read last. It is empty at the end of the stream.
     piece: Vec<u8>,
 }
 
 impl<'a> BackupInputStream<'a> {
-    /// Reads the first piece.
+    /// Detects whether `input` is gzipped, and reads the first piece of its content.
     fn new(path: &'a Path, input: impl Read + 'a) -> Result<Self, OpenSourceError> {
         let mut stream = Self { path, input: Box::new(input), gzipped: false, piece: Vec::new() };
         stream.read_piece()?;
+
+        // For gzip data, start again: decompress the piece that was already read, and then the rest.
         if PathKind::detect_from_first_bytes(&stream.piece) == PathKind::Gzip {
             let input = Box::new(GzipReader::new(io::Cursor::new(stream.piece).chain(stream.input)));
             stream = Self { path, input, gzipped: true, piece: Vec::new() };
@@ -160,10 +177,12 @@ impl<'a> BackupInputStream<'a> {
         Ok(stream)
     }
 
+    /// Replaces `piece` with the next bytes of the stream.
     fn read_piece(&mut self) -> Result<(), SourceError> {
         self.piece.clear();
         match self.input.by_ref().take(PathKind::DETECTION_PREFIX_BYTES as u64).read_to_end(&mut self.piece) {
             Ok(_) => Ok(()),
+            // An error that is not from the operating system is from the gzip decoder.
             Err(source) if self.gzipped && source.raw_os_error().is_none() => {
                 Err(SourceError::Gzip { path: self.path.into(), source })
             }
@@ -171,7 +190,8 @@ impl<'a> BackupInputStream<'a> {
         }
     }
 
-    /// Copies the stream to a file of at most `room` bytes in `dir`, and verifies that.
+    /// Copies the stream to an unnamed file of at most `room` bytes in `dir`, and returns a reader for the verified
+    /// copy.
     fn spool_to_temp_file(
         mut self,
         dir: &Path,
@@ -181,11 +201,13 @@ impl<'a> BackupInputStream<'a> {
         let path = self.path;
         let gzipped = self.gzipped;
         let no_room = |source| SourceError::Spool { path: path.into(), dir: dir.into(), source };
+
+        // Refuse a known other kind of file at once. An unknown beginning may be that of a damaged backup.
         let begins_as = PathKind::detect_from_first_bytes(&self.piece);
-        // The start of a backup may be damaged.
         if !matches!(begins_as, PathKind::Backup | PathKind::Unknown) {
             return Err(wrong_file_kind_error(path, begins_as, gzipped));
         }
+
         let file: OsFile = unnamed_file(dir).map_err(no_room)?;
         let mut arriving = ArrivingSnapshotVerifier::new(path);
         let mut length = 0;
@@ -197,7 +219,9 @@ impl<'a> BackupInputStream<'a> {
             write_all_at(&file, &self.piece, length).map_err(no_room)?;
             length = end;
             progress.report(Step::Receiving, length, None);
+
             match arriving.verify_up_to(&file, length.saturating_sub(BACKUP_STREAM_UNVERIFIED_TAIL_BYTES)) {
+                // A stream that neither begins like a backup nor passes its checks is something else.
                 Err(_) if begins_as == PathKind::Unknown => {
                     return Err(wrong_file_kind_error(path, begins_as, gzipped));
                 }
@@ -205,6 +229,8 @@ impl<'a> BackupInputStream<'a> {
             }
             self.read_piece()?;
         }
+
+        // With the whole file at hand, its kind can be told for certain.
         match PathKind::of_file(&file).map_err(no_room)? {
             PathKind::Backup => {
                 Ok(SnapshotFileReader::of_file_with_progress(file, path, progress.verification_callback())?)
@@ -214,10 +240,12 @@ impl<'a> BackupInputStream<'a> {
     }
 }
 
+/// Returns the error for a source that is of another `kind` than a backup.
 fn wrong_file_kind_error(path: &Path, kind: PathKind, gzipped: bool) -> OpenSourceError {
     SourceError::OtherKind { path: path.into(), kind, gzipped }.into()
 }
 
+/// Returns the error for a source that cannot be opened or read.
 fn read_error(path: &Path, source: io::Error) -> SourceError {
     SourceError::Read { path: path.into(), source }
 }

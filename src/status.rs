@@ -1,4 +1,21 @@
-//! What several servers report, taken together, and its JSON. `raftmap status` prints it, and the HTTP listener serves it.
+//! Combines the reports of several servers into the status of a cluster, and renders that status as JSON.
+//! `raftmap status` prints the result, and the HTTP listener serves it.
+//!
+//! Each server that was asked has one [`NodeStatusRow`]. The rows may disagree, because a node may lag, may be a
+//! deposed leader, or may belong to another cluster. The functions here therefore choose the most trustworthy row for
+//! each question. Servers may also run older releases, which report less.
+//!
+//! These terms occur:
+//!
+//! - A node's *protocol version* is the newest that it supports. The *cluster version* is the one that all members have
+//!   agreed to use.
+//! - The *level* in [`Members`] is 1 while the membership is fixed, and 2 from cluster version 2 on. It is 0 in the
+//!   empty value that stands for a missing report.
+//! - The *era* counts how often the cluster was restored from a backup.
+//! - A *disk id* identifies a data directory. A member that was given a new directory keeps its node id, but has a new
+//!   disk id.
+//! - Only a leader reports how many failures the cluster *tolerates*, so that field also shows whether a report is from
+//!   a leader.
 
 #![allow(missing_docs, reason = "public only for the command")]
 
@@ -17,28 +34,32 @@ use crate::wire::report::NodeReport;
 pub use crate::wire::software::LoadedAuthorities;
 use crate::wire::software::{NEWEST_CLUSTER_VERSION, peer_protocol_gauge};
 
-/// One server's responses, or the error.
+/// What one server has reported, or why it has not.
 #[derive(Debug)]
 pub struct NodeStatusRow {
     /// The address as given.
     pub server: Address,
     /// The resolved address, or the name itself if it does not resolve.
     pub address: Address,
+    /// The node's status, or the reason why there is none.
     pub answer: Result<NodeStatus, String>,
-    /// Empty for a node of version 0.1.0.
+    /// The node's metrics by name. Empty for a node of release 0.1.0.
     pub counters: BTreeMap<String, u64>,
-    /// The membership as this node knows it. Empty for a node of version 0.1.0.
+    /// The membership as this node knows it. Empty for a node of release 0.1.0.
     pub members: Members,
+    /// The node's disk id, what it is waiting for, and which peers it refuses. `None` if it has not reported these.
     pub about: Option<NodeInfo>,
-    /// None from a node of version 0.2.0 or earlier.
+    /// Which cluster the node belongs to. `None` for a node of release 0.2.0 or earlier.
     pub info: Option<ClusterInfo>,
-    /// What the node reports; for a member that was not asked, why not.
+    /// The addresses that this node has found not to lead to their members. If this row's member was not asked because
+    /// its own address is wrong, holds only that address.
     pub wrong_addresses: Vec<WrongAddress>,
-    /// The server reported a cluster id other than `--cluster-id`.
+    /// Whether the server's report was rejected, because its cluster id differs from `--cluster-id`.
     pub is_refused: bool,
 }
 
 impl NodeStatusRow {
+    /// Creates the row of a server that has not answered, for the reason `why`.
     pub fn for_unreachable_server(server: Address, why: String) -> Self {
         Self {
             address: server.clone(),
@@ -53,7 +74,7 @@ impl NodeStatusRow {
         }
     }
 
-    /// The row of a member that is not at its address.
+    /// Creates the row of a member that cannot be asked, because its address does not lead to it.
     pub fn at_wrong_address(wrong: WrongAddress) -> Self {
         let silent = Self::for_unreachable_server(
             wrong.address.clone(),
@@ -62,6 +83,8 @@ impl NodeStatusRow {
         Self { wrong_addresses: vec![wrong], ..silent }
     }
 
+    /// Creates the row of a server that has answered. `server` is its address as given, and `address` the resolved
+    /// address.
     pub fn from_report(server: Address, address: Address, report: NodeReport) -> Self {
         Self {
             server,
@@ -76,8 +99,10 @@ impl NodeStatusRow {
         }
     }
 
-    /// The node's release. Earlier ones do not report it, and are known by what they do report.
+    /// Returns the node's release, such as `0.5.0`.
     pub fn software_release(&self) -> String {
+        // The counter has three decimal digits for each part of the version. Release 0.2 lacks that counter, and
+        // release 0.1 has no counters at all.
         match self.counters.get("node_release") {
             Some(number) => format!("{}.{}.{}", number / 1_000_000, number / 1_000 % 1_000, number % 1_000),
             None if self.counters.is_empty() => "0.1".into(),
@@ -85,41 +110,45 @@ impl NodeStatusRow {
         }
     }
 
-    /// The CAs that the node has loaded. Releases before 0.6.0 do not report them.
+    /// Returns the certificate authorities that the node has loaded. Releases before 0.6.0 do not report them.
     pub fn authorities(&self) -> Option<LoadedAuthorities> {
         LoadedAuthorities::from_counters(&self.counters)
     }
 
-    /// The counters, with their accessors.
+    /// Returns the counters as [`Metrics`], which has accessors for them.
     pub fn metrics(&self) -> Metrics {
         Metrics { counters: self.counters.clone() }
     }
 
-    /// The free space on the node's disk. Releases before 0.4.0 do not report it.
+    /// Returns the free bytes on the node's disk. Releases before 0.4.0 do not report them.
     pub fn disk_free_bytes(&self) -> Option<u64> {
         self.counters.get("node_disk_free_bytes_now").copied()
     }
 
-    /// Whether the node gives leadership away. Releases before 0.4.0 do not report it.
+    /// Returns whether the node passes leadership on whenever it can. Releases before 0.4.0 do not report this.
     pub fn declines_leadership(&self) -> Option<bool> {
         self.counters.get("node_no_lead").map(|flag| *flag > 0)
     }
 
-    /// Seconds since the leader heard the member that is expected here, if it has in its term and that is a second or more.
+    /// Returns the whole seconds since the leader last heard from the member at this row's address. Returns `None` if
+    /// that was less than a second ago, or if the leader has not heard from the member in its term.
     pub fn seconds_since_heard(&self, members: &Members) -> Option<u64> {
         Some(members.get(self.configured_member_id(members)?)?.heard_ms? / 1_000)
             .filter(|seconds| *seconds > 0)
     }
 
+    /// Returns the id of the node's cluster, if the node has reported one.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
         self.info.as_ref()?.cluster_id
     }
 
-    /// The id of the member that the configuration lists at this address.
+    /// Returns the id of the member that `members` lists at this row's address.
     pub fn configured_member_id(&self, members: &Members) -> Option<u64> {
+        // A row from `at_wrong_address` names its member itself.
         if let (Err(_), [wrong]) = (&self.answer, &self.wrong_addresses[..]) {
             return Some(wrong.node);
         }
+
         let is_here = |address: &Address| *address == self.server || *address == self.address;
         members
             .members
@@ -128,47 +157,55 @@ impl NodeStatusRow {
             .map(|member| member.id)
     }
 
-    /// The received and total bytes of a snapshot that is being installed.
+    /// Returns the received bytes and the total bytes of the snapshot that the node is installing, if there is one.
     pub fn install_progress(&self) -> Option<(u64, u64)> {
         let count = |name| self.counters.get(name).copied();
         count("node_filled_bytes_now").zip(count("node_fill_bytes_now").filter(|of| *of > 0))
     }
 }
 
+/// Returns the statuses of the nodes that have answered.
 pub fn responding_nodes(rows: &[NodeStatusRow]) -> impl Iterator<Item = &NodeStatus> {
     rows.iter().filter_map(|row| row.answer.as_ref().ok())
 }
 
-/// The node that reports itself as leader in the highest term. A deposed leader may not know yet that its term is over.
+/// Returns the node that reports itself as leader in the highest term. A deposed leader may not know yet that its term
+/// is over.
 pub fn find_leader<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> Option<&'a NodeStatus> {
     nodes.into_iter().filter(|node| node.leader == Some(node.id)).max_by_key(|node| node.term)
 }
 
-/// Entries of the leader's log that are not on the node's disk yet. A leader is never behind itself, even while it syncs.
+/// Returns how many entries of the leader's log are not on the node's disk yet, or `None` without a leader. A leader is
+/// never behind itself, even while it syncs.
 pub fn entries_behind_leader(node: &NodeStatus, leader: Option<&NodeStatus>) -> Option<u64> {
     leader.map(|leader| if leader == node { 0 } else { leader.last.0.saturating_sub(node.durable.0) })
 }
 
-/// The membership according to the leader, or else to the node with the latest configuration. A deposed leader may not know yet
-/// that its term is over, so the highest term decides between two leaders.
+/// Returns the membership according to the leader, or else according to the node with the latest configuration. It is
+/// empty if no node has reported one.
 pub fn newest_members(rows: &[NodeStatusRow]) -> &Members {
     static EMPTY: LazyLock<Members> = LazyLock::new(Members::default);
+
+    // A deposed leader may not know yet that its term is over, so the term decides between two leaders of one era.
     let rank = |NodeStatusRow { members, answer, .. }: &&NodeStatusRow| {
         let leads = members.tolerates.is_some();
         let term = if leads { answer.as_ref().ok().map(|node| node.term) } else { None };
         (leads, members.era, term, members.index)
     };
+
     let known = rows.iter().filter(|row| !row.members.members.is_empty());
     known.max_by_key(rank).map_or(&EMPTY, |row| &row.members)
 }
 
-/// The cluster version according to the node that reported `members`. Before 0.3.0, its level is its cluster version.
+/// Returns the cluster version according to the node that has reported `members`. Releases before 0.3.0 have no counter
+/// for it, and their level equals their cluster version.
 pub fn cluster_version(rows: &[NodeStatusRow], members: &Members) -> u64 {
     let row = rows.iter().find(|row| row.members == *members);
     row.and_then(|row| row.counters.get("raft_cluster_version")).copied().unwrap_or(members.level.into())
 }
 
-/// The row of this member, if it has answered. A replaced data directory that still runs under its id does not count.
+/// Returns the row of `member`, if the member has answered. A node that runs under the member's id from another data
+/// directory does not count.
 pub fn row_of_member<'a>(rows: &'a [NodeStatusRow], member: &MemberStatus) -> Option<&'a NodeStatusRow> {
     rows.iter().find(|row| {
         let disks = member.disk.zip(row.about.as_ref().map(|about| about.disk));
@@ -177,10 +214,11 @@ pub fn row_of_member<'a>(rows: &'a [NodeStatusRow], member: &MemberStatus) -> Op
     })
 }
 
-/// The newest protocol version that a member supports: by its own word, or else as another node last met it.
+/// Returns the newest protocol version that `member` supports. If the member has not answered, returns the version that
+/// other nodes saw when it last connected, or `None` if none has seen it.
 pub fn protocol_of_member(rows: &[NodeStatusRow], member: &MemberStatus) -> Option<u64> {
     match row_of_member(rows, member) {
-        // Release 0.1.0 has no counters.
+        // Release 0.1.0 has no counters, and supports only protocol 1.
         Some(row) => Some(row.counters.get("node_speaks").copied().unwrap_or(1)),
         None => {
             rows.iter().filter_map(|row| row.counters.get(&peer_protocol_gauge(member.id))).max().copied()
@@ -191,13 +229,16 @@ pub fn protocol_of_member(rows: &[NodeStatusRow], member: &MemberStatus) -> Opti
 /// A member that keeps the cluster version from rising.
 #[derive(Debug)]
 pub struct VersionHolder {
+    /// The member's id.
     pub id: u64,
-    /// The reason, as a predicate: "is down".
+    /// The reason, worded to follow the member's name: "is down".
     pub why: String,
 }
 
-/// The members that keep the cluster version from rising. It rises only while every member is up and supports a later one.
-/// `None`: no node has reported the members, or the version is the newest.
+/// Returns the members that keep the cluster version from rising. The version rises only while every member is up and
+/// supports a later version.
+///
+/// Returns `None` if no node has reported the members, or if the cluster version is already the newest.
 pub fn version_holders(rows: &[NodeStatusRow]) -> Option<Vec<VersionHolder>> {
     let members = newest_members(rows);
     let version = cluster_version(rows, members);
@@ -218,10 +259,12 @@ pub fn version_holders(rows: &[NodeStatusRow]) -> Option<Vec<VersionHolder>> {
         };
         Some(VersionHolder { id: member.id, why })
     };
+
     Some(members.members.iter().filter_map(holder).collect())
 }
 
-/// Whether the leader has not heard this member within the last second or, without a leader, the member was asked in vain.
+/// Returns whether there is evidence that `member` is down. With a leader's report, that means that the leader has not
+/// heard from the member within the last second. Otherwise it means that the member was asked and has not answered.
 fn is_known_to_be_down(rows: &[NodeStatusRow], members: &Members, member: &MemberStatus) -> bool {
     match members.tolerates {
         Some(_) => member.heard_ms.is_none_or(|ms| ms >= 1_000),
@@ -231,7 +274,7 @@ fn is_known_to_be_down(rows: &[NodeStatusRow], members: &Members, member: &Membe
     }
 }
 
-/// The servers, grouped by the cluster id that they report.
+/// Returns the addresses of the servers, grouped by the cluster id that they report.
 pub fn servers_by_cluster_id(rows: &[NodeStatusRow]) -> BTreeMap<ClusterUuid, Vec<&str>> {
     let mut clusters = BTreeMap::<_, Vec<_>>::new();
     for row in rows {
@@ -242,34 +285,37 @@ pub fn servers_by_cluster_id(rows: &[NodeStatusRow]) -> BTreeMap<ClusterUuid, Ve
     clusters
 }
 
-/// The node with the latest map: the leader, or else the one that has applied the most.
+/// Returns the node with the latest map: the leader, or else the node that has applied the most entries.
 pub fn most_up_to_date(rows: &[NodeStatusRow]) -> Option<&NodeStatus> {
     find_leader(responding_nodes(rows))
         .or_else(|| responding_nodes(rows).filter(|node| node.applied.0 > 0).max_by_key(|node| node.applied))
 }
 
-/// The map's size and its quota, according to the [`most_up_to_date`] node. Releases before 0.3.0 do not report them.
+/// Returns the map's size in bytes, and its quota if it has one, according to the [`most_up_to_date`] node. Releases
+/// before 0.3.0 do not report them.
 pub fn map_bytes_and_quota(rows: &[NodeStatusRow]) -> Option<(u64, Option<u64>)> {
     let node = most_up_to_date(rows)?;
     let counters = &rows.iter().find(|row| row.answer.as_ref() == Ok(node))?.counters;
     Some((*counters.get("map_used_bytes_now")?, counters.get("map_quota_bytes_now").copied()))
 }
 
-/// The addresses that any node has found wrong, once each.
+/// Returns the addresses that any node has found to be wrong, without duplicates.
 pub fn wrong_addresses(rows: &[NodeStatusRow]) -> Vec<&WrongAddress> {
     let mut all: Vec<_> = rows.iter().flat_map(|row| &row.wrong_addresses).collect();
+    // Among duplicates, keep the report that the address is advertised by the node itself.
     all.sort_by_key(|wrong| (wrong.node, &wrong.address, !wrong.is_advertised));
     all.dedup_by_key(|wrong| (wrong.node, wrong.address.clone()));
     all
 }
 
-/// What determines the quota, from the leader's metrics.
+/// Returns what determines the quota, according to the leader's metrics.
 pub fn quota_source(rows: &[NodeStatusRow]) -> Option<QuotaSource> {
     let leader = find_leader(responding_nodes(rows))?;
     QuotaSource::from_counters(&rows.iter().find(|row| row.answer.as_ref() == Ok(leader))?.counters)
 }
 
-/// The JSON name of a bootstrap state, and its description for the table.
+/// Returns the name of a bootstrap state in JSON, and its description in the status table. The normal state has no
+/// description.
 pub fn bootstrap_state_labels(state: BootstrapState) -> (&'static str, Option<&'static str>) {
     match state {
         BootstrapState::AwaitsInit => ("awaits_init", Some("has no log, and waits for raftmap init")),
@@ -287,16 +333,24 @@ pub fn bootstrap_state_labels(state: BootstrapState) -> (&'static str, Option<&'
     }
 }
 
-/// A node's role in the configuration. `out`: not a member. `retired`: its id belongs to another incarnation. `None`: unknown.
+/// Returns the name of a node's role in the configuration `members`, or `None` if no configuration is known.
+///
+/// Besides the names from [`membership_role_name`], the role may be:
+///
+/// - `filling`: the node has no configuration yet, and is receiving a snapshot.
+/// - `waiting`: the node has no configuration yet, and is not receiving a snapshot.
+/// - `out`: the node is not a member.
+/// - `retired`: the member with the node's id has another data directory.
 pub fn role_in_configuration(
     row: &NodeStatusRow,
     node: &NodeStatus,
     members: &Members,
 ) -> Option<&'static str> {
-    // The node has no configuration yet: a member with its id is another incarnation, or is not usable yet.
+    // A node without a configuration cannot serve as a member yet, even if the cluster lists a member with its id.
     if row.members.level > 0 && row.members.members.is_empty() {
         return Some(if row.install_progress().is_some() { "filling" } else { "waiting" });
     }
+
     let is_anothers = |disk| row.about.as_ref().is_some_and(|about| about.disk != disk);
     (!members.members.is_empty()).then(|| match members.get(node.id.0) {
         None => "out",
@@ -305,10 +359,12 @@ pub fn role_in_configuration(
     })
 }
 
+/// Renders the status of the whole cluster as a JSON object, with an element of `nodes` for each row.
 pub fn status_json(rows: &[NodeStatusRow]) -> Value {
     let leader = find_leader(responding_nodes(rows));
     let members = newest_members(rows);
     let level = Some(members.level).filter(|level| *level > 0);
+
     let nodes: Vec<Value> = rows
         .iter()
         .map(|row| match &row.answer {
@@ -316,9 +372,11 @@ pub fn status_json(rows: &[NodeStatusRow]) -> Value {
             Err(error) => json!({ "id": row.configured_member_id(members), "address": row.address, "reachable": row.is_refused, "error": error, "silent_s": row.seconds_since_heard(members), "cluster_id": row.cluster_id().map(|id| id.to_string()) }),
         })
         .collect();
+
     let ids: Vec<String> = servers_by_cluster_id(rows).keys().map(ToString::to_string).collect();
     let wrong = |wrong: &WrongAddress| json!({ "id": wrong.node, "address": wrong.address, "why": wrong.to_string() });
     let holder = |VersionHolder { id, why }| json!({ "id": id, "why": why });
+
     json!({
         "wrong_addresses": Vec::from_iter(wrong_addresses(rows).into_iter().map(wrong)),
         "cluster_id": if ids.len() == 1 { ids.first() } else { None },
@@ -340,24 +398,30 @@ pub fn status_json(rows: &[NodeStatusRow]) -> Value {
     })
 }
 
-/// The keys that any of the nodes refuses. `None`: no node has told.
+/// Returns the fingerprints of the revoked keys, which at least one node refuses. Returns `None` if no node has
+/// reported its list.
 fn revoked_keys(rows: &[NodeStatusRow]) -> Option<BTreeSet<String>> {
     let mut reported = rows.iter().filter_map(|row| row.about.as_ref()).peekable();
     reported.peek()?;
     Some(reported.flat_map(|about| &about.revoked).map(|key| Fingerprint(*key).to_string()).collect())
 }
 
-/// The members that are joining or leaving.
+/// Renders the members that are joining or leaving, and what the change waits for. Returns `None` if no change is in
+/// progress.
 fn membership_change_json(members: &Members) -> Option<Value> {
     let waits_for = members.waits_for.as_ref()?;
+
     let ids = |role| -> Vec<u64> {
         members.members.iter().filter(|member| member.role == role).map(|member| member.id).collect()
     };
     let joining = ids(MemberRole::Joining);
     let leaving = ids(MemberRole::Leaving);
+
     Some(json!({ "joining": joining, "leaving": leaving, "waits_for": waits_for }))
 }
 
+/// Renders the row of a node that has answered, and whose status is `node`, as a JSON object. `members` is the
+/// cluster's newest membership.
 pub fn node_json(
     row: &NodeStatusRow,
     node: &NodeStatus,
@@ -370,6 +434,7 @@ pub fn node_json(
     let metrics = row.metrics();
     let revoked =
         |about: &NodeInfo| Vec::from_iter(about.revoked.iter().map(|key| Fingerprint(*key).to_string()));
+
     let mut object = json!({
         "cluster_id": row.cluster_id().map(|id| id.to_string()),
         "bootstrap_state": row.info.as_ref().map(|info| bootstrap_state_labels(info.state).0),
@@ -412,15 +477,18 @@ pub fn node_json(
         "lag": entries_behind_leader(node, leader),
         "counters": row.counters,
     });
+
     object["ca"] = row.authorities().map(authorities_json).into();
     object["disk_spare_bytes"] = metrics.disk_free_or_reclaimable_bytes().into();
     (object["memory"], object["tables"]) = (json!(metrics.memory()), json!(metrics.tables()));
+
     let count = |name: &str| row.counters.get(&format!("node_snapshots_{name}"));
     let transfers = ["sent_whole", "sent_changes", "received_whole", "received_changes", "received_bytes"];
     object["transfers"] = transfers.into_iter().map(|name| (name, json!(count(name)))).collect();
     object
 }
 
+/// Renders the certificate authorities that a node has loaded.
 fn authorities_json(loaded: LoadedAuthorities) -> Value {
     json!({
         "issuer": loaded.issuer.map(|id| id.to_string()),
@@ -429,6 +497,7 @@ fn authorities_json(loaded: LoadedAuthorities) -> Value {
     })
 }
 
+/// Returns the name of a member's role, as the status shows it.
 pub fn membership_role_name(member: &MemberStatus) -> &'static str {
     match member.role {
         MemberRole::Voter => "voter",
@@ -438,7 +507,8 @@ pub fn membership_role_name(member: &MemberStatus) -> &'static str {
     }
 }
 
-/// Adds a verdict to a JSON object: `None` if it is ready, or else the reason.
+/// Adds the fields `ready` and `not_ready` to a JSON object. `not_ready` is the reason why the cluster or node is not
+/// ready, or `None` if it is ready.
 pub fn add_readiness(object: &mut Value, not_ready: Option<String>) {
     object["ready"] = not_ready.is_none().into();
     object["not_ready"] = not_ready.into();

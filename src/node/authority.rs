@@ -1,4 +1,8 @@
-//! The certificate authority of a data directory that was created without certificates.
+//! Lets a map that was created without certificates grow into a cluster.
+//!
+//! Every data directory records a *cluster name*, and a node's certificate must carry the same name. A new certificate
+//! authority normally draws a random name, which would fit no existing directory. [`authority_for`] takes the name from
+//! the directory instead.
 
 use std::path::Path;
 
@@ -7,9 +11,11 @@ use raftmap_storage::os::OsFs;
 
 use super::StartError;
 
-/// Generates a certificate authority (CA) whose certificates fit the data directory `dir`. A directory from
-/// [`Node::open`](crate::Node::open), or of a node without an identity, needs one to become the first member of a cluster beyond
-/// loopback. The map may be open meanwhile.
+/// Generates a certificate authority (CA) whose certificates fit the data directory `dir`. The map may be open
+/// meanwhile.
+///
+/// A directory from [`Node::open`](crate::Node::open), or of a node without an identity, needs such a CA to become the
+/// first member of a cluster beyond loopback.
 ///
 /// Each call generates another key: [save](Authority::save) the CA, and issue all of the cluster's certificates from it.
 ///

@@ -1,4 +1,7 @@
-//! Compaction on request.
+//! Compaction on request: writing a snapshot of the map at once, so that the log before it can be deleted.
+//!
+//! A node normally decides by itself when to compact. This module lets the application ask for a compaction, and lets a
+//! private map (a single node without a network) ask for one at its open and its close. The replica does the work.
 
 use super::Node;
 use crate::clerk::error::{Error, Result};
@@ -6,12 +9,13 @@ use crate::node::core::replica::{CompactCondition, ReplicaInput};
 use crate::wire::client::RequestBody;
 
 impl Node {
-    /// Gives disk space back now: writes a snapshot of the map, and returns once the older log and snapshot files are deleted.
-    /// Reads and writes continue meanwhile. In a cluster, this compacts this member's directory only. A map that is larger than
-    /// memory also merges all its tables, which rewrites every pair.
+    /// Frees disk space at once: writes a snapshot of the map, and returns once the older log and snapshot files are
+    /// deleted. Reads and writes continue meanwhile. In a cluster, this compacts this member's directory only. A map
+    /// that is larger than memory also merges all its tables, which rewrites every pair.
     ///
-    /// It is rarely needed. A node compacts by itself when its log nears the bound, and when most of the map was deleted. A
-    /// private map also does when it is opened or closed, if its directory is several times as large as its pairs.
+    /// This call is rarely needed. A node compacts by itself when its log nears its size bound, and when most of the
+    /// map was deleted. A private map also compacts when it is opened or closed, if its directory is several times as
+    /// large as its pairs.
     ///
     /// A node compacts before its log nears the bound if that frees more than it writes:
     ///
@@ -35,10 +39,12 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// [`Error::NoSpace`]: the disk has no room for the snapshot, which is about as large as the pairs.
-    /// [`Error::Busy`]: 1,024 calls wait already, or the process is out of file descriptors.
-    /// [`Error::Stopped`]: the node has stopped. [`Error::ReadOnly`]: the map was opened read-only. The pairs are unchanged in
-    /// every case.
+    /// - [`Error::NoSpace`]: the disk has no room for the snapshot, which is about as large as the pairs.
+    /// - [`Error::Busy`]: 1,024 calls wait already, or the process is out of file descriptors.
+    /// - [`Error::Stopped`]: the node has stopped.
+    /// - [`Error::ReadOnly`]: the map was opened read-only.
+    ///
+    /// The pairs are unchanged in every case.
     #[doc(alias("vacuum", "shrink", "defragment"))]
     pub async fn compact(&self) -> Result<()> {
         self.clerk.check_usable()?;
@@ -48,7 +54,10 @@ impl Node {
         self.monitor.request_compaction(CompactCondition::Always).await
     }
 
-    /// Keeps the directory of a private map in proportion to its pairs, however short the program's runs are.
+    /// Compacts a private map if its directory is much larger than its pairs. A failure is only logged.
+    ///
+    /// This runs at each open and close, so the directory stays small even if the program's runs are too short to fill
+    /// the log.
     pub(super) async fn compact_if_wasteful(&self) {
         if !self.options.is_read_only()
             && let Err(error) = self.monitor.request_compaction(CompactCondition::IfWasteful).await
@@ -59,8 +68,12 @@ impl Node {
 }
 
 impl super::Monitor {
+    /// Asks the replica to compact if `condition` holds, and waits until it has finished.
     async fn request_compaction(&self, condition: CompactCondition) -> Result<()> {
+        // The handle of a shared map has no replica of its own, so it asks the process that runs the map. That request
+        // carries no condition.
         let Some(clients) = &self.clients else { return self.request(RequestBody::Compact).await.map(drop) };
+
         let compacted = clients.request_by_input(|requester| ReplicaInput::Compact { requester, condition });
         self.await_unless_stopped(compacted).await.map(drop)
     }

@@ -1,4 +1,8 @@
-//! Why a node does not start.
+//! The error of starting a node or opening a map.
+//!
+//! [`StartError`] gathers the failures of every step in `node::start` and `node::sharing`. Its messages are written for
+//! operators, and most of them say what to do. Where a variant says that nothing was touched, the start has changed no
+//! file in the data directory.
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,10 +31,11 @@ pub enum StartError {
     /// There is no identity, or it cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// Kept for programs that name it: a certificate with another role is reported as [`IdentityError::WrongRole`].
+    /// Never returned, and kept only so that programs which name it still compile. A certificate with another role is
+    /// reported as [`IdentityError::WrongRole`].
     #[error("the certificate belongs to {role}, not to node {id}: use the certificate issued for this node")]
     WrongCertificate {
-        /// The node.
+        /// The node's id.
         id: u64,
         /// The certificate's role.
         role: String,
@@ -45,11 +50,11 @@ pub enum StartError {
     OtherCluster {
         /// The identity's directory.
         identity: PathBuf,
-        /// The certificate's cluster.
+        /// The cluster name in the certificate.
         certified: ClusterId,
         /// The log's directory.
         dir: PathBuf,
-        /// The log's cluster.
+        /// The cluster name in the log.
         log: ClusterId,
     },
     /// A member that this node must dial is unreachable from its listen address.
@@ -60,9 +65,9 @@ pub enum StartError {
     OutOfReach {
         /// Where this node listens.
         listen: SocketAddr,
-        /// The member.
+        /// The member's id.
         peer: u64,
-        /// Its address.
+        /// The member's address.
         address: SocketAddr,
     },
     /// The call was made outside a tokio runtime.
@@ -71,8 +76,8 @@ pub enum StartError {
     /// The data directory is in use, is damaged or belongs to another node, or the disk returned an error.
     #[error(transparent)]
     Storage(#[from] OpenError),
-    /// The node fenced itself earlier, because its log may be another cluster's or hold the last copy of writes. Nothing was
-    /// touched.
+    /// The node is *fenced*: an earlier run stopped and forbade further starts, because its log may belong to another
+    /// cluster, or may hold the last copy of some writes. Nothing was touched.
     #[error(
         "this node is fenced: {why}. Its log is kept, and `raftmap::restore` can read it; to start the node all the same, delete {}",
         path.display()
@@ -86,13 +91,14 @@ pub enum StartError {
     /// A write to the log failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The recorded snapshot cannot be read into a map.
+    /// The snapshot that the log starts from cannot be read into a map.
     #[error("cannot load the snapshot: {0}")]
     Snapshot(String),
-    /// The log's first entry cannot be made or read.
+    /// The log's first entry, which holds the cluster's initial settings, cannot be created or read.
     #[error("cannot create or read the log's first entry: {0}")]
     Bootstrap(String),
-    /// The log was bootstrapped with other limits, or with other members while it is still at cluster version 1.
+    /// The log was created with other limits than the configuration has. Or it was created with other members, and is
+    /// still at cluster version 1, at which the members cannot change.
     #[error(
         "this data directory was bootstrapped with different settings, which cannot change: it has [{ours}], the configuration \
          says [{asked}]; start the node with the settings in its log"
@@ -150,10 +156,12 @@ pub enum StartError {
         /// The directory.
         dir: PathBuf,
     },
-    /// The map does not fit the node's memory, and tables cannot help. The text says why, and how much it needs. Nothing is lost.
+    /// The map does not fit the node's memory, and moving it to tables on disk cannot help. The text says why, and how
+    /// much memory the map needs. Nothing is lost.
     #[error("{0}")]
     Memory(String),
-    /// This process may only be a guest of the [shared](crate::OpenOptions::shared) map, and found no host within `lock_timeout`.
+    /// No process runs the [shared](crate::OpenOptions::shared) map, this process may not run it, and none has appeared
+    /// within `lock_timeout`.
     #[error(
         "no process hosts the map in {}, and this one may only be a guest: first open it with `OpenOptions::shared` as the owner \
          of its files", dir.display()
@@ -163,7 +171,8 @@ pub enum StartError {
         /// The directory.
         dir: PathBuf,
     },
-    /// The [shared](crate::OpenOptions::shared) map has a host, which this process cannot join.
+    /// Another process runs the [shared](crate::OpenOptions::shared) map, but this process cannot connect to it as a
+    /// guest.
     #[error("cannot share the map in {}: {why}", dir.display())]
     #[non_exhaustive]
     NotShared {
@@ -175,7 +184,8 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Whether the cause is the disk or the data directory. The operator should then look there, and delete nothing.
+    /// Returns whether the cause is the disk or the data directory. The operator should then look there, and delete
+    /// nothing.
     pub fn is_storage(&self) -> bool {
         match self {
             Self::Storage(_)

@@ -1,8 +1,8 @@
-//! A running member: the one place where the Raft core, the map, the disk and the network meet.
+//! A running node: the one place where the Raft core, the map, the disk and the network meet.
 //!
-//! A node has two halves. [`core`] makes every decision, and has no thread, socket or clock, so the simulator runs that very code.
-//! [`io`] has the threads, the connections and the files, and carries the decisions out. [`start`] assembles both from a data
-//! directory, [`sharing`] lets several processes use one node, and [`Node`] is the handle that a program holds.
+//! A node has two halves. [`core`] makes every decision, and has no thread, socket or clock, so the simulator can run
+//! the same code. [`io`] has the threads, the connections and the files, and carries the decisions out. [`start`]
+//! assembles both halves from a data directory, and [`sharing`] lets several processes use one node.
 //!
 //! ```text
 //! clients ── serve ──┐                     ┌── log threads ── log writer ── disk
@@ -10,8 +10,14 @@
 //! members ── peers ──┘    (one task)       └── jobs (snapshots, digests, tables)
 //! ```
 //!
-//! One task owns the [replica](core::replica), and nothing else touches the protocol's state or the map. Every queue has a bound,
-//! and says what happens there.
+//! The [replica](core::replica) is the state machine that holds the Raft core and the map. One task owns it, and all
+//! its inputs arrive through one queue, the *inbox*. Every queue has a bound, and defines what happens when it is full.
+//!
+//! [`Node`] is the handle that a program holds. It stands for one of three things:
+//!
+//! - A *member* of a cluster, from [`Node::start`].
+//! - A *private map*, from [`Node::open`]: a single node without a network.
+//! - A *shared map*: a private map that several processes have open. One of them, the *host*, runs the node.
 
 mod authority;
 mod compact;
@@ -68,8 +74,10 @@ use crate::raft::SoftState;
 use crate::wire::client::{Metrics, NodeStatus, RequestBody, ResponseBody};
 use crate::wire::cluster::BootstrapState;
 
-/// A start in progress. An `async fn` is compiled in the crate that awaits it, and with it the whole node; behind this type, the
-/// node is compiled once, in this crate.
+/// A start in progress.
+///
+/// An `async fn` is compiled in the crate that awaits it, and the whole node would be compiled with it. Behind this
+/// boxed future, the node is compiled only once, in this crate.
 type StartFuture = Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>>;
 
 /// A member of a cluster, running in this process. It is also a client ([`Clerk`]): calls go to its own replica if that is the
@@ -80,30 +88,44 @@ type StartFuture = Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>
 /// background.
 #[derive(Debug)]
 pub struct Node {
+    /// The node's own client.
     clerk: Clerk,
     monitor: Monitor,
+    /// The state that the node's threads share, with the replica's inbox.
     shared: Arc<SharedNodeState>,
-    /// `None` once it stops, and for a private map.
+    /// The connections to the other members. `None` once the node stops, and for a private map.
     peers: Mutex<Option<Arc<PeerTransport>>>,
+    /// Reloads the node's certificate. `None` for a private map.
     identity_reloader: Option<Arc<IdentityReloader>>,
+    /// Turns `true` once the node's threads have ended.
     has_stopped: watch::Receiver<bool>,
+    /// The node's current Raft role, and the leader that it knows.
     soft_state: watch::Receiver<SoftState>,
-    /// The node is from [`open`](Self::open), and so the only server that its client will ever have.
+    /// Whether the node is from [`open`](Self::open). Its client then has no other member to turn to.
     is_private: bool,
-    /// `Some` for a shared map, whose node is another one: in this process while it hosts, and otherwise in the host.
+    /// `Some` for a shared map. This value is then only a handle, and the node that runs the map is another `Node`, in
+    /// whichever process is the host.
     sharing: Option<SharingHandle>,
+    /// The options that the node runs with, including the port that it has bound.
     options: Box<NodeOptions>,
-    /// Dropped after all fields above.
+    /// The runtime of the node's tasks. It is the last field, so that it is dropped last.
     _runtime: NodeRuntime,
 }
 
 impl Node {
-    /// Opens or creates the data directory, locks it, recovers the log, and connects to the other members. Returns once the node
-    /// runs, even if it is still catching up; [`wait_ready`](Self::wait_ready) tells when it can serve. Takes a
-    /// [`NodeConfig`](crate::NodeConfig), or [`NodeOptions`] for more settings. The network has its own runtime; calls wait on
-    /// the caller's. If the address or the directory is still in use, waits up to ten seconds for each. A single node that other
-    /// machines can reach listens for three seconds before it bootstraps: its directory may have been wiped. A [restored](crate::restore)
-    /// sole voter asks its other addresses for up to five seconds, and joins a restored node that outranks it.
+    /// Opens or creates the data directory, locks it, recovers the log, and connects to the other members. Takes a
+    /// [`NodeConfig`](crate::NodeConfig), or [`NodeOptions`] for more settings.
+    ///
+    /// Returns once the node runs, even if it is still catching up; [`wait_ready`](Self::wait_ready) tells when it can
+    /// serve. The network has its own runtime, and calls wait on the caller's runtime.
+    ///
+    /// The start may have to wait:
+    ///
+    /// - If the address or the directory is still in use, it waits up to ten seconds for each.
+    /// - A single node that other machines can reach listens for three seconds before it bootstraps, because its
+    ///   directory may have been wiped.
+    /// - A [restored](crate::restore) sole voter asks its other addresses for up to five seconds, and joins a restored
+    ///   node that outranks it.
     ///
     /// Relative paths start at the current directory of the moment of this call. The node stays in the directory that it has opened,
     /// whatever becomes of the path.
@@ -119,7 +141,7 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// See [`StartError`]; nothing runs then, and nothing acknowledged is touched.
+    /// See [`StartError`]. After an error, no part of the node runs, and no acknowledged data has been changed.
     ///
     /// # Panics
     /// If the runtime was built without its time or I/O driver (`enable_all`), before anything is touched.
@@ -127,6 +149,7 @@ impl Node {
         Self::start_boxed(options.into())
     }
 
+    /// Begins a start on the real file system. See [`StartFuture`] for why the future is boxed.
     #[inline(never)]
     fn start_boxed(options: NodeOptions) -> StartFuture {
         let first = directory::start_in_directory(options, Self::start_on);
@@ -135,25 +158,32 @@ impl Node {
             if !restored::yields_to_sibling_cluster(&node).await {
                 return Ok(node);
             }
+
+            // The node was restored from a backup, and has stopped in favour of another restored node. The second start
+            // moves its files aside, and joins that node's cluster.
             let options = NodeOptions::clone(&node.options);
             drop(node);
             directory::start_in_directory(options, Self::start_on).await
         })
     }
 
-    /// As [`start`](Self::start), on another file system than the operating system's.
+    /// Starts a node like [`start`](Self::start), on the file system `fs`.
     #[doc(hidden)]
     pub async fn start_on<F: Fs>(fs: F, options: impl Into<NodeOptions>) -> Result<Self, StartError> {
         let mut options = options.into();
         options.validate()?;
         preflight::check_peers_reachable(&options)?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
+
         let identity = preflight::load_identity(&options)?;
         let port = preflight::bind_port(&fs, &options.config).await?;
         if let Ok(listen) = port.local_addr() {
             // With port 0, advertise the port that was actually bound.
             options.config.listen.set_port(listen.port());
         }
+
+        // Recover the data directory. If it is damaged, and the other members can rebuild this node, move the files
+        // aside and join with an empty directory.
         let mut forgot = None;
         let opened = match open_on_blocking_thread(
             &fs,
@@ -174,15 +204,19 @@ impl Node {
                 open_on_blocking_thread(&fs, &options, preflight::cluster_name(&options, &identity)).await?
             }
         };
+
         let network = BoundNetwork { port, identity };
         let awaits_peers = opened.replica.membership().cluster_info(opened.replica.raft()).state
             == BootstrapState::AwaitsPeers;
         let listens_alone = awaits_peers && options.members().len() == 1;
         let node = assemble::start_node(fs, options, Some(network), opened)?;
         lock(&node.shared.node_info).forgot = forgot;
+
         if !node.options.listed_members.is_empty() {
             node.follow_identity_files();
         }
+
+        // Callers expect a single node to serve once it has started, so wait while it listens for peers.
         if listens_alone {
             preflight::wait_for_leader(node.soft_state.clone()).await;
         }
@@ -202,10 +236,15 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// The deadline passed first: [`Error::NotReady`] if this node is not a member yet, as before [`init`](crate::admin::init) or
-    /// while it joins; otherwise a quorum may not be up. Or, at once, the node is stopping, or [`Error::Busy`].
+    /// If the deadline passes first, the error is [`Error::NotReady`] if this node is not a member yet, as before
+    /// [`init`](crate::admin::init) or while it joins. Any other error at the deadline means that a quorum may not be
+    /// up.
+    ///
+    /// The call fails at once if the node is stopping, or with [`Error::Busy`].
     pub async fn wait_ready(&self, deadline: Duration) -> Result<()> {
         self.check_usable()?;
+
+        // The read index is the leader's commit index at the time of the call.
         let ready = async {
             let wanted = self.clerk.with_deadline(deadline).read_index().await?;
             while self.node_status().await?.applied < Index(wanted) {
@@ -213,6 +252,7 @@ impl Node {
             }
             Ok(())
         };
+
         match tokio::time::timeout(deadline, ready).await.unwrap_or(Err(Error::NoAnswer { deadline })) {
             Err(late) if self.may_know_better_cause(&late) => {
                 Err(self.monitor.not_ready_error().await.unwrap_or(late))
@@ -233,7 +273,7 @@ impl Node {
             || matches!(error, Error::Stopped) && is_running
     }
 
-    /// This node's status: role, log positions, sizes and fsync latencies.
+    /// Returns this node's status: its role, log positions, sizes and fsync latencies.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -250,12 +290,12 @@ impl Node {
         self.monitor.status().await
     }
 
-    /// A handle for health checks and metrics: see [`Monitor`].
+    /// Returns a handle for health checks and metrics: see [`Monitor`].
     pub fn monitor(&self) -> Monitor {
         self.monitor.clone()
     }
 
-    /// This node's metrics since it started, by name.
+    /// Returns this node's metrics since it started, by name.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -274,14 +314,14 @@ impl Node {
         }
     }
 
-    /// The transport's counters; `None` once the node has stopped, and for a private map.
+    /// Returns the transport's counters, or `None` for a private map and once the node has stopped.
     #[doc(hidden)]
     pub fn net_stats(&self) -> Option<raftmap_net::TransportStats> {
         lock(&self.peers).as_ref().map(|peers| peers.stats())
     }
 
-    /// This node's applied index and the BLAKE3 of its map and sessions there: equal on all nodes that have
-    /// applied the same entries.
+    /// Returns this node's applied index, and the BLAKE3 digest of its map and sessions at that index. The digest is
+    /// equal on all nodes that have applied the same entries.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -319,12 +359,14 @@ impl Node {
     /// The files are incomplete, do not belong together, or are not for this node of this cluster. The current identity stays in
     /// use. This may happen once while the files are being replaced.
     ///
-    /// Or a connected member, which the error names, has not got the files of a CA rotation yet. The node then uses as much of its
-    /// new identity as keeps that member connected, and takes the rest by itself once the member has its files too.
+    /// The call also fails if a connected member, which the error names, does not have the files of a CA rotation yet.
+    /// The node then uses as much of its new identity as keeps that member connected, and takes the rest by itself once
+    /// the member has its files too.
     pub async fn reload_identity(&self) -> Result<bool, IdentityError> {
         if self.is_forked() {
             return Ok(false);
         }
+
         let peers = lock(&self.peers).as_ref().map(Arc::downgrade);
         match peers.zip(self.identity_reloader.as_ref()) {
             Some((peers, renewal)) => renewal.reload(peers).await,
@@ -332,7 +374,7 @@ impl Node {
         }
     }
 
-    /// Has the node reload its identity by itself from now on.
+    /// Starts a task that reloads the node's identity periodically, for as long as the node runs.
     fn follow_identity_files(&self) {
         let peers = lock(&self.peers).as_ref().map(Arc::downgrade);
         if let Some((peers, reloader)) = peers.zip(self.identity_reloader.clone()) {
@@ -340,7 +382,7 @@ impl Node {
         }
     }
 
-    /// The id of the leader, as far as this node knows.
+    /// Returns the id of the leader, or `None` if this node knows no leader.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -353,8 +395,8 @@ impl Node {
         self.soft_state.borrow().leader.map(|leader| leader.0)
     }
 
-    /// The options with which [`start`](Self::start) runs this node again, with the port that it has bound. `None` for a private
-    /// map, which is [opened](Self::open) again.
+    /// Returns the options with which [`start`](Self::start) runs this node again, including the port that it has
+    /// bound. Returns `None` for a private map, which is [opened](Self::open) again instead.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -368,8 +410,10 @@ impl Node {
         self.options.private.is_none().then(|| NodeOptions::clone(&self.options))
     }
 
-    /// A handle to this node's own client, which shares the node's session and connections. It outlives a member of a cluster,
-    /// as a client of the other members: its locks stay held until they are dropped. The client of a private map ends with it.
+    /// Returns a handle to this node's own client, which shares the node's session and connections.
+    ///
+    /// The handle outlives a member of a cluster, as a client of the other members, and its locks stay held until they
+    /// are dropped. The client of a private map ends with the map.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -382,8 +426,8 @@ impl Node {
         self.clerk.clone()
     }
 
-    /// Resolves when the node has stopped, with the reason if it stopped by itself because continuing would have put data at
-    /// risk.
+    /// Waits until the node has stopped. Returns the reason if the node stopped by itself, because continuing would
+    /// have put data at risk.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -399,14 +443,17 @@ impl Node {
         self.monitor.stop_reason().await
     }
 
-    /// As [`stop_reason`](Self::stop_reason), with the coarser type that [`shutdown`](Self::shutdown) returns.
+    /// Waits like [`stop_reason`](Self::stop_reason), but returns the coarser type that [`shutdown`](Self::shutdown)
+    /// returns.
     pub async fn stopped(&self) -> Option<Fault> {
         self.stop_reason().await.map(Fault::from)
     }
 
-    /// Stops gracefully: a membership change is finished first, for two seconds at most, and a leader transfers leadership, for
-    /// half a second at most. Then the node responds to all pending requests, syncs the log's last witness, and unlocks the data
-    /// directory.
+    /// Stops the node gracefully.
+    ///
+    /// The node first finishes a membership change, for two seconds at most, and a leader transfers leadership, for
+    /// half a second at most. Then the node responds to all pending requests, syncs the log's record of how far it is
+    /// durable, and unlocks the data directory.
     ///
     /// A `Clerk` from a member's `Node` outlives it as a client of the other members, and its locks stay held until they are
     /// dropped. `Map::close` ends all handles of its map; their locks then expire after their TTL.
@@ -425,24 +472,29 @@ impl Node {
         self.stop().await
     }
 
-    /// As [`shutdown`](Self::shutdown), for a node that other threads still use.
+    /// Stops the node like [`shutdown`](Self::shutdown), but by reference, for a node that other threads still use.
     pub(crate) async fn stop(&self) -> Result<(), Fault> {
+        // A forked child has none of the node's threads, and must not disturb its parent's node.
         if self.is_forked() {
             return Err(StopReason::Forked.into());
         }
+
         if let Some(sharing) = &self.sharing {
             sharing.close();
             return self.stopped().await.map_or(Ok(()), Err);
         }
+
         self.mark_stopping();
         if self.is_private {
-            // Sessions do not age while the map is closed, so those of a short-lived program would fill the table.
+            // Sessions do not age while the map is closed, so the sessions of a short-lived program would pile up.
             let _expires_otherwise = self.clerk.close_session().await;
             self.compact_if_wasteful().await;
         }
+
         let peers = lock(&self.peers).take();
         let _ended_already = self.shared.inbox.push(InboxLane::Internal, ReplicaInput::BeginShutdown);
         let fault = self.stopped().await;
+
         if let Some(peers) = peers {
             // Closing a connection drops its send queue, so give the last responses time to leave.
             tokio::time::sleep(SHUTDOWN_FLUSH_DELAY).await;
@@ -473,19 +525,23 @@ impl Node {
         }
     }
 
-    /// From now on another open in this process waits for the directory.
+    /// Records that the node is about to stop. Another open of its directory in this process then waits for the lock,
+    /// instead of failing at once.
     pub(crate) fn mark_stopping(&self) {
         self.shared.is_stopping.store(true, Ordering::Release);
     }
 
+    /// Makes the node stop without flushing anything or notifying anybody. Returns without waiting for its threads.
     pub(crate) fn stop_abruptly(&self) {
-        // After a graceful shutdown there is nothing left to stop.
+        // A forked child must not stop its parent's node, and after a graceful shutdown there is nothing left to stop.
         if self.is_forked() || *self.has_stopped.borrow() {
             return;
         }
+
         if let Some(sharing) = &self.sharing {
             return sharing.crash();
         }
+
         self.shared.crashed.store(true, Ordering::Release);
         drop(lock(&self.peers).take());
         self.shared.close();
@@ -503,7 +559,8 @@ impl Deref for Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if self.is_forked() {
-            // One leaked reference to each keeps the parent's sockets and threads from being ended.
+            // The sockets and threads belong to the parent process. Leak one reference to each, so that this child does
+            // not end them.
             let peers = self.peers.get_mut().map(Option::take).ok();
             return std::mem::forget((
                 peers,
@@ -513,18 +570,23 @@ impl Drop for Node {
                 self._runtime.clone(),
             ));
         }
+
         if let Some(sharing) = &self.sharing {
             return sharing.close();
         }
+
         if !self.is_private {
             return self.stop_abruptly();
         }
-        // Other handles may have writes in flight, and no other member could tell their outcome.
+
+        // A private map stops gracefully, in the background. Other handles may have writes in flight, and there is no
+        // other member that could tell them the outcome.
         self.clerk.refuse_new_calls();
         let _ended_already = self.shared.inbox.push(InboxLane::Internal, ReplicaInput::BeginShutdown);
     }
 }
 
+/// Opens the data directory on a thread that may block. `cluster` is the cluster name that a new log gets.
 async fn open_on_blocking_thread<F: Fs>(
     fs: &F,
     options: &NodeOptions,
@@ -535,7 +597,8 @@ async fn open_on_blocking_thread<F: Fs>(
     spawn_blocking(move || open::open_node(&fs, &options, cluster)).await.map_err(open_task_error)?
 }
 
-/// The error for a task that panicked or was cancelled while it opened the directory.
+/// Returns the error for a task that panicked, or was cancelled by the end of its runtime, while it opened the
+/// directory.
 fn open_task_error(error: JoinError) -> StartError {
     match error.is_panic() {
         true => StartError::Panicked(error),

@@ -1,4 +1,8 @@
-//! The options of a private map.
+//! The options of a *private map*, a single node without a network.
+//!
+//! A private map can be *shared* by several processes. One of them, the *host*, then runs the node, and the others are
+//! its *guests*. A few options are hidden from the documentation, because only the `raftmap` command or the simulator
+//! sets them.
 
 use std::time::Duration;
 
@@ -8,10 +12,12 @@ use super::NodeOptions;
 use super::sharing::succession::Role;
 use crate::node::core::replica::{BootId, ClockReading};
 
+/// How long an open waits for the directory by default. A killed process frees its memory before it releases its locks,
+/// which can take seconds.
 const DEFAULT_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The options of [`Node::open_with`](crate::Node::open_with) and [`Map::open_with`](crate::blocking::Map::open_with). None is
-/// stored in the data directory, so each open may have other ones.
+/// The options of [`Node::open_with`](crate::Node::open_with) and [`Map::open_with`](crate::blocking::Map::open_with).
+/// They are not stored in the data directory, so each open may use different options.
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -23,25 +29,32 @@ const DEFAULT_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct OpenOptions {
+    /// Whether TTLs run by the wall clock, and so also while the map is closed.
     pub(super) wall_clock_ttls: bool,
+    /// The bytes of memory that the map may use. `None` if it shares the memory of its process.
     pub(super) memory: Option<u64>,
+    /// The bound of the log in bytes. `None` if the bound grows with the map.
     pub(super) max_raft_state: Option<u64>,
+    /// How long the open waits for the directory. `None` for the default.
     pub(super) lock_timeout: Option<Duration>,
     pub(super) is_read_only: bool,
     pub(super) is_shared: bool,
+    /// Whether this process may only be a guest of a shared map.
     pub(super) never_hosts: bool,
-    /// For the host of a shared map: other processes may have sessions and leases in it.
+    /// Whether the sessions and leases in the map must be kept, because other running processes may hold them. The open
+    /// sets this itself.
     pub(super) keeps_clients: bool,
-    /// TTLs run by the wall clock if they did in the last run.
+    /// Whether TTLs run by the wall clock if they did so in the last run.
     pub(super) keeps_clock: bool,
-    /// `Some` for an open by the command, with its timeout: see [`for_command`](Self::for_command).
+    /// The timeout of the `raftmap` command, if the command is what opens the map. See
+    /// [`for_command`](Self::for_command).
     pub(super) command_timeout: Option<Duration>,
-    /// What a simulated machine shows at the open. `None`: the real clocks are read.
+    /// The boot id and the clocks of a simulated machine at the open. `None` if the real clocks are read.
     pub(super) clocks_at_open: Option<(Option<BootId>, ClockReading)>,
 }
 
 impl OpenOptions {
-    /// The options of [`Node::open`](crate::Node::open).
+    /// Returns the default options, which [`Node::open`](crate::Node::open) uses.
     pub fn new() -> Self {
         Self::default()
     }
@@ -54,13 +67,15 @@ impl OpenOptions {
     /// Until the machine restarts, TTLs follow its uptime, whether the map is open or closed. Setting the clock, forward or back,
     /// then changes no TTL and no lease. The wall clock only measures the time from one boot to the next:
     ///
-    /// - If the clock is behind after a boot, TTLs go on from where they were. The time in between counts within a minute of the
-    ///   clock's correction, unless a TTL has been set meanwhile, which that would end early. A correction that overshoots
-    ///   counts as well.
-    /// - A clock that is ahead after a boot looks like a long time without power, and **ends TTLs early**. So does the right
-    ///   clock, if the map has taken a late one for right until that boot. It never does that with a date before 2025.
-    /// - If a clock that was ahead is set back, the time between boots counts again once the new time has lasted as long as the
-    ///   wrong one, or for a day. A long time between boots may still count short, by as much as the clock was ahead.
+    /// - If the clock is behind after a boot, TTLs continue from where they were. The time between the boots is counted
+    ///   within a minute after the clock is corrected. It is not counted if a TTL has been set meanwhile, because that
+    ///   TTL would end early. A correction that overshoots is counted as well.
+    /// - A clock that is ahead after a boot looks like a long time without power, and **ends TTLs early**. A correct
+    ///   clock has the same effect if the clock was behind before that boot, and the map took it to be correct. The map
+    ///   never takes a date before 2025 to be correct.
+    /// - If a clock that was ahead is set back, the time between boots is counted again once the new time has lasted as
+    ///   long as the wrong time did, or for a day. A long time between boots may still be counted short, by as much as
+    ///   the clock was ahead.
     ///
     /// TTLs stand still for any time that only a jump of the clock reveals: the pause of a virtual machine, or the time without
     /// power on a device that boots with the time of its last shutdown. Where `/proc` is missing, every open counts as a boot.
@@ -83,26 +98,28 @@ impl OpenOptions {
         Self { wall_clock_ttls: true, ..self }
     }
 
-    /// The bytes of memory that the map may use, as [`NodeOptions::memory`](crate::NodeOptions::memory). At least 1 MiB.
-    /// A map that outgrows it goes on in tables on disk.
+    /// Sets the bytes of memory that the map may use, like [`NodeOptions::memory`](crate::NodeOptions::memory). The
+    /// minimum is 1 MiB. A map that outgrows its memory continues in tables on disk.
     ///
-    /// Maps that were given no `memory` share that of their process. Each further one first takes 4 MiB for its buffers, and
-    /// under `ulimit -d` or `-v` 14 MiB for its threads. With N of them:
+    /// Maps that were given no `memory` share the memory of their process. Each map after the first takes 4 MiB of it
+    /// for its buffers, and under `ulimit -d` or `-v` another 14 MiB for its threads. With N such maps:
     ///
-    /// - A private map moves to tables once all together exceed the size at which one map would, and it has more than an Nth of
-    ///   that. So a large map stays in memory beside a tiny one. Each counts with its largest size in this run, and with tables
-    ///   as at least an Nth.
-    /// - Its cache, its latest changes and its queues get an Nth.
-    /// - A member counts in the sum, and gives up nothing.
-    /// - Under `ulimit -d` or `-v`, an open fails with `StartError::Memory` if the threads and buffers of all would not fit.
+    /// - A private map moves to tables once all maps together exceed the size at which a single map would move, and it
+    ///   has more than an Nth of that size. So a large map stays in memory beside a tiny one. Each map counts with its
+    ///   largest size in this run, and a map with tables counts as at least an Nth.
+    /// - A private map's cache, its latest changes and its queues get an Nth of their usual size.
+    /// - A member of a cluster counts in the sum, but gives up none of its memory.
+    /// - Under `ulimit -d` or `-v`, an open fails with `StartError::Memory` if the threads and buffers of all maps
+    ///   would not fit.
     ///
-    /// The program's own memory is not counted. A warning says when the process has nine tenths of its limit: then give each map
-    /// its `memory`.
+    /// The program's own memory is not counted. A warning is logged when the process has reached nine tenths of its
+    /// limit. If that happens, give each map its own `memory`.
     ///
-    /// Each table holds a file descriptor, and a map about twelve more. The maps divide a quarter of the open-file limit among
-    /// their tables, from 8 to 96 each, and merge sooner if that is few. After ten seconds without a free descriptor, writes fail
-    /// with `Error::Busy`, whose limit is `Limit::Descriptors`, and those that are in the log already end as `Error::Unknown`.
-    /// Writes resume by themselves.
+    /// Each table holds a file descriptor, and a map holds about twelve more. The maps divide a quarter of the
+    /// open-file limit among their tables, from 8 to 96 for each map, and a map with few descriptors merges its tables
+    /// sooner. After ten seconds without a free descriptor, writes fail with `Error::Busy`, whose limit is
+    /// `Limit::Descriptors`, and writes that are in the log already end as `Error::Unknown`. Writes resume by
+    /// themselves.
     #[must_use]
     pub fn memory(self, bytes: u64) -> Self {
         Self { memory: Some(bytes), ..self }
@@ -117,13 +134,13 @@ impl OpenOptions {
         Self { max_raft_state: Some(bytes), ..self }
     }
 
-    /// How long the open waits for another process to release the directory: ten seconds by default, because a killed process
-    /// first frees its memory. Zero does not wait, and [`Duration::MAX`] waits without a limit. A map that is open in this
-    /// process is waited for only while it closes.
+    /// Sets how long the open waits for another process to release the directory. The default is ten seconds, because a
+    /// killed process first frees its memory. Zero does not wait, and [`Duration::MAX`] waits without a limit. A map
+    /// that is open in this process is waited for only while it closes.
     ///
-    /// For a [shared](Self::shared) map it is the longest time without a host: first for the open, and later, with at least a
-    /// second, for calls. A takeover that is under way is waited for, and counts only if it fails. An open also fails after so
-    /// long beside a host that is stopped.
+    /// For a [shared](Self::shared) map, this is the longest time without a host. It applies first to the open, and
+    /// later to calls, for which it is at least a second. A takeover that is under way is waited for, and its time
+    /// counts only if it fails. An open also fails if the host has been suspended for this long.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -164,13 +181,15 @@ impl OpenOptions {
         Self { is_read_only: true, ..self }
     }
 
-    /// Lets any number of processes on this machine open the directory at once, each with this option and with every call. One of
-    /// them, the *host*, runs the map, and the others reach it through a Unix socket in the directory. When the host closes or is
-    /// killed, another process of the files' owner takes over. Calls wait meanwhile, and each write is applied exactly once.
+    /// Lets any number of processes on this machine open the directory at once. Each needs this option, and each can
+    /// make every call. One of them, the *host*, runs the map, and the others, its *guests*, reach it through a Unix
+    /// socket in the directory. When the host closes or is killed, another process of the files' owner takes over.
+    /// Calls wait meanwhile, and each write is applied exactly once.
     ///
-    /// A process that may only read the files gets [`Error::ReadOnly`](crate::Error::ReadOnly) for its writes. Locks and
-    /// registrations outlast their process by up to their TTL, unless it was the last. Read snapshots expire as in a cluster, and
-    /// with their host. [`memory`](Self::memory) and [`max_raft_state`](Self::max_raft_state) count while this process hosts.
+    /// A process that may only read the files gets [`Error::ReadOnly`](crate::Error::ReadOnly) for its writes. Locks
+    /// and registrations outlast their process by up to their TTL, unless it was the last process. Read snapshots
+    /// expire as in a cluster, and end with their host. [`memory`](Self::memory) and
+    /// [`max_raft_state`](Self::max_raft_state) apply while this process is the host.
     ///
     /// The host bounds what each guest may use:
     ///
@@ -200,9 +219,11 @@ impl OpenOptions {
         Self { is_shared: true, ..self }
     }
 
-    /// As [`shared`](Self::shared), for a process that never hosts, such as one with little memory or a short life. Without a
-    /// host, the open fails with [`StartError::NoHost`](crate::errors::StartError::NoHost) after
-    /// [`lock_timeout`](Self::lock_timeout). After as long a time without one, calls fail with
+    /// Opens the map like [`shared`](Self::shared), for a process that never hosts, such as one with little memory or a
+    /// short life.
+    ///
+    /// Without a host, the open fails with [`StartError::NoHost`](crate::errors::StartError::NoHost) after
+    /// [`lock_timeout`](Self::lock_timeout). If an open map is without a host for that long, calls fail with
     /// [`Error::NotReady`](crate::Error::NotReady) until there is a host again.
     ///
     /// ```
@@ -218,35 +239,38 @@ impl OpenOptions {
         Self { is_shared: true, never_hosts: true, ..self }
     }
 
-    /// For the command, which does not know its program's options: TTLs run by the wall clock if they did in the last run.
+    /// Lets TTLs run by the wall clock if they did so in the last run. This is for the `raftmap` command, which does
+    /// not know the options of the program that owns the map.
     #[doc(hidden)]
     #[must_use]
     pub fn keep_clock(self) -> Self {
         Self { keeps_clock: true, ..self }
     }
 
-    /// For the simulator, whose machines have their own clocks.
+    /// Replaces the machine's boot id and clocks at the open. This is for the simulator, whose machines have their own
+    /// clocks.
     #[doc(hidden)]
     #[must_use]
     pub fn with_clocks_at_open(self, boot: Option<BootId>, reading: ClockReading) -> Self {
         Self { clocks_at_open: Some((boot, reading)), ..self }
     }
 
-    /// For the command, which must never keep a program out of its directory.
+    /// Marks the open as that of the `raftmap` command, which must never keep a program out of its directory.
     ///
     /// | with | the command |
     /// |---|---|
-    /// | `shared()` | stands in while the map has no host, and gives way to any program |
-    /// | `shared().read_only()` | goes on as with `read_only()` alone if no host follows the one that it has joined |
+    /// | `shared()` | runs the map for itself while it has no host, and gives way to any program |
+    /// | `shared().read_only()` | continues as with `read_only()` alone if its host exits and no other host follows |
     /// | `read_only()` alone | takes no lock, and may fail with `OpenError::InUse` if a program starts during the open |
     ///
-    /// A host that does not answer the open, and a takeover, are waited for until `timeout`.
+    /// The command waits up to `timeout` for a host that does not answer the open, and for a takeover.
     #[doc(hidden)]
     #[must_use]
     pub fn for_command(self, timeout: Duration) -> Self {
         Self { command_timeout: Some(timeout), ..self }
     }
 
+    /// Returns what this process does when the shared map has no host.
     pub(super) fn role(&self) -> Role {
         match (self.is_read_only, self.command_timeout.is_some()) {
             _ if self.never_hosts => Role::Guest,
@@ -257,17 +281,19 @@ impl OpenOptions {
         }
     }
 
+    /// Returns the access to the map's files that this process asks for.
     pub(super) fn access(&self) -> Access {
         if self.is_read_only { Access::Read } else { Access::Write }
     }
 
+    /// Returns how long the open waits for the directory, or for a host.
     pub(super) fn lock_timeout_or_default(&self) -> Duration {
         self.lock_timeout.unwrap_or(DEFAULT_LOCK_TIMEOUT)
     }
 }
 
 impl NodeOptions {
-    /// Whether these are the options of a read-only private map.
+    /// Returns whether these are the options of a read-only private map.
     pub(super) fn is_read_only(&self) -> bool {
         self.private.as_ref().is_some_and(|private| private.is_read_only)
     }

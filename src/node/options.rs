@@ -1,4 +1,11 @@
-//! A node's options beyond its [`NodeConfig`]: members by host name, and how it joins an existing cluster.
+//! [`NodeOptions`], the complete options of a node.
+//!
+//! [`NodeConfig`] is a plain struct with the basic settings. `NodeOptions` wraps it, and adds the rest through builder
+//! methods: members with host names, how the node joins a cluster, and its use of memory and disk.
+//!
+//! A node with an empty directory gets into a cluster in one of two ways. With a list of *peers*, it is an *initial
+//! member*, and *bootstraps* (creates) the cluster together with those peers. With *join* addresses, it never
+//! bootstraps by itself, and asks the cluster at those addresses to add it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -17,6 +24,7 @@ use crate::raft::Version;
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::JoinerWantedRole;
 
+/// The default time in which a node reads all its tables once to find damage: a week.
 const DEFAULT_SCRUB_PERIOD: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// All options of a node. [`Node::start`](crate::Node::start) also takes a plain [`NodeConfig`].
@@ -36,23 +44,32 @@ const DEFAULT_SCRUB_PERIOD: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// ```
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
-    /// Its `peers` are empty where [`named_peers`](Self::named_peers) has them.
+    /// The basic settings. Their `peers` are empty if `named_peers` lists the peers instead.
     pub(crate) config: NodeConfig,
+    /// The members that were given to [`peers`](Self::peers), by id. Their addresses may be host names.
     named_peers: BTreeMap<u64, Address>,
+    /// The addresses through which the node joins a cluster. Empty for an initial member.
     pub(crate) join: Vec<Address>,
-    /// The list of [`join_members`](Self::join_members), of which [`init_cluster`](crate::Node::init_cluster) makes a cluster.
+    /// The list that was given to [`join_members`](Self::join_members), from which
+    /// [`init_cluster`](crate::Node::init_cluster) creates a cluster. Empty if there is none.
     pub(crate) listed_members: Vec<(u64, Address)>,
+    /// The address at which others reach this node. `None` for the default.
     pub(super) advertise: Option<Address>,
+    /// The role that the node asks for when it joins: a voter, perhaps in place of another member, or a learner.
     pub(crate) wanted_role: JoinerWantedRole,
     pub(crate) repair: Repair,
     pub(crate) startup_wait: Duration,
+    /// A shorter unit for the waits in tests: see [`wait_unit`](Self::wait_unit).
     wait_unit: Option<Duration>,
     pub(crate) max_protocol: Version,
+    /// Whether the log's bound grows with the map.
     pub(crate) log_growth: LogGrowthPolicy,
+    /// The bytes of memory that the node may use. `None` if only the system limits it.
     pub(crate) memory: Option<u64>,
+    /// Whether the node passes leadership on whenever another voter can take it.
     pub(crate) no_lead: bool,
     pub(crate) scrub_period: Duration,
-    /// `Some` for a private map: one that has no network, and no client outside this process.
+    /// The options of a private map, which is a single node without a network. `None` for a member of a cluster.
     pub(crate) private: Option<OpenOptions>,
 }
 
@@ -64,7 +81,8 @@ pub enum Repair {
     /// A running member that finds a damaged table gets the map from a leader, without a restart.
     #[default]
     Auto,
-    /// The node does not start, reports the damage, and touches nothing. A running one stops when it needs a damaged block.
+    /// The node does not start, reports the damage, and touches nothing. A running node stops when it needs a damaged
+    /// block.
     Never,
 }
 
@@ -127,12 +145,13 @@ impl From<NodeConfig> for NodeOptions {
 }
 
 impl NodeOptions {
-    /// When the node's background threads exist.
+    /// Returns when the node's background threads run: all the time for a member, and only while they have work for a
+    /// private map.
     pub(super) fn thread_policy(&self) -> ThreadStartPolicy {
         if self.private.is_some() { ThreadStartPolicy::OnDemand } else { ThreadStartPolicy::Permanent }
     }
 
-    /// A node with these settings, and everything else at its default.
+    /// Returns the options of a node with the settings in `config`, and everything else at its default.
     pub fn of(config: NodeConfig) -> Self {
         let has_default_bound = config.max_raft_state == Some(MAX_RAFT_STATE_DEFAULT);
         Self {
@@ -154,7 +173,8 @@ impl NodeOptions {
         }
     }
 
-    /// As [`NodeConfig::peers`], but with host names. A name is resolved before each connection attempt, so a member may move.
+    /// Sets the members like [`NodeConfig::peers`], but allows host names. A name is resolved before each connection
+    /// attempt, so a member may move.
     #[must_use]
     pub fn peers(mut self, peers: impl IntoIterator<Item = (u64, Address)>) -> Self {
         self.config.peers.clear();
@@ -162,18 +182,23 @@ impl NodeOptions {
         self
     }
 
-    /// The addresses of members, one at least; its own may be among them. With an empty directory this node joins their
-    /// cluster, or waits for [`admin::init`](crate::admin::init). It never bootstraps a cluster by itself.
+    /// Sets the addresses of the members through which this node joins their cluster. One address is enough, and the
+    /// node's own address may be among them.
+    ///
+    /// With an empty directory, this node joins that cluster, or waits for [`admin::init`](crate::admin::init). It
+    /// never bootstraps a cluster by itself.
     #[must_use]
     pub fn join(self, members: impl IntoIterator<Item = Address>) -> Self {
         let join: Vec<Address> = members.into_iter().collect();
+
+        // Joining changes the membership, which needs protocol 2.
         let max_protocol =
             if join.is_empty() { self.max_protocol } else { self.max_protocol.max(Version::V2) };
         Self { join, max_protocol, ..self }
     }
 
-    /// The address at which other members and clients reach this node. Defaults to its own entry among the peers, or else
-    /// [`NodeConfig::listen`].
+    /// Sets the address at which other members and clients reach this node. The default is its own entry among the
+    /// peers, or else [`NodeConfig::listen`].
     #[must_use]
     pub fn advertise(self, address: Address) -> Self {
         Self { advertise: Some(address), ..self }
@@ -201,10 +226,11 @@ impl NodeOptions {
         Self { no_lead: true, ..self }
     }
 
-    /// If the map is larger than twice [`NodeConfig::max_raft_state`], lets the log grow as large as the map, on a disk with room
-    /// for both. Each snapshot writes all of a map in memory, so a large one is then written less often. A restart has more log to read.
+    /// Lets the log grow as large as the map, if the map is larger than twice [`NodeConfig::max_raft_state`] and the
+    /// disk can hold both. Each snapshot writes the whole of a map that is in memory, so a large map is then written
+    /// less often. In return, a restart has more log to read.
     ///
-    /// This is the default while that bound is at its default.
+    /// This is the default while `max_raft_state` is at its default.
     #[must_use]
     pub fn let_log_follow_map(self) -> Self {
         Self { log_growth: LogGrowthPolicy::WithinMap, ..self }
@@ -217,43 +243,49 @@ impl NodeOptions {
         Self { log_growth: LogGrowthPolicy::Fixed, ..self }
     }
 
-    /// What to do if the directory is damaged.
+    /// Sets what the node does if its data directory is damaged.
     #[must_use]
     pub fn repair(self, repair: Repair) -> Self {
         Self { repair, ..self }
     }
 
-    /// The running time in which the node reads all its tables once, to find damage that no read has met. The default is a
-    /// week, and at most 100 MiB are read in a second. Only a map that is larger than memory has tables.
+    /// Sets the running time in which the node reads all its tables once, to find damage that no read has met. The
+    /// default is a week, and at most 100 MiB are read in a second. Only a map that is larger than memory has tables.
     #[must_use]
     pub fn scrub_period(self, period: Duration) -> Self {
         Self { scrub_period: period, ..self }
     }
 
-    /// How long the startup check waits for voters that are down, before this node votes and acknowledges without their
-    /// confirmation that its data is current. The default and the minimum are two of the longest election timeouts: 1 s.
+    /// Sets how long the startup check waits for voters that are down. In that check, a starting member asks the voters
+    /// whether its data is current. After this time, it votes and acknowledges entries without their confirmation. The
+    /// default and the minimum are two of the longest election timeouts: 1 s.
     ///
-    /// If it is longer than the machines take to boot, a disk that lost synced writes in a cluster-wide power cut is still
-    /// outvoted. A restart while a voter is dead then takes that long.
+    /// If the wait is longer than the machines take to boot, a disk that lost synced writes in a cluster-wide power cut
+    /// is still outvoted. The price is that a restart takes that long while a voter is dead.
     ///
-    /// A restored node that is the only voter waits as long for an answer from its other addresses: they may have been restored too.
+    /// A restored node that is the only voter waits equally long for an answer from its other addresses, because they
+    /// may have been restored too.
     #[must_use]
     pub fn startup_wait(self, wait: Duration) -> Self {
         Self { startup_wait: wait, ..self }
     }
 
-    /// For tests. The waits before a majority bootstraps, a silent member is replaced and the cluster version is raised are 10,
-    /// 20 and 120 of the longest election timeouts. This shortens them, and leaves the election timeouts long.
+    /// Shortens three long waits for tests, without shortening the election timeouts.
+    ///
+    /// A majority bootstraps after 10 units, a silent member is replaced after 20, and the cluster version is raised
+    /// after 120. By default the unit is the longest election timeout.
     #[doc(hidden)]
     #[must_use]
     pub fn wait_unit(self, unit: Duration) -> Self {
         Self { wait_unit: Some(unit), ..self }
     }
 
-    /// The bytes of memory that this node may use, if it shares its process or machine. The bounds of its queues and a
-    /// cluster's [quota](crate::Clerk::quota) are derived from it, and so is the size at which the map of a node that is alone
-    /// moves to tables on disk. The default and the maximum are the smallest of the machine's RAM, the cgroup's limit and the
-    /// process's resource limits. The minimum is 16 MiB.
+    /// Sets the bytes of memory that this node may use, for a node that shares its process or its machine. The default
+    /// and the maximum are the smallest of the machine's RAM, the cgroup's limit and the process's resource limits. The
+    /// minimum is 16 MiB.
+    ///
+    /// The bounds of the node's queues and a cluster's [quota](crate::Clerk::quota) are derived from this value. So is
+    /// the size at which the map of a single node moves to tables on disk.
     ///
     /// With less than 96 MiB a member warns that load alone may exhaust its memory.
     ///
@@ -266,14 +298,22 @@ impl NodeOptions {
         Self { memory: Some(bytes), ..self }
     }
 
-    /// The bytes of the machine's memory, or the limit of this process's cgroups if that is less. `None`: neither is known.
+    /// Returns the bytes of the machine's memory, or the limit of this process's cgroups if that is less. Returns
+    /// `None` if neither is known.
     pub fn system_memory() -> Option<u64> {
         super::start::memory::resident_memory_limit(None)
     }
 
-    /// The newest protocol version that this node uses. While one member is limited to 1, 2, 3 or 4, all can be downgraded to
-    /// release 0.1.0, 0.2.0, 0.3.0 or 0.4.0. Membership changes need 2 on every member. Concurrent writes share log entries with 3.
-    /// With 4 concurrent transactions do too, and the map may outgrow memory. With 5 its tables are compressed, and hold TTLs.
+    /// Sets the newest protocol version that this node uses. A cluster uses a version only once all members allow it,
+    /// so one member with a lower limit keeps a downgrade possible.
+    ///
+    /// | version | what it adds | all members can be downgraded to release |
+    /// |---|---|---|
+    /// | 1 | | 0.1.0 |
+    /// | 2 | membership changes | 0.2.0 |
+    /// | 3 | concurrent writes share log entries | 0.3.0 |
+    /// | 4 | concurrent transactions share log entries, and the map may outgrow memory | 0.4.0 |
+    /// | 5 | tables are compressed, and hold TTLs | |
     #[must_use]
     pub fn max_protocol(self, protocol: u32) -> Self {
         Self { max_protocol: Version(protocol), ..self }
@@ -289,6 +329,7 @@ impl NodeOptions {
         Ok(self.validate_own_options()?)
     }
 
+    /// Checks the options that [`NodeConfig`] does not have.
     fn validate_own_options(&self) -> Result<(), OptionsError> {
         let mut by_address = BTreeMap::new();
         for (id, address) in &self.named_peers {
@@ -296,15 +337,19 @@ impl NodeOptions {
                 return Err(OptionsError::SameAddress { address: address.clone(), ids: (other, *id) });
             }
         }
+
         if !(Version::V1..=Version::NEWEST).contains(&self.max_protocol) {
             return Err(OptionsError::Protocol { asked: self.max_protocol.0, newest: Version::NEWEST.0 });
         }
         if !self.join.is_empty() && self.max_protocol.has_static_membership() {
             return Err(OptionsError::JoinsByTwo);
         }
+
         if let Some(bytes) = self.memory.filter(|bytes| *bytes < self.memory_min()) {
             return Err(OptionsError::Memory { bytes, least: self.memory_min() });
         }
+
+        // The cluster must be able to dial a node that joins it.
         match self.advertised_address().socket() {
             Some(address)
                 if !self.join.is_empty() && (address.ip().is_unspecified() || address.port() == 0) =>
@@ -315,16 +360,17 @@ impl NodeOptions {
         }
     }
 
+    /// Returns the least memory that this kind of node may be given, in bytes.
     fn memory_min(&self) -> u64 {
         if self.private.is_some() { PRIVATE_MAP_MEMORY_MIN } else { MEMBER_MEMORY_MIN }
     }
 
-    /// See [`wait_unit`](Self::wait_unit).
+    /// Returns the unit of the long waits in Raft ticks, at least 1. See [`wait_unit`](Self::wait_unit).
     pub(crate) fn wait_unit_ticks(&self) -> u32 {
         duration_to_ticks(self.wait_unit.unwrap_or(self.config.timing.election_max)).max(1)
     }
 
-    /// The members by id, this one included, with their addresses.
+    /// Returns the members that the options list, by id and including this node, with their addresses.
     pub(crate) fn members(&self) -> BTreeMap<NodeId, Address> {
         let numbered = self.config.peers.iter().map(|(id, address)| (NodeId(*id), Address::from(*address)));
         let named = self.named_peers.iter().map(|(id, address)| (NodeId(*id), address.clone()));
@@ -333,24 +379,26 @@ impl NodeOptions {
         members
     }
 
-    /// The initial members, if no cluster exists yet. `None`: this node never bootstraps one.
+    /// Returns the members of the cluster that this node bootstraps if none exists yet. Returns `None` for a joining
+    /// node, which never bootstraps.
     pub(crate) fn initial_members(&self) -> Option<BTreeSet<NodeId>> {
         self.join.is_empty().then(|| self.members().into_keys().collect())
     }
 
-    /// Whether the peers or the join addresses name another node.
+    /// Returns whether the peers or the join addresses name another node.
     pub(crate) fn lists_other_nodes(&self) -> bool {
         let own = [self.advertised_address(), self.config.listen.into()];
         self.members().len() > 1 || self.join.iter().any(|address| !own.contains(address))
     }
 
-    /// Whether members on other machines could have joined this node.
+    /// Returns whether other machines can connect to this node, so that members there could have joined it. That takes
+    /// a configured identity, and an address that is not on loopback.
     pub(crate) fn is_reachable_from_other_hosts(&self) -> bool {
         self.config.identity.is_some()
             && !self.advertised_address().socket().is_some_and(raftmap_net::is_loopback)
     }
 
-    /// The advertised address.
+    /// Returns the address at which other members and clients reach this node. See [`advertise`](Self::advertise).
     pub(crate) fn advertised_address(&self) -> Address {
         let own = || self.members().remove(&NodeId(self.config.id));
         self.advertise.clone().or_else(own).unwrap_or_else(|| self.config.listen.into())

@@ -1,4 +1,8 @@
-//! Stops a node's threads in order, when any of them ends or the runtime that started the node does.
+//! Stops a node's threads in order, and finds out why the node has stopped.
+//!
+//! Every stop, whether requested or caused by a failure, ends the task that runs the replica. [`supervise_threads`]
+//! waits for that, and then joins the other threads. [`stop_node_with_runtime`] adds one more cause: the end of the
+//! application's tokio runtime.
 
 use std::sync::Arc;
 
@@ -13,13 +17,20 @@ use crate::node::core::stop::StopReason;
 use crate::node::io::log_threads::LogWriterThreads;
 use crate::node::io::node_state::SharedNodeState;
 
+/// The handles of a running node's task and threads.
 pub(super) struct NodeThreads<F: Fs> {
+    /// The task that runs the replica. It ends with an error if the replica stopped by itself.
     pub(super) replica: Task<Result<(), StopReason>>,
+    /// The threads that write the log and maintain its segment files.
     pub(super) writer: LogWriterThreads<F>,
+    /// The workers for slow jobs, such as snapshots.
     pub(super) jobs: [WorkerJoinHandle; 3],
 }
 
-/// Stops the node's threads in order when the replica's task ends, for any reason. The returned channel then turns `true`.
+/// Arranges for the node's threads to be joined once the replica's task has ended, for any reason. Returns a channel
+/// that turns `true` when they have all ended.
+///
+/// Joining blocks, so it runs on a thread of its own, `raftmap-stop`.
 pub(super) fn supervise_threads<F: Fs>(
     threads: NodeThreads<F>,
     peers: Option<Arc<PeerTransport>>,
@@ -30,10 +41,12 @@ pub(super) fn supervise_threads<F: Fs>(
     let (ended, receiver) = watch::channel(false);
     let NodeThreads { replica, writer, jobs } = threads;
     let handle = runtime.handle().clone();
+
     let mut stop = Some(move |replica: Result<Result<(), StopReason>, JoinError>| {
         let _runtime = runtime;
         let thread = |name: &str| Some(StopReason::Thread(name.into()));
         let replica = replica.map_or_else(|_| thread("the replica"), Result::err);
+
         let LogWriterThreads { writer, maintenance, stop } = writer;
         drop(stop);
         let writer = writer.join().unwrap_or_else(|_| thread("the log writer"));
@@ -41,19 +54,24 @@ pub(super) fn supervise_threads<F: Fs>(
         let maintenance = if has_panicked { thread("the segment maintenance thread") } else { None };
         let has_panicked = jobs.map(WorkerJoinHandle::join_and_report_panic).contains(&true);
         let jobs = if has_panicked { thread("the snapshot writer") } else { None };
-        // The log writer's error takes precedence, because it says what to do.
+
+        // The log writer's error takes precedence, because it tells the operator what to do.
         if let Some(found) = writer.or(replica).or(maintenance).or(jobs) {
             tracing::error!(fault = %found, "the node has stopped by itself");
             shared.set_fault(found);
         }
+
         let has_network = peers.is_some();
         drop(peers);
         ended.send_replace(true);
-        // Dropping a node does not wait, so keep the runtime alive until its connections have been notified.
+
+        // Dropping a node does not wait, so keep the runtime alive until the node's connections have been notified.
         if has_network {
             std::thread::sleep(SHUTDOWN_FLUSH_DELAY);
         }
     });
+
+    // A worker takes a function that it may call many times, but it gets only this one message.
     let run = move |replica| {
         if let Some(stop) = stop.take() {
             stop(replica);
@@ -64,12 +82,15 @@ pub(super) fn supervise_threads<F: Fs>(
     Ok(receiver)
 }
 
-/// Stops the node when the runtime that started it ends: the node's client runs there too, and would wait forever.
+/// Returns a task to spawn on the runtime that has started the node. If that runtime ends first, it drops the task,
+/// which stops the node. The node's client runs on that runtime too, so its calls would otherwise wait forever.
+///
+/// `ended` turns `true` once the node has stopped.
 pub(super) fn stop_node_with_runtime(
     shared: Arc<SharedNodeState>,
     mut ended: watch::Receiver<bool>,
 ) -> impl Future<Output = ()> {
-    // Created outside the future: a runtime may end before it first polls the task.
+    // Create the guard outside the future, because a runtime may end before it first polls the task.
     let stop = RuntimeGuard { shared, ended: ended.clone() };
     async move {
         let _stop = stop;
@@ -78,14 +99,16 @@ pub(super) fn stop_node_with_runtime(
     }
 }
 
+/// Stops the node with a fault when it is dropped, unless the node has stopped already.
 struct RuntimeGuard {
     shared: Arc<SharedNodeState>,
+    /// Turns `true`, or is closed, once the node has stopped.
     ended: watch::Receiver<bool>,
 }
 
 impl Drop for RuntimeGuard {
     fn drop(&mut self) {
-        // The runtime may end right after an orderly stop, before it has polled the task again.
+        // The runtime may end right after an orderly stop, before it has polled the task again. That is no fault.
         if !*self.ended.borrow() && self.ended.has_changed().is_ok() {
             let why = "the tokio runtime on which the node was started has ended";
             self.shared.stop_with_fault(StopReason::Network(why.into()));

@@ -1,4 +1,11 @@
-//! A guest's side of the socket.
+//! A guest's side of a shared map's socket. The *host* is the process that runs the node, and a *guest* is another
+//! process that sends it requests.
+//!
+//! [`HostConnection::open`] sends a hello together with a *proof*: an open descriptor of the map's file `NODE`, whose
+//! mode shows whether this process may write. The host answers with a *welcome* or a refusal. After a welcome, the
+//! guest's client sends requests through a [`HostLink`], and [`HostConnection::run`] delivers the responses.
+//!
+//! A backup uses a second connection, which [`relay`] opens and serves.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -17,7 +24,7 @@ use crate::clerk::machine::ServerClusterInfo;
 use crate::wire::client::{Refusal, Request, Response, decode_response};
 use crate::wire::sharing::{GuestHello, HostWelcome, append_frame, decode_answer};
 
-/// The bytes of requests that the host has not read, from which on further ones are retried later.
+/// The limit on the bytes of requests that wait to be sent to the host. At this limit, the client must retry later.
 const UNSENT_BYTES_MAX: usize = 8 << 20;
 
 /// Why a process has not become a guest.
@@ -32,8 +39,10 @@ pub(super) enum JoinError {
     /// The host listens, and has not answered in time. The text says why.
     #[error("{0}")]
     Silent(String),
+    /// The host has refused this process. The text says why.
     #[error("its host refuses this process: {0}")]
     Refused(String),
+    /// The connection has failed for another reason, such as missing permissions.
     #[error("cannot connect to its host: {0}")]
     Io(io::Error),
 }
@@ -52,7 +61,7 @@ impl From<io::Error> for JoinError {
 }
 
 impl JoinError {
-    /// Whether no host has answered or is about to.
+    /// Returns whether the error means that there is no host, rather than a host that refuses or cannot be reached.
     pub(super) fn is_absence(&self) -> bool {
         matches!(self, Self::NoHost | Self::HostLeft)
     }
@@ -60,12 +69,15 @@ impl JoinError {
 
 /// A connection that the host has welcomed.
 pub(super) struct HostConnection {
+    /// The sending half, which the guest's client shares.
     link: Arc<HostLink>,
+    /// The receiving half.
     reader: FrameReader,
 }
 
 impl HostConnection {
-    /// Greets the host at the other end of `socket`, and waits without a limit for its answer.
+    /// Greets the host at the other end of `socket`, and waits without a time limit for its answer. `may_host` tells
+    /// the host whether this process could take over from it.
     pub(super) async fn open(
         socket: ParentOnly<UnixStream>,
         dir: &SharedDir,
@@ -73,38 +85,44 @@ impl HostConnection {
         may_host: bool,
     ) -> Result<Self, JoinError> {
         let stream = FrameStream::new(AsyncSocket::new(socket)?);
-        // The proof is an open file, which must not go to a user who could not open it.
+
+        // The proof is an open file, so it must not be sent to a user who could not have opened that file.
         if stream.socket.with(peer_user)? != proof.owner {
             return Err(JoinError::Io(io::Error::other(
                 "the process that listens is not of the files' owner",
             )));
         }
+
         let hello = GuestHello::new(may_host).encode();
         stream.socket.with(|socket| socket::send_with_file(socket.as_fd(), &hello, proof.as_fd()))?;
+
         let mut reader = FrameReader::default();
         reader.wait_for_frame(&stream).await?;
         let unknown = || Err("it speaks another protocol: run the same release in both".into());
         let answer = reader.next_frame()?.and_then(decode_answer).unwrap_or_else(unknown);
         let welcome = answer.map_err(JoinError::Refused)?;
 
-        // A copy that is made of hard links has the original's socket, but is another map.
+        // A copy of the directory that is made of hard links has the original's socket, but is another map.
         if welcome.directory.is_some_and(|theirs| Some(theirs) != dir.device_and_inode()) {
             return Err(JoinError::NoHost);
         }
+
         let link = HostLink { stream, welcome, dir: dir.clone(), runtime: Handle::current() };
         Ok(Self { link: Arc::new(link), reader })
     }
 
+    /// Returns the host's answer to the hello.
     pub(super) fn welcome(&self) -> HostWelcome {
         self.link.welcome
     }
 
-    /// The sending half.
+    /// Returns the sending half of the connection, for the guest's client.
     pub(super) fn link(&self) -> Arc<dyn LocalServer> {
         self.link.clone()
     }
 
-    /// Delivers responses until the connection ends.
+    /// Passes the host's responses to `deliver`, and sends the requests that did not fit the socket, until the
+    /// connection ends.
     pub(super) async fn run(mut self, mut deliver: impl FnMut(Vec<Response>)) {
         let stream = &self.link.stream;
         let reader = &mut self.reader;
@@ -118,12 +136,15 @@ impl HostConnection {
                 deliver(responses);
             }
         };
-        // A host that has closed takes no requests, but its last responses are still to be read.
+
+        // A failure to send does not end this function. A host that has closed takes no more requests, but its last
+        // responses must still be read.
         let send = async {
             stream.send_backlog().await;
             stream.shut_down();
             std::future::pending().await
         };
+
         let ended: io::Result<()> = tokio::select! {
             ended = receive => ended,
             ended = send => ended,
@@ -138,20 +159,25 @@ impl Drop for HostConnection {
     }
 }
 
+/// The sending half of a connection to the host. To the guest's client, it is the server.
 struct HostLink {
     stream: FrameStream,
     welcome: HostWelcome,
+    /// The map's directory, through which a backup opens its own connection.
     dir: SharedDir,
+    /// The runtime on which the connection of a backup runs.
     runtime: Handle,
 }
 
 impl LocalServer for HostLink {
-    /// Never `Gone`: the end of the connection is reported after its last response.
+    /// Sends `request` without blocking. Never returns `Gone`, because the end of the connection must be reported only
+    /// after its last response.
     fn send(&self, request: Request) -> SendOutcome {
         let mut frame = Vec::with_capacity(request.approximate_len());
         if self.stream.unsent_bytes() >= UNSENT_BYTES_MAX || append_frame(&mut frame, &request).is_err() {
             return SendOutcome::Busy;
         }
+
         self.stream.send(&frame);
         SendOutcome::Sent
     }
@@ -161,11 +187,13 @@ impl LocalServer for HostLink {
         ServerClusterInfo {
             era: Some(era),
             cluster: cluster_id.into(),
+            // Shared maps came with release 0.5.0, so no host is older.
             is_since_0_4: true,
             is_since_0_5: true,
         }
     }
 
+    /// Opens a separate connection for a backup in the background. Its responses go to `responses`.
     fn connect(&self, responses: mpsc::UnboundedSender<Response>) -> Option<Arc<dyn LocalServer>> {
         let (requests, queued) = mpsc::unbounded_channel();
         self.runtime.spawn(relay(self.dir.clone(), queued, responses));
@@ -173,7 +201,7 @@ impl LocalServer for HostLink {
     }
 }
 
-/// A connection of its own, for the sequential requests of one backup.
+/// The sending half of a backup's own connection. It queues the backup's requests, one at a time, for [`relay`].
 struct BackupLink(mpsc::UnboundedSender<Request>);
 
 impl LocalServer for BackupLink {
@@ -182,11 +210,11 @@ impl LocalServer for BackupLink {
     }
 }
 
-/// Opens the connection of a backup, which takes one of the host's places as a guest does.
+/// Opens a connection for a backup. It counts against the host's limit on guests, like any other connection.
 async fn connect_for_backup(dir: &SharedDir) -> Result<HostConnection, JoinError> {
     let as_reader = HostConnection::open(dir.connect()?, dir, dir.prove_access(Access::Read)?, false).await;
 
-    // The places for readers are few. A process that may write can also take one of the others.
+    // A host accepts few guests that only read. If it refuses, a process that may write can connect as a writer.
     match as_reader {
         Err(JoinError::Refused(_)) => {
             HostConnection::open(dir.connect()?, dir, dir.prove_access(Access::Write)?, false).await
@@ -195,8 +223,8 @@ async fn connect_for_backup(dir: &SharedDir) -> Result<HostConnection, JoinError
     }
 }
 
-/// Passes requests and responses over a new connection, until that or the [`BackupLink`] ends. If there is no connection, the
-/// first request is refused with the reason.
+/// Opens a connection for a backup, and passes `requests` and `responses` over it until the connection or the
+/// [`BackupLink`] ends. If the connection cannot be opened, the first request is refused with the reason.
 async fn relay(
     dir: SharedDir,
     mut requests: mpsc::UnboundedReceiver<Request>,
@@ -206,12 +234,14 @@ async fn relay(
         opened = connect_for_backup(&dir) => opened,
         () = responses.closed() => return,
     };
+
     let connection = match opened {
         Ok(connection) => connection,
         Err(error) => {
             let Some(Request { id, .. }) = requests.recv().await else { return };
             let why = match error {
-                // If the host has really ended, the backup begins again, and nobody reads this.
+                // If the host has really exited, the backup begins again at the next host, and this text is never
+                // shown.
                 JoinError::NoHost | JoinError::HostLeft => {
                     format!("its host cannot be reached through `{}`: restart that process", socket::SOCKET)
                 }
@@ -234,6 +264,7 @@ async fn relay(
             let _gone = responses.send(response);
         }
     };
+
     tokio::select! {
         () = send => {}
         () = connection.run(deliver) => {}

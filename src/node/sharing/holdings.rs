@@ -1,5 +1,16 @@
-//! What one guest holds at the host: requests without a response, sessions, read snapshots and turns. Each has a bound far below
-//! the node's, so that no guest takes all of it, and each is released when the connection ends.
+//! Counts and limits what one guest of a shared map holds at its host. The *host* is the process that runs the node,
+//! and a *guest* is another process that sends it requests.
+//!
+//! A guest's *holdings* are:
+//!
+//! - its requests that have no response yet, including watches;
+//! - its *sessions*, in which the node records a client's writes to detect retries;
+//! - its *read snapshots*, past states of the map that the node keeps for it;
+//! - its *turns*, which give a transaction its keys to itself for a moment.
+//!
+//! Each kind has a limit far below the node's own, so that no guest can use up what all guests share. The host shows
+//! every request to [`Holdings::admit`], and every response to [`Holdings::on_response`]. When the guest has left,
+//! [`Holdings::releases`] lists the requests that free the rest. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,29 +18,42 @@ use crate::kv::{ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse, Sessi
 use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
 use crate::wire::turn::{TransactionTurnId, TransactionTurnRequest};
 
-/// The bytes of requests without a response, from which on the host reads no further ones.
+/// The limit on the bytes of requests without a response. At this limit, the host reads no further requests.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
-/// What a short request counts as.
+
+/// The bytes that a short request counts as, so that the limit on bytes also limits the number of requests.
 const REQUEST_BYTES_MIN: usize = 1 << 10;
-/// The same for watches, of which further ones are refused as busy. They wait for long, so they must not stop other requests.
+
+/// The limit on the bytes of waiting watches, at which further watches are refused as busy. Watches have a separate
+/// limit because they wait for long, and must not hold up other requests.
 const WATCH_BYTES_MAX: usize = 4 << 20;
-/// A further one closes the oldest. A client uses one at a time, but may not have noticed that earlier ones expired.
+
+/// The most sessions of a guest. Opening another one closes the oldest. A client uses one session at a time, but may
+/// not have noticed that its earlier sessions have expired.
 const SESSIONS_MAX: usize = 16;
-/// Further ones are refused.
+
+/// The most read snapshots of a guest, including those that are being opened. Further ones are refused.
 const READ_SNAPSHOTS_MAX: usize = 1_024;
-/// Further ones are refused as busy.
+
+/// The most turns of a guest. Further ones are refused as busy.
 const TURNS_MAX: usize = 256;
 
-/// A request without a response.
+/// A request that awaits its response, with what must be updated when the response comes.
 #[derive(Clone, Copy, Debug)]
 enum Awaited {
+    /// A watch, which counts `bytes` against [`WATCH_BYTES_MAX`].
     Watch { bytes: usize },
+    /// A request that opens a session.
     Session,
+    /// A request that opens a read snapshot. The guest's `token` and the log index in the response identify the
+    /// snapshot.
     ReadSnapshot { token: u64 },
+    /// Any other request, which counts `bytes` against [`REQUEST_BYTES_MAX`].
     Other { bytes: usize },
 }
 
 impl Awaited {
+    /// Returns the bytes that the request counts against [`REQUEST_BYTES_MAX`].
     fn bytes(self) -> usize {
         match self {
             Self::Watch { .. } => 0,
@@ -39,47 +63,62 @@ impl Awaited {
     }
 }
 
-/// Whether a request goes to the replica.
+/// The decision whether a request goes to the replica.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Admission {
+    /// The request is recorded, and goes to the replica.
     Admitted,
-    /// It gets this response instead.
+    /// The request does not go to the replica, and gets this response at once.
     Answered(Result<ResponseBody, Refusal>),
-    /// An earlier request with that id still waits, which no client of ours does.
+    /// An earlier request with the same id still awaits its response. A correct client never causes this.
     RepeatedId,
 }
 
+/// What one guest holds at the host.
 #[derive(Debug, Default)]
 pub(super) struct Holdings {
+    /// The requests without a response, by request id. A batch of writes has an entry for each write.
     awaited: BTreeMap<u64, Awaited>,
+    /// The sum of [`Awaited::bytes`] over `awaited`.
     request_bytes: usize,
+    /// The total bytes of the watches in `awaited`.
     watch_bytes: usize,
+    /// The number of requests in `awaited` that open a read snapshot.
     opening_snapshots: usize,
+    /// The guest's sessions, oldest first.
     sessions: VecDeque<SessionId>,
+    /// The read snapshots that the guest has opened and not closed.
     read_snapshots: BTreeSet<ReadSnapshotId>,
+    /// The turns that the guest has asked for and not ended.
     turns: Vec<TransactionTurnId>,
-    /// The guest has left, and its holdings are released once nothing [is opening](Self::is_opening).
+    /// Whether the guest has left. Its holdings are then released as soon as nothing [is opening](Self::is_opening).
     pub(super) has_left: bool,
 }
 
 impl Holdings {
-    /// Whether the host reads the guest's next request.
+    /// Returns whether the guest is below its limit on requests without a response, so that the host may read the next
+    /// one.
     pub(super) fn has_room(&self) -> bool {
         self.request_bytes < REQUEST_BYTES_MAX
     }
 
-    /// Records a request of `bytes`, unless it is over a bound.
+    /// Records a request that takes `bytes` of memory, unless the request would exceed a limit.
     pub(super) fn admit(&mut self, request: &Request, bytes: usize) -> Admission {
         if request.response_ids().any(|id| self.awaited.contains_key(&id)) {
             return Admission::RepeatedId;
         }
+
         if let RequestBody::Turn(turn) = &request.body
             && !self.try_note_turn(turn)
         {
             return Admission::Answered(Err(Refusal::Busy));
         }
+
+        // Each write of a batch counts as a request of its own, with an equal part of the bytes.
         let bytes = (bytes / request.single_request_count().max(1)).max(REQUEST_BYTES_MIN);
         let awaited = self.note(&request.body, bytes).unwrap_or(Awaited::Other { bytes });
+
+        // Watches and read snapshots have limits of their own.
         match awaited {
             Awaited::Watch { .. } if self.watch_bytes >= WATCH_BYTES_MAX => {
                 return Admission::Answered(Err(Refusal::Busy));
@@ -97,6 +136,7 @@ impl Holdings {
             Awaited::ReadSnapshot { .. } => self.opening_snapshots += 1,
             Awaited::Session | Awaited::Other { .. } => {}
         }
+
         for id in request.response_ids() {
             self.awaited.insert(id, awaited);
             self.request_bytes += awaited.bytes();
@@ -104,9 +144,11 @@ impl Holdings {
         Admission::Admitted
     }
 
-    /// Notes what a request takes or gives back. `None`: its response needs no attention.
+    /// Records the sessions and read snapshots that a request names or closes. Returns what the request awaits, or
+    /// `None` for an ordinary request.
     fn note(&mut self, body: &RequestBody, bytes: usize) -> Option<Awaited> {
-        // A guest that comes from an earlier host brings its session along, and only its writes name that.
+        // A guest that comes from an earlier host brings its session along. This host learns of it from the first
+        // write.
         if self.sessions.is_empty() {
             self.sessions.extend(body.first_write_id().map(|id| id.session));
         }
@@ -127,7 +169,8 @@ impl Holdings {
         None
     }
 
-    /// `false`: the guest has too many turns.
+    /// Records that the guest takes or ends a turn. Returns `false`, and records nothing, if the guest has too many
+    /// turns.
     fn try_note_turn(&mut self, request: &TransactionTurnRequest) -> bool {
         match request {
             TransactionTurnRequest::Take { turn_id, .. } if self.turns.contains(turn_id) => {}
@@ -140,16 +183,20 @@ impl Holdings {
         true
     }
 
-    /// Records the response to an admitted request. Returns the request that closes a session over the bound.
+    /// Records the response to an admitted request. If the guest has too many sessions as a result, returns the request
+    /// that closes the oldest.
     pub(super) fn on_response(&mut self, response: &Response) -> Option<RequestBody> {
+        // The response to a batch answers several consecutive request ids.
         let count = match &response.body {
             Ok(ResponseBody::WrittenBatch(results)) => results.len(),
             Ok(ResponseBody::TransactedBatch(results)) => results.len(),
             _ => 1,
         };
+
         for id in (response.id..=u64::MAX).take(count) {
             let Some(awaited) = self.awaited.remove(&id) else { continue };
             self.request_bytes -= awaited.bytes();
+
             match (awaited, &response.body) {
                 (Awaited::Watch { bytes }, _) => self.watch_bytes -= bytes,
                 (Awaited::Session, Ok(ResponseBody::Opened { session })) => self.sessions.push_back(*session),
@@ -164,20 +211,21 @@ impl Holdings {
                 (Awaited::Session | Awaited::Other { .. }, _) => {}
             }
         }
+
         if self.sessions.len() <= SESSIONS_MAX {
             return None;
         }
         self.sessions.pop_front().map(|session| RequestBody::Close { session })
     }
 
-    /// Whether a response may still add a session or a read snapshot.
+    /// Returns whether a response that is still awaited may add a session or a read snapshot.
     pub(super) fn is_opening(&self) -> bool {
         self.awaited
             .values()
             .any(|awaited| matches!(awaited, Awaited::Session | Awaited::ReadSnapshot { .. }))
     }
 
-    /// The requests that give back all that is held.
+    /// Returns the requests that end the guest's turns, and close its read snapshots and its sessions.
     pub(super) fn releases(&self) -> impl Iterator<Item = RequestBody> {
         let turns =
             self.turns.iter().map(|turn| RequestBody::Turn(TransactionTurnRequest::End(*turn).into()));

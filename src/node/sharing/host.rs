@@ -1,4 +1,19 @@
-//! The host's side of the socket: it checks each guest's rights, answers reads from the lent map, and queues all else for the replica.
+//! The host's side of a shared map's socket. The *host* is the process that runs the node, and the other processes, its
+//! *guests*, connect to it.
+//!
+//! Each connection has a task, which takes these steps:
+//!
+//! 1. Receive the guest's hello, together with its *proof*: an open descriptor of the map's file `NODE`. The mode of
+//!    that descriptor shows whether the guest may write the map's files, or only read them.
+//! 2. Check the proof and take one of the limited *places* for guests. Then send a welcome, or the reason for a
+//!    refusal.
+//! 3. Serve requests. A read is answered at once if possible, from the *lent map*, a clone of the map that the replica
+//!    publishes for readers in its process. Every other request is queued for the replica, which responds through
+//!    [`Guest`].
+//! 4. Once the guest has left, release its [`Holdings`]: its sessions, read snapshots and transaction turns.
+//!
+//! A guest cannot make the host's memory grow without bound. The host stops reading from a guest that has too many
+//! requests without a response, or too many responses that it has not read.
 
 mod long_reads;
 
@@ -31,45 +46,61 @@ use crate::wire::sharing::{
     GuestHello, HELLO_BYTES_MAX, HostWelcome, append_frame, decode_request, encode_answer,
 };
 
-/// The most guests that may write, however many files the process may open.
+/// The most guests that may write, however high the process's limit on open files is.
 const GUESTS_MAX: u64 = 4_096;
-/// A connection without a hello is closed after this time. A guest that was only paused connects again.
+
+/// The time after which a connection without a hello is closed. A guest that was only paused connects again.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause after a failed `accept`, which usually lacks a descriptor.
+
+/// The pause after a failed `accept`. The usual cause is a lack of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// The bytes of responses that a guest has not read, from which on the host reads none of its requests, and refuses the reads that
-/// are under way as busy.
+
+/// The limit on the bytes of responses that a guest has not read. At this limit, the host reads no more of the guest's
+/// requests, and answers its reads that are under way with `Busy`.
 const UNREAD_BYTES_MAX: usize = 4 << 20;
-/// Answers from the lent map are sent once they have this many bytes, or no further request has arrived.
+
+/// Immediate answers are collected until they have this many bytes, or until no further request has arrived, and are
+/// then sent together.
 const ANSWER_BYTES_PER_SEND: usize = 64 << 10;
-/// No connection has this id, so the responses to it are dropped.
+
+/// A client id that no connection has, so the replica's responses to it are dropped.
 const NOBODY: ClientId = ClientId(u64::MAX);
 
-/// What all connections of a host need.
+/// The state that all connections of a host share.
 pub(super) struct Host {
     dir: SharedDir,
-    /// Weak, because a connection may outlive the seat for a moment.
+    /// The directory's locks. The reference is weak, because a connection that outlives the host for a moment must not
+    /// keep the locks.
     lock: Weak<HostLock>,
+    /// The state of the host's node, with the replica's inbox.
     node: Arc<SharedNodeState>,
+    /// Whether the host's TTLs follow the wall clock. A guest that may take over must have the same option.
     wall_clock_ttls: bool,
+    /// One permit for each guest that may write.
     writer_places: Semaphore,
+    /// One permit for each guest that may only read.
     reader_places: Semaphore,
-    /// With those that have not sent a hello. Further ones wait in the backlog.
+    /// The most connections, including those that have not sent a hello yet. Further connections wait in the socket's
+    /// backlog.
     connections_max: usize,
+    /// The guests' backups and counts that are under way.
     long_reads: Arc<LongReads>,
 }
 
 impl Host {
+    /// Creates the state of a host, and derives the number of places for guests from the limit on open files.
     pub(super) fn new(
         dir: SharedDir,
         lock: &Arc<HostLock>,
         node: Arc<SharedNodeState>,
         wall_clock_ttls: bool,
     ) -> Arc<Self> {
-        // Half of the descriptors stay with the log and the application.
+        // Connections take at most half of the file descriptors, and the other half stays with the log and the
+        // application. Writers get three eighths. Readers get one sixteenth, and so do connections without a hello.
         let open_files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let writers = (open_files_max / 8 * 3).min(GUESTS_MAX) as usize;
         let readers = writers / 6;
+
         Arc::new(Self {
             dir,
             lock: Arc::downgrade(lock),
@@ -82,7 +113,7 @@ impl Host {
         })
     }
 
-    /// Gives each new connection a task in `guests`, for ever.
+    /// Accepts connections, and spawns a task in `guests` for each of them. Never returns.
     pub(super) async fn accept_guests(
         self: &Arc<Self>,
         listener: &AsyncSocket<UnixListener>,
@@ -102,34 +133,41 @@ impl Host {
         }
     }
 
-    /// Gives the guests' backups and counts a moment to finish before this host closes: see [`long_reads`].
+    /// Gives the guests' backups and counts a moment to finish before this host closes. See [`long_reads`].
     pub(super) async fn wait_for_long_reads(&self) {
         self.long_reads.wait_for_end().await;
     }
 
+    /// Serves one connection, from the guest's hello until the guest has left.
     pub(super) async fn serve(self: Arc<Self>, stream: FrameStream) {
         let Ok(Ok((hello, proof))) = tokio::time::timeout(HELLO_TIMEOUT, receive_hello(&stream)).await else {
             return;
         };
+
         let (access, _place) = match self.admit(hello, proof) {
             Ok(admitted) => admitted,
             Err(why) => return stream.send(&encode_answer(&Err(why))),
         };
+
         stream.send(&encode_answer(&Ok(HostWelcome {
             wall_clock_ttls: self.wall_clock_ttls,
             era: self.node.restore_epoch().unwrap_or(0),
             cluster_id: self.node.cluster_id(),
             directory: self.dir.device_and_inode(),
         })));
+
         let connection = GuestConnection::new(&self, stream, access);
         let error = tokio::select! {
             Err(error) = connection.receive_requests() => error,
             error = connection.guest.stream.send_backlog() => error,
         };
+
         tracing::debug!(%error, "a guest has left");
         connection.release_holdings().await;
     }
 
+    /// Decides whether to accept a guest. Returns what the guest may do, and its place, which is freed when the permit
+    /// is dropped. The error is the reason for a refusal, worded for the guest's user.
     fn admit(
         &self,
         hello: GuestHello,
@@ -138,11 +176,15 @@ impl Host {
         let proof = proof.ok_or("it has received no descriptor, and may be at its limit of open files")?;
         let access =
             self.dir.check_proof(proof.as_fd()).ok_or("the two processes see different files `NODE`")?;
+
+        // A guest that may take over must understand everything that this host may write.
         if hello.may_host && hello.max_version < Version::NEWEST {
             return Err(
                 "this process is too old to take over: upgrade it, or use `OpenOptions::guest`".into()
             );
         }
+
+        // A writer takes a shared lock on the file `LOCK`, which a host that was alone still holds exclusively.
         if access == Access::Write
             && let Some(lock) = self.lock.upgrade()
         {
@@ -150,6 +192,7 @@ impl Host {
                 .admit_others()
                 .map_err(|error| format!("it cannot share the file `LOCK`: {error}"))?;
         }
+
         let places = if access == Access::Write { &self.writer_places } else { &self.reader_places };
         let place = places
             .try_acquire()
@@ -158,37 +201,44 @@ impl Host {
     }
 }
 
+/// Accepts one connection, and makes it non-blocking.
 pub(super) async fn accept(listener: &AsyncSocket<UnixListener>) -> io::Result<AsyncSocket<UnixStream>> {
     let socket = listener.read(|listener| ParentOnly::open(|| Ok(listener.accept()?.0))).await?;
     socket.set_nonblocking(true)?;
     AsyncSocket::new(socket)
 }
 
+/// Receives a guest's hello, and the descriptor that it has sent as its proof, if one has arrived.
 async fn receive_hello(stream: &FrameStream) -> io::Result<(GuestHello, Option<ParentOnly<OwnedFd>>)> {
     let mut bytes = [0; HELLO_BYTES_MAX];
     let (length, proof) =
         stream.socket.read(|socket| socket::receive_with_file(socket.as_fd(), &mut bytes)).await?;
+
     let hello = bytes.get(..length).and_then(GuestHello::decode).ok_or(io::ErrorKind::InvalidData)?;
     Ok((hello, proof))
 }
 
-/// A guest, as the destination of the replica's responses.
+/// The state of one guest. The connection's task and the replica share it, and the replica sends its responses through
+/// it.
 struct Guest {
+    /// The state of the host's node, with the replica's inbox.
     node: Arc<SharedNodeState>,
     stream: FrameStream,
     holdings: Mutex<Holdings>,
+    /// Tracks the guest's backups and counts, for which a closing host waits.
     long_reads: LongReadObserver,
 }
 
 impl Guest {
-    /// Queues a request in the guest's name, past the bounds of the inbox: the holdings bound these.
+    /// Queues a request that releases something the guest has held, and discards the response. The request bypasses the
+    /// inbox's limits, which is safe because the guest's holdings are limited.
     fn release(&self, body: RequestBody) {
         let input =
             ReplicaInput::Client { client: NOBODY, owner: SESSION_OWNER, request: Request { id: 0, body } };
         let _stopped_already = self.node.inbox.push(InboxLane::Internal, input);
     }
 
-    /// Adds a response to the `frames` that are sent next.
+    /// Encodes `response` at the end of `frames`. A response that is too large for a frame is replaced by a refusal.
     fn append_response(&self, frames: &mut Vec<u8>, response: &Response) {
         self.long_reads.on_response(response);
         if let Err(error) = append_frame(frames, response) {
@@ -197,6 +247,8 @@ impl Guest {
         }
     }
 
+    /// Returns whether the host may read more requests, because the guest is below its limits both for requests without
+    /// a response and for responses that it has not read.
     fn has_room(&self) -> bool {
         lock(&self.holdings).has_room() && self.stream.unsent_bytes() < UNREAD_BYTES_MAX
     }
@@ -211,17 +263,24 @@ impl ResponseSink for Guest {
         let unread = self.stream.unsent_bytes();
         let mut frames = Vec::with_capacity(256);
         let mut holdings = lock(&self.holdings);
+
+        // The connection's task may be waiting for these responses, either to read on or to release the holdings.
         let is_awaited = !holdings.has_room() || holdings.has_left;
+
         for mut response in responses {
             if let Some(surplus) = holdings.on_response(&response) {
                 self.release(surplus);
             }
+
+            // Refuse a read instead of queueing more data for a guest that does not keep up. A read can be retried,
+            // whereas the outcome of a write must be delivered.
             if unread + frames.len() >= UNREAD_BYTES_MAX && is_response_to_read(&response) {
                 response.body = Err(Refusal::Busy);
             }
             self.append_response(&mut frames, &response);
         }
         drop(holdings);
+
         self.stream.send(&frames);
         if is_awaited {
             self.stream.progress.notify_one();
@@ -229,14 +288,16 @@ impl ResponseSink for Guest {
     }
 }
 
-/// A guest among the node's clients, until this is dropped.
+/// A guest's registration among the node's clients. Dropping it ends the registration and the connection.
 struct GuestConnection {
     guest: Arc<Guest>,
+    /// The id under which the replica addresses its responses to this guest.
     client: ClientId,
     permissions: ClientPermissions,
 }
 
 impl GuestConnection {
+    /// Registers the guest at the other end of `stream` as a client of the host's node.
     fn new(host: &Host, stream: FrameStream, access: Access) -> Self {
         let guest = Arc::new(Guest {
             node: host.node.clone(),
@@ -248,7 +309,7 @@ impl GuestConnection {
         Self { guest, client, permissions: ClientPermissions::for_guest(access == Access::Write) }
     }
 
-    /// Serves requests until the guest leaves, or sends something else.
+    /// Serves requests until the connection ends, or the guest breaks the protocol. Always ends with an error.
     async fn receive_requests(&self) -> io::Result<()> {
         let stream = &self.guest.stream;
         let mut reader = FrameReader::default();
@@ -257,6 +318,8 @@ impl GuestConnection {
             while !self.guest.has_room() {
                 stream.progress.notified().await;
             }
+
+            // Serve the requests that have arrived, and send their immediate answers together.
             let mut answers = Vec::new();
             while answers.len() < ANSWER_BYTES_PER_SEND
                 && lock(&self.guest.holdings).has_room()
@@ -266,24 +329,30 @@ impl GuestConnection {
                 self.serve(request, frame.len(), &mut answers)?;
                 tokio::task::coop::consume_budget().await;
             }
+
             if !answers.is_empty() {
                 stream.send(&answers);
             }
         }
     }
 
-    /// Queues a request that was `length` bytes long, or adds its response to `answers`.
+    /// Serves one request, whose frame had `length` bytes. Either queues the request for the replica, or appends an
+    /// immediate response to `answers`. Fails if the guest has reused the id of a pending request.
     fn serve(&self, request: Request, length: usize, answers: &mut Vec<u8>) -> io::Result<()> {
         let Guest { node, holdings, long_reads, .. } = &*self.guest;
         long_reads.on_request(&request);
         let ids = request.response_ids();
+
+        // The request is answered at once if it is not permitted, or if the lent map (`shelf`) can serve it.
         let answer = match self.permissions.check_guest(&request.body) {
             Ok(()) => node.shelf.serve(&request.body).map(Ok),
             Err(refusal) => Some(Err(refusal)),
         };
-        // A transaction of many short parts takes more memory than its encoding.
+
+        // Count the size in memory if that is larger, as it is for a transaction of many short parts.
         let length = length.max(request.approximate_len());
         let admission = answer.map_or_else(|| lock(holdings).admit(&request, length), Admission::Answered);
+
         match admission {
             Admission::Admitted => {
                 if let Err(refusal) = submit_request(&node.inbox, self.client, SESSION_OWNER, request, length)
@@ -294,6 +363,7 @@ impl GuestConnection {
             Admission::Answered(body @ Ok(_)) => {
                 self.guest.append_response(answers, &Response { id: request.id, body })
             }
+            // A batch of writes has an id for each write, and each id gets the refusal.
             Admission::Answered(refusal) => {
                 for id in ids {
                     self.guest.append_response(answers, &Response { id, body: refusal.clone() });
@@ -304,14 +374,18 @@ impl GuestConnection {
         Ok(())
     }
 
-    /// Only for a guest that has left. One whose host closes goes on with its session at the next host.
+    /// Releases what a guest that has left was holding. This must not run when the host closes, because the guest then
+    /// continues its session at the next host.
     async fn release_holdings(&self) {
         let guest = &self.guest;
         guest.stream.shut_down();
         lock(&guest.holdings).has_left = true;
+
+        // A response that is still to come may add a session or a read snapshot, which must be released too.
         while lock(&guest.holdings).is_opening() {
             guest.stream.progress.notified().await;
         }
+
         for body in lock(&guest.holdings).releases() {
             guest.release(body);
         }

@@ -1,21 +1,32 @@
-//! A private map that several processes open at once. One of them, the *host*, runs the node. The others, its *guests*, send their
-//! requests over a Unix socket in the directory. When the host ends, a guest takes over, and all resend what had no response
-//! under the same sequence numbers.
+//! A *shared map*: a map without a network that several processes on one machine have open at once.
 //!
-//! Each process has one client for as long as its map is open, and only that client's server changes.
+//! Only one of the processes, the *host*, runs the node. The others, its *guests*, send their requests to the host over
+//! a Unix socket in the data directory. The host is whichever process holds the directory's locks, which are listed in
+//! `storage/src/os/lock.rs`. For example:
 //!
-//! `storage/src/os/lock.rs` has the table of all locks.
+//! 1. Process A opens the map. It gets the locks, listens on the socket, recovers the log, and is the host.
+//! 2. Process B opens the map. It finds the locks taken, connects to the socket, and is a guest.
+//! 3. A is killed while a write of B awaits its response. The operating system releases A's locks, and B's connection
+//!    ends.
+//! 4. B gets the locks and recovers the log. This is a *takeover*.
+//! 5. B sends its write again, under the same session and sequence number. The log records which writes each session
+//!    has made, so the write is applied exactly once.
+//!
+//! Each process keeps one client ([`Clerk`]) for as long as its map is open, and only the server behind that client
+//! changes. The [`Node`] that `open` returns is a handle to that client. The node that a host runs is a second,
+//! internal `Node`.
 //!
 //! | module | its job |
 //! |---|---|
-//! | `succession` | decides who tries to host, what its open may do, and how long calls wait; no I/O |
-//! | `process` | carries that out, from the open to the close |
-//! | `seat` | a new host's locks, socket and recovery |
-//! | `stand_in` | the command as the host of its own writes, until a program wants the map |
-//! | `obstacle` | the errors when no host is found |
-//! | `host`, `holdings` | serves guests; what each holds, and its bounds |
-//! | `guest` | the connection to the host |
-//! | `stream` | frames on the socket |
+//! | `succession` | decides, without I/O, when a process tries to host and how long its calls wait for a host |
+//! | `process` | the task that carries out those decisions, from the open to the close |
+//! | `seat` | takes a new host's locks, opens its socket, and recovers the map |
+//! | `stand_in` | lets the `raftmap` command write to a map without a host, until a program wants the map |
+//! | `obstacle` | explains why no host was found |
+//! | `host` | the host's side of the socket |
+//! | `holdings` | counts and limits what each guest holds at the host |
+//! | `guest` | a guest's side of the socket |
+//! | `stream` | sends and receives frames on the socket |
 
 mod guest;
 mod holdings;
@@ -46,32 +57,40 @@ use crate::kv::SessionOwner;
 use crate::node::io::node_state::SharedNodeState;
 use crate::raft::{RoleKind, SoftState};
 
-/// The owner of the sessions of all processes that may write, under every host. Another owner's resent write would be refused.
+/// The owner of all client sessions in a shared map.
+///
+/// Only a session's owner may write in that session. The owner is therefore the same for all processes and under every
+/// host, or a write that is sent again after a takeover would be refused.
 pub const SESSION_OWNER: SessionOwner = SessionOwner(*b"shared: a writer");
 
 /// How a process leaves the map.
 #[derive(Clone, Copy, Debug)]
 enum Ending {
+    /// The process closes the map gracefully.
     Close,
-    /// As if it was killed.
+    /// The process leaves at once, as if it were killed.
     Crash,
 }
 
-/// The options of a host's node.
+/// Returns the options of the node that a host runs for the map in `dir`.
 pub fn host_options(dir: &Path, options: OpenOptions, opening: Opening) -> NodeOptions {
     private_map_node_options(dir.into(), OpenOptions { keeps_clients: !opening.cleans_up, ..options })
 }
 
-/// What the [`Node`] of a shared map has of the task that runs it.
+/// The handle through which the application's [`Node`] ends the task that runs its side of a shared map.
 #[derive(Clone, Debug)]
 pub(super) struct SharingHandle {
+    /// The application's client.
     clerk: Clerk,
+    /// The runtime on which a graceful close runs in the background.
     runtime: Handle,
+    /// Tells the task to leave the map. Holds `None` while the map is to stay open.
     ending: watch::Sender<Option<Ending>>,
 }
 
 impl SharingHandle {
-    /// Refuses new calls, and leaves the map once the writes that were sent have ended. Does not wait.
+    /// Refuses new calls, and leaves the map once the writes that were already sent have ended. Returns without
+    /// waiting.
     pub(super) fn close(&self) {
         self.clerk.refuse_new_calls();
         let handle = self.clone();
@@ -81,30 +100,36 @@ impl SharingHandle {
         });
     }
 
-    /// Leaves the map at once. Does not wait.
+    /// Leaves the map at once. Returns without waiting for the task to end.
     pub(super) fn crash(&self) {
         self.clerk.close();
         self.end(Ending::Crash);
     }
 
+    /// Tells the task to leave the map. Only the first call has an effect.
     fn end(&self, ending: Ending) {
         self.ending.send_if_modified(|asked| asked.is_none() && asked.replace(ending).is_none());
     }
 }
 
-/// Opens the map in `dir` as its host or as a guest.
+/// Opens the shared map in `dir`. The future completes once this process is the host, or a host has accepted it as a
+/// guest.
 pub(super) fn open(dir: PathBuf, options: OpenOptions) -> StartFuture {
     let dir = absolute_path_if_accessible(&dir);
     Box::pin(async move {
         let node_options = private_map_node_options(dir.clone(), options.clone());
         node_options.validate()?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
+
+        // The client gets a runtime of its own, so that it outlives any one host.
         let runtime =
             NodeRuntime::start(false).map_err(|source| StartError::Io { path: dir.clone(), source })?;
         let clerk = {
             let _context = runtime.handle().enter();
             Clerk::for_shared_map()
         };
+
+        // Start the task that finds a host, or becomes the host.
         let (opened, has_opened) = oneshot::channel();
         let (ending, is_ending) = watch::channel(None);
         let (stopped, has_stopped) = watch::channel(false);
@@ -122,13 +147,16 @@ pub(super) fn open(dir: PathBuf, options: OpenOptions) -> StartFuture {
         };
         let views = task.views.clone();
         runtime.handle().spawn(run_on_socket_thread(task.run()));
+
+        // To the application, a shared map always looks like a private map, whose only node leads.
         let leader = SoftState {
             leader: Some(NodeId(PRIVATE_NODE_ID)),
             role: RoleKind::Leader,
             ..SoftState::default()
         };
         let listen = node_options.config.listen.into();
-        // From here on, dropping the future closes the map.
+
+        // Build the node before waiting, so that dropping this future drops the node, which closes the map.
         let node = Node {
             monitor: Monitor::of_shared_map(
                 clerk.clone(),
@@ -149,7 +177,8 @@ pub(super) fn open(dir: PathBuf, options: OpenOptions) -> StartFuture {
             _runtime: runtime,
         };
         has_opened.await.map_err(|_| StartError::NotReady("its task has ended unexpectedly".into()))??;
-        // A host that is stopped just now must not hold the open.
+
+        // Fetch the members for the monitor. The deadline keeps a host that was just suspended from blocking the open.
         let members =
             node.with_deadline(timeout).members().await.map(|members| members.members).unwrap_or_default();
         views.send_replace(ClusterView { leader: Some(PRIVATE_NODE_ID), members });
@@ -157,27 +186,36 @@ pub(super) fn open(dir: PathBuf, options: OpenOptions) -> StartFuture {
     })
 }
 
-/// A process's part in the map, and what its end is reported to.
+/// The task that runs this process's side of the map, and reports its end to the application's [`Node`].
 struct Task {
     process: SharingProcess,
+    /// The application's client.
     clerk: Clerk,
+    /// The state of the application's node, which receives the reason if the host's node stops by itself.
     shared: Arc<SharedNodeState>,
+    /// Set to `true` once this process's side of the map has stopped.
     stopped: watch::Sender<bool>,
+    /// Dropped when the map stops, which ends the application's stream of cluster changes.
     views: watch::Sender<ClusterView>,
-    /// A node that was dropped closes in the background.
+    /// Keeps the runtime alive, so that the map can finish closing after the application has dropped its node.
     _runtime: NodeRuntime,
 }
 
 impl Task {
+    /// Takes part in the map until it is closed, and then closes the client and releases the process's locks.
     async fn run(mut self) {
         let fault = self.process.run().await;
         drop(self.views);
+
         if let Some(fault) = fault {
             self.shared.set_fault(fault);
             self.stopped.send_replace(true);
-            // A lease seems valid until the client is closed, so no open may clean up before that.
+
+            // The application may rely on its leases until it closes the map. Keep the process, and so its lock on the
+            // file `LOCK`, until then: that lock keeps a new host from removing the leases.
             self.process.wait_for_ending().await;
         }
+
         self.clerk.close();
         drop(self.process);
         self.stopped.send_replace(true);

@@ -1,4 +1,8 @@
-//! What a process says when it finds no host: who has the directory instead, and what would help.
+//! Explains why a process has found no *host*, the process that runs a shared map for the others.
+//!
+//! A failed connection says little, so this module inspects the directory's locks and files to find out who holds the
+//! directory instead, and what would help. The result is either the error of an open, or the message with which the
+//! calls of an open map fail.
 
 use std::path::Path;
 
@@ -11,29 +15,38 @@ use super::guest::JoinError;
 use super::succession::Role;
 use crate::node::StartError;
 
-/// A directory in which the search for a host has ended with `error`.
+/// A failed search for a host, with what is needed to explain it.
 pub(super) struct Obstacle<'a> {
     pub(super) dir: &'a SharedDir,
     pub(super) path: &'a Path,
+    /// What this process does when the map has no host, which decides what advice applies.
     pub(super) role: Role,
+    /// Why the last attempt to connect has failed.
     pub(super) error: JoinError,
 }
 
 impl Obstacle<'_> {
-    /// The error of an open.
+    /// Returns the most specific error for an open that has found no host.
     pub(super) fn into_open_error(self) -> StartError {
         let dir = self.path.to_path_buf();
+
+        // A host has answered, or the connection has failed for a reason of its own.
         if !self.error.is_absence() {
             return StartError::NotShared { dir, why: self.error.to_string() };
         }
+
+        // There is no map, and this process may not create it.
         if !self.role.may_write_files() && self.lacks_log() {
             return StartError::NoMap { dir };
         }
 
+        // A host exists, but cannot be reached.
         let occupant = self.dir.occupant();
         if let Some(why) = self.describe_unreachable_host(occupant) {
             return StartError::NotShared { dir, why };
         }
+
+        // If another process kept this process from hosting, report the holder of the directory.
         match (occupant, self.role) {
             (Occupant::UnsharedWriter | Occupant::Readers, Role::Heir | Role::StandIn) => {
                 let in_use = raftmap_storage::in_use(self.dir.fs(), &dir);
@@ -43,7 +56,8 @@ impl Obstacle<'_> {
         }
     }
 
-    /// Why calls fail. `failed_takeover` is the error of this process's own latest attempt.
+    /// Returns the message with which calls fail while there is no host. `failed_takeover` is why this process's own
+    /// latest attempt to become the host has failed, if it has tried.
     pub(super) fn explain_failed_calls(&self, failed_takeover: Option<&str>) -> String {
         let occupant = self.dir.occupant();
         let why = if self.lacks_log() {
@@ -57,20 +71,24 @@ impl Obstacle<'_> {
         } else {
             format!("{}; {}", JoinError::NoHost, self.advice_without_host(occupant))
         };
+
         format!("the map in {} cannot be used: {why}", self.path.display())
     }
 
+    /// Returns whether the directory is known to hold no log, and so no map.
     fn lacks_log(&self) -> bool {
         has_log(self.dir.fs(), self.path).is_ok_and(|has_log| !has_log)
     }
 
-    /// Describes a host that this process cannot join. `None`: there is none.
+    /// Describes a host that exists, or may exist, but that this process cannot join. Returns `None` if there is no
+    /// sign of such a host. `occupant` is who holds the directory's locks.
     fn describe_unreachable_host(&self, occupant: Occupant) -> Option<String> {
         const OTHER_PATH: &str = "through another path to the same files, such as a second mount of the volume, or a copy that is \
                                   made of hard links: open it by that path on that machine, or stop that process";
         let host = self.writer();
 
         match (occupant, &self.error) {
+            // A host of release 0.5.0 takes fewer locks, so through another path it looks like a guest.
             (Occupant::Guests, _) if self.dir.may_have_old_host_by_other_path() => Some(format!(
                 "{host} of release 0.5.0 may host it {OTHER_PATH}; if it has ended, delete its `{SOCKET}`"
             )),
@@ -89,6 +107,7 @@ impl Obstacle<'_> {
         }
     }
 
+    /// Returns what must happen for calls to work again, when the directory is held by `occupant` and has no host.
     fn advice_without_host(&self, occupant: Occupant) -> String {
         match occupant {
             Occupant::UnsharedWriter => {
@@ -105,7 +124,7 @@ impl Obstacle<'_> {
         }
     }
 
-    /// The process that writes to the directory, or has done so last.
+    /// Names the process that writes to the directory, or that has written to it last.
     fn writer(&self) -> String {
         self.dir.latest_writer_pid().map_or("another process".into(), |pid| format!("process {pid}"))
     }

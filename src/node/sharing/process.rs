@@ -1,4 +1,21 @@
-//! The task that makes this process the host or a guest of a shared map, as [`Succession`] decides, until the map is closed.
+//! The task that runs one process's side of a shared map, from the open to the close.
+//!
+//! Several processes can open the same directory, but only one of them, the *host*, runs the node. The others are
+//! *guests*, which send their requests to the host over a Unix socket. The host is whichever process holds the
+//! directory's locks, so each process repeats these steps:
+//!
+//! 1. Try to take the [`Seat`], which consists of the locks and the socket. On success, open the node, and serve guests
+//!    until the map is closed or the node stops.
+//! 2. Otherwise connect to the host. Once the host has *welcomed* (accepted) this process, stay its guest until the
+//!    connection ends. Then return to step 1, which is how a guest *takes over* from a host that has exited.
+//! 3. If no host accepts the connection, pause and return to step 1.
+//!
+//! The process keeps the same [`Clerk`] throughout; only the server behind it changes. [`Succession`] decides when to
+//! try the locks and how long to wait, and this module performs the I/O.
+//!
+//! The `raftmap` command must never keep a program out of its directory, so it takes step 1 differently (see [`Role`]).
+//! A command that writes runs a *stand-in*, a host that serves only the command and gives way to any program. A command
+//! that only reads opens the files without a lock.
 
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -27,29 +44,36 @@ use crate::node::io::inbox::InboxLane;
 use crate::node::io::local::LocalGateway;
 use crate::node::{Node, NodeOptions, OpenOptions, StartError, StopReason};
 
+/// How long a connecting process waits for the host's answer before it logs a warning.
 const SILENT_HOST_WARNING_DELAY: Duration = Duration::from_secs(5);
-/// How often a process looks whether a host that has not answered is stopped.
+
+/// How often a connecting process checks whether a host that has not answered is suspended.
 const SILENT_HOST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// This process's part in a shared map.
+/// The state of this process as the host or a guest of a shared map.
 pub(super) struct SharingProcess {
+    /// The path of the data directory.
     path: Box<Path>,
     dir: SharedDir,
     options: OpenOptions,
+    /// The application's client, which is attached to each host in turn.
     clerk: Clerk,
     succession: Succession,
-    /// Takes the result of the open.
+    /// Reports the result of the open to the application. `None` once the result has been sent.
     opened: Option<oneshot::Sender<Result<(), StartError>>>,
+    /// The application's request to leave the map. Holds `None` while the map is to stay open.
     ending: watch::Receiver<Option<Ending>>,
-    /// `LOCK`, held for as long as this process may believe that it has a lease, or that a write of its session is in doubt.
+    /// This process's lock on the file `LOCK`, which keeps a new host from removing the sessions and leases of earlier
+    /// runs. It is held for as long as this process may believe that it has a lease, or may have a write with an
+    /// unknown outcome.
     presence: Option<Presence>,
-    /// The process that has last welcomed this one.
+    /// The process id of the last host that has welcomed this process.
     known_host: Option<u32>,
-    /// Why this process's latest takeover has failed, if no host has welcomed it since.
+    /// Why this process's latest takeover has failed. `None` if none has failed since a host last welcomed the process.
     failed_takeover: Option<String>,
 }
 
-/// A node that serves, with the socket and the locks of its directory.
+/// A running node, together with the socket and the locks that make this process the host.
 struct Hosting {
     node: Node,
     seat: Seat,
@@ -57,13 +81,14 @@ struct Hosting {
 
 /// What follows an attempt to run the map in this process.
 enum AfterAttempt {
-    /// The process looks for a host.
+    /// The process does not run the map, and looks for a host.
     Search,
-    /// The process has run the map to its end. The reason is that of a node that has stopped by itself.
+    /// The process has run the map, and its part is over. Holds the reason if the node has stopped by itself.
     End(Option<StopReason>),
 }
 
 impl SharingProcess {
+    /// Creates the state for the map at `path`. Nothing is locked or connected until [`Self::run`] is called.
     pub(super) fn new(
         path: &Path,
         options: OpenOptions,
@@ -72,8 +97,10 @@ impl SharingProcess {
         ending: watch::Receiver<Option<Ending>>,
     ) -> Self {
         let open_timeout = options.lock_timeout_or_default();
-        // A command's calls should fail with the reason why there is no host, and not just after that with their deadline.
+        // Give a command's search for a host less time than its calls have. The calls then fail with the reason why
+        // there is no host, instead of a bare timeout.
         let takeover_timeout = options.command_timeout.map_or(open_timeout, |timeout| timeout / 4 * 3);
+
         Self {
             path: path.into(),
             dir: SharedDir::new(path),
@@ -88,12 +115,13 @@ impl SharingProcess {
         }
     }
 
-    /// How long calls wait without a host.
+    /// Returns how long calls wait while the map has no host.
     pub(super) fn takeover_timeout(&self) -> Duration {
         self.succession.takeover_timeout()
     }
 
-    /// Runs until the map is closed, or the open has failed. Returns the reason if this process's node has stopped by itself.
+    /// Takes part in the map until it is closed or the open fails. If this process ran the node, and the node stopped
+    /// by itself, returns the reason.
     pub(super) async fn run(&mut self) -> Option<StopReason> {
         self.follow_hosts().await.unwrap_or_else(|error| {
             self.finish_open(Err(error));
@@ -101,22 +129,26 @@ impl SharingProcess {
         })
     }
 
-    /// Returns once the map is to be closed.
+    /// Waits until the application asks to leave the map. A sender that is dropped without asking counts as a crash.
     pub(super) async fn wait_for_ending(&self) -> Ending {
         let mut ending = self.ending.clone();
         let asked = ending.wait_for(Option::is_some).await;
         asked.ok().and_then(|asked| *asked).unwrap_or(Ending::Crash)
     }
 
+    /// Reports the result of the open to the application. Only the first call has an effect.
     fn finish_open(&mut self, result: Result<(), StartError>) {
         if let Some(opened) = self.opened.take() {
             let _gone = opened.send(result);
         }
     }
 
-    /// Is a guest of one host after the other, until the map is to be closed or this process has hosted it.
+    /// Acts as a guest of one host after another, until the map is closed or this process has run the map itself.
+    /// Returns the reason if this process's node stopped by itself, and an error only if the initial open fails.
     async fn follow_hosts(&mut self) -> Result<Option<StopReason>, StartError> {
         while self.ending.borrow().is_none() {
+            // Try to become the host. A failure ends the initial open, but a former guest carries on, because another
+            // process may succeed in taking over.
             if self.succession.tries_lock() {
                 let began = Instant::now();
                 match self.try_running_map().await {
@@ -127,6 +159,7 @@ impl SharingProcess {
                 }
             }
 
+            // This process is not the host, so look for the process that is.
             let began = Instant::now();
             if let Err(error) = self.visit_host(None).await? {
                 if matches!(error, JoinError::HostLeft) {
@@ -138,6 +171,7 @@ impl SharingProcess {
         Ok(None)
     }
 
+    /// Records that this process has spent `took` on a takeover that has failed with `error`.
     fn on_takeover_failed(&mut self, error: &StartError, took: Duration) {
         tracing::warn!(dir = %self.path.display(), error = chain(error), "cannot take over a shared map");
         self.succession.on_takeover_failed();
@@ -145,10 +179,15 @@ impl SharingProcess {
         self.failed_takeover = Some(chain(error));
     }
 
-    /// Waits for the next attempt after `error`, and fails the open or the calls if their time is up.
+    /// Waits before the next attempt to find a host. `error` is why the last attempt has failed.
+    ///
+    /// Once there has been no host for too long, the initial open fails. A map that is already open fails its calls
+    /// instead, and keeps looking for a host.
     async fn pause(&mut self, error: JoinError) -> Result<(), StartError> {
+        // Waiting does not cure missing permissions, and a silent host has been waited for already. Both fail the
+        // initial open at once.
         let is_final = match &error {
-            // The command tells a host that is late from a directory that is in use.
+            // The command must be able to tell a host that is late from a directory that is in use.
             JoinError::Silent(why) if self.options.command_timeout.is_some() => {
                 return Err(StartError::NotReady(why.clone()));
             }
@@ -170,24 +209,29 @@ impl SharingProcess {
                 pause
             }
         };
+
         let _cut_short_by_a_close = tokio::time::timeout(pause, self.wait_for_ending()).await;
         Ok(())
     }
 
-    /// Whether the files let this process host. Anybody may who creates the map.
+    /// Returns whether the owner and the permissions of the map's files allow this process to host. If the map does not
+    /// exist yet, any process may create and host it.
     fn files_allow_hosting(&self) -> bool {
         match self.dir.prove_access(Access::Write) {
             Ok(proof) => proof.allows_hosting(),
-            // The open says what is wrong.
+            // Any other error is left for the open of the node to report.
             Err(error) => error.kind() != io::ErrorKind::PermissionDenied,
         }
     }
 
-    /// Runs the map, unless another process has the directory, or this one must leave it to the files' owner.
+    /// Tries to run the map in this process, and on success runs it until it is closed. Returns
+    /// [`AfterAttempt::Search`] if another process holds the directory, or if this process must leave hosting to the
+    /// owner of the files.
     async fn try_running_map(&mut self) -> Result<AfterAttempt, StartError> {
         if self.options.role() == Role::Reader {
             return self.read_alone().await;
         }
+
         if !self.files_allow_hosting() {
             return Ok(AfterAttempt::Search);
         }
@@ -206,11 +250,14 @@ impl SharingProcess {
         let Recovery::Serves(node) = seat.recover(options, self.wait_for_ending()).await? else {
             return Ok(AfterAttempt::End(None));
         };
+
+        // Hold `LOCK` separately from the seat, because leases can outlive a node that stops by itself.
         self.presence = Some(seat.lock.presence.clone());
         Ok(AfterAttempt::End(self.host(Hosting { node: *node, seat }).await))
     }
 
-    /// Serves this process from the files as they are now, until the map is to be closed.
+    /// Opens the files read-only and without a lock, and serves this process from their current state until the map is
+    /// closed. A command that only reads does this after it has lost its host.
     async fn read_alone(&self) -> Result<AfterAttempt, StartError> {
         let options = OpenOptions { is_shared: false, ..self.options.clone() };
         let opened = tokio::select! {
@@ -230,7 +277,8 @@ impl SharingProcess {
         Ok(AfterAttempt::End(node.stop_reason().await))
     }
 
-    /// Makes `node`, which runs in this process, the last server of this process's client.
+    /// Sends this process's calls directly to `node`, which runs in this process. The client keeps this server until it
+    /// is closed.
     fn send_calls_to(&self, node: &Node) {
         let gateway = LocalGateway::new(node.shared.clone(), SESSION_OWNER);
         self.clerk.become_host(&node.clerk, node._runtime.handle(), |events| {
@@ -238,8 +286,9 @@ impl SharingProcess {
         });
     }
 
-    /// Runs the map for this process alone, until it is to be closed or a program wants it.
+    /// Runs a stand-in: a host that serves only this process, until the map is closed or a program wants the directory.
     async fn stand_in(&mut self, seat: Seat, options: NodeOptions) -> Result<AfterAttempt, StartError> {
+        // Recover the map. A program that arrives meanwhile cancels the recovery.
         let mut doorkeeper = Doorkeeper::default();
         let cancellation = async {
             tokio::select! {
@@ -255,7 +304,8 @@ impl SharingProcess {
             }
         };
 
-        // The visit ends at the close, or when the stand-in has given way.
+        // Connect to the stand-in as its guest, so that giving way looks like any other takeover to the client. Both
+        // sides end when the map is closed, or when the stand-in has given way.
         let (socket, host_end) = stand_in::socket_pair()
             .map_err(|source| StartError::Io { path: self.path.to_path_buf(), source })?;
         let host = Host::new(self.dir.clone(), &seat.lock, node.shared.clone(), self.options.wall_clock_ttls);
@@ -263,6 +313,7 @@ impl SharingProcess {
         let serve = stand_in::serve(*node, seat, doorkeeper, gate.clone(), host.serve(host_end));
         let ((program, fault), visited) = tokio::join!(serve, self.visit_host(Some((socket, gate))));
 
+        // A failure to join is an error only if neither a program nor a fault explains it.
         match visited? {
             Err(error) if program.is_none() && fault.is_none() => {
                 Err(StartError::NotShared { dir: self.path.to_path_buf(), why: error.to_string() })
@@ -271,12 +322,15 @@ impl SharingProcess {
         }
     }
 
-    /// Decides what follows a stand-in that has released the directory.
+    /// Decides how to continue after the stand-in has released the directory. `program` is the program that wants the
+    /// directory, if any, and `fault` is the reason if the stand-in's node stopped by itself.
     fn give_way_to(&mut self, program: Option<WaitingProgram>, fault: Option<StopReason>) -> AfterAttempt {
         if let Some(fault) = fault {
             self.clerk.fail_calls_without_host(chain(&fault));
             return AfterAttempt::End(Some(fault));
         }
+
+        // A program that opens the map unshared needs `LOCK` exclusively.
         if program.is_some_and(|program| program.needs_map_alone) {
             self.presence = None;
         }
@@ -284,8 +338,10 @@ impl SharingProcess {
         AfterAttempt::Search
     }
 
-    /// Is a guest of the current host until that ends, or the map is to be closed. The inner error says why this process has not
-    /// become its guest. With `own_host`, the host is this process's stand-in at the other end of that socket, and behind that gate.
+    /// Connects to the host, and acts as its guest until the connection ends or the map is closed. With `own_host`, the
+    /// host is this process's own stand-in.
+    ///
+    /// The inner error says why this process has not become a guest. The outer error fails the initial open.
     async fn visit_host(
         &mut self,
         own_host: Option<(ParentOnly<UnixStream>, RequestGate)>,
@@ -296,13 +352,15 @@ impl SharingProcess {
             _ = self.wait_for_ending() => return Ok(Ok(())),
             joined = self.join(own_socket) => joined,
         };
+
         match joined {
             Ok((connection, presence)) => self.visit(connection, presence, gate).await.map(Ok),
             Err(error) => Ok(Err(error)),
         }
     }
 
-    /// Connects to the host. A guest that may write also gets its hold of `LOCK`.
+    /// Connects to the host, or uses the socket `own_host` to this process's stand-in, and waits for the welcome. If
+    /// this process may write, also returns a shared lock on the file `LOCK`.
     async fn join(
         &self,
         own_host: Option<ParentOnly<UnixStream>>,
@@ -310,8 +368,9 @@ impl SharingProcess {
         let proof = self.dir.prove_access(self.options.access())?;
         let access = proof.access;
         let may_host = self.options.role() == Role::Heir && proof.allows_hosting();
+
         let socket = match own_host.map_or_else(|| self.dir.connect(), Ok) {
-            // A stale socket blocks no process, whatever its mode.
+            // A socket that a dead host left behind must not lock anybody out, whatever its permissions.
             Err(error)
                 if error.kind() == io::ErrorKind::PermissionDenied
                     && self.dir.occupant() != Occupant::Host =>
@@ -325,6 +384,9 @@ impl SharingProcess {
             opened = HostConnection::open(socket, &self.dir, proof, may_host) => opened?,
             why = self.give_up_on_silent_host() => return Err(JoinError::Silent(why)),
         };
+
+        // Only a writer can have leases, so a reader needs no lock. If `LOCK` is held exclusively, report no host, so
+        // that the caller retries.
         let presence = match access {
             Access::Write => Some(self.dir.try_join()?.ok_or(JoinError::NoHost)?),
             Access::Read => None,
@@ -332,15 +394,18 @@ impl SharingProcess {
         Ok((connection, presence))
     }
 
-    /// Returns the reason once the open should no longer wait for a host that listens and does not answer.
+    /// Runs beside an attempt to join a host that listens but does not answer. Returns, with an explanation, once the
+    /// initial open should stop waiting for that host.
     ///
-    /// A host that recovers answers in the end, so only the command gives up on one. A process that has joined waits for ever: its
-    /// calls have their deadlines.
+    /// A host that is recovering answers in the end, so a program gives up only on a host that is suspended. The
+    /// command also gives up on a slow host. A process that has joined before waits without a limit, because its calls
+    /// have their own deadlines.
     async fn give_up_on_silent_host(&self) -> String {
         let began = Instant::now();
         let timeout = self.options.command_timeout.unwrap_or(self.succession.takeover_timeout());
         let mut last_seen_running = began;
         let mut has_warned = false;
+
         loop {
             tokio::time::sleep(SILENT_HOST_POLL_INTERVAL).await;
             if !has_warned && began.elapsed() >= SILENT_HOST_WARNING_DELAY {
@@ -350,10 +415,12 @@ impl SharingProcess {
                     "the host of a shared map does not answer: it is stopped or still recovers; this process waits for it"
                 );
             }
+
             if self.succession.has_joined() {
                 continue;
             }
 
+            // Give up if the host has been suspended for the whole timeout.
             match self.dir.latest_writer_pid().filter(|pid| is_stopped(*pid)) {
                 Some(pid) if last_seen_running.elapsed() >= timeout => {
                     return format!(
@@ -363,6 +430,8 @@ impl SharingProcess {
                 Some(_) => continue,
                 None => last_seen_running = Instant::now(),
             }
+
+            // The host seems to be running, and only the command gives up on such a host.
             if self.options.command_timeout.is_some() && began.elapsed() >= timeout {
                 return format!(
                     "the host has not answered within {timeout:?}: it is stopped or still recovers"
@@ -371,26 +440,35 @@ impl SharingProcess {
         }
     }
 
-    /// Is a guest until the connection ends, or the map is to be closed.
+    /// Acts as a guest on `connection` until the connection ends or the map is closed. Fails only during the initial
+    /// open, if this process's options conflict with the host's.
+    ///
+    /// `presence` is the lock on `LOCK` that a writer has taken, and `gate` holds back the requests to a stand-in that
+    /// is giving way.
     async fn visit(
         &mut self,
         connection: HostConnection,
         presence: Option<Presence>,
         gate: Option<RequestGate>,
     ) -> Result<(), StartError> {
+        // The first connection settles whether the options are compatible, and whether this process may write.
         if !self.succession.has_joined() {
             self.check_options(&connection)?;
             if presence.is_none() {
                 self.clerk.refuse_writes();
             }
         }
+
         self.failed_takeover = None;
         self.known_host = self.dir.latest_writer_pid();
+        // Keep the lock from the previous connection if this connection brings none.
         self.presence = presence.or(self.presence.take());
         self.succession.on_welcome();
+
         let link = gate.map_or_else(|| connection.link(), |gate| gate.in_front_of(connection.link()));
         let events = self.clerk.attach_host(link);
         self.finish_open(Ok(()));
+
         tokio::select! {
             () = connection.run(|responses| events.deliver_responses(responses)) => {}
             _ = self.wait_for_ending() => {}
@@ -399,7 +477,8 @@ impl SharingProcess {
         Ok(())
     }
 
-    /// After a takeover, a process with another kind of clock would let other keys expire.
+    /// Checks that this process agrees with the host on `wall_clock_ttls`. If it did not, keys would expire at
+    /// different times after it took over. A process that cannot take over may disagree.
     fn check_options(&self, connection: &HostConnection) -> Result<(), StartError> {
         let theirs = connection.welcome().wall_clock_ttls;
         if self.options.wall_clock_ttls == theirs
@@ -408,6 +487,7 @@ impl SharingProcess {
         {
             return Ok(());
         }
+
         let with = if theirs { "with" } else { "without" };
         Err(StartError::NotShared {
             dir: self.path.to_path_buf(),
@@ -417,14 +497,15 @@ impl SharingProcess {
         })
     }
 
-    /// Serves this process and the guests until the map is to be closed, or the node stops by itself.
+    /// Serves this process and its guests until the map is closed or the node stops. If the node stopped by itself,
+    /// returns the reason.
     async fn host(&mut self, Hosting { node, seat }: Hosting) -> Option<StopReason> {
         self.send_calls_to(&node);
         let host = Host::new(self.dir.clone(), &seat.lock, node.shared.clone(), self.options.wall_clock_ttls);
         let mut guests = JoinSet::new();
 
-        // As for a private map, the open waits for the compaction of a wasteful directory, which hosts that were killed have left.
-        // The guests are served meanwhile.
+        // Hosts that were killed may have left a directory that is much larger than the map. As for any private map,
+        // the open waits until that is compacted. Guests are served meanwhile.
         let run = async {
             tokio::select! {
                 () = node.compact_if_wasteful() => {}
@@ -439,11 +520,14 @@ impl SharingProcess {
             ending = run => Some(ending),
         };
         self.finish_open(Ok(()));
+
+        // A process that leaves the map no longer relies on its leases. If the node stopped by itself, the client is
+        // still open and may believe in its leases, so the lock stays.
         if ending.is_some() {
             self.presence = None;
         }
 
-        // A host with guests does all that the close of a private map does, but serves them until that is done.
+        // A host with guests closes like any private map, but keeps serving its guests until its node has stopped.
         let hand_over = async {
             node.mark_stopping();
             tokio::join!(node.compact_if_wasteful(), host.wait_for_long_reads());
@@ -461,14 +545,15 @@ impl SharingProcess {
         }
 
         let reason = node.stop_reason().await;
-        // The guests learn of the end once they can take over.
+
+        // Release the locks before disconnecting the guests, so that a guest can take over as soon as it notices.
         drop(seat);
         guests.shutdown().await;
         reason
     }
 }
 
-/// Whether a signal or a debugger has stopped the process `pid`. Only Linux tells.
+/// Returns whether a signal or a debugger has suspended the process `pid`. Returns `false` on systems other than Linux.
 fn is_stopped(pid: u32) -> bool {
     let status = without_forks(|| std::fs::read_to_string(format!("/proc/{pid}/status"))).unwrap_or_default();
     status.lines().any(|line| line.starts_with("State:") && line.contains("stop"))

@@ -1,4 +1,8 @@
-//! The seat of a host: the directory's locks and its socket, and the recovery that runs under them.
+//! Takes the *seat* of a shared map: the directory's locks and its listening socket. The process that has the seat is
+//! the *host*, which runs the map for all other processes, its *guests*.
+//!
+//! A process takes the seat with [`Seat::try_take`], and then opens the map with [`Seat::recover`]. The socket listens
+//! before the recovery begins, so guests wait in its backlog however long the recovery takes.
 
 use std::io;
 use std::os::unix::net::UnixListener;
@@ -18,9 +22,14 @@ use crate::node::start::directory;
 use crate::node::start::offline::recover_private_map;
 use crate::node::{Node, NodeOptions, OpenOptions, StartError};
 
-/// The socket and the locks. The socket's name goes first, and its backlog ends once another process can take the locks.
+/// The host's locks and its listening socket.
+///
+/// The order of dropping matters. The socket's file is removed while the locks are still held, so it cannot be the
+/// socket of the next host. The listener is closed last, so the guests in its backlog notice the end only when they can
+/// take the locks.
 pub(super) struct Seat {
     dir: SharedDir,
+    /// The locks on the directory and on its two lock files.
     pub(super) lock: Arc<HostLock>,
     pub(super) listener: AsyncSocket<UnixListener>,
 }
@@ -31,16 +40,18 @@ impl Drop for Seat {
     }
 }
 
-/// How the recovery of a new host has ended, unless it has failed.
+/// The outcome of a recovery that has not failed.
 pub(super) enum Recovery<T> {
+    /// The map is open, and this node serves requests.
     Serves(Box<Node>),
-    /// The node has stopped, because the cancellation came first with this value.
+    /// The recovery was cancelled, and its node has stopped. Holds the output of the future that cancelled it.
     Cancelled(T),
 }
 
 impl Seat {
-    /// Takes the locks, and listens at once: guests wait for the recovery in the socket's backlog. `None`: another process has
-    /// the directory. `known_host` is the process that has last welcomed this one.
+    /// Tries to take the locks and to listen on the socket. Returns `None` if another process holds the directory.
+    ///
+    /// `known_host` is the process id of the last host that has welcomed this process as its guest.
     pub(super) fn try_take(
         dir: &SharedDir,
         path: &Path,
@@ -54,6 +65,7 @@ impl Seat {
         let is_stand_in = options.role() == Role::StandIn;
         let options = host_options(path, options.clone(), opening);
 
+        // Lock the directory. The initial open creates a missing directory, if it may create a map.
         let locked = match dir.try_lock() {
             Err(_) if !succession.has_joined() && !path.is_dir() => {
                 directory::check_directory(fs, &options)?;
@@ -67,16 +79,19 @@ impl Seat {
         };
         let Some(directory) = locked.map_err(failed("lock"))? else { return Ok(None) };
 
-        // Nothing is created in a directory that is not for a map.
+        // Check the contents before creating any file. A takeover must find an existing map.
         directory::check_directory(fs, &options)?;
         if !creates && !has_log(fs, path)? {
             return Err(StartError::NoMap { dir: path.into() });
         }
-        // The program of a map that is not shared may have a socket of its own under that name.
+
+        // The `raftmap` command may be run on a map that is not shared, whose program may have a socket of its own
+        // under this name.
         if is_stand_in && dir.has_listener() {
             return Err(StartError::ForeignFile { path: path.join(SOCKET) });
         }
 
+        // Lock the two lock files, and listen.
         let Some(lock) = dir.try_host(directory, known_host).map_err(failed("lock"))? else {
             return Ok(None);
         };
@@ -87,8 +102,8 @@ impl Seat {
         Ok(Some(Self { dir: dir.clone(), listener, lock: Arc::new(lock) }))
     }
 
-    /// Opens the map, unless `cancellation` completes first. The rest of the map is then not loaded, and the files are as after a
-    /// kill.
+    /// Opens the map, and waits until it serves. If `cancellation` completes first, the rest of the map is not loaded,
+    /// and the files are left as a kill would leave them.
     pub(super) async fn recover<T>(
         &self,
         options: NodeOptions,
@@ -98,7 +113,8 @@ impl Seat {
         let fs = self.dir.fs_under(&self.lock, interruption.clone());
         let mut cancellation = pin!(cancellation);
 
-        // Another thread reads the files. It holds the locks, so it is stopped and awaited.
+        // Read the files. The thread that does so keeps the locks held, so a cancellation must interrupt it and wait
+        // for it.
         let recovered = {
             let mut recovery = pin!(recover_private_map(&fs, &options));
             tokio::select! {
@@ -111,7 +127,7 @@ impl Seat {
             }
         };
 
-        // The node replays its log.
+        // Start the node, and wait until it has applied its log.
         let mut node = Node::start_private(fs, options, recovered)?;
         tokio::select! {
             opened = node.finish_private_open() => opened.map(|()| Recovery::Serves(node.into())),

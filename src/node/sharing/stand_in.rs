@@ -1,14 +1,17 @@
-//! A command that writes to a map without a host. It must run the map itself, and must not keep a program out meanwhile, however
-//! long it waits for its own input or output.
+//! Lets the `raftmap` command write to a map that has no *host*, the process that normally runs a shared map.
 //!
-//! So the command stays a guest, and starts a *stand-in* beside itself: a host that serves no other process. The stand-in listens on
-//! the directory's socket as any host does, and so hears of each program that starts. It then hands over, and to the command that is one more
-//! takeover.
+//! The command must then run the map itself. But it may wait for its own input or output for any length of time, and
+//! must not keep a program out of the directory meanwhile. So the command stays a *guest*, a client of a host, and
+//! starts a *stand-in* in its own process: a host that serves no other process.
 //!
-//! | who connects | the stand-in |
+//! The stand-in listens on the directory's socket like any host, so it hears of each program that starts. It then
+//! *gives way*: it finishes the command's writes, stops its node, and releases the directory. To the command's client,
+//! that is an ordinary change of host.
+//!
+//! | who connects | what the stand-in does |
 //! |---|---|
-//! | a process that may host, of any release | gives way; the command becomes its guest |
-//! | a process that [knocks](KNOCK), because it waits to open the map unshared | gives way; the command waits for it to close |
+//! | a process that may host, of any release | gives way, and the command becomes that process's guest |
+//! | a process that sends [`KNOCK`], because it waits to open the map unshared | gives way, and the command waits until that process closes the map |
 //! | any other guest | ends the connection, as if there were no host |
 
 use std::io;
@@ -34,36 +37,44 @@ use crate::node::{Node, StopReason};
 use crate::wire::client::Request;
 use crate::wire::sharing::{GuestHello, HELLO_BYTES_MAX};
 
-/// The most connections whose first message is awaited. Further ones wait in the backlog.
+/// The most connections whose first message is awaited at once. Further connections wait in the socket's backlog.
 const CALLERS_MAX: usize = 16;
-/// A connection without a message is closed after this time. Its process connects again.
+
+/// The time after which a connection without a message is closed. Its process then connects again.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause after a failed `accept`, which usually lacks a descriptor.
+
+/// The pause after a failed `accept`. The usual cause is a lack of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// The longest that a program waits for the command's writes in flight.
+
+/// The longest that a program has to wait for the command's writes in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How often the stand-in checks whether the command's writes in flight have ended.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A program that waits for the directory.
 pub(super) struct WaitingProgram {
-    /// It opens the map unshared, so the command must also give up its hold on `LOCK`.
+    /// Whether the program opens the map unshared. The command must then also release its lock on the file `LOCK`.
     pub(super) needs_map_alone: bool,
-    /// The program waits for as long as this is open, and then tries the locks at once.
+    /// The program's connection. The program waits while it is open, and tries the locks as soon as it is closed.
     _connection: AsyncSocket<UnixStream>,
 }
 
-/// Makes the connection between the command and its stand-in. Returns the command's end first.
+/// Creates the connection between the command and its stand-in. Returns the command's end, and then the stand-in's end.
 pub(super) fn socket_pair() -> io::Result<(ParentOnly<UnixStream>, FrameStream)> {
     let (guest_end, host_end) = without_forks(|| {
         UnixStream::pair().map(|(one, other)| (ParentOnly::adopt(one), ParentOnly::adopt(other)))
     })?;
+
     guest_end.set_nonblocking(true)?;
     host_end.set_nonblocking(true)?;
     Ok((guest_end, FrameStream::new(AsyncSocket::new(host_end)?)))
 }
 
-/// Runs `serve_command` until the command leaves, a program wants the directory, or the node stops by itself. Then stops the node and
-/// releases the directory. Returns that program, and the node's fault.
+/// Runs the stand-in until the command leaves, a program wants the directory, or the node stops by itself. Then stops
+/// the node and releases the directory. `serve_command` is the future that serves the command's connection.
+///
+/// Returns the program that wants the directory, if any, and the reason if the node stopped by itself.
 pub(super) async fn serve(
     node: Node,
     seat: Seat,
@@ -71,7 +82,7 @@ pub(super) async fn serve(
     gate: RequestGate,
     serve_command: impl Future<Output = ()> + Send + 'static,
 ) -> (Option<WaitingProgram>, Option<StopReason>) {
-    // A task of its own goes on sending responses during the handover.
+    // Serve the command in a separate task, so that its responses keep flowing while the stand-in gives way.
     let mut command = JoinSet::new();
     command.spawn(run_on_socket_thread(serve_command));
 
@@ -80,6 +91,7 @@ pub(super) async fn serve(
         _ = command.join_next() => None,
         _ = node.stop_reason() => None,
     };
+
     match program {
         Some(_) => {
             gate.close_and_drain().await;
@@ -88,33 +100,39 @@ pub(super) async fn serve(
         None => _ = node.stop().await,
     }
 
+    // Release the locks before disconnecting the command, as any host does.
     let fault = node.stop_reason().await;
     drop(seat);
     command.shutdown().await;
     (program, fault)
 }
 
-/// Holds back the command's requests before a handover, so that no write is in doubt. A program that opens the map unshared ends all
-/// sessions, and nobody could then tell the outcome of such a write.
+/// Holds back the command's requests before the stand-in gives way, so that no write is left with an unknown outcome. A
+/// program that opens the map unshared ends all sessions, and after that nobody could tell whether such a write was
+/// applied.
 #[derive(Clone)]
 pub(super) struct RequestGate {
+    /// The command's client.
     command: Clerk,
+    /// Whether requests are held back.
     is_closed: Arc<AtomicBool>,
 }
 
 impl RequestGate {
+    /// Creates an open gate for the client `command`.
     pub(super) fn new(command: Clerk) -> Self {
         Self { command, is_closed: Arc::default() }
     }
 
-    /// Returns `link` with this gate in front of it.
+    /// Returns a link that passes requests to `link` for as long as this gate is open.
     pub(super) fn in_front_of(self, link: Arc<dyn LocalServer>) -> Arc<dyn LocalServer> {
         Arc::new(GatedLink { link, is_closed: self.is_closed })
     }
 
-    /// Lets no further request pass, and waits for the responses to the writes that have passed.
+    /// Closes the gate, and waits for the responses to the writes that have passed it, for at most [`DRAIN_TIMEOUT`].
     async fn close_and_drain(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
+
         let drained = async {
             while self.command.has_writes_in_flight() {
                 tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
@@ -124,13 +142,15 @@ impl RequestGate {
     }
 }
 
+/// The command's link to its stand-in, behind a [`RequestGate`].
 struct GatedLink {
     link: Arc<dyn LocalServer>,
     is_closed: Arc<AtomicBool>,
 }
 
 impl LocalServer for GatedLink {
-    /// The client sends a request that was held back again, in the end to the next host.
+    /// Reports `Busy` once the gate is closed. The client then retries the request, which in the end goes to the next
+    /// host.
     fn send(&self, request: Request) -> SendOutcome {
         if self.is_closed.load(Ordering::SeqCst) { SendOutcome::Busy } else { self.link.send(request) }
     }
@@ -140,10 +160,10 @@ impl LocalServer for GatedLink {
     }
 }
 
-/// Listens for programs on behalf of a stand-in.
+/// Accepts connections on the stand-in's socket, and picks out the programs that want the directory.
 #[derive(Default)]
 pub(super) struct Doorkeeper {
-    /// The connections of other processes, until their first message.
+    /// A task for each connection whose first message has not arrived yet.
     callers: JoinSet<Option<WaitingProgram>>,
 }
 
@@ -164,7 +184,8 @@ impl Doorkeeper {
     }
 }
 
-/// Reads the first message of another process. `None`: it is no program that could run the map.
+/// Reads the first message of a connection. Returns `None` unless it arrives in time, and is from a program that could
+/// run the map.
 async fn identify_caller(socket: AsyncSocket<UnixStream>) -> Option<WaitingProgram> {
     let mut bytes = [0; HELLO_BYTES_MAX];
     let read = socket.read(|socket| Ok(rustix::io::read(socket, &mut bytes)?));

@@ -1,5 +1,8 @@
-//! What a process of a shared map does while it has no host: whether it tries to become one, what its open may do, and how long
-//! its calls wait.
+//! Decides what a process of a shared map does while it has no host. This module performs no I/O; `process` carries out
+//! its decisions.
+//!
+//! The *host* is the process that runs the map, and the others are its *guests*. When the host exits, a guest *takes
+//! over*. Every process runs this loop:
 //!
 //! ```text
 //! try the directory's lock ── got it ── open ── host until the close
@@ -8,44 +11,62 @@
 //!    │ nobody listens
 //! pause, and then from the top
 //! ```
-//! The timeout counts the pauses, and each wait for a takeover once that has failed. So a slow recovery is waited for without a
-//! limit, but a series of recoveries that fail is not.
+//!
+//! A process has *joined* once a host has welcomed it. If the search for a host times out before that, the process's
+//! open fails. If it times out later, the process's calls fail until a host is found.
+//!
+//! The timeout counts the pauses. It counts the time of a takeover only once that takeover has failed. So a slow
+//! recovery is waited for without a limit, but a series of failing recoveries is not.
+//!
+//! A process may also *abstain*: it skips the lock for a while, to give other processes the chance to host.
 
 use std::time::Duration;
 
 use raftmap_storage::os::LOCK_WAIT_MIN;
 
+/// The shortest pause between two attempts to find a host. Pauses grow with the time already spent pausing.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
+
+/// The longest pause between two attempts while calls still wait.
 const PAUSE_MAX: Duration = Duration::from_millis(10);
-/// The pause once calls fail.
+
+/// The pause between two attempts after the timeout, when calls fail.
 const OVERDUE_PAUSE: Duration = Duration::from_millis(100);
-/// However short `lock_timeout` is, the moment between two hosts must not fail a call.
+
+/// The shortest time for which calls wait for a host. However short the option `lock_timeout` is, the moment between
+/// two hosts must not fail a call.
 const TAKEOVER_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// How long a process leaves the directory to the others after its first failed takeover. It doubles with each further one.
+
+/// How long a process abstains after its first failed takeover. The time doubles with each further failure.
 const FIRST_ABSTENTION: Duration = Duration::from_millis(250);
+
+/// The longest time for which a process abstains after a failed takeover.
 const ABSTENTION_MAX: Duration = Duration::from_secs(60);
 
-/// How long a command leaves the directory to the programs after it has lost a host, or given way itself.
+/// How long the `raftmap` command abstains after it has lost its host or has given way, so that programs go first.
 const COMMAND_ABSTENTION: Duration = Duration::from_millis(500);
-/// The time that is left after the first failed takeover that has used up the timeout. One slow host that is killed during its
-/// recovery must not fail the calls that the next one would serve.
+
+/// The time that is granted once more when a failed takeover has used up the timeout. If a slow host is killed during
+/// its recovery, the calls that the next host would serve should not fail.
 const LAST_CHANCE: Duration = Duration::from_millis(250);
 
-/// What a process does for a map without a host.
+/// What a process does when the map has no host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It hosts the map, and creates one if there is none.
+    /// A program that becomes the host. It creates the map if there is none.
     Heir,
-    /// It runs the map only for itself, and only until a program wants it: see `stand_in`.
+    /// The `raftmap` command when it writes. It runs the map only for itself, and only until a program wants the map:
+    /// see `stand_in`.
     StandIn,
-    /// It needs a host for its open. If none follows that one, it reads the files by itself, and holds no lock.
+    /// The `raftmap` command when it only reads. It needs a host for its open. If that host exits and no other follows,
+    /// it reads the files by itself, without a lock.
     Reader,
-    /// It waits.
+    /// A process that never runs the map, and waits for a host.
     Guest,
 }
 
 impl Role {
-    /// Whether the process may take the directory's locks, and write to its files.
+    /// Returns whether the process may take the directory's locks, and write to its files.
     pub fn may_write_files(self) -> bool {
         match self {
             Self::Heir | Self::StandIn => true,
@@ -54,51 +75,55 @@ impl Role {
     }
 }
 
-/// What the open of a new host may do.
+/// What a new host may do while it opens the map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Opening {
-    /// Whether it creates a map if there is none.
+    /// Whether the host creates the map if there is none.
     pub creates: bool,
-    /// Whether it removes the sessions and leases of earlier runs, and compacts a wasteful directory.
+    /// Whether the host removes the sessions and leases of earlier runs.
     pub cleans_up: bool,
 }
 
-/// What follows when no host was found.
+/// What a process does after an attempt has found no host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Vacancy {
-    /// Try again after this time. Calls wait.
+    /// Try again after this time. Calls keep waiting.
     Pause(Duration),
-    /// The same, but calls fail.
+    /// Try again after this time. The timeout has passed, so calls fail meanwhile.
     Overdue(Duration),
-    /// The process's open fails.
+    /// Stop trying, and fail the process's open.
     GiveUp,
 }
 
-/// One process's search for a host.
+/// The state of one process's search for a host.
 #[derive(Debug)]
 pub struct Succession {
     role: Role,
-    /// How long calls wait once the process has joined.
+    /// How long calls wait for a host, once the process has joined.
     takeover_timeout: Duration,
-    /// The process was a guest before, so it may have a session and leases.
+    /// Whether a host has ever welcomed the process. If so, the process may have a session and leases.
     has_joined: bool,
-    /// The time until the open or the calls fail.
+    /// The rest of the timeout, after which the open or the calls fail.
     time_left: Duration,
+    /// Whether [`LAST_CHANCE`] can still be granted in this search.
     has_last_chance: bool,
-    /// The sum of the pauses since the last welcome.
+    /// The sum of the pauses since a host last welcomed the process.
     paused: Duration,
-    /// The time that is left until the next try of the lock.
+    /// The time until the process tries the lock again. Zero if it does not abstain.
     abstains_for: Duration,
+    /// How long the process will abstain if its next takeover fails.
     next_abstention: Duration,
 }
 
 impl Succession {
-    /// Without a host, the process's open fails after `open_timeout`, and its later calls after `takeover_timeout`.
+    /// Begins the search for a host. Without a host, the process's open fails after `open_timeout`, and its later calls
+    /// fail after `takeover_timeout`.
     pub fn new(role: Role, open_timeout: Duration, takeover_timeout: Duration) -> Self {
         Self {
             role,
             takeover_timeout: takeover_timeout.max(TAKEOVER_TIMEOUT_MIN),
             has_joined: false,
+            // A process that only inspects the directory holds its locks for a moment, which must not fail an open.
             time_left: if role.may_write_files() { open_timeout.max(LOCK_WAIT_MIN) } else { open_timeout },
             has_last_chance: true,
             paused: Duration::ZERO,
@@ -107,23 +132,26 @@ impl Succession {
         }
     }
 
-    /// How long calls wait without a host.
+    /// Returns how long calls wait while the map has no host.
     pub fn takeover_timeout(&self) -> Duration {
         self.takeover_timeout
     }
 
-    /// Whether the process's open has returned.
+    /// Returns whether a host has ever welcomed the process, which completes its open.
     pub fn has_joined(&self) -> bool {
         self.has_joined
     }
 
-    /// Whether the process tries to run the map itself before it connects.
+    /// Returns whether the process should try to run the map itself before it connects to a host.
     pub fn tries_lock(&self) -> bool {
         let may_run_map = self.role.may_write_files() || self.role == Role::Reader && self.has_joined;
         may_run_map && self.abstains_for.is_zero()
     }
 
-    /// The process has the directory's lock. `is_alone`: nobody else holds `LOCK`.
+    /// Returns what the process may do as the new host, now that it holds the directory's lock. `is_alone` is whether
+    /// no other process holds the file `LOCK`, so that none can have a session or a lease.
+    ///
+    /// A process that has joined neither creates nor cleans up: its map existed, and it may have leases of its own.
     pub fn opening(&self, is_alone: bool) -> Opening {
         Opening {
             creates: self.role == Role::Heir && !self.has_joined,
@@ -131,34 +159,39 @@ impl Succession {
         }
     }
 
-    /// A takeover has failed, and the directory is released. Another process may have more memory or descriptors.
+    /// Records that this process's takeover has failed, and that it has released the directory. The process then
+    /// abstains, because another process may have more memory or file descriptors.
     pub fn on_takeover_failed(&mut self) {
         self.abstains_for = self.next_abstention;
         self.next_abstention = (self.next_abstention * 2).min(ABSTENTION_MAX);
     }
 
-    /// The process has spent `waited` on a takeover that has served nobody: its own, or one whose answer it awaited.
+    /// Counts `waited` against the timeout. The process has spent that time on a takeover that failed: either its own,
+    /// or that of a process whose answer it awaited.
     pub fn on_wait_in_vain(&mut self, waited: Duration) {
         self.time_left = self.time_left.saturating_sub(waited);
+
         if self.has_last_chance && self.time_left < LAST_CHANCE {
             self.has_last_chance = false;
             self.time_left = LAST_CHANCE;
         }
     }
 
-    /// A stand-in has released the directory for a program.
+    /// Records that this process's stand-in has released the directory for a program.
     pub fn on_gave_way(&mut self) {
         self.abstains_for = COMMAND_ABSTENTION;
     }
 
-    /// A host has welcomed the process.
+    /// Records that a host has welcomed the process, and resets the timeout and the pauses for the next search.
     pub fn on_welcome(&mut self) {
+        // If this host exits, an heir tries the lock at once, and the command lets programs go first.
         let abstains_for = if self.role == Role::Heir { Duration::ZERO } else { COMMAND_ABSTENTION };
         let fresh = Self::new(self.role, self.takeover_timeout, self.takeover_timeout);
         *self = Self { has_joined: true, abstains_for, ..fresh };
     }
 
-    /// The process has not got the lock, and nobody has welcomed it.
+    /// Records that the process has neither got the lock nor been welcomed, and returns what it does next. The returned
+    /// pause is counted at once.
     pub fn on_no_host(&mut self) -> Vacancy {
         let is_overdue = self.time_left.is_zero();
         let pause = if is_overdue { OVERDUE_PAUSE } else { (self.paused / 4).clamp(FIRST_PAUSE, PAUSE_MAX) };

@@ -1,8 +1,11 @@
-//! What is left of a limit on address space (`ulimit -v`) or on data (`ulimit -d`).
+//! Computes how much memory a limit on address space (`ulimit -v`) or on data (`ulimit -d`) leaves to a node.
 //!
-//! Unlike RAM and cgroups, these count memory that is mapped and never used: the stacks of threads, and in address space also the
-//! program's code and 64 MiB that glibc's allocator reserves for each thread. A thread cannot use another's reservation, and the
-//! process aborts once it has used up its own and the rest of the limit.
+//! Unlike RAM and cgroups, these limits also count memory that is mapped but never used. Both count the stacks of
+//! threads. The limit on address space also counts the program's code, and the *arena* of 64 MiB that glibc's allocator
+//! reserves for each thread. A thread cannot use the arena of another thread, so the process aborts once any thread has
+//! used up its own arena and the rest of the limit.
+//!
+//! This module subtracts those mappings from the limits, and `memory` compares the result with the other limits.
 
 use std::sync::OnceLock;
 
@@ -10,33 +13,43 @@ use rustix::process::{Resource, getrlimit};
 
 use super::memory::read_proc_file;
 
-/// The stack of a thread.
+/// The size of a thread's stack, in bytes.
 pub(super) const THREAD_STACK_BYTES: u64 = 2 << 20;
-/// The buffers of the network and the log, which are mapped in full and seldom filled.
+
+/// The bytes allowed for the buffers of the network and the log, which are mapped in full but seldom filled.
 const MAPPED_BUFFER_BYTES: u64 = 16 << 20;
-/// What glibc reserves for an arena. It gives each thread its own, up to a maximum number.
+
+/// The bytes of address space that glibc reserves for an arena. Each thread gets its own arena, up to a maximum number.
 const MALLOC_ARENA_BYTES: u64 = 64 << 20;
 
-/// What a process had mapped when its first node started, and the most arenas that it gets besides the main one.
+/// What the process had mapped when its first node started, and how many arenas it may add.
 #[derive(Clone, Copy, Debug)]
 struct InitialUsage {
+    /// The bytes that counted against the limit on address space.
     address_space: u64,
+    /// The bytes that counted against the limit on data.
     data: u64,
+    /// The most arenas that the allocator creates besides its main arena.
     extra_arenas: u64,
 }
 
-/// Measured once: later figures include the map, and a quota must not move with them. Unset without a limit.
+/// The usage of this process, which is measured only if the process has a limit.
+///
+/// It is measured once. A later measurement would include the map itself, so the quota, which is derived from the
+/// usable memory, would shrink as the map grows.
 static INITIAL_MAPPINGS: OnceLock<InitialUsage> = OnceLock::new();
 
-/// Whether [`usable_address_space_bytes`] has found a limit.
+/// Returns whether an earlier call of [`usable_address_space_bytes`] has found a limit on address space or on data.
 pub(super) fn is_address_space_limited() -> bool {
     INITIAL_MAPPINGS.get().is_some()
 }
 
-/// The bytes that the limits leave to a node that starts this many threads. `None`: there is no such limit.
+/// Returns the bytes that the limits leave to a node. `threads` returns the number of threads that the node starts.
+/// Returns `None` if the process has neither limit.
 pub(super) fn usable_address_space_bytes(threads: impl FnOnce() -> u64) -> Option<u64> {
     let [address_space, data] = [Resource::As, Resource::Data].map(|resource| getrlimit(resource).current);
     address_space.or(data)?;
+
     let threads = threads();
     let process = INITIAL_MAPPINGS.get_or_init(|| {
         let process = InitialUsage::measure();
@@ -48,25 +61,33 @@ pub(super) fn usable_address_space_bytes(threads: impl FnOnce() -> u64) -> Optio
         }
         process
     });
+
     process.bytes_left_within_rlimits(address_space, data, threads)
 }
 
 impl InitialUsage {
+    /// Reads the current usage from `/proc`, and the allocator's settings from the environment. A size that cannot be
+    /// read counts as zero.
     fn measure() -> Self {
         let status = read_proc_file("/proc/self/status".as_ref()).unwrap_or_default();
         let bytes = |name| super::memory::parse_kb_field(&status, name).unwrap_or(0);
+
         let setting = |name| std::env::var(name).ok();
         let extra_arenas = match cfg!(all(target_os = "linux", target_env = "gnu")) {
             true => malloc_arenas_max(setting("GLIBC_TUNABLES"), setting("MALLOC_ARENA_MAX")) - 1,
             false => 0,
         };
+
         Self { address_space: bytes("VmSize:"), data: bytes("VmData:"), extra_arenas }
     }
 
+    /// Returns the bytes of address space that the allocator reserves for `threads` threads.
     fn arena_bytes(&self, threads: u64) -> u64 {
         self.extra_arenas.min(threads) * MALLOC_ARENA_BYTES
     }
 
+    /// Returns the bytes that the tighter of the two limits leaves to a node with `threads` threads. `address_space`
+    /// and `data` are the limits in bytes, and `None` means unlimited.
     fn bytes_left_within_rlimits(
         &self,
         address_space: Option<u64>,
@@ -76,22 +97,27 @@ impl InitialUsage {
         let left = |limit: u64, mapped: u64| {
             limit.saturating_sub(mapped + MAPPED_BUFFER_BYTES + threads * THREAD_STACK_BYTES)
         };
+
         let address_space = address_space.map(|limit| {
             let left = left(limit, self.address_space);
-            // Where arenas take everything, the map still has the room within one of them.
+            // Even if the arenas take the whole limit, the map can use the memory inside one of them.
             left.saturating_sub(self.arena_bytes(threads)).max(left.min(MALLOC_ARENA_BYTES / 2))
         });
+
         address_space.into_iter().chain(data.map(|limit| left(limit, self.data))).min()
     }
 }
 
-/// The most arenas that glibc makes, by the two variables that set it.
+/// Returns the most arenas that glibc creates, given the environment variables `GLIBC_TUNABLES` (`tunables`) and
+/// `MALLOC_ARENA_MAX` (`variable`). The tunable takes precedence.
 fn malloc_arenas_max(tunables: Option<String>, variable: Option<String>) -> u64 {
     let tunables = tunables.unwrap_or_default();
     let tuned = tunables.split(':').rev().find_map(|tunable| tunable.strip_prefix("glibc.malloc.arena_max="));
     let set =
         tuned.or(variable.as_deref()).and_then(|number| number.parse().ok()).filter(|arenas| *arenas > 0);
-    // The default is eight for each of the machine's processors, so about one for each of a node's threads.
+
+    // By default glibc allows eight arenas per processor. That is about one for each of a node's threads, so the
+    // default counts as unlimited.
     set.unwrap_or(u64::MAX)
 }
 

@@ -1,4 +1,14 @@
-//! From an opened directory to a running node: network, threads and replica are started and connected.
+//! Turns the recovered parts of a node into a running [`Node`], by starting its network and its threads.
+//!
+//! All parts communicate through the [`SharedNodeState`], which holds the replica's *inbox*: the queue of all its
+//! inputs. The parts are started in this order:
+//!
+//! 1. The node's own client, which sends its requests directly to the inbox.
+//! 2. The node's tokio runtime, and on it the network. A *private map*, a single node without a network, has only the
+//!    runtime.
+//! 3. The threads that write the log, and the workers for slow jobs such as snapshots.
+//! 4. The task that runs the replica. The replica acts through its *effects*, which lead to the parts above.
+//! 5. The supervisor, which stops the threads in order once the replica's task has ended.
 
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -48,7 +58,7 @@ pub(in crate::node) struct BoundNetwork {
     pub(in crate::node) identity: Identity,
 }
 
-/// Starts the threads of an opened node, and its network unless it is a private map.
+/// Starts the threads of an opened node, and its network. `network` is `None` for a private map.
 pub(in crate::node) fn start_node<F: Fs>(
     fs: F,
     options: NodeOptions,
@@ -60,13 +70,17 @@ pub(in crate::node) fn start_node<F: Fs>(
     if options.private.is_none() {
         memory::warn_if_low(usable);
     }
+
+    // With little memory, the inbox holds fewer bytes.
     let [peer_bytes, client_bytes] =
         [usual.peer_bytes, usual.client_bytes].map(|usual| memory::queue_bytes_max(usual, usable));
     let shared = Arc::new(SharedNodeState::new(InboxLimits { peer_bytes, client_bytes, ..usual }));
-    // Closing the inbox stops any thread that was started before an error.
+
+    // After an error, closing the inbox stops the threads that were already started.
     assemble_node(fs, options, network, opened, &shared).inspect_err(|_| shared.close())
 }
 
+/// Starts the parts of the node, in the order that the module's documentation lists.
 fn assemble_node<F: Fs>(
     fs: F,
     options: NodeOptions,
@@ -230,20 +244,23 @@ fn assemble_node<F: Fs>(
     })
 }
 
-/// The node's own client, which tries this node first.
+/// Creates the node's own client. It tries this node first, and then the other members and the join addresses.
 fn new_local_clerk(options: &NodeOptions, endpoint: Option<ClientEndpoint>, clients: &LocalGateway) -> Clerk {
     let mut members = options.members();
     let own = ServerAddress::Local { alias: members.remove(&NodeId(options.config.id)) };
     let others = members.into_values().chain(options.join.iter().cloned()).map(ServerAddress::Remote);
+
     let connector = endpoint.map_or_else(Connector::offline, Connector::new);
     let clerk = match options.private {
         Some(_) => Clerk::for_private_map(connector),
         None => Clerk::new(std::iter::once(own).chain(others).collect(), connector),
     };
+
     clerk.attach_local_node(|events| clients.open_in_process_connection(events));
     clerk
 }
 
+/// Starts to serve `port`. `input` handles the connections of peers, and `service` those of clients.
 fn start_network<F: Fs>(
     port: BoundPort,
     options: &NodeOptions,
@@ -256,8 +273,8 @@ fn start_network<F: Fs>(
     let peer_config = PeerConfig {
         listen: config.listen,
         identity,
-        // A peer that connects at once must already be known. The dial order and members with host names are set once the network
-        // is up.
+        // The transport must know a peer that connects at once, so it starts with each peer's first numeric address.
+        // The order of dialling and the members with host names are set once the network is up.
         peers: input
             .initial_admission
             .addresses_to_dial()
@@ -266,8 +283,9 @@ fn start_network<F: Fs>(
             .collect(),
         limits: raftmap_net::TransportLimits::default(),
     };
+
     let shared = input.shared.clone();
-    // A leader that cannot receive messages must not stay leader.
+    // Stop the node if the transport dies, because a leader that cannot receive messages must not stay leader.
     let on_dead = Box::new(move |reason| shared.stop_with_fault(StopReason::Network(reason)));
     let peers =
         PeerTransport::start_on(port, peer_config, Arc::new(input), Arc::new(service), on_dead, runtime)?;

@@ -1,4 +1,8 @@
-//! The first entry of the log: writes it, reads it back, and compares it with the node's options.
+//! Writes and reads the *bootstrap entry*, the first entry of a cluster's log.
+//!
+//! The entry holds the cluster's name, its initial voters, and the limits on keys, values and sessions. Each initial
+//! member derives the entry from its own options, so all members must arrive at the same entry. At every later start,
+//! the node checks that its options still agree with its log.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +19,7 @@ use crate::node::core::stop::chain;
 use crate::node::options::NodeOptions;
 use crate::raft::entry::BootstrapEntry;
 
-/// The first entry of the log, equal on every member.
+/// Returns the bootstrap entry that follows from the node's options, for the cluster with the name `cluster`.
 pub(super) fn bootstrap_from_options(
     options: &NodeOptions,
     cluster: ClusterId,
@@ -25,12 +29,14 @@ pub(super) fn bootstrap_from_options(
     Ok(BootstrapEntry { cluster, voters, limits })
 }
 
-/// Makes the bootstrap entry durable before the node sends any message.
+/// Writes `entry` to the empty log and syncs it, so that it is durable before the node sends any message. Updates
+/// `recovered` as if recovery had found the entry.
 pub(super) fn write_bootstrap_entry<F: Fs>(
     wal: &mut Wal<F>,
     recovered: &mut RecoveredLog,
     entry: Entry,
 ) -> Result<(), StartError> {
+    // The entry belongs to term 1, so the stored term must be at least 1. A higher term and its vote are kept.
     let hard_state = BOOTSTRAP_HARD_STATE;
     let (hard_state, new) = match recovered.hard_state.term < hard_state.term {
         true => (hard_state, Some(hard_state)),
@@ -38,6 +44,7 @@ pub(super) fn write_bootstrap_entry<F: Fs>(
     };
     wal.push(0, Batch { hard_state: new, entries: vec![entry.clone()], ..Batch::default() })?;
     sync_all_queued(wal)?;
+
     recovered.hard_state = hard_state;
     recovered.last = entry.position;
     let payload_len = u32::try_from(entry.payload.len()).unwrap_or(u32::MAX);
@@ -46,7 +53,7 @@ pub(super) fn write_bootstrap_entry<F: Fs>(
     Ok(())
 }
 
-/// The voters and the limits in the bootstrap entry.
+/// Returns the initial voters and the limits from the bootstrap entry of a log that has no snapshot.
 pub(super) fn read_bootstrap_entry(
     recovered: &RecoveredLog,
 ) -> Result<(BTreeSet<NodeId>, Limits), StartError> {
@@ -57,18 +64,24 @@ pub(super) fn read_bootstrap_entry(
     Ok((bootstrap.voters, limits))
 }
 
+/// Wraps an error in encoding or decoding the bootstrap entry.
 pub(super) fn bootstrap_error(error: impl std::error::Error) -> StartError {
     StartError::Bootstrap(chain(&error))
 }
 
-/// Checks the node's initial members and limits against those in its log. A joining node specifies neither, and with dynamic
-/// membership the limits need not be repeated.
+/// Checks that the members and the limits in the node's options agree with the log, which has `initial_members` and
+/// `limits`.
+///
+/// `initial_members` is `None` from cluster version 2 on. The members can change from then on, so they are not
+/// compared, and options that leave the limits at their default are accepted. A joining node takes everything from its
+/// cluster, and is not checked.
 pub(super) fn check_against_bootstrap(
     options: &NodeOptions,
     initial_members: Option<&BTreeSet<NodeId>>,
     limits: &Limits,
 ) -> Result<(), StartError> {
     let Some(configured) = options.initial_members() else { return Ok(()) };
+
     let asked_limits = &options.config.limits;
     let unsaid = initial_members.is_none() && *asked_limits == Limits::default();
     let initial_members = initial_members.unwrap_or(&configured);
@@ -78,9 +91,11 @@ pub(super) fn check_against_bootstrap(
             asked: describe_settings(&configured, asked_limits),
         });
     }
+
     Ok(())
 }
 
+/// Describes the settings in a bootstrap entry, for error messages and for the hello that is sent to peers.
 pub(super) fn describe_settings(voters: &BTreeSet<NodeId>, limits: &Limits) -> String {
     let ids: Vec<String> = voters.iter().map(ToString::to_string).collect();
     format!(

@@ -1,4 +1,8 @@
-//! A node's hold on its data directory: which directory the path means, whether the node may use it, and for how long.
+//! Decides which directory a node's path means, and whether the node may use that directory.
+//!
+//! [`start_in_directory`] wraps a start on the real file system. It *pins* the directory: the node holds it by a file
+//! descriptor, so a later `chdir` or rename has no effect on the node. [`check_directory`] refuses a path that is
+//! probably a mistake, before any file is created there.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,8 +15,11 @@ use raftmap_storage::{PathKind, find_conflicting_foreign_file, has_log, stored_b
 use crate::node::options::NodeOptions;
 use crate::node::{Node, StartError, StartFuture};
 
-/// Resolves the paths in `options` now, and runs `start` on the directory. Until the node begins to stop, or the future is dropped,
-/// a second open in this process does not wait for the lock.
+/// Resolves the paths in `options` at once, and returns a future that runs `start` on the pinned data directory.
+///
+/// An open normally waits for the directory's lock. That is useless while the holder is a node of the same process that
+/// is going to stay, so such an open fails at once. It waits again once the node begins to stop, or the future is
+/// dropped.
 pub(in crate::node) fn start_in_directory<S>(
     mut options: NodeOptions,
     start: impl FnOnce(PinnedDirFs, NodeOptions) -> S + Send + 'static,
@@ -21,24 +28,33 @@ where
     S: Future<Output = Result<Node, StartError>> + Send,
 {
     let config = &mut options.config;
-    // The identity is not held by a descriptor: its files are renewed by replacing the directory, or a link to it.
+    // The identity is found by its path each time, because a renewal replaces its directory, or a link to it.
     config.dir = absolute_path_if_accessible(&config.dir);
     config.identity = config.identity.as_deref().map(absolute_path_if_accessible);
+
     let mut dir = PinnedDirFs::new(&config.dir);
     if let Some(timeout) = options.private.as_ref().and_then(|private| private.lock_timeout) {
         dir = dir.lock_timeout(timeout);
     }
+
+    // A read-only map recovers like any other map, but its writes to files stay in memory.
     if options.is_read_only() {
         dir = dir.read_only_with_memory_overlay();
+
+        // The `raftmap` command reads without a lock, so that it never keeps a program out of its directory.
         if options.private.as_ref().is_some_and(|private| private.command_timeout.is_some()) {
             dir = dir.unlocked();
         }
     }
+
     Box::pin(async move {
+        // `starting` lives as long as this future, so dropping the future also ends the refusal.
         let starting = Arc::new(());
         let is_starting = Arc::downgrade(&starting);
         dir.refuse_local_lockers_while(move || is_starting.strong_count() > 0);
         let node = start(dir.clone(), options).await?;
+
+        // From here on, the state of the node decides whether another open in this process is refused.
         let shared = Arc::downgrade(&node.shared);
         dir.refuse_local_lockers_while(move || {
             shared
@@ -49,41 +65,51 @@ where
     })
 }
 
-/// Refuses a directory that the node must not open, before anything in it is touched.
+/// Refuses a directory that the node must not open. Changes nothing in the directory.
 pub(in crate::node) fn check_directory<F: Fs>(fs: &F, options: &NodeOptions) -> Result<(), StartError> {
     let dir = &options.config.dir;
-    // A path that cannot be looked at fails below.
+
+    // An error in inspecting the path is ignored here, because the next check reports it.
     if let Some(kind) =
         fs.path_kind(dir).ok().flatten().filter(|kind| !is_plausible_data_directory(kind, options))
     {
         return Err(kind.wrong_kind_error("keep a log in", dir).into());
     }
+
     if let Some(path) = find_conflicting_foreign_file(fs, dir)? {
         return Err(StartError::ForeignFile { path });
     }
+
     if options.is_read_only() && !has_log(fs, dir)? {
         return Err(StartError::NoMap { dir: dir.clone() });
     }
     Ok(())
 }
 
-/// A new, empty log one level above the data, or among certificates, is a mistaken path that would look like lost data.
+/// Returns whether a path of this `kind` may be meant as the node's data directory.
+///
+/// The parent of data directories and a directory of certificates are likely mistakes. A new, empty log there would
+/// look as if the data were lost.
 fn is_plausible_data_directory(kind: &PathKind, options: &NodeOptions) -> bool {
     let config = &options.config;
     let is_own = |identity: &PathBuf| identity.canonicalize().ok() == config.dir.canonicalize().ok();
+
     match kind {
         PathKind::DataDirectories(_) => false,
-        // A private map may share the directory of its program.
+        // A private map may share its program's directory, and a member may keep its own certificates beside its log.
         PathKind::Certificates => options.private.is_some() || config.identity.as_ref().is_some_and(is_own),
         kind => kind.is_directory(),
     }
 }
 
-/// The options for the log of a read-only map, whose new entries and snapshots stay in memory. Its bound counts only the new
-/// entries: a long log on the disk must not cause a snapshot.
+/// Returns `options` with the log's bound raised for a read-only map.
+///
+/// A read-only map keeps its new entries and snapshots in memory, so a long log on the disk must not trigger a
+/// snapshot. The bound is raised by twice the stored bytes, so that in effect it counts only new entries.
 pub(super) fn read_only_options<F: Fs>(fs: &F, options: &NodeOptions) -> NodeOptions {
     let stored = stored_bytes(fs, &options.config.dir);
     let mut options = options.clone();
+
     let bound = &mut options.config.max_raft_state;
     *bound = bound.map(|bound| bound.saturating_add(stored.saturating_mul(2)));
     options

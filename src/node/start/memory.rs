@@ -1,4 +1,8 @@
-//! How much memory this process may use: the smallest of the machine's RAM, its cgroups' limits and its resource limits.
+//! Finds out how much memory this process may use.
+//!
+//! The *usable memory* is the smallest of the machine's RAM, the limits of the process's cgroups, what its resource
+//! limits leave (see `address_space`), and the `memory` option. A node derives the sizes of its queues and caches from
+//! that figure, and also its *quota*, the size up to which the map may grow.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -11,16 +15,21 @@ use crate::config::MEMBER_MEMORY_MIN;
 use crate::node::io::runtime::worker_thread_count;
 use crate::wire::client::REQUEST_BYTES_MAX;
 
-/// One queue takes at most this fraction of the memory.
+/// The ratio of the usable memory to the largest size of a single queue.
 const MEMORY_TO_QUEUE_RATIO: u64 = 32;
-/// The threads that a node may have at once besides those of its runtime: five permanent ones, and some for snapshots and backups.
+
+/// The most threads that a node has besides those of its runtime: five permanent threads, and some for snapshots and
+/// backups.
 const NON_RUNTIME_THREADS_MAX: u64 = 10;
-/// The threads of a private map that is written to.
+
+/// The number of threads that a private map has while it is written to.
 const PRIVATE_MAP_THREADS: u64 = 7;
-/// With less memory, the part that the quota reserves does not hold a busy member's queues.
+
+/// The least memory, in bytes, in which a busy member is safe. With less, the memory that the quota leaves free is too
+/// small for the member's queues.
 const MEMBER_SAFE_MEMORY_BYTES_MIN: u64 = 96 << 20;
 
-/// Warns if the quota cannot keep a member within its memory.
+/// Logs a warning if a member has so little usable `memory` that its quota cannot keep it from running out.
 pub(super) fn warn_if_low(memory: Option<u64>) {
     if let Some(memory) = memory.filter(|memory| *memory < MEMBER_SAFE_MEMORY_BYTES_MIN) {
         tracing::warn!(
@@ -31,9 +40,13 @@ pub(super) fn warn_if_low(memory: Option<u64>) {
     }
 }
 
-/// The maps do not guess at the program's own memory: it swings, and a move to tables is final.
+/// Logs a warning, once per process, if the process occupies more than nine tenths of the `usable` bytes.
+///
+/// The maps do not shrink in response. The program's own use of memory goes up and down, whereas a map that has moved
+/// to tables on disk never moves back.
 pub(in crate::node) fn warn_if_nearly_full(usable: u64) {
     static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+
     if !HAS_WARNED.load(Ordering::Relaxed)
         && let Some(resident) = resident_memory().filter(|resident| *resident > usable / 10 * 9)
         && !HAS_WARNED.swap(true, Ordering::Relaxed)
@@ -47,46 +60,50 @@ pub(in crate::node) fn warn_if_nearly_full(usable: u64) {
     }
 }
 
-/// The usable memory in bytes, at most `given`. `None`: no limit is known.
+/// Returns the usable memory in bytes. `given` is the node's `memory` option. Returns `None` if no limit is known.
 pub(crate) fn usable_memory(given: Option<u64>) -> Option<u64> {
-    // Other members would take a smaller figure for a mistake, and ignore it.
+    // Keep to the minimum, because other members would take a smaller figure for a mistake, and ignore it.
     let left =
         address_space::usable_address_space_bytes(|| worker_thread_count() as u64 + NON_RUNTIME_THREADS_MAX)
             .map(|left| left.max(MEMBER_MEMORY_MIN));
     left.into_iter().chain(resident_memory_limit(given)).min()
 }
 
-/// The least of `given`, the machine's memory and the limits of its cgroups.
+/// Returns the smallest of `given`, the machine's RAM and the limits of this process's cgroups, in bytes. Returns
+/// `None` if none of them is known.
 pub(in crate::node) fn resident_memory_limit(given: Option<u64>) -> Option<u64> {
     #[cfg(target_os = "macos")]
     let given = given.into_iter().chain(ram_of_macos());
     given.into_iter().chain(system_memory_limit(read_proc_file)).min()
 }
 
-/// The resident memory of this process without mapped files, where Linux tells it.
+/// Returns the bytes of RAM that this process occupies, without mapped files if the kernel reports those separately.
+/// Returns `None` on systems other than Linux.
 pub(in crate::node) fn resident_memory() -> Option<u64> {
     let status = read_proc_file("/proc/self/status".as_ref())?;
     parse_kb_field(&status, "RssAnon:").or_else(|| parse_kb_field(&status, "VmRSS:"))
 }
 
-/// Whether the process has a limit that counts the stacks and heaps of its threads.
+/// Returns whether the process has a resource limit that counts the stacks and heaps of its threads.
 pub(super) fn limit_counts_stacks() -> bool {
     address_space::is_address_space_limited()
 }
 
-/// What the threads of one more private map count against such a limit.
+/// Returns the bytes that the thread stacks of one more private map count against the process's resource limits.
+/// Returns 0 if there is no such limit.
 pub(in crate::node) fn private_map_stack_bytes() -> u64 {
     if limit_counts_stacks() { PRIVATE_MAP_THREADS * address_space::THREAD_STACK_BYTES } else { 0 }
 }
 
-/// The bytes in a line such as `MemTotal: 8 kB`.
+/// Finds the line of `text` that begins with `name`, such as `MemTotal: 8 kB`, and returns its value in bytes.
 pub(super) fn parse_kb_field(text: &str, name: &str) -> Option<u64> {
     let field = text.lines().find_map(|line| line.strip_prefix(name))?;
     field.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1_024)
 }
 
-/// A file of `/proc` or `/sys`. These have no length, and would be read in pieces from 32 bytes up.
+/// Reads a file in `/proc` or `/sys`. Returns `None` if the file cannot be read.
 pub(super) fn read_proc_file(path: &Path) -> Option<String> {
+    // These files report no length. Without a buffer of some size, they would be read in pieces from 32 bytes up.
     let mut text = String::with_capacity(4_096);
     ParentOnly::open(|| std::fs::File::open(path))
         .ok()?
@@ -96,19 +113,22 @@ pub(super) fn read_proc_file(path: &Path) -> Option<String> {
         .map(|_| text)
 }
 
-/// The bound of one queue, in bytes: `usual`, or less if memory is short. A few of the largest requests always fit.
+/// Returns the size limit of one queue, in bytes. That is `usual`, or less if the usable `memory` is small. Low memory
+/// never reduces the limit below two requests of the largest size.
 pub(in crate::node) fn queue_bytes_max(usual: usize, memory: Option<u64>) -> usize {
     let share = memory.and_then(|memory| usize::try_from(memory / MEMORY_TO_QUEUE_RATIO).ok());
     share.map_or(usual, |share| usual.min(share.max(2 * REQUEST_BYTES_MAX)))
 }
 
+/// Returns the machine's RAM in bytes.
 #[cfg(target_os = "macos")]
 fn ram_of_macos() -> Option<u64> {
     use sysctl::Sysctl;
     sysctl::Ctl::new("hw.memsize").ok()?.value_string().ok()?.parse().ok()
 }
 
-/// The smallest limit in Linux's `/proc` and cgroup files.
+/// Returns the smallest of the machine's RAM and the limits of this process's cgroups, as Linux reports them. `read`
+/// returns the content of a file.
 fn system_memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let ram = read("/proc/meminfo".as_ref()).and_then(|text| parse_kb_field(&text, "MemTotal:"));
     let groups = read("/proc/self/cgroup".as_ref()).unwrap_or_default();
@@ -117,18 +137,25 @@ fn system_memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     limits.chain(ram).min()
 }
 
-/// Version 2 writes `max` for no limit. Version 1 hides the ancestors from a container, and has their limit among its statistics.
+/// Parses the limit in a cgroup's file, in bytes. Returns `None` for `max`, which cgroups version 2 writes for no
+/// limit.
+///
+/// Version 1 hides the ancestors of a container's cgroup, but reports their limit in a line of `memory.stat`.
 fn parse_cgroup_limit(text: &str) -> Option<u64> {
     let inherited = text.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
     inherited.unwrap_or(text).trim().parse().ok()
 }
 
-/// The files that limit the cgroup in one line of `/proc/self/cgroup`. Its ancestors count too, and a container has its own
-/// cgroup at the root.
+/// Returns the files that may limit the memory of the cgroup in one `line` of `/proc/self/cgroup`.
+///
+/// The files of all ancestors are included. Their limits apply too, and a container sees its own cgroup as the root.
 fn cgroup_limit_files(line: &str) -> Vec<PathBuf> {
+    // A line has the form `id:controllers:path`.
     let Some((controllers, group)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(':')) else {
         return Vec::new();
     };
+
+    // Version 2 of cgroups lists no controllers. Version 1 has a separate hierarchy for the memory controller.
     let (root, names): (_, &[&str]) = match controllers {
         "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
         _ if controllers.split(',').any(|name| name == "memory") => {
@@ -136,6 +163,7 @@ fn cgroup_limit_files(line: &str) -> Vec<PathBuf> {
         }
         _ => return Vec::new(),
     };
+
     let groups = Path::new(group.trim_start_matches('/')).ancestors();
     groups.flat_map(|group| names.iter().map(move |name| Path::new(root).join(group).join(name))).collect()
 }

@@ -1,4 +1,13 @@
-//! A single node without a network: no socket, and no certificate.
+//! Opens a *private map*: a single node without a network, which needs no port and no certificate.
+//!
+//! A private map is an ordinary node with the id 1, and the only voter of its cluster. Its open has three steps:
+//!
+//! 1. [`recover_private_map`] locks the directory, recovers the log and loads the snapshot.
+//! 2. `Node::start_private` starts the threads.
+//! 3. `Node::finish_private_open` waits until the node has elected itself and has applied its log.
+//!
+//! A private map that several processes share is opened by `node::sharing`. The process that runs the node, the *host*,
+//! takes the same steps.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -21,6 +30,7 @@ use crate::node::{
     Node, NodeOptions, OpenOptions, StartError, StartFuture, open_on_blocking_thread, sharing,
 };
 
+/// The node id of every private map.
 pub(in crate::node) const PRIVATE_NODE_ID: u64 = 1;
 
 impl Node {
@@ -68,7 +78,7 @@ impl Node {
         Self::open_with(dir, OpenOptions::new())
     }
 
-    /// As [`open`](Self::open), with options.
+    /// Opens or creates a private map like [`open`](Self::open), with the given options.
     ///
     /// # Errors
     /// As [`open`](Self::open). [`StartError::Config`]: an option is out of range.
@@ -82,8 +92,8 @@ impl Node {
         Self::open_boxed(dir.into(), options)
     }
 
-    /// A new private map for a test, in the directory for temporary files. Its files are removed once it is closed and all its
-    /// handles are dropped.
+    /// Creates a private map for a test, in the directory for temporary files. Its files are removed once it is closed
+    /// and all its handles are dropped.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> raftmap::Result<()> {
@@ -97,16 +107,20 @@ impl Node {
     pub async fn temporary() -> Result<Self, StartError> {
         let failed = |source| StartError::Io { path: std::env::temp_dir(), source };
         let dir = tempfile::Builder::new().prefix("raftmap-").tempdir().map_err(failed)?;
+
+        // The node's state owns the directory, which is therefore removed after the last handle is dropped.
         let node = Self::open(dir.path()).await?;
         node.shared.temporary_dir.get_or_init(|| dir);
         Ok(node)
     }
 
+    /// Begins the kind of open that the options ask for. See [`StartFuture`] for why the future is boxed.
     #[inline(never)]
     fn open_boxed(dir: PathBuf, private: OpenOptions) -> StartFuture {
         if private.is_shared {
             return sharing::open(dir, private);
         }
+
         let options = private_map_node_options(dir, private);
         if options.is_read_only() {
             return directory::start_in_directory(options, Self::open_read_only);
@@ -114,26 +128,29 @@ impl Node {
         directory::start_in_directory(options, Self::open_private)
     }
 
-    /// As [`open_with`](Self::open_with), on another file system than the operating system's.
+    /// Opens a private map like [`open_with`](Self::open_with), on the file system `fs`.
     #[doc(hidden)]
     pub async fn open_on<F: Fs>(fs: F, dir: PathBuf, options: OpenOptions) -> Result<Self, StartError> {
         Self::open_private(fs, private_map_node_options(dir, options)).await
     }
 
-    /// Opens a map for reading, and shows what a guest of it would see.
+    /// Opens a map for reading. If processes of a shared map may still be running, their sessions and leases stay in
+    /// the map, so that this reader sees what those processes see.
     async fn open_read_only(fs: PinnedDirFs, mut options: NodeOptions) -> Result<Self, StartError> {
         let path = options.config.dir.clone();
         if let Some(private) = &mut options.private {
             private.keeps_clients = SharedDir::new(&path).may_have_clients();
         }
 
-        // For the command, which holds no lock, a program that has started meanwhile explains any error.
+        // The `raftmap` command reads without a lock, so a program may start and change the files during the open. Any
+        // error then means that the directory is in use.
         Self::open_private(fs.clone(), options).await.map_err(|error| match fs.was_overtaken() {
             true => OpenError::InUse { pid: lock_holder(&path), path }.into(),
             false => error,
         })
     }
 
+    /// Takes all three steps of an open, and returns once the map serves.
     async fn open_private<F: Fs>(fs: F, options: NodeOptions) -> Result<Self, StartError> {
         let recovered = recover_private_map(&fs, &options).await?;
         let mut node = Self::start_private(fs, options, recovered)?;
@@ -141,7 +158,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Starts the threads of a private map that [`recover_private_map`] has read. They then replay its log.
+    /// Starts the threads of a private map that [`recover_private_map`] has recovered. The node then applies its log in
+    /// the background.
     pub(in crate::node) fn start_private<F: Fs>(
         fs: F,
         options: NodeOptions,
@@ -153,17 +171,18 @@ impl Node {
             node.clerk.refuse_writes();
         }
 
-        // A sole voter elects itself at its first tick, which need not wait for the clock.
+        // A sole voter elects itself at its first tick, so send that tick without waiting for the clock.
         let _stopped_already = node.shared.inbox.push(InboxLane::Internal, ReplicaInput::Tick);
         Ok(node)
     }
 
-    /// Waits until a private map that was just started serves.
+    /// Waits until a private map that was just started serves requests, and compacts its directory if that is wasteful.
     pub(in crate::node) async fn finish_private_open(&mut self) -> Result<(), StartError> {
-        // A read before the election would be refused, and its retry would wait.
+        // Wait for the election first. An earlier read would be refused, and would pause before its retry.
         let _fails_below_if_stopped = self.soft_state.wait_for(|soft| soft.leader.is_some()).await.is_ok();
+
         if let Err(error) = self.wait_ready(Duration::MAX).await {
-            // The reason is known once the threads have ended.
+            // If the node is stopping, its reason is the better error. The reason is known once the threads have ended.
             let fault = if self.shared.inbox.is_closed() { self.stop_reason().await } else { None };
             return Err(match fault {
                 Some(StopReason::Memory(shortage)) => StartError::Memory(shortage),
@@ -172,7 +191,7 @@ impl Node {
             });
         }
 
-        // The host of a shared map does this itself, once it serves its guests.
+        // The host of a shared map compacts later, so that it can serve the other processes meanwhile.
         if !self.options.private.as_ref().is_some_and(|private| private.is_shared) {
             self.compact_if_wasteful().await;
         }
@@ -187,16 +206,20 @@ pub(in crate::node) async fn recover_private_map<F: Fs>(
 ) -> Result<OpenedNode<F>, StartError> {
     let dir = options.config.dir.clone();
     options.validate()?;
+
     Handle::try_current().map_err(|_| StartError::NoRuntime)?;
-    // Without a time driver, this panics before anything is touched.
+    // If the runtime has no time driver, panic here, before anything is touched.
     drop(tokio::time::sleep(Duration::ZERO));
 
-    // A new log gets a name like that of a CA. One for this name can be made when the map grows into a cluster.
+    // A new log gets a random cluster name, like the name that a certificate authority gives. If the map later grows
+    // into a cluster, `authority_for` creates an authority with this name.
     let name = fs.entropy().map_err(|source| StartError::Io { path: dir.clone(), source })?;
     let is_alone = |opened: &OpenedNode<F>| {
         let members = opened.replica.raft().configuration().members_and_leaving_voters();
         members.map(|(id, _)| *id).eq([NodeId(PRIVATE_NODE_ID)])
     };
+
+    // The directory of another node, or of a cluster with other members, cannot run without a network.
     match open_on_blocking_thread(fs, options, ClusterId(name)).await {
         Ok(opened) if is_alone(&opened) => Ok(opened),
         Ok(_) | Err(StartError::Storage(OpenError::WrongIdentity { .. })) => {
@@ -206,9 +229,12 @@ pub(in crate::node) async fn recover_private_map<F: Fs>(
     }
 }
 
+/// Returns the options of the node that runs the private map in `dir`.
 pub(in crate::node) fn private_map_node_options(dir: PathBuf, private: OpenOptions) -> NodeOptions {
+    // The listen address is a placeholder, which is never bound.
     let mut config = NodeConfig::new(PRIVATE_NODE_ID, dir, (Ipv4Addr::LOCALHOST, 0).into());
     config.max_raft_state = private.max_raft_state.or(config.max_raft_state);
+
     let mut options = NodeOptions::of(config);
     options.log_growth =
         if private.max_raft_state.is_some() { LogGrowthPolicy::Fixed } else { LogGrowthPolicy::Long };

@@ -1,5 +1,25 @@
-//! From a data directory to a replica: opens the log, writes the bootstrap entry if there is none, checks that this node belongs
-//! here, and recovers the Raft core and the map.
+//! Turns a data directory into a replica that is ready to run, without starting a thread or using the network.
+//!
+//! [`open_node`] chooses the node's sizes and decides which cluster the directory belongs to. The recovery itself then
+//! takes these steps:
+//!
+//! 1. Lock the directory, and recover the log and the small *state files* beside it.
+//! 2. If the log is empty, either write the *bootstrap entry*, the first entry of a new cluster's log, or leave the log
+//!    empty until peers or a leader say which cluster to join.
+//! 3. Load the map from the log's snapshot, or create an empty map.
+//! 4. If the directory was restored from a backup, check whether its log has writes of its own.
+//! 5. Check the options against the log, and build the Raft core and the replica.
+//!
+//! These terms occur:
+//!
+//! - The *cluster name* is the [`ClusterId`] in a node's certificate and in its data directory. Peers must have the
+//!   same name.
+//! - The *development identity* is the certificate that a node without a configured identity uses on loopback.
+//! - A *private map* is a single node without a network.
+//! - The *hello* is the first message that a node sends on a connection to a peer.
+//! - The *cluster version* is the protocol version that all members have agreed on. At version 1 the members are fixed
+//!   by the bootstrap entry. From version 2 on, *configuration* entries in the log define them.
+//! - A *sibling* is another cluster that was restored from the same original cluster.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -41,33 +61,35 @@ use crate::raft::{NodeRunId, PersistedRaftState, Raft, RaftConfig, Version};
 use crate::wire::handshake::NodeProcess;
 use crate::wire::hello::MemberHello;
 
-/// A node's parts, ready to run.
+/// The recovered parts of a node, from which `assemble` makes a running node.
 pub struct OpenedNode<F: Fs> {
-    /// The log, locked.
+    /// The write-ahead log, which holds the lock on the data directory.
     pub wal: Wal<F>,
-    /// Core and map.
+    /// The replica, which contains the Raft core and the map.
     pub replica: Replica,
     /// The hello that this node sends to peers.
     pub hello: MemberHello,
-    /// The small files beside the log.
+    /// The small state files beside the log.
     pub files: StateFiles<F>,
-    /// The memory that the node may use, if a limit was found.
+    /// The bytes of memory that the node may use. `None` if no limit was found.
     pub memory: Option<u64>,
-    /// The directory's tables.
+    /// The directory's tables, which hold the pairs of a map that is larger than memory.
     pub tables: Arc<TableDir<F>>,
-    /// Their bounds at the start.
+    /// The size limits of the tables, as chosen at the start.
     pub table_sizes: TableSizeLimits,
-    /// Its entry among the maps of this process. `None`: it was opened with sizes of its own.
+    /// The node's entry in the list of this process's maps, which divide its memory among them. `None` if the node was
+    /// opened by [`open_node_with_sizes`].
     pub registration: Option<ProcessRegistration>,
 }
 
-/// Opens or creates the data directory of a node whose certificate is of `cluster`. Blocks on the disk.
+/// Opens or creates the data directory of a node whose certificate has the cluster name `cluster`. Blocks on the disk.
 ///
-/// The development identity only proves that all nodes run on this machine, and may be regenerated at any time. With it, the log
-/// determines the cluster, and members of different clusters refuse each other's hello.
+/// The development identity only proves that all nodes run on this machine, and may be regenerated at any time. A node
+/// with that identity therefore takes the cluster name from its log. Members of different clusters still refuse each
+/// other's hello.
 ///
 /// # Errors
-/// See [`StartError`]. Nothing acknowledged is touched.
+/// See [`StartError`]. A failed open changes no acknowledged data.
 pub fn open_node<F: Fs>(
     fs: &F,
     options: &NodeOptions,
@@ -125,10 +147,12 @@ pub fn open_node<F: Fs>(
     }
 }
 
-/// Gives the data directory to this node of `cluster`, unless it has been used. Returns whether it did.
+/// Assigns the data directory to this node of `cluster`, unless the directory has been used in a cluster. Returns
+/// whether the directory was reassigned.
 fn rebind_if_unused<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) -> Result<bool, StartError> {
     let config = &options.config;
     let identity = DataDirIdentity { cluster, node: NodeId(config.id) };
+
     match raftmap_storage::rebind_if_unused(fs, &config.dir, identity) {
         Ok(true) => {
             tracing::info!(
@@ -144,6 +168,7 @@ fn rebind_if_unused<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) ->
     }
 }
 
+/// Returns whether the node has a memory limit of its own, or else how it uses the memory of its process.
 fn memory_source(options: &NodeOptions) -> MemorySource {
     match (options.memory, &options.private) {
         (Some(_), _) => MemorySource::Own,
@@ -152,7 +177,8 @@ fn memory_source(options: &NodeOptions) -> MemorySource {
     }
 }
 
-/// As [`open_node`], with other sizes than production's.
+/// Opens a data directory like [`open_node`], but with the given `sizes` and only for the given `cluster`. Tests and
+/// the simulator use it.
 ///
 /// # Errors
 /// As [`open_node`].
@@ -165,6 +191,8 @@ pub fn open_node_with_sizes<F: Fs>(
     open_until_settled(fs, options, cluster, sizes, None)
 }
 
+/// Recovers the data directory. If it holds a restored copy that has given way to a sibling, moves the files to
+/// `damaged/`, and starts over with the empty directory.
 fn open_until_settled<F: Fs>(
     fs: &F,
     options: &NodeOptions,
@@ -180,7 +208,8 @@ fn open_until_settled<F: Fs>(
     }
 }
 
-/// `None`: the directory holds a restored copy that has given way to a sibling, and still has no writes.
+/// Makes one attempt to recover the data directory. Returns `None` if the directory holds a restored copy that has
+/// given way to a sibling, and has no writes of its own.
 fn try_open<F: Fs>(
     fs: &F,
     options: &NodeOptions,
@@ -381,7 +410,11 @@ fn try_open<F: Fs>(
     }))
 }
 
-/// Whether an empty log waits for its peers' handshakes. Under protocol 1 initial members bootstrap without waiting.
+/// Returns whether a node with an empty log must hear from its peers before it may bootstrap a cluster. The directory
+/// may have been wiped, and the peers may have a log already.
+///
+/// A joining node always waits. An initial member bootstraps at once if it is limited to protocol 1, or if it is alone
+/// and no other machine can reach it.
 fn waits_for_peer_handshakes(options: &NodeOptions) -> bool {
     options.initial_members().is_none_or(|initial_members| {
         options.max_protocol.has_dynamic_membership()
@@ -389,12 +422,14 @@ fn waits_for_peer_handshakes(options: &NodeOptions) -> bool {
     })
 }
 
-/// Logs that the directory is new: nothing else reveals an unmounted volume, or a relative path that now resolves elsewhere.
+/// Logs that the data directory is new. This message is the only sign of a volume that is not mounted, or of a relative
+/// path that resolves to another place than at the last start.
 fn log_new_directory(options: &NodeOptions) {
     let config = &options.config;
     let dir = std::path::absolute(&config.dir).unwrap_or_else(|_| config.dir.clone());
     let node = config.id;
     let dir = dir.display();
+
     if waits_for_peer_handshakes(options) {
         tracing::warn!(
             node,
@@ -413,20 +448,23 @@ fn log_new_directory(options: &NodeOptions) {
     }
 }
 
-/// The open of a private map waits for its election, and so must fail if that would wait for disk space.
+/// Creates log files until the log can record an election, or fails if the disk is too full for that.
+///
+/// The open of a private map returns only after its election, so it would hang while the election waits for disk space.
 fn reserve_space_for_election<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
     while !wal.has_room_for_election()
         && let Some(job) = wal.next_maintenance_job()
     {
         wal.finish_maintenance_job(job.run()?)?;
     }
+
     match wal.no_space() && !wal.has_room_for_election() {
         true => Err(OpenError::NoSpace { path: wal.dir().to_owned() }.into()),
         false => Ok(()),
     }
 }
 
-/// Makes all queued batches durable, and runs the maintenance jobs that make room for them.
+/// Makes all queued batches of `wal` durable. If a batch needs a new segment file, creates that file on this thread.
 ///
 /// # Errors
 /// The disk is full or fails.
@@ -443,6 +481,8 @@ pub fn sync_all_queued<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
     Ok(())
 }
 
+/// Builds the Raft core from the recovered log. `membership` holds the voters that apply while `configurations` is
+/// empty, as it is at cluster version 1.
 fn restore_raft(
     config: RaftConfig,
     recovered: RecoveredLog,

@@ -1,4 +1,10 @@
-//! What a node needs before its data directory is touched: reachable members, an identity, and its listen address.
+//! Prepares the network side of a start, before the data directory is touched: checks that the peers can be dialled,
+//! loads the node's identity, and binds its port.
+//!
+//! A node's *identity* is its certificate, its key and the authorities that it trusts. The certificate also carries the
+//! *cluster name*, which must be the same on all members. A node without a configured identity uses the *development
+//! identity*, which works only on loopback addresses. All such nodes on a machine share one authority, so their cluster
+//! name comes from their log instead. They publish that name in a [`DevNameRecord`].
 
 use std::fs::File;
 use std::io;
@@ -23,12 +29,17 @@ use crate::raft::membership::configuration::Address;
 
 /// How long a node of this process that has just stopped may still hold its address.
 const PORT_RELEASE_TIMEOUT_IN_PROCESS: Duration = Duration::from_millis(250);
-/// How long a killed process may hold the address: it first frees its memory, which takes a second for 4 GiB.
+
+/// How long to wait for a killed process to release the address. The process first frees its memory, which takes a
+/// second for 4 GiB.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The three seconds for which a single node listens before it bootstraps, plus an election.
+
+/// How long the start of a single node waits for its election. The node listens for peers for three seconds before it
+/// bootstraps, and the election follows.
 const SOLE_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A non-loopback address among those that the node listens on or dials, if any. One is enough to require a real identity.
+/// Returns the first address that the node listens on or dials and that is not on loopback. A single such address rules
+/// out the development identity. Returns the listen address if there is no such address.
 fn first_non_loopback_address(options: &NodeOptions) -> SocketAddr {
     let listen = options.config.listen;
     let members = options.members();
@@ -36,44 +47,55 @@ fn first_non_loopback_address(options: &NodeOptions) -> SocketAddr {
     std::iter::once(listen).chain(others).find(|address| !is_loopback(*address)).unwrap_or(listen)
 }
 
-/// The node's mTLS identity.
+/// Loads the node's identity for mutual TLS. Without a configured identity, this succeeds only if all numeric addresses
+/// in `options` are on loopback.
 pub(in crate::node) fn load_identity(options: &NodeOptions) -> Result<Identity, StartError> {
     let config = &options.config;
     let role = CertificateRole::Node(config.id);
     let farthest = first_non_loopback_address(options);
+
     Ok(match &config.identity {
         None if is_loopback(farthest) => dev_identity_beside(&config.dir, &role)?,
         dir => Identity::resolve(dir.as_deref(), farthest, &role)?,
     })
 }
 
-/// The cluster name for a new log: the certificate's, unless the node joins one that has another under the development identity.
-/// If that cluster is not running yet, the node takes its name later, from a handshake.
+/// Returns the cluster name that a new log gets, which is normally the name in the certificate.
+///
+/// A node that joins under the development identity takes the name that a node at one of its join addresses has
+/// published. If none of those nodes is running yet, it starts with the certificate's name, and learns the right name
+/// from a handshake.
 pub(in crate::node) fn cluster_name(options: &NodeOptions, identity: &Identity) -> ClusterId {
     if options.config.identity.is_some() {
         return ClusterId(identity.cluster().0);
     }
+
     let mut ports =
         options.join.iter().filter_map(|address| address.as_str().rsplit_once(':')?.1.parse().ok());
     ClusterId(ports.find_map(recorded_dev_cluster_id_at_port).unwrap_or(identity.cluster()).0)
 }
 
-/// The record from which other nodes of the development identity take this node's cluster name when they start. It saves them a
-/// refused handshake, and releases up to 0.5.0 have no other source. It counts until this value is dropped.
+/// The published cluster name of a node with the development identity. The record is a locked file that belongs to the
+/// node's port, and is valid until this value is dropped.
+///
+/// A joining node reads the record when it starts, which saves it a refused handshake. Releases up to 0.5.0 cannot
+/// learn the name from a handshake, and depend on the record.
 pub(in crate::node) struct DevNameRecord {
+    /// The port that the node listens on, under which other nodes look for the record.
     port: u16,
-    /// The name that needs no record.
+    /// The cluster name in the development certificate. Other nodes assume this name, so it needs no record.
     identity_name: ClusterId,
-    /// `None`: the name needs no record, or that could not be written.
+    /// The locked file. `None` if the name needs no record, or if the file could not be written.
     _lock: Option<ParentOnly<File>>,
 }
 
 impl DevNameRecord {
-    /// Publishes `name`. `None`: the node has certificates of its own, which carry the name.
+    /// Publishes `name`. Returns `None` if the node has a configured identity, whose certificate carries the name.
     pub(in crate::node) fn new(options: &NodeOptions, identity: &Identity, name: ClusterId) -> Option<Self> {
         if options.config.identity.is_some() {
             return None;
         }
+
         let identity_name = ClusterId(identity.cluster().0);
         let mut record = Self { port: options.config.listen.port(), identity_name, _lock: None };
         record.publish(name);
@@ -87,7 +109,8 @@ impl DevNameRecord {
     }
 }
 
-/// Binds the node's address before its directory is touched. A process that holds the address is this node, running or exiting.
+/// Binds the node's listen address. If the address is in use, waits for its release, because the holder is probably an
+/// earlier run of this node that is still exiting.
 pub(in crate::node) async fn bind_port<F: Fs>(fs: &F, config: &NodeConfig) -> Result<BoundPort, StartError> {
     let limits = raftmap_net::TransportLimits::default();
     let in_use = match BoundPort::bind(config.listen, &limits, PORT_RELEASE_TIMEOUT_IN_PROCESS).await {
@@ -98,32 +121,41 @@ pub(in crate::node) async fn bind_port<F: Fs>(fs: &F, config: &NodeConfig) -> Re
         }
         bound => return Ok(bound?),
     };
+
+    // A running node of this process is not about to release the address, so waiting would not help.
     let in_use = match in_use {
         Some(in_use) if is_dir_held_by_running_node_in_process(&config.dir) => return Err(in_use.into()),
         in_use => in_use,
     };
+
     let by = in_use.map_or_else(|| "unknown".into(), |in_use| in_use.to_string());
     tracing::warn!(listen = %config.listen, by, "the address is in use: waiting {PORT_RELEASE_TIMEOUT:?} for it to be released");
+
+    // If the address stays in use, prefer an error that names the process which holds the directory.
     match BoundPort::bind(config.listen, &limits, PORT_RELEASE_TIMEOUT).await {
         Err(error) => Err(directory_in_use_error(fs, config).await.map_or(error.into(), StartError::Storage)),
         Ok(port) => Ok(port),
     }
 }
 
-/// Waits while the only initial member listens for peers: callers expect a single node to serve once it has started.
+/// Waits until the node knows a leader, for at most [`SOLE_LEADER_TIMEOUT`].
+///
+/// Callers expect a single node to serve once it has started, but such a node first listens for peers. If a peer turns
+/// out to have a log, the node catches up from that cluster instead, and the wait may time out.
 pub(in crate::node) async fn wait_for_leader(mut soft: watch::Receiver<SoftState>) {
     let _is_filled_instead =
         tokio::time::timeout(SOLE_LEADER_TIMEOUT, soft.wait_for(|soft| soft.leader.is_some())).await;
 }
 
-/// The error that names the process holding the node's directory, if there is one.
+/// Returns an error that names the process which holds the node's directory, or `None` if no process holds it.
 async fn directory_in_use_error<F: Fs>(fs: &F, config: &NodeConfig) -> Option<OpenError> {
     let fs = fs.clone();
     let dir = config.dir.clone();
     spawn_blocking(move || raftmap_storage::in_use(&fs, &dir)).await.ok().flatten()
 }
 
-/// Checks that this node can reach the members with higher ids: the smaller id dials first, from its listening socket.
+/// Checks that this node can dial every member with a higher id and a numeric address. Of two members, the one with the
+/// lower id dials first, and it dials from its listening socket.
 pub(in crate::node) fn check_peers_reachable(options: &NodeOptions) -> Result<(), StartError> {
     let id = NodeId(options.config.id);
     let listen = options.config.listen;
@@ -134,6 +166,7 @@ pub(in crate::node) fn check_peers_reachable(options: &NodeOptions) -> Result<()
         SocketAddr::V4(_) => address.is_ipv4(),
         SocketAddr::V6(own) => own.ip().is_unspecified() || family(listen) == family(address),
     };
+
     let members = options.members().into_iter().filter(|(peer, _)| *peer > id);
     let mut numeric = members.filter_map(|(peer, address)| Some((peer.0, address.socket()?)));
     match numeric.find(|(_, address)| !reaches(*address)) {

@@ -1,4 +1,7 @@
-//! Reads what recovery has left: single entries, the configurations, and the state files beside the log.
+//! Reads from a log that storage has just recovered, and from the small *state files* beside that log.
+//!
+//! A [`RecoveredLog`] has the term and the payload length of every entry above its snapshot. Only the newest entries,
+//! its *tail*, are in memory. The older entries are in *sealed segments*, the log files that are no longer written to.
 
 use std::io;
 use std::path::Path;
@@ -17,7 +20,8 @@ use crate::raft::entry;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::cluster::CommittedEntryFingerprint;
 
-/// Reads the state files beside a log that has `configurations` configuration entries.
+/// Gathers what the membership logic needs at a start, mostly from the state files. `configurations` is the number of
+/// configuration entries in `log`. The caller fills in `bootstrapped_alone` and `lineage`.
 pub(super) fn read_membership_files<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -26,6 +30,9 @@ pub(super) fn read_membership_files<F: Fs>(
     configurations: usize,
 ) -> io::Result<RecoveredMembership> {
     let cluster_record = files.read_cluster_record()?;
+
+    // A commit mark names an entry that is known to be committed. The mark in the file `COMMIT` is preferred to the
+    // entry that carried the cluster id, and a mark counts only if the log has that very entry.
     let marks = [
         files.read_commit_mark()?,
         cluster_record.as_ref().and_then(|cluster_record| cluster_record.id_entry),
@@ -33,10 +40,14 @@ pub(super) fn read_membership_files<F: Fs>(
     let is_in_log = |mark: &CommittedEntryFingerprint| {
         read_entry(log, mark.position.index).is_ok_and(|entry| CommittedEntryFingerprint::of(&entry) == *mark)
     };
-    // No-ops are one byte. A write needs a session, so it takes two commands; the id entry is one.
+
+    // Find out from the payload lengths alone whether a client has written. A no-op has one byte. Any longer entry is a
+    // command, unless it is a configuration, or the bootstrap entry of a log without a snapshot. One command may be the
+    // entry with the cluster id. A client's write takes two commands, because the client first opens a session.
     let others = configurations + usize::from(log.snapshot.is_none());
     let commands =
         log.log.iter().filter(|entry| entry.payload_len > 1).take(others + 2).count().saturating_sub(others);
+
     Ok(RecoveredMembership {
         cluster_record,
         commit_mark: marks.into_iter().flatten().find(is_in_log),
@@ -48,7 +59,7 @@ pub(super) fn read_membership_files<F: Fs>(
     })
 }
 
-/// Decodes configuration entries, each with its index.
+/// Decodes configuration entries, and returns each configuration with its log index.
 pub(super) fn decode_configurations(
     entries: &[Entry],
 ) -> Result<Vec<(Index, Arc<Configuration>)>, StartError> {
@@ -60,11 +71,15 @@ pub(super) fn decode_configurations(
     entries.iter().map(read).collect()
 }
 
-/// An entry above the log's snapshot; otherwise why there is none.
+/// Returns the entry at `index`, from memory or from a sealed segment. Fails with a description of the cause if the
+/// entry is not above the log's snapshot, is beyond its end, or cannot be read.
 pub(super) fn read_entry(recovered: &RecoveredLog, index: Index) -> Result<Entry, String> {
     if let Some(entry) = recovered.tail.iter().find(|entry| entry.position.index == index) {
         return Ok(entry.clone());
     }
+
+    // A sealed segment may still hold entries that were compacted or overwritten, so check the range of the index, and
+    // prefer the newest segment.
     let base = recovered.snapshot.map_or(Index(0), |snapshot| snapshot.position.index);
     let is_live = base < index && index <= last_sealed_index(recovered);
     let segment = recovered.sealed.iter().rev().find(|segment| is_live && segment.holds(index));
@@ -74,7 +89,7 @@ pub(super) fn read_entry(recovered: &RecoveredLog, index: Index) -> Result<Entry
         .map_err(|error| chain(&error))
 }
 
-/// The last index that is only in sealed segments: the one before the in-memory tail.
+/// Returns the index just before the log's in-memory tail. Entries up to this index are only in sealed segments.
 pub(super) fn last_sealed_index(recovered: &RecoveredLog) -> Index {
     recovered.tail.first().map_or(recovered.last.index, |first| entry::first_index(first).prev())
 }

@@ -1,7 +1,14 @@
-//! Repair of a damaged data directory: its files are quarantined, and the node is rebuilt from the others as if it were empty.
+//! Rebuilds a member whose data directory is damaged.
 //!
-//! Nothing is touched until the others have shown that they can rebuild it: a quorum without this node has just confirmed a
-//! leader, the membership can change, and the configuration has this incarnation at this address.
+//! The damaged files are *quarantined*: they are moved to the subdirectory `damaged/`. The node then starts with an
+//! empty directory, joins its cluster again, and receives the map from the leader.
+//!
+//! The damaged files might be the last copy of some writes, so they stay untouched until the other members have shown
+//! that they can rebuild the node:
+//!
+//! - They have answered a request for their list of members, so a quorum without this node has just confirmed a leader.
+//! - Their membership can change, which requires cluster version 2.
+//! - Their configuration lists this very data directory, identified by its *disk id*, at this node's address.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -32,12 +39,13 @@ use crate::wire::members::Members;
 /// How long the other members have to respond. If they do not, the start fails, and the node's supervisor retries it.
 const MEMBER_QUERY_BEFORE_REBUILD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The damage, if that is why the data directory does not open.
+/// Returns the damage that `error` reports, or `None` if the start has failed for another reason.
 pub(in crate::node) fn as_damage(error: &StartError) -> Option<&Damage> {
     if let StartError::Storage(OpenError::Damaged(damage)) = error { Some(damage) } else { None }
 }
 
-/// The addresses of the other members, if they are to rebuild this node after it failed to open with `error`.
+/// Decides whether the other members should rebuild this node, whose open has failed with `error`. Returns the
+/// addresses through which the node is to join, or `None` if its files must stay as they are.
 pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
     fs: &F,
     error: &StartError,
@@ -50,6 +58,8 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
     if options.repair == Repair::Never || options.max_protocol.has_static_membership() {
         return None;
     }
+
+    // Ask the other members for their configuration.
     let others = other_member_addresses(fs, options).await;
     let Some((members, cluster_id)) = request_members(&others, identity)
         .await
@@ -63,6 +73,8 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
         );
         return None;
     };
+
+    // Compare what can still be read from the directory with what the cluster lists for this node.
     let member = members.get(node);
     let address = options.advertised_address();
     let found = MemberRecord {
@@ -82,52 +94,63 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
         tracing::warn!(node, %dir, %damage, "{why}");
         return None;
     }
+
     tracing::warn!(node, %dir, %damage, "rebuilding this node from the other members; its files are quarantined in `damaged` until it votes again");
     let listed = members.members.into_iter().filter(|member| member.id != node);
     Some(deduplicate(listed.filter_map(|member| member.address).chain(options.join.iter().cloned())))
 }
 
-/// The addresses on the command line, then those in the log: the former may all have left the cluster.
+/// Returns the addresses at which other members may be found: first those in the options, and then those in the damaged
+/// log. The log is needed because all members in the options may have left the cluster.
 async fn other_member_addresses<F: Fs>(fs: &F, options: &NodeOptions) -> Vec<Address> {
     let fs = fs.clone();
     let dir = options.config.dir.clone();
     let id = NodeId(options.config.id);
     let configurations = spawn_blocking(move || salvage_configurations(&fs, &dir)).await.unwrap_or_default();
+
     let logged = configurations.iter().flat_map(Configuration::members_and_leaving_voters);
     let logged = logged.filter_map(|(id, member)| Some((*id, member.address.clone()?)));
     let others = options.members().into_iter().chain(logged).filter(|(other, _)| *other != id);
     deduplicate(options.join.iter().cloned().chain(others.map(|(_, address)| address)))
 }
 
-/// The last readable configuration in a damaged log, and that of its newest intact snapshot.
+/// Returns the configurations that can still be read from the damaged directory `dir`: the last one in its log, and
+/// then the one in its newest intact snapshot.
 fn salvage_configurations<F: Fs>(fs: &F, dir: &Path) -> Vec<Configuration> {
     let Ok(log) = salvage(fs.clone(), dir, CONFIGURATION) else { return Vec::new() };
     let of_entry = log.kept().last().and_then(|entry| Configuration::decode(&entry.payload).ok());
+
     let snapshots = log.snapshots().unwrap_or_default();
     let of_snapshot = snapshots.iter().find_map(|file| {
         load::read_snapshot_configuration(&SnapshotFileReader::open_file(fs, file).ok()?).ok()
     });
+
     of_entry.into_iter().chain(of_snapshot).collect()
 }
 
+/// Collects `addresses` in their order, without repetitions.
 fn deduplicate(addresses: impl Iterator<Item = Address>) -> Vec<Address> {
     let mut seen = BTreeSet::new();
     addresses.filter(|address| seen.insert(address.clone())).collect()
 }
 
+/// Asks the leader among `others` for the cluster's members. Returns the members and the cluster id, if the cluster has
+/// an id. Returns `None` if no leader answers in time.
 async fn request_members(others: &[Address], identity: &Identity) -> Option<(Members, Option<ClusterUuid>)> {
     if others.is_empty() {
         return None;
     }
+
     let endpoint =
         ClientEndpoint::new(identity.clone(), raftmap_net::TransportLimits::default(), &Handle::current());
     let servers = others.iter().cloned().map(ServerAddress::Remote).collect();
     let clerk = Clerk::new(servers, Connector::new(endpoint.ok()?))
         .with_deadline(MEMBER_QUERY_BEFORE_REBUILD_TIMEOUT);
+
     Some((clerk.members().await.ok()?, clerk.cluster_id()))
 }
 
-/// Quarantines the damaged files in `damaged/`.
+/// Moves the node's files to `damaged/`, which leaves an empty data directory.
 pub(in crate::node) async fn quarantine_files<F: Fs>(
     fs: &F,
     options: &NodeOptions,
@@ -138,14 +161,18 @@ pub(in crate::node) async fn quarantine_files<F: Fs>(
     Ok(moved.map_err(crate::node::open_task_error)??)
 }
 
-/// What a repair has left in `damaged/`, if anything. Files without a readable disk id get no cluster id, and so are kept.
+/// Describes the files that are quarantined in `damaged/`, or returns `None` if there are none.
+///
+/// The node deletes those files later only if their cluster id shows that they are of its cluster. Files without a readable
+/// disk id are given no cluster id, and are therefore kept.
 pub(in crate::node) fn read_quarantine<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<QuarantinedFiles>> {
     let damaged = dir.join(DAMAGED);
     let names = match fs.list(&damaged) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         names => names?,
     };
-    // Version 0.2.0 wrote no `CLUSTER`.
+
+    // Release 0.2.0 wrote no file `CLUSTER`, so fall back on the cluster id in the log.
     let logged = || salvage_configurations(fs, &damaged).iter().find_map(Configuration::cluster_id);
     let cluster_id = || disk_of(fs, &damaged).and_then(|_| read_cluster_id(fs, &damaged).or_else(logged));
     let lineage = || read_restore_lineage(fs, &damaged, disk_of(fs, &damaged)?).ok()?;

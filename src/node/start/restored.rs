@@ -1,4 +1,13 @@
-//! The start of a restored node: whether its log has writes of its own, and the wait in which it may give way to a sibling.
+//! The extra steps in the start of a node whose data directory was restored from a backup.
+//!
+//! A restore creates a new cluster with a single voter. If an operator restores on several machines, the resulting
+//! clusters are *siblings*, and only one of them may continue. The others *give way*: each stops, moves its files aside
+//! at its next start, and joins the remaining cluster. That is safe only for a copy that has accepted no write since
+//! its restore.
+//!
+//! The directory's *lineage*, which is stored in the file `LINEAGE`, records what the directory was restored from, and
+//! up to which log index it is known to have no writes. The choice among siblings is made by the running node, in
+//! `node::core::membership`.
 
 use std::time::Duration;
 
@@ -14,24 +23,33 @@ use crate::node::{Node, StopReason};
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::Configuration;
 
-/// How long a start waits for the first answers from the other addresses: two dials of each.
+/// How long a start waits for the first answers from the node's other addresses. It allows two dials of each address.
 const FIRST_PEER_RESPONSES_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long it waits if a sibling has answered, which dials this node about once a second.
+
+/// How long a start waits once a sibling has answered. The sibling dials this node about once a second.
 const SIBLING_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often a start checks whether its wait for siblings has ended.
 const SIBLING_CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The lineage of a directory, brought up to date with its log. `stored` is the content of `LINEAGE`.
+/// Returns the lineage of a directory, brought up to date with its `log`. `stored` is the content of `LINEAGE`, and
+/// `newest` is the newest configuration in the log.
+///
+/// Returns `None` if the directory was not restored, or if its lineage is unknown.
 pub(super) fn current_lineage(
     stored: Option<RestoreLineage>,
     (id, disk): (NodeId, DiskId),
     (log, newest): (&RecoveredLog, &Configuration),
     limits: &Limits,
 ) -> Option<RestoreLineage> {
+    // The era counts the restores in the cluster's history.
     if newest.era == 0 {
         return None;
     }
     let snapshot = log.snapshot?.position;
-    // Version 0.3.0 wrote no such file. Its restore leaves a sole voter that has never voted, in a term that is one above the sources'.
+
+    // Release 0.3.0 wrote no `LINEAGE`. An untouched restore by that release is recognized by its sole voter, which has
+    // no entries and has never voted. Its term is one above the term of the restore's sources.
     let is_new = log.last == snapshot
         && (log.hard_state.term, log.hard_state.vote) == (snapshot.term, None)
         && newest.members_and_leaving_voters().count() == 1
@@ -42,6 +60,9 @@ pub(super) fn current_lineage(
         None if is_new => RestoreLineage::for_restore(newest, base),
         None => return None,
     };
+
+    // The directory stays free of writes only if its configuration is unchanged, and every entry after
+    // `no_writes_through` is still in the log and is no client's write. An unreadable entry may be a write.
     let may_be_write =
         |index| read_entry(log, Index(index)).map_or(true, |entry| is_client_write(&entry, limits));
     let is_unchanged = lineage.has_restored_configuration(newest);
@@ -51,8 +72,10 @@ pub(super) fn current_lineage(
     Some(lineage)
 }
 
-/// Whether a node that has just started gives way to a sibling at once. It has stopped then, and can be started again before any
-/// caller has a handle to it.
+/// Waits briefly to see whether a node that has just started gives way to a sibling. Returns at once for a node that is
+/// not waiting for siblings.
+///
+/// If this returns `true`, the node has stopped, and can be started again before any caller has a handle to it.
 pub(in crate::node) async fn yields_to_sibling_cluster(node: &Node) -> bool {
     let begun = Instant::now();
     while !node.monitor.has_stopped() {
@@ -62,10 +85,12 @@ pub(in crate::node) async fn yields_to_sibling_cluster(node: &Node) -> bool {
                 SiblingWait::Answers => FIRST_PEER_RESPONSES_TIMEOUT,
                 SiblingWait::Sibling => SIBLING_TIMEOUT,
             };
+
         if begun.elapsed() >= timeout {
             return false;
         }
         sleep(SIBLING_CLUSTER_POLL_INTERVAL).await;
     }
+
     matches!(node.shared.fault(), Some(StopReason::GaveWay(_))) && node.stop().await.is_err()
 }

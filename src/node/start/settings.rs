@@ -1,4 +1,8 @@
-//! Derives the settings of the Raft core and of the replica, and the hello, from a node's options.
+//! Translates a node's options and sizes into the settings of its parts: the Raft core, the replica, and the *hello*,
+//! the first message that the node sends to each peer.
+//!
+//! The *log's bound* is the option `max_raft_state`. A snapshot is taken before the log reaches its bound, and the log
+//! never grows beyond twice the bound.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,18 +25,20 @@ use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::raft::{NodeRunId, RaftConfig, Version};
 use crate::wire::hello::MemberHello;
 
-/// Segments that the frames on disk may fill beyond twice the log's bound before they trigger a snapshot. A purge leaves this
-/// much, because it deletes only whole segments.
+/// The number of segments by which the log's data on disk may exceed twice the log's bound before it triggers a
+/// snapshot. A compaction deletes only whole segments, so it may leave this much behind.
 const LOG_SLACK_SEGMENTS: u64 = 4;
 
+/// Returns the settings of the replica.
 pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizeLimits) -> ReplicaConfig {
     let max_raft_state = options.config.max_raft_state;
     let frames = max_raft_state.unwrap_or(0).saturating_mul(2);
+
     ReplicaConfig {
         max_raft_state,
         log_growth: options.log_growth,
         log_bytes_max: frames.saturating_add(LOG_SLACK_SEGMENTS * sizes.log.segment_bytes),
-        // The snapshot of a read-only map would stay in memory.
+        // A read-only map must not compact, because its snapshot would stay in memory.
         shrink_threshold_bytes: if options.is_read_only() { u64::MAX } else { sizes.shrink_threshold_bytes },
         first_segment_bytes: sizes.first_segment_bytes,
         addresses: members_with_ip_addresses(options),
@@ -42,6 +48,7 @@ pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizeLimits) -> R
         tail_bytes: sizes.tail_bytes,
         uncommitted_bytes: sizes.uncommitted_bytes,
         read_snapshots: match &options.private {
+            // The only client of an unshared private map is in the same process, and decides how long it holds them.
             Some(private) if !private.is_shared => sizes.read_snapshots.without_expiry(),
             Some(_) | None => sizes.read_snapshots,
         },
@@ -52,11 +59,13 @@ pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizeLimits) -> R
     }
 }
 
-/// The members that have IP addresses rather than host names.
+/// Returns the members that have IP addresses rather than host names.
 fn members_with_ip_addresses(options: &NodeOptions) -> BTreeMap<NodeId, SocketAddr> {
     options.members().into_iter().filter_map(|(id, address)| Some((id, address.socket()?))).collect()
 }
 
+/// Returns the settings of the Raft core. `disk` identifies the data directory, `start` identifies this run of the
+/// node, and `seed` randomizes the election timeouts.
 pub(super) fn raft_config(
     options: &NodeOptions,
     limits: &Limits,
@@ -66,6 +75,7 @@ pub(super) fn raft_config(
 ) -> RaftConfig {
     let config = &options.config;
     let (heartbeat_ticks, election_min, election_max) = config.timing.heartbeat_and_election_ticks();
+
     RaftConfig {
         id: NodeId(config.id),
         disk,
@@ -89,8 +99,11 @@ pub(super) fn raft_config(
     }
 }
 
-/// Raises the protocol version to what the log needs, whatever the option says: only protocol 2 can share a log whose
-/// configurations have disk ids, or send a snapshot to a log that `awaits_leader`.
+/// Returns `options` with `max_protocol` raised to what the data directory needs, and warns if that overrides the
+/// option.
+///
+/// A log with `configurations` needs the cluster version of the newest of them, which is at least 2. An empty log that
+/// `awaits_leader` also needs protocol 2, because protocol 1 cannot send it a snapshot.
 pub(super) fn with_required_protocol(
     options: &NodeOptions,
     configurations: &[(Index, Arc<Configuration>)],
@@ -99,6 +112,7 @@ pub(super) fn with_required_protocol(
     let least = if awaits_leader { Version::V2 } else { Version::V1 };
     let cluster_version =
         configurations.last().map_or(least, |(_, configuration)| configuration.cluster_version);
+
     if options.max_protocol < cluster_version {
         tracing::warn!(
             "`NodeOptions::max_protocol` {} has no effect: this data directory needs protocol {cluster_version}, and the way back \
@@ -106,9 +120,12 @@ pub(super) fn with_required_protocol(
             options.max_protocol
         );
     }
+
     options.clone().max_protocol(options.max_protocol.max(cluster_version).0)
 }
 
+/// Returns the hello for this run. `boot` is the number of starts from this data directory. `begun` is the bootstrap
+/// entry, whose hash lets peers check that they were created with the same settings.
 pub(super) fn initial_hello<F: Fs>(
     options: &NodeOptions,
     wal: &Wal<F>,
@@ -130,19 +147,23 @@ pub(super) fn initial_hello<F: Fs>(
     })
 }
 
-/// The random numbers of one run.
+/// The random values that one run of a node needs.
 pub(super) struct RunEntropy {
-    /// For election timeouts.
+    /// The seed of the election timeouts.
     pub(super) seed: u64,
+    /// The id by which peers tell this process from another process that claims to be the same node.
     pub(super) process_id: u64,
+    /// The cluster id that this node proposes if it leads a cluster that has no id yet.
     pub(super) cluster_id: ClusterUuid,
 }
 
 impl RunEntropy {
+    /// Derives the values from `entropy` and from the node's `id`, so that nodes differ even if their entropy is equal.
     pub(super) fn new(entropy: [u8; 16], id: u64) -> Self {
         let digest = *blake3::Hasher::new().update(&entropy).update(&id.to_le_bytes()).finalize().as_bytes();
         let number =
             |from| digest.iter().skip(from).take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
+
         Self {
             seed: number(0),
             process_id: number(8),

@@ -1,4 +1,7 @@
-//! The sizes of a node's log, queues and tables.
+//! Chooses the sizes of a node's log segments, queues and tables.
+//!
+//! These sizes are not options. A start begins with the defaults of [`NodeSizeLimits::new`], and lowers them if the
+//! disk or the memory is small.
 
 use raftmap_storage::WalOptions;
 
@@ -7,51 +10,55 @@ use crate::kv::ReadSnapshotLimits;
 use crate::node::core::tables::sizes::TableSizeLimits;
 use crate::wire::peer::ENTRIES_PER_MESSAGE_MAX;
 
-/// Sizes that are not settings, because they suit every node in production. The simulator picks smaller ones.
+/// The internal size limits of a node. Users cannot set them, but tests and the simulator choose smaller values.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeSizeLimits {
-    /// The log's segments, spares and writes.
+    /// The sizes of the log's segment files and of its writes, and the number of spare segments.
     pub log: WalOptions,
-    /// The size of the first segment, if segments grow from that to their size in `log`.
+    /// The size of the first segment in bytes, if segments start small and grow to the size in `log`. `None` if all
+    /// segments have the full size.
     pub first_segment_bytes: Option<u64>,
-    /// Bytes by which the map must shrink, and by half, before that alone starts a compaction.
+    /// A map that has shrunk by half, and by at least this many bytes, is compacted even if its log is short.
     pub shrink_threshold_bytes: u64,
-    /// Maximum payload bytes of the log's tail that stay in memory, in addition to unsealed entries.
+    /// The most payload bytes of recent entries that stay in memory, besides the entries of the segment that is being
+    /// written.
     pub tail_bytes: usize,
-    /// Payload bytes in one append.
+    /// The most payload bytes in one append message.
     pub append_bytes: usize,
-    /// Entries in one append.
+    /// The most entries in one append message.
     pub append_entries: usize,
-    /// Appends in flight to one follower.
+    /// The most append messages in flight to one follower.
     pub inflight_appends: usize,
-    /// Payload bytes in flight to one follower.
+    /// The most payload bytes in flight to one follower.
     pub inflight_bytes: usize,
-    /// Payload bytes proposed and not committed, or not on the leader's disk.
+    /// The most payload bytes that are proposed, but not yet committed or not yet on the leader's disk.
     pub uncommitted_bytes: u64,
-    /// Maximum of pending writes, and of pending reads.
+    /// The most writes that may wait for a response. The same limit applies to reads.
     pub pending_requests: usize,
-    /// Pending writes from which on further ones wait for the next replication round.
+    /// Once this many writes are pending, further writes wait for the next round of replication, and are sent together.
     pub writes_before_batching: usize,
-    /// Bytes of recent changes that are kept for watches.
+    /// The most bytes of recent changes that are kept for watches.
     pub history_bytes: usize,
-    /// The bounds of the read snapshots that are held for clients.
+    /// The limits on read snapshots, the past states of the map that the node holds for clients.
     pub read_snapshots: ReadSnapshotLimits,
-    /// The bounds of a map that outgrows memory.
+    /// The limits for a map that outgrows memory, and keeps its pairs in tables on disk.
     pub tables: TableSizeLimits,
-    /// The usable memory for which the queues were sized.
+    /// The usable memory in bytes, from which these sizes were derived. `None` if no limit is known.
     pub memory: Option<u64>,
 }
 
 impl NodeSizeLimits {
-    /// What production uses for a log bounded at `max_raft_state` bytes with payloads of at most `entry_payload_max`.
+    /// Returns the default sizes for a log that is bounded at `max_raft_state` bytes, and whose entries have payloads
+    /// of at most `payload_max` bytes.
     pub fn new(max_raft_state: Option<u64>, payload_max: u32) -> Self {
         let log = WalOptions::new(max_raft_state, payload_max);
         Self {
             log,
             first_segment_bytes: None,
-            // A compaction costs up to two new segments.
+            // A compaction may create two new segments, so it must free more than that to be worthwhile.
             shrink_threshold_bytes: 2 * log.segment_bytes,
-            // A follower that lags by more gets a snapshot. The tail is at most this multiple of the log's bound.
+            // A follower that lags by more than the tail may need a snapshot. The tail is a large multiple of the log's
+            // bound, so that a tiny bound does not cause a long series of snapshots.
             tail_bytes: max_raft_state.map_or(LOG_TAIL_BYTES_MAX, |bound| {
                 bound.saturating_mul(64).min(LOG_TAIL_BYTES_MAX as u64) as usize
             }),
@@ -69,26 +76,31 @@ impl NodeSizeLimits {
         }
     }
 
-    /// These sizes, with files that start small. A member's do not: they reserve disk space for its leader's entries.
+    /// Returns these sizes with segment files that start small, as a private map uses them. A member of a cluster needs
+    /// full segments, because they reserve disk space for its leader's entries.
     pub(super) fn with_growing_segments(self) -> Self {
         let shrink_threshold_bytes = self.log.segment_bytes / 4;
         Self { first_segment_bytes: Some(FIRST_SEGMENT_BYTES), shrink_threshold_bytes, ..self }
     }
 
-    /// These sizes, with smaller segments if the disk has only `capacity` bytes for the directory.
+    /// Returns these sizes with smaller segments if the disk is small. `capacity` is the bytes that the disk has for
+    /// the data directory, if known.
     pub(super) fn limited_to_disk(self, capacity: Option<u64>) -> Self {
         let short = WalOptions::new(capacity.map(|capacity| capacity / 12), self.log.payload_max);
         let segment_bytes = self.log.segment_bytes.min(short.segment_bytes);
         Self { log: WalOptions { segment_bytes, ..self.log }, ..self }
     }
 
-    /// These sizes, with shorter queues and smaller segments if memory is short: entries stay in memory until their segment is sealed.
+    /// Returns these sizes with shorter queues and smaller segments if the usable `memory` is small. The segment size
+    /// matters because entries stay in memory until their segment is full.
     pub(super) fn limited_to_memory(self, memory: Option<u64>) -> Self {
-        // The segments of a log with this bound are a quarter of it.
+        // A segment is a quarter of the log's bound, so this limits it to a thirty-second of the memory.
         let short = WalOptions::new(memory.map(|memory| memory / 8), self.log.payload_max);
         let segment_bytes = self.log.segment_bytes.min(short.segment_bytes);
+
         let tables = TableSizeLimits::for_memory(memory);
         let uncommitted = usize::try_from(self.uncommitted_bytes).unwrap_or(usize::MAX);
+
         Self {
             log: WalOptions { segment_bytes, ..self.log },
             shrink_threshold_bytes: 2 * segment_bytes,
@@ -100,7 +112,7 @@ impl NodeSizeLimits {
                 bytes: memory::queue_bytes_max(self.read_snapshots.bytes, memory),
                 ..self.read_snapshots
             },
-            // Each thread would take address space that the quota has promised to keys.
+            // Under a limit on address space, each reader thread would take memory that the quota has promised to keys.
             tables: TableSizeLimits {
                 readers: if memory::limit_counts_stacks() { 2 } else { tables.readers },
                 ..tables
@@ -111,8 +123,9 @@ impl NodeSizeLimits {
     }
 }
 
-/// The first segment of a private map. Every open writes what is left of the active segment.
+/// The size of a private map's first segment, in bytes. It is small because every open writes the unused rest of the
+/// active segment.
 const FIRST_SEGMENT_BYTES: u64 = 32 << 10;
 
-/// The upper limit of [`NodeSizeLimits::tail_bytes`].
+/// The upper limit of [`NodeSizeLimits::tail_bytes`], in bytes.
 const LOG_TAIL_BYTES_MAX: usize = 8 << 20;

@@ -1,4 +1,14 @@
-//! The map at the recorded snapshot: in memory, or on the directory's tables.
+//! Loads the map from the *recorded snapshot*, the snapshot that the log names as its starting point.
+//!
+//! A map keeps its pairs either in memory or in *tables*, sorted files on disk. That gives three cases:
+//!
+//! 1. The snapshot refers to tables. They are opened, and the map continues on them.
+//! 2. The snapshot file holds all pairs, and they are loaded into memory.
+//! 3. The snapshot file holds all pairs, but more than this node should keep in memory. A node with more memory, or a
+//!    release without tables, leaves such a file. The pairs are copied into a new table.
+//!
+//! Several maps may share the memory of one process. Each map therefore reports its estimated size before it loads
+//! anything, and learns in return what the other maps leave to it.
 
 use std::sync::Arc;
 
@@ -21,16 +31,18 @@ use crate::node::options::Repair;
 use crate::node::{NodeOptions, StartError};
 use crate::raft::membership::configuration::Configuration;
 
-/// A snapshot's content.
+/// The state that a node starts from, before it applies its log.
 pub(super) struct LoadedSnapshot {
+    /// The cluster's configuration at the snapshot.
     pub(super) configuration: Arc<Configuration>,
+    /// The map at the snapshot.
     pub(super) map: StateMachine,
-    /// The snapshot holds all pairs, and a table was built from it.
+    /// Whether this start has copied the snapshot's pairs into a new table.
     pub(super) has_built_table: bool,
 }
 
-/// Loads a snapshot that was verified when its directory was opened, and unlinks the tables that it does not need. One with more
-/// pairs than the map may keep in memory, as a node with more memory or an earlier release has left it, goes into a table.
+/// Loads the map from `snapshot`, and unlinks the tables that the snapshot does not need. The snapshot file was
+/// verified when the directory was opened.
 pub(super) fn load_recorded_snapshot<F: Fs>(
     (fs, dir): (&F, &TableDir<F>),
     NodeOptions { config, max_protocol, repair, .. }: &NodeOptions,

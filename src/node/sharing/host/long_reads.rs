@@ -1,8 +1,13 @@
-//! The guests' *long reads*: backups and counts, which read one state of the map in several parts.
+//! Lets a closing host wait for its guests' *long reads*: backups and counts, which read one state of the map in
+//! several parts.
 //!
-//! That state ends with its host, so the guest must begin again at the next one. Among hosts that each live for only a moment it
-//! would never finish. A host that closes therefore waits a little for the long reads that are under way, and serves all guests
-//! meanwhile.
+//! The *host* is the process that runs a shared map, and its *guests* are the other processes. The state that a long
+//! read sees ends with its host, so the guest must begin again at the next host. If each host lived for only a moment,
+//! the read would never finish. A host that closes therefore waits a little for the long reads that are under way, and
+//! serves all guests meanwhile.
+//!
+//! Each connection has a [`LongReadObserver`], which recognizes the requests and responses of long reads, and records
+//! their progress in the host's [`LongReads`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -17,29 +22,38 @@ use crate::wire::client::{Query, Request, RequestBody, Response, ResponseBody};
 /// The longest that a close waits for long reads. The close of a private map may wait as long for a merge.
 const CLOSE_DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// The time that a guest has to ask for the next part. After that it counts as stopped, and a close no longer waits for it.
+/// The time that a guest has to ask for the next part. After that its read is *stalled*, and a close no longer waits
+/// for it.
 const PAUSE_BETWEEN_PARTS_MAX: Duration = Duration::from_millis(250);
 
-/// The time between two looks of a close at the long reads.
+/// How often a closing host checks whether the long reads have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The long reads of all guests. A guest's holdings bound those that await a part, and the others are dropped after their pause.
+/// The long reads of all guests.
+///
+/// The list is bounded. A guest may have only a limited number of requests without a response, and a read without a
+/// request is removed once it has stalled.
 #[derive(Debug, Default)]
 pub(super) struct LongReads {
     under_way: Mutex<Vec<LongRead>>,
+    /// The number that the next connection gets.
     next_connection: AtomicU64,
 }
 
+/// A backup or a count that is under way.
 #[derive(Debug)]
 struct LongRead {
+    /// The number of the connection that the read belongs to.
     connection: u64,
-    /// The read snapshot of a count. `None` for a backup, which has a connection of its own.
+    /// The read snapshot that a count reads from. `None` for a backup, which has a connection of its own.
     snapshot: Option<ReadSnapshotId>,
     stage: Stage,
-    /// Whether it was under way when the close began. A close waits for no later one, or there might always be one.
+    /// Whether the read was under way when the close began. A close does not wait for later reads, because there might
+    /// always be another one.
     delays_close: bool,
 }
 
+/// Which side a long read is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// The host works on the request with this id, which may take long if it needs the disk.
@@ -49,6 +63,7 @@ enum Stage {
 }
 
 impl LongRead {
+    /// Returns whether the guest has taken too long to ask for the next part.
     fn is_stalled(&self) -> bool {
         matches!(self.stage, Stage::HasPart(sent_at) if sent_at.elapsed() >= PAUSE_BETWEEN_PARTS_MAX)
     }
@@ -63,7 +78,7 @@ impl LongReads {
         }
     }
 
-    /// Returns once the long reads that are under way now have ended or stalled, or have taken too long.
+    /// Waits until the long reads that are under way have ended or stalled, for at most [`CLOSE_DELAY_MAX`].
     pub(super) async fn wait_for_end(&self) {
         for read in lock(&self.under_way).iter_mut() {
             read.delays_close = true;
@@ -79,14 +94,17 @@ impl LongReads {
     }
 }
 
-/// Finds the long reads among the requests and responses of one connection. Dropping it ends them.
+/// Finds the long reads among the requests and responses of one connection. Dropping the observer forgets those reads.
 pub(super) struct LongReadObserver {
     reads: Arc<LongReads>,
     connection: u64,
 }
 
 impl LongReadObserver {
+    /// Records that a long read has begun or has asked for its next part, if `request` belongs to a long read.
     pub(super) fn on_request(&self, request: &Request) {
+        // A backup asks for an image of the map, and then for the parts of that image. A count reads from a read
+        // snapshot.
         let snapshot = match (&request.body, request.body.query()) {
             (RequestBody::Image { .. } | RequestBody::Part { .. }, _) => None,
             (_, Some(Query::Snapshot(request))) => match **request {
@@ -100,6 +118,7 @@ impl LongReadObserver {
 
         let mut reads = lock(&self.reads.under_way);
         reads.retain(|read| !read.is_stalled());
+
         let (connection, stage) = (self.connection, Stage::AwaitsPart(request.id));
         match reads.iter_mut().find(|read| (read.connection, read.snapshot) == (connection, snapshot)) {
             Some(read) => read.stage = stage,
@@ -107,10 +126,12 @@ impl LongReadObserver {
         }
     }
 
+    /// Records that a long read has received a part, or has ended, if `response` belongs to a long read.
     pub(super) fn on_response(&self, response: &Response) {
         let has_more = match &response.body {
             Ok(ResponseBody::Image { .. }) => true,
             Ok(ResponseBody::Part { last, .. }) => !last,
+            // A partial count names the last key that it has counted.
             Ok(ResponseBody::Snapshot { response, .. }) => {
                 matches!(response, ReadSnapshotResponse::Counted { last: Some(_), .. })
             }
@@ -118,6 +139,7 @@ impl LongReadObserver {
             Ok(_) => return,
         };
 
+        // Update the read that awaits this response, and remove it if this was its last part.
         let awaited = (self.connection, Stage::AwaitsPart(response.id));
         lock(&self.reads.under_way).retain_mut(|read| {
             if (read.connection, read.stage) != awaited {
