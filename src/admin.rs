@@ -108,37 +108,42 @@ pub(crate) async fn report_via_endpoint(
     server: SocketAddr,
     timeout: Duration,
 ) -> Result<NodeReport> {
-    let (report, asked) = request_report_parts(endpoint, server, timeout).await;
-    report.ok_or_else(|| asked.err().unwrap_or(Error::NoAnswer { deadline: timeout }))
+    let PartialReport { report, error } = request_report_parts(endpoint, server, timeout).await;
+    report.ok_or_else(|| error.unwrap_or(Error::NoAnswer { deadline: timeout }))
+}
+
+/// The result of requesting the parts of a report, which may have ended early.
+struct PartialReport {
+    /// The report with the parts that have arrived. `None` if not even the status has arrived.
+    report: Option<NodeReport>,
+    /// The error that has ended the requests early, if any.
+    error: Option<Error>,
 }
 
 /// Requests the parts of a report one after another, beginning with the status.
-///
-/// Returns the report with the parts that have arrived, or `None` if not even the status has. The second value is the
-/// error that ended the requests early, if any.
 async fn request_report_parts(
     endpoint: ClientEndpoint,
     server: SocketAddr,
     timeout: Duration,
-) -> (Option<NodeReport>, Result<()>) {
+) -> PartialReport {
+    // The report lives outside the future, so that its parts survive a timeout.
     let mut report = None;
-    let asked = with_timeout(timeout, async {
-        let mut conversation = AdminConnection::connect(server, endpoint, timeout).await?;
-        let report =
-            report.insert(NodeReport::new(into_status(conversation.request(RequestBody::Status).await?)?));
+    let result = with_timeout(timeout, async {
+        let mut connection = AdminConnection::connect(server, endpoint, timeout).await?;
+        let status = into_status(connection.request(RequestBody::Status).await?)?;
+        let report = report.insert(NodeReport::new(status));
 
-        for ask in NodeReport::OPTIONAL_REQUESTS {
-            report.add_response(conversation.request(ask).await?);
+        for request in NodeReport::OPTIONAL_REQUESTS {
+            report.add_response(connection.request(request).await?);
         }
-        if let Some(ask) = report.follow_up_request() {
-            report.add_response(conversation.request(ask).await?);
+        if let Some(request) = report.follow_up_request() {
+            report.add_response(connection.request(request).await?);
         }
-
         Ok(())
     })
     .await;
 
-    (report, asked)
+    PartialReport { report, error: result.err() }
 }
 
 /// Returns whether the node at `server` is ready to serve. Within `timeout`, a quorum must confirm the leader, and the
@@ -151,8 +156,8 @@ pub async fn readiness(server: SocketAddr, options: &ConnectOptions, timeout: Du
     // another reason is an error.
     let whole_report = || async move {
         match request_report_parts(options.new_endpoint(&[server.into()])?, server, timeout).await {
-            (Some(report), Ok(()) | Err(Error::Unsupported(_))) => Ok(report),
-            (_, asked) => Err(asked.err().unwrap_or(Error::NoAnswer { deadline: timeout })),
+            PartialReport { report: Some(report), error: None | Some(Error::Unsupported(_)) } => Ok(report),
+            PartialReport { error, .. } => Err(error.unwrap_or(Error::NoAnswer { deadline: timeout })),
         }
     };
 

@@ -114,6 +114,9 @@ impl Default for Timing {
 /// The length of a tick, the unit in which the Raft core counts the times in `Timing`.
 pub(crate) const RAFT_TICK: Duration = Duration::from_millis(10);
 
+/// The fewest heartbeat intervals in an election timeout. With fewer, followers would time out on a healthy leader.
+const HEARTBEATS_PER_ELECTION_TIMEOUT_MIN: u32 = 4;
+
 /// The lowest size limit of the log, in bytes. One small entry, a hard state and a no-op must fit.
 pub const MAX_RAFT_STATE_MIN: u64 = 1_000;
 
@@ -176,12 +179,16 @@ impl NodeConfig {
 
 /// Checks the node's own `id` and the ids of its `peers`. The list must either be empty or include the node itself.
 pub(crate) fn check_peer_ids(id: u64, peers: Vec<u64>) -> Result<(), ConfigError> {
-    match peers.len() {
-        _ if id == 0 || peers.contains(&0) => Err(ConfigError::ZeroId),
-        1.. if !peers.contains(&id) => Err(ConfigError::NotAMember { id, peers }),
-        count if count > VOTERS_MAX => Err(ConfigError::TooManyMembers { count }),
-        _ => Ok(()),
+    if id == 0 || peers.contains(&0) {
+        return Err(ConfigError::ZeroId);
     }
+    if !peers.is_empty() && !peers.contains(&id) {
+        return Err(ConfigError::NotAMember { id, peers });
+    }
+    if peers.len() > VOTERS_MAX {
+        return Err(ConfigError::TooManyMembers { count: peers.len() });
+    }
+    Ok(())
 }
 
 impl Timing {
@@ -191,7 +198,7 @@ impl Timing {
             return Err(ConfigError::HeartbeatTooShort { heartbeat: self.heartbeat, least: RAFT_TICK });
         }
 
-        let least = self.heartbeat.saturating_mul(4);
+        let least = self.heartbeat.saturating_mul(HEARTBEATS_PER_ELECTION_TIMEOUT_MIN);
         if self.election_min < least {
             return Err(ConfigError::ElectionTooShort { election: self.election_min, least });
         }
@@ -200,15 +207,6 @@ impl Timing {
             return Err(ConfigError::ElectionRange { min: self.election_min, max: self.election_max });
         }
         Ok(())
-    }
-
-    /// Returns the heartbeat interval, the shortest election timeout and the longest election timeout, in ticks.
-    pub(crate) fn heartbeat_and_election_ticks(&self) -> (u32, u32, u32) {
-        (
-            duration_to_ticks(self.heartbeat).max(1),
-            duration_to_ticks(self.election_min),
-            duration_to_ticks(self.election_max),
-        )
     }
 }
 

@@ -29,9 +29,11 @@ impl<R: Read> Read for GzipReader<R> {
             }
 
             // This member has ended. Continue with the next member, if there is one.
-            let has_next = !is_at_padding(member.get_mut())?;
-            self.member =
-                self.member.take().filter(|_| has_next).map(|ended| GzDecoder::new(ended.into_inner()));
+            let was_last = is_at_padding(member.get_mut())?;
+            let ended = self.member.take();
+            if !was_last {
+                self.member = ended.map(|ended| GzDecoder::new(ended.into_inner()));
+            }
         }
         Ok(0)
     }

@@ -77,9 +77,10 @@ fn free_address() -> io::Result<SocketAddr> {
 
     // Begin at a random port, so that concurrent processes are unlikely to pick the same ports.
     let next = NEXT.get_or_init(|| AtomicU16::new(RandomState::new().hash_one(()) as u16));
-    for _ in LOOPBACK_NODE_PORTS {
-        let port = LOOPBACK_NODE_PORTS.start
-            + next.fetch_add(1, Ordering::Relaxed) % (LOOPBACK_NODE_PORTS.end - LOOPBACK_NODE_PORTS.start);
+    let port_count = LOOPBACK_NODE_PORTS.end - LOOPBACK_NODE_PORTS.start;
+    for _ in 0..port_count {
+        let offset = next.fetch_add(1, Ordering::Relaxed) % port_count;
+        let port = LOOPBACK_NODE_PORTS.start + offset;
         if let Ok(address) = probe(port) {
             return Ok(address);
         }

@@ -51,9 +51,10 @@ fn escape_where(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
 
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {
-        match is_escaped(character) {
-            true => _ = write!(shown, "\\u{:04x}", u32::from(character)),
-            false => shown.push(character),
+        if is_escaped(character) {
+            let _cannot_fail = write!(shown, "\\u{:04x}", u32::from(character));
+        } else {
+            shown.push(character);
         }
     }
     shown.into()

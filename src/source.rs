@@ -147,8 +147,8 @@ fn spool_backup(path: &Path, progress: &ProgressReporter) -> Result<SnapshotFile
 
     let dir = std::env::temp_dir();
     // Leave a tenth of the free space to the other programs that need the directory.
-    let room = OsFs.available_space(&dir).map_or(u64::MAX, |free| free - free / 10);
-    BackupInputStream::new(path, input)?.spool_to_temp_file(&dir, room, progress)
+    let bytes_max = OsFs.available_space(&dir).map_or(u64::MAX, |free| free - free / 10);
+    BackupInputStream::new(path, input)?.spool_to_temp_file(&dir, bytes_max, progress)
 }
 
 /// A source that is read in order, one piece at a time, and is decompressed if it is gzipped.
@@ -190,17 +190,17 @@ impl<'a> BackupInputStream<'a> {
         }
     }
 
-    /// Copies the stream to an unnamed file of at most `room` bytes in `dir`, and returns a reader for the verified
-    /// copy.
+    /// Copies the stream to an unnamed file of at most `bytes_max` bytes in `dir`, and returns a reader for the
+    /// verified copy.
     fn spool_to_temp_file(
         mut self,
         dir: &Path,
-        room: u64,
+        bytes_max: u64,
         progress: &ProgressReporter,
     ) -> Result<SnapshotFileReader, OpenSourceError> {
         let path = self.path;
         let gzipped = self.gzipped;
-        let no_room = |source| SourceError::Spool { path: path.into(), dir: dir.into(), source };
+        let spool_error = |source| SourceError::Spool { path: path.into(), dir: dir.into(), source };
 
         // Refuse a known other kind of file at once. An unknown beginning may be that of a damaged backup.
         let begins_as = PathKind::detect_from_first_bytes(&self.piece);
@@ -208,19 +208,20 @@ impl<'a> BackupInputStream<'a> {
             return Err(wrong_file_kind_error(path, begins_as, gzipped));
         }
 
-        let file: OsFile = unnamed_file(dir).map_err(no_room)?;
-        let mut arriving = ArrivingSnapshotVerifier::new(path);
+        let file: OsFile = unnamed_file(dir).map_err(spool_error)?;
+        let mut verifier = ArrivingSnapshotVerifier::new(path);
         let mut length = 0;
         while !self.piece.is_empty() {
             let end = length + self.piece.len() as u64;
-            if end > room {
-                return Err(no_room(io::ErrorKind::StorageFull.into()).into());
+            if end > bytes_max {
+                return Err(spool_error(io::ErrorKind::StorageFull.into()).into());
             }
-            write_all_at(&file, &self.piece, length).map_err(no_room)?;
+            write_all_at(&file, &self.piece, length).map_err(spool_error)?;
             length = end;
             progress.report(Step::Receiving, length, None);
 
-            match arriving.verify_up_to(&file, length.saturating_sub(BACKUP_STREAM_UNVERIFIED_TAIL_BYTES)) {
+            let verify_through = length.saturating_sub(BACKUP_STREAM_UNVERIFIED_TAIL_BYTES);
+            match verifier.verify_up_to(&file, verify_through) {
                 // A stream that neither begins like a backup nor passes its checks is something else.
                 Err(_) if begins_as == PathKind::Unknown => {
                     return Err(wrong_file_kind_error(path, begins_as, gzipped));
@@ -231,7 +232,7 @@ impl<'a> BackupInputStream<'a> {
         }
 
         // With the whole file at hand, its kind can be told for certain.
-        match PathKind::of_file(&file).map_err(no_room)? {
+        match PathKind::of_file(&file).map_err(spool_error)? {
             PathKind::Backup => {
                 Ok(SnapshotFileReader::of_file_with_progress(file, path, progress.verification_callback())?)
             }

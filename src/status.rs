@@ -34,6 +34,9 @@ use crate::wire::report::NodeReport;
 pub use crate::wire::software::LoadedAuthorities;
 use crate::wire::software::{NEWEST_CLUSTER_VERSION, peer_protocol_gauge};
 
+/// A member that its leader has not heard from for this many milliseconds counts as down.
+const DOWN_AFTER_SILENT_MS: u64 = 1_000;
+
 /// What one server has reported, or why it has not.
 #[derive(Debug)]
 pub struct NodeStatusRow {
@@ -133,8 +136,9 @@ impl NodeStatusRow {
     /// Returns the whole seconds since the leader last heard from the member at this row's address. Returns `None` if
     /// that was less than a second ago, or if the leader has not heard from the member in its term.
     pub fn seconds_since_heard(&self, members: &Members) -> Option<u64> {
-        Some(members.get(self.configured_member_id(members)?)?.heard_ms? / 1_000)
-            .filter(|seconds| *seconds > 0)
+        let member = members.get(self.configured_member_id(members)?)?;
+        let seconds = member.heard_ms? / 1_000;
+        (seconds > 0).then_some(seconds)
     }
 
     /// Returns the id of the node's cluster, if the node has reported one.
@@ -159,8 +163,9 @@ impl NodeStatusRow {
 
     /// Returns the received bytes and the total bytes of the snapshot that the node is installing, if there is one.
     pub fn install_progress(&self) -> Option<(u64, u64)> {
-        let count = |name| self.counters.get(name).copied();
-        count("node_filled_bytes_now").zip(count("node_fill_bytes_now").filter(|of| *of > 0))
+        let received_bytes = *self.counters.get("node_filled_bytes_now")?;
+        let total_bytes = *self.counters.get("node_fill_bytes_now")?;
+        (total_bytes > 0).then_some((received_bytes, total_bytes))
     }
 }
 
@@ -246,28 +251,40 @@ pub fn version_holders(rows: &[NodeStatusRow]) -> Option<Vec<VersionHolder>> {
         return None;
     }
 
-    let holder = |member: &MemberStatus| {
-        let row = row_of_member(rows, member);
-        let is_down = row.is_none() && is_known_to_be_down(rows, members, member);
-        let why = match (protocol_of_member(rows, member).filter(|protocol| *protocol <= version), row) {
-            (Some(protocol), Some(row)) => {
-                format!("runs release {} with protocol {protocol}", row.software_release())
-            }
-            (Some(protocol), None) if is_down => format!("is down, and last ran with protocol {protocol}"),
-            (Some(protocol), None) => format!("runs with protocol {protocol}"),
-            (None, _) => is_down.then(|| "is down".into())?,
-        };
+    let holders = members.members.iter().filter_map(|member| {
+        let why = why_member_holds_version(rows, members, member, version)?;
         Some(VersionHolder { id: member.id, why })
-    };
+    });
+    Some(holders.collect())
+}
 
-    Some(members.members.iter().filter_map(holder).collect())
+/// Returns why `member` keeps the cluster version from rising above `version`, or `None` if it does not.
+fn why_member_holds_version(
+    rows: &[NodeStatusRow],
+    members: &Members,
+    member: &MemberStatus,
+    version: u64,
+) -> Option<String> {
+    let row = row_of_member(rows, member);
+    let is_down = row.is_none() && is_known_to_be_down(rows, members, member);
+    let outdated_protocol = protocol_of_member(rows, member).filter(|protocol| *protocol <= version);
+
+    match (outdated_protocol, row) {
+        (Some(protocol), Some(row)) => {
+            Some(format!("runs release {} with protocol {protocol}", row.software_release()))
+        }
+        (Some(protocol), None) if is_down => Some(format!("is down, and last ran with protocol {protocol}")),
+        (Some(protocol), None) => Some(format!("runs with protocol {protocol}")),
+        (None, _) if is_down => Some("is down".into()),
+        (None, _) => None,
+    }
 }
 
 /// Returns whether there is evidence that `member` is down. With a leader's report, that means that the leader has not
 /// heard from the member within the last second. Otherwise it means that the member was asked and has not answered.
 fn is_known_to_be_down(rows: &[NodeStatusRow], members: &Members, member: &MemberStatus) -> bool {
     match members.tolerates {
-        Some(_) => member.heard_ms.is_none_or(|ms| ms >= 1_000),
+        Some(_) => member.heard_ms.is_none_or(|ms| ms >= DOWN_AFTER_SILENT_MS),
         None => {
             rows.iter().any(|row| row.answer.is_err() && row.configured_member_id(members) == Some(member.id))
         }
@@ -295,8 +312,13 @@ pub fn most_up_to_date(rows: &[NodeStatusRow]) -> Option<&NodeStatus> {
 /// before 0.3.0 do not report them.
 pub fn map_bytes_and_quota(rows: &[NodeStatusRow]) -> Option<(u64, Option<u64>)> {
     let node = most_up_to_date(rows)?;
-    let counters = &rows.iter().find(|row| row.answer.as_ref() == Ok(node))?.counters;
+    let counters = &row_of_node(rows, node)?.counters;
     Some((*counters.get("map_used_bytes_now")?, counters.get("map_quota_bytes_now").copied()))
+}
+
+/// Returns the row from which the status `node` was taken.
+fn row_of_node<'a>(rows: &'a [NodeStatusRow], node: &NodeStatus) -> Option<&'a NodeStatusRow> {
+    rows.iter().find(|row| row.answer.as_ref() == Ok(node))
 }
 
 /// Returns the addresses that any node has found to be wrong, without duplicates.
@@ -311,7 +333,7 @@ pub fn wrong_addresses(rows: &[NodeStatusRow]) -> Vec<&WrongAddress> {
 /// Returns what determines the quota, according to the leader's metrics.
 pub fn quota_source(rows: &[NodeStatusRow]) -> Option<QuotaSource> {
     let leader = find_leader(responding_nodes(rows))?;
-    QuotaSource::from_counters(&rows.iter().find(|row| row.answer.as_ref() == Ok(leader))?.counters)
+    QuotaSource::from_counters(&row_of_node(rows, leader)?.counters)
 }
 
 /// Returns the name of a bootstrap state in JSON, and its description in the status table. The normal state has no
@@ -351,12 +373,18 @@ pub fn role_in_configuration(
         return Some(if row.install_progress().is_some() { "filling" } else { "waiting" });
     }
 
-    let is_anothers = |disk| row.about.as_ref().is_some_and(|about| about.disk != disk);
-    (!members.members.is_empty()).then(|| match members.get(node.id.0) {
-        None => "out",
-        Some(member) if member.disk.is_some_and(is_anothers) => "retired",
-        Some(member) => membership_role_name(member),
-    })
+    if members.members.is_empty() {
+        return None;
+    }
+    let Some(member) = members.get(node.id.0) else { return Some("out") };
+
+    if let Some(listed_disk) = member.disk
+        && let Some(about) = &row.about
+        && about.disk != listed_disk
+    {
+        return Some("retired");
+    }
+    Some(membership_role_name(member))
 }
 
 /// Renders the status of the whole cluster as a JSON object, with an element of `nodes` for each row.
@@ -369,7 +397,7 @@ pub fn status_json(rows: &[NodeStatusRow]) -> Value {
         .iter()
         .map(|row| match &row.answer {
             Ok(node) => node_json(row, node, leader, members),
-            Err(error) => json!({ "id": row.configured_member_id(members), "address": row.address, "reachable": row.is_refused, "error": error, "silent_s": row.seconds_since_heard(members), "cluster_id": row.cluster_id().map(|id| id.to_string()) }),
+            Err(error) => unanswered_node_json(row, error, members),
         })
         .collect();
 
@@ -418,6 +446,18 @@ fn membership_change_json(members: &Members) -> Option<Value> {
     let leaving = ids(MemberRole::Leaving);
 
     Some(json!({ "joining": joining, "leaving": leaving, "waits_for": waits_for }))
+}
+
+/// Renders the row of a server that has given no usable status, for the reason `error`, as a JSON object.
+fn unanswered_node_json(row: &NodeStatusRow, error: &str, members: &Members) -> Value {
+    json!({
+        "id": row.configured_member_id(members),
+        "address": row.address,
+        "reachable": row.is_refused,
+        "error": error,
+        "silent_s": row.seconds_since_heard(members),
+        "cluster_id": row.cluster_id().map(|id| id.to_string()),
+    })
 }
 
 /// Renders the row of a node that has answered, and whose status is `node`, as a JSON object. `members` is the
@@ -480,7 +520,8 @@ pub fn node_json(
 
     object["ca"] = row.authorities().map(authorities_json).into();
     object["disk_spare_bytes"] = metrics.disk_free_or_reclaimable_bytes().into();
-    (object["memory"], object["tables"]) = (json!(metrics.memory()), json!(metrics.tables()));
+    object["memory"] = json!(metrics.memory());
+    object["tables"] = json!(metrics.tables());
 
     let count = |name: &str| row.counters.get(&format!("node_snapshots_{name}"));
     let transfers = ["sent_whole", "sent_changes", "received_whole", "received_changes", "received_bytes"];

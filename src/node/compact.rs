@@ -59,9 +59,12 @@ impl Node {
     /// This runs at each open and close, so the directory stays small even if the program's runs are too short to fill
     /// the log.
     pub(super) async fn compact_if_wasteful(&self) {
-        if !self.options.is_read_only()
-            && let Err(error) = self.monitor.request_compaction(CompactCondition::IfWasteful).await
-        {
+        if self.options.is_read_only() {
+            return;
+        }
+
+        let compacted = self.monitor.request_compaction(CompactCondition::IfWasteful).await;
+        if let Err(error) = compacted {
             tracing::debug!(%error, "the directory was not compacted");
         }
     }

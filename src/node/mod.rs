@@ -74,6 +74,12 @@ use crate::raft::SoftState;
 use crate::wire::client::{Metrics, NodeStatus, RequestBody, ResponseBody};
 use crate::wire::cluster::BootstrapState;
 
+/// How often [`Node::wait_ready`] checks whether the node has caught up.
+const APPLIED_INDEX_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// How often [`Node::crash`] checks whether the node's threads have ended.
+const CRASH_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
 /// A start in progress.
 ///
 /// An `async fn` is compiled in the crate that awaits it, and the whole node would be compiled with it. Behind this
@@ -184,14 +190,9 @@ impl Node {
 
         // Recover the data directory. If it is damaged, and the other members can rebuild this node, move the files
         // aside and join with an empty directory.
-        let mut forgot = None;
-        let opened = match open_on_blocking_thread(
-            &fs,
-            &options,
-            preflight::cluster_name(&options, &identity),
-        )
-        .await
-        {
+        let mut repaired_damage = None;
+        let cluster = preflight::cluster_name(&options, &identity);
+        let opened = match open_on_blocking_thread(&fs, &options, cluster).await {
             Ok(opened) => opened,
             Err(error) => {
                 let Some(members) = repair::members_to_rebuild_from(&fs, &error, &options, &identity).await
@@ -199,19 +200,19 @@ impl Node {
                     return Err(error);
                 };
                 repair::quarantine_files(&fs, &options).await?;
-                forgot = repair::as_damage(&error).map(ToString::to_string);
+                repaired_damage = repair::as_damage(&error).map(ToString::to_string);
                 options = options.join(members);
                 open_on_blocking_thread(&fs, &options, preflight::cluster_name(&options, &identity)).await?
             }
         };
 
         let network = BoundNetwork { port, identity };
-        let awaits_peers = opened.replica.membership().cluster_info(opened.replica.raft()).state
-            == BootstrapState::AwaitsPeers;
-        let listens_alone = awaits_peers && options.members().len() == 1;
+        let bootstrap_state = opened.replica.membership().cluster_info(opened.replica.raft()).state;
+        let listens_alone = bootstrap_state == BootstrapState::AwaitsPeers && options.members().len() == 1;
         let node = assemble::start_node(fs, options, Some(network), opened)?;
-        lock(&node.shared.node_info).forgot = forgot;
+        lock(&node.shared.node_info).forgot = repaired_damage;
 
+        // A node that was started with a list of members picks up renewed certificates by itself.
         if !node.options.listed_members.is_empty() {
             node.follow_identity_files();
         }
@@ -246,18 +247,19 @@ impl Node {
 
         // The read index is the leader's commit index at the time of the call.
         let ready = async {
-            let wanted = self.clerk.with_deadline(deadline).read_index().await?;
-            while self.node_status().await?.applied < Index(wanted) {
-                tokio::time::sleep(Duration::from_millis(2)).await;
+            let read_index = self.clerk.with_deadline(deadline).read_index().await?;
+            while self.node_status().await?.applied < Index(read_index) {
+                tokio::time::sleep(APPLIED_INDEX_POLL_INTERVAL).await;
             }
             Ok(())
         };
 
-        match tokio::time::timeout(deadline, ready).await.unwrap_or(Err(Error::NoAnswer { deadline })) {
-            Err(late) if self.may_know_better_cause(&late) => {
-                Err(self.monitor.not_ready_error().await.unwrap_or(late))
+        let result = tokio::time::timeout(deadline, ready).await.unwrap_or(Err(Error::NoAnswer { deadline }));
+        match result {
+            Err(error) if self.may_know_better_cause(&error) => {
+                Err(self.monitor.not_ready_error().await.unwrap_or(error))
             }
-            ended => ended,
+            result => result,
         }
     }
 
@@ -269,8 +271,11 @@ impl Node {
 
         // The client also reports `Stopped` if the last member that it has tried was stopping.
         let is_running = !self.shared.is_stopping.load(Ordering::Acquire);
-        matches!(error, Error::NoAnswer { .. } | Error::NoLeader | Error::NotReady { .. })
-            || matches!(error, Error::Stopped) && is_running
+        match error {
+            Error::NoAnswer { .. } | Error::NoLeader | Error::NotReady { .. } => true,
+            Error::Stopped => is_running,
+            _ => false,
+        }
     }
 
     /// Returns this node's status: its role, log positions, sizes and fsync latencies.
@@ -368,16 +373,18 @@ impl Node {
         }
 
         let peers = lock(&self.peers).as_ref().map(Arc::downgrade);
-        match peers.zip(self.identity_reloader.as_ref()) {
-            Some((peers, renewal)) => renewal.reload(peers).await,
-            None => Ok(false),
+        match (peers, &self.identity_reloader) {
+            (Some(peers), Some(reloader)) => reloader.reload(peers).await,
+            _ => Ok(false),
         }
     }
 
     /// Starts a task that reloads the node's identity periodically, for as long as the node runs.
     fn follow_identity_files(&self) {
         let peers = lock(&self.peers).as_ref().map(Arc::downgrade);
-        if let Some((peers, reloader)) = peers.zip(self.identity_reloader.clone()) {
+        if let Some(peers) = peers
+            && let Some(reloader) = self.identity_reloader.clone()
+        {
             self._runtime.handle().spawn(reloader.follow_files(peers));
         }
     }
@@ -521,7 +528,7 @@ impl Node {
     pub fn crash(self) {
         self.stop_abruptly();
         while !self.monitor.has_stopped() {
-            std::thread::sleep(Duration::from_millis(1));
+            std::thread::sleep(CRASH_POLL_INTERVAL);
         }
     }
 
@@ -600,8 +607,5 @@ async fn open_on_blocking_thread<F: Fs>(
 /// Returns the error for a task that panicked, or was cancelled by the end of its runtime, while it opened the
 /// directory.
 fn open_task_error(error: JoinError) -> StartError {
-    match error.is_panic() {
-        true => StartError::Panicked(error),
-        false => StartError::NoRuntime,
-    }
+    if error.is_panic() { StartError::Panicked(error) } else { StartError::NoRuntime }
 }

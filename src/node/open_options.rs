@@ -272,12 +272,16 @@ impl OpenOptions {
 
     /// Returns what this process does when the shared map has no host.
     pub(super) fn role(&self) -> Role {
-        match (self.is_read_only, self.command_timeout.is_some()) {
-            _ if self.never_hosts => Role::Guest,
-            (true, false) => Role::Guest,
-            (true, true) => Role::Reader,
-            (false, true) => Role::StandIn,
-            (false, false) => Role::Heir,
+        if self.never_hosts {
+            return Role::Guest;
+        }
+
+        let is_command = self.command_timeout.is_some();
+        match (is_command, self.access()) {
+            (false, Access::Write) => Role::Heir,
+            (false, Access::Read) => Role::Guest,
+            (true, Access::Write) => Role::StandIn,
+            (true, Access::Read) => Role::Reader,
         }
     }
 

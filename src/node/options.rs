@@ -345,19 +345,20 @@ impl NodeOptions {
             return Err(OptionsError::JoinsByTwo);
         }
 
-        if let Some(bytes) = self.memory.filter(|bytes| *bytes < self.memory_min()) {
+        if let Some(bytes) = self.memory
+            && bytes < self.memory_min()
+        {
             return Err(OptionsError::Memory { bytes, least: self.memory_min() });
         }
 
         // The cluster must be able to dial a node that joins it.
-        match self.advertised_address().socket() {
-            Some(address)
-                if !self.join.is_empty() && (address.ip().is_unspecified() || address.port() == 0) =>
-            {
-                Err(OptionsError::Unreachable { address })
-            }
-            _ => Ok(()),
+        if !self.join.is_empty()
+            && let Some(address) = self.advertised_address().socket()
+            && (address.ip().is_unspecified() || address.port() == 0)
+        {
+            return Err(OptionsError::Unreachable { address });
         }
+        Ok(())
     }
 
     /// Returns the least memory that this kind of node may be given, in bytes.
@@ -394,8 +395,8 @@ impl NodeOptions {
     /// Returns whether other machines can connect to this node, so that members there could have joined it. That takes
     /// a configured identity, and an address that is not on loopback.
     pub(crate) fn is_reachable_from_other_hosts(&self) -> bool {
-        self.config.identity.is_some()
-            && !self.advertised_address().socket().is_some_and(raftmap_net::is_loopback)
+        let is_on_loopback = self.advertised_address().socket().is_some_and(raftmap_net::is_loopback);
+        self.config.identity.is_some() && !is_on_loopback
     }
 
     /// Returns the address at which other members and clients reach this node. See [`advertise`](Self::advertise).

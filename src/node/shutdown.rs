@@ -44,19 +44,7 @@ pub(super) fn supervise_threads<F: Fs>(
 
     let mut stop = Some(move |replica: Result<Result<(), StopReason>, JoinError>| {
         let _runtime = runtime;
-        let thread = |name: &str| Some(StopReason::Thread(name.into()));
-        let replica = replica.map_or_else(|_| thread("the replica"), Result::err);
-
-        let LogWriterThreads { writer, maintenance, stop } = writer;
-        drop(stop);
-        let writer = writer.join().unwrap_or_else(|_| thread("the log writer"));
-        let has_panicked = maintenance.join_and_report_panic();
-        let maintenance = if has_panicked { thread("the segment maintenance thread") } else { None };
-        let has_panicked = jobs.map(WorkerJoinHandle::join_and_report_panic).contains(&true);
-        let jobs = if has_panicked { thread("the snapshot writer") } else { None };
-
-        // The log writer's error takes precedence, because it tells the operator what to do.
-        if let Some(found) = writer.or(replica).or(maintenance).or(jobs) {
+        if let Some(found) = join_threads(replica, writer, jobs) {
             tracing::error!(fault = %found, "the node has stopped by itself");
             shared.set_fault(found);
         }
@@ -80,6 +68,33 @@ pub(super) fn supervise_threads<F: Fs>(
     let (stopper, _detached) = worker::start_worker("raftmap-stop", threading, run)?;
     handle.spawn(async move { stopper.send(replica.await) });
     Ok(receiver)
+}
+
+/// Waits for the log's threads and the job workers to end, given the result of the replica's task. Returns the reason
+/// if any of them has failed or panicked.
+fn join_threads<F: Fs>(
+    replica: Result<Result<(), StopReason>, JoinError>,
+    log_threads: LogWriterThreads<F>,
+    jobs: [WorkerJoinHandle; 3],
+) -> Option<StopReason> {
+    let panic_of = |name: &str| Some(StopReason::Thread(name.into()));
+    let replica_fault = match replica {
+        Ok(result) => result.err(),
+        Err(_) => panic_of("the replica"),
+    };
+
+    // Dropping `stop` lets the log's threads end.
+    let LogWriterThreads { writer, maintenance, stop } = log_threads;
+    drop(stop);
+    let writer_fault = writer.join().unwrap_or_else(|_| panic_of("the log writer"));
+    let has_panicked = maintenance.join_and_report_panic();
+    let maintenance_fault = if has_panicked { panic_of("the segment maintenance thread") } else { None };
+
+    let has_panicked = jobs.map(WorkerJoinHandle::join_and_report_panic).contains(&true);
+    let job_fault = if has_panicked { panic_of("the snapshot writer") } else { None };
+
+    // The log writer's error takes precedence, because it tells the operator what to do.
+    writer_fault.or(replica_fault).or(maintenance_fault).or(job_fault)
 }
 
 /// Returns a task to spawn on the runtime that has started the node. If that runtime ends first, it drops the task,
@@ -109,7 +124,8 @@ struct RuntimeGuard {
 impl Drop for RuntimeGuard {
     fn drop(&mut self) {
         // The runtime may end right after an orderly stop, before it has polled the task again. That is no fault.
-        if !*self.ended.borrow() && self.ended.has_changed().is_ok() {
+        let has_stopped = *self.ended.borrow() || self.ended.has_changed().is_err();
+        if !has_stopped {
             let why = "the tokio runtime on which the node was started has ended";
             self.shared.stop_with_fault(StopReason::Network(why.into()));
         }

@@ -98,12 +98,16 @@ impl HostConnection {
 
         let mut reader = FrameReader::default();
         reader.wait_for_frame(&stream).await?;
-        let unknown = || Err("it speaks another protocol: run the same release in both".into());
-        let answer = reader.next_frame()?.and_then(decode_answer).unwrap_or_else(unknown);
+        let Some(answer) = reader.next_frame()?.and_then(decode_answer) else {
+            return Err(JoinError::Refused(
+                "it speaks another protocol: run the same release in both".into(),
+            ));
+        };
         let welcome = answer.map_err(JoinError::Refused)?;
 
         // A copy of the directory that is made of hard links has the original's socket, but is another map.
-        if welcome.directory.is_some_and(|theirs| Some(theirs) != dir.device_and_inode()) {
+        let is_other_directory = welcome.directory.is_some() && welcome.directory != dir.device_and_inode();
+        if is_other_directory {
             return Err(JoinError::NoHost);
         }
 
@@ -174,7 +178,12 @@ impl LocalServer for HostLink {
     /// after its last response.
     fn send(&self, request: Request) -> SendOutcome {
         let mut frame = Vec::with_capacity(request.approximate_len());
-        if self.stream.unsent_bytes() >= UNSENT_BYTES_MAX || append_frame(&mut frame, &request).is_err() {
+        if self.stream.unsent_bytes() >= UNSENT_BYTES_MAX {
+            return SendOutcome::Busy;
+        }
+
+        let encoded = append_frame(&mut frame, &request);
+        if encoded.is_err() {
             return SendOutcome::Busy;
         }
 

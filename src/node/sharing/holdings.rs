@@ -65,9 +65,9 @@ impl Awaited {
 
 /// The decision whether a request goes to the replica.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Admission {
+pub(super) enum Verdict {
     /// The request is recorded, and goes to the replica.
-    Admitted,
+    Forward,
     /// The request does not go to the replica, and gets this response at once.
     Answered(Result<ResponseBody, Refusal>),
     /// An earlier request with the same id still awaits its response. A correct client never causes this.
@@ -98,39 +98,37 @@ pub(super) struct Holdings {
 impl Holdings {
     /// Returns whether the guest is below its limit on requests without a response, so that the host may read the next
     /// one.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn is_below_request_limit(&self) -> bool {
         self.request_bytes < REQUEST_BYTES_MAX
     }
 
     /// Records a request that takes `bytes` of memory, unless the request would exceed a limit.
-    pub(super) fn admit(&mut self, request: &Request, bytes: usize) -> Admission {
+    pub(super) fn admit(&mut self, request: &Request, bytes: usize) -> Verdict {
         if request.response_ids().any(|id| self.awaited.contains_key(&id)) {
-            return Admission::RepeatedId;
+            return Verdict::RepeatedId;
         }
 
-        if let RequestBody::Turn(turn) = &request.body
-            && !self.try_note_turn(turn)
-        {
-            return Admission::Answered(Err(Refusal::Busy));
+        if let RequestBody::Turn(turn) = &request.body {
+            let is_within_limit = self.try_note_turn(turn);
+            if !is_within_limit {
+                return Verdict::Answered(Err(Refusal::Busy));
+            }
         }
 
         // Each write of a batch counts as a request of its own, with an equal part of the bytes.
         let bytes = (bytes / request.single_request_count().max(1)).max(REQUEST_BYTES_MIN);
-        let awaited = self.note(&request.body, bytes).unwrap_or(Awaited::Other { bytes });
+        let awaited = self.note_request(&request.body, bytes).unwrap_or(Awaited::Other { bytes });
 
         // Watches and read snapshots have limits of their own.
         match awaited {
             Awaited::Watch { .. } if self.watch_bytes >= WATCH_BYTES_MAX => {
-                return Admission::Answered(Err(Refusal::Busy));
+                return Verdict::Answered(Err(Refusal::Busy));
             }
             Awaited::ReadSnapshot { .. }
                 if self.read_snapshots.len() + self.opening_snapshots >= READ_SNAPSHOTS_MAX =>
             {
                 let response = ReadSnapshotResponse::TooMany;
-                return Admission::Answered(Ok(ResponseBody::Snapshot {
-                    index: Default::default(),
-                    response,
-                }));
+                return Verdict::Answered(Ok(ResponseBody::Snapshot { index: Default::default(), response }));
             }
             Awaited::Watch { bytes } => self.watch_bytes += bytes,
             Awaited::ReadSnapshot { .. } => self.opening_snapshots += 1,
@@ -141,12 +139,12 @@ impl Holdings {
             self.awaited.insert(id, awaited);
             self.request_bytes += awaited.bytes();
         }
-        Admission::Admitted
+        Verdict::Forward
     }
 
     /// Records the sessions and read snapshots that a request names or closes. Returns what the request awaits, or
     /// `None` for an ordinary request.
-    fn note(&mut self, body: &RequestBody, bytes: usize) -> Option<Awaited> {
+    fn note_request(&mut self, body: &RequestBody, bytes: usize) -> Option<Awaited> {
         // A guest that comes from an earlier host brings its session along. This host learns of it from the first
         // write.
         if self.sessions.is_empty() {
@@ -242,7 +240,7 @@ mod tests {
 
     use super::*;
 
-    fn admit(holdings: &mut Holdings, id: u64, body: RequestBody) -> Admission {
+    fn admit(holdings: &mut Holdings, id: u64, body: RequestBody) -> Verdict {
         holdings.admit(&Request { id, body }, 10)
     }
 
@@ -254,13 +252,13 @@ mod tests {
     fn requests_without_a_response_use_up_the_room_until_one_is_answered() {
         let mut holdings = Holdings::default();
         for id in 0..4_096 {
-            assert!(holdings.has_room());
-            assert_eq!(admit(&mut holdings, id, RequestBody::Status), Admission::Admitted);
+            assert!(holdings.is_below_request_limit());
+            assert_eq!(admit(&mut holdings, id, RequestBody::Status), Verdict::Forward);
         }
-        assert!(!holdings.has_room());
-        assert_eq!(admit(&mut holdings, 7, RequestBody::Status), Admission::RepeatedId);
+        assert!(!holdings.is_below_request_limit());
+        assert_eq!(admit(&mut holdings, 7, RequestBody::Status), Verdict::RepeatedId);
         holdings.on_response(&Response { id: 7, body: Err(Refusal::Busy) });
-        assert!(holdings.has_room());
+        assert!(holdings.is_below_request_limit());
     }
 
     #[test]
@@ -273,15 +271,15 @@ mod tests {
             )
         };
         for id in 0..256 {
-            assert_eq!(admit(&mut holdings, id, take(id)), Admission::Admitted);
+            assert_eq!(admit(&mut holdings, id, take(id)), Verdict::Forward);
         }
-        assert_eq!(admit(&mut holdings, 300, take(300)), Admission::Answered(Err(Refusal::Busy)));
+        assert_eq!(admit(&mut holdings, 300, take(300)), Verdict::Answered(Err(Refusal::Busy)));
         admit(
             &mut holdings,
             301,
             RequestBody::Turn(TransactionTurnRequest::End(TransactionTurnId(0)).into()),
         );
-        assert_eq!(admit(&mut holdings, 302, take(300)), Admission::Admitted);
+        assert_eq!(admit(&mut holdings, 302, take(300)), Verdict::Forward);
     }
 
     #[test]
@@ -302,9 +300,9 @@ mod tests {
     fn read_snapshots_are_bounded_and_released_with_the_turns() {
         let mut holdings = Holdings::default();
         for id in 0..1_024 {
-            assert_eq!(admit(&mut holdings, id, open_snapshot(id)), Admission::Admitted);
+            assert_eq!(admit(&mut holdings, id, open_snapshot(id)), Verdict::Forward);
         }
-        assert!(matches!(admit(&mut holdings, 1_024, open_snapshot(0)), Admission::Answered(_)));
+        assert!(matches!(admit(&mut holdings, 1_024, open_snapshot(0)), Verdict::Answered(_)));
         let opened = ResponseBody::Snapshot { index: Index(3), response: ReadSnapshotResponse::Opened };
         holdings.on_response(&Response { id: 5, body: Ok(opened) });
         let turn_id = TransactionTurnId(9);

@@ -31,7 +31,7 @@ use tokio::task::JoinSet;
 
 use self::long_reads::{LongReadObserver, LongReads};
 use super::SESSION_OWNER;
-use super::holdings::{Admission, Holdings};
+use super::holdings::{Holdings, Verdict};
 use super::stream::{FrameReader, FrameStream};
 use crate::node::core::replica::{ClientId, ReplicaInput};
 use crate::node::io::clients::ResponseSink;
@@ -249,8 +249,8 @@ impl Guest {
 
     /// Returns whether the host may read more requests, because the guest is below its limits both for requests without
     /// a response and for responses that it has not read.
-    fn has_room(&self) -> bool {
-        lock(&self.holdings).has_room() && self.stream.unsent_bytes() < UNREAD_BYTES_MAX
+    fn may_read_requests(&self) -> bool {
+        lock(&self.holdings).is_below_request_limit() && self.stream.unsent_bytes() < UNREAD_BYTES_MAX
     }
 }
 
@@ -265,11 +265,11 @@ impl ResponseSink for Guest {
         let mut holdings = lock(&self.holdings);
 
         // The connection's task may be waiting for these responses, either to read on or to release the holdings.
-        let is_awaited = !holdings.has_room() || holdings.has_left;
+        let is_task_waiting = !holdings.is_below_request_limit() || holdings.has_left;
 
         for mut response in responses {
-            if let Some(surplus) = holdings.on_response(&response) {
-                self.release(surplus);
+            if let Some(close_oldest_session) = holdings.on_response(&response) {
+                self.release(close_oldest_session);
             }
 
             // Refuse a read instead of queueing more data for a guest that does not keep up. A read can be retried,
@@ -282,7 +282,7 @@ impl ResponseSink for Guest {
         drop(holdings);
 
         self.stream.send(&frames);
-        if is_awaited {
+        if is_task_waiting {
             self.stream.progress.notify_one();
         }
     }
@@ -315,14 +315,14 @@ impl GuestConnection {
         let mut reader = FrameReader::default();
         loop {
             reader.wait_for_frame(stream).await?;
-            while !self.guest.has_room() {
+            while !self.guest.may_read_requests() {
                 stream.progress.notified().await;
             }
 
             // Serve the requests that have arrived, and send their immediate answers together.
             let mut answers = Vec::new();
             while answers.len() < ANSWER_BYTES_PER_SEND
-                && lock(&self.guest.holdings).has_room()
+                && lock(&self.guest.holdings).is_below_request_limit()
                 && let Some(frame) = reader.next_frame()?
             {
                 let request = decode_request(frame).map_err(io::Error::other)?;
@@ -351,25 +351,28 @@ impl GuestConnection {
 
         // Count the size in memory if that is larger, as it is for a transaction of many short parts.
         let length = length.max(request.approximate_len());
-        let admission = answer.map_or_else(|| lock(holdings).admit(&request, length), Admission::Answered);
+        let verdict = match answer {
+            Some(answer) => Verdict::Answered(answer),
+            None => lock(holdings).admit(&request, length),
+        };
 
-        match admission {
-            Admission::Admitted => {
-                if let Err(refusal) = submit_request(&node.inbox, self.client, SESSION_OWNER, request, length)
-                {
+        match verdict {
+            Verdict::Forward => {
+                let submitted = submit_request(&node.inbox, self.client, SESSION_OWNER, request, length);
+                if let Err(refusal) = submitted {
                     node.clients.refuse(self.client, ids, &refusal);
                 }
             }
-            Admission::Answered(body @ Ok(_)) => {
+            Verdict::Answered(body @ Ok(_)) => {
                 self.guest.append_response(answers, &Response { id: request.id, body })
             }
             // A batch of writes has an id for each write, and each id gets the refusal.
-            Admission::Answered(refusal) => {
+            Verdict::Answered(refusal) => {
                 for id in ids {
                     self.guest.append_response(answers, &Response { id, body: refusal.clone() });
                 }
             }
-            Admission::RepeatedId => return Err(io::Error::other("two requests have one id")),
+            Verdict::RepeatedId => return Err(io::Error::other("two requests have one id")),
         }
         Ok(())
     }

@@ -108,7 +108,13 @@ impl SharingHandle {
 
     /// Tells the task to leave the map. Only the first call has an effect.
     fn end(&self, ending: Ending) {
-        self.ending.send_if_modified(|asked| asked.is_none() && asked.replace(ending).is_none());
+        self.ending.send_if_modified(|asked| {
+            let is_first_request = asked.is_none();
+            if is_first_request {
+                *asked = Some(ending);
+            }
+            is_first_request
+        });
     }
 }
 
@@ -130,12 +136,12 @@ pub(super) fn open(dir: PathBuf, options: OpenOptions) -> StartFuture {
         };
 
         // Start the task that finds a host, or becomes the host.
-        let (opened, has_opened) = oneshot::channel();
-        let (ending, is_ending) = watch::channel(None);
+        let (open_result_sender, open_result) = oneshot::channel();
+        let (ending, ending_receiver) = watch::channel(None);
         let (stopped, has_stopped) = watch::channel(false);
         let (views, view_changes) = watch::channel(ClusterView::default());
         let shared = Arc::<SharedNodeState>::default();
-        let process = SharingProcess::new(&dir, options, clerk.clone(), opened, is_ending);
+        let process = SharingProcess::new(&dir, options, clerk.clone(), open_result_sender, ending_receiver);
         let timeout = process.takeover_timeout();
         let task = Task {
             process,
@@ -176,7 +182,7 @@ pub(super) fn open(dir: PathBuf, options: OpenOptions) -> StartFuture {
             options: Box::new(node_options),
             _runtime: runtime,
         };
-        has_opened.await.map_err(|_| StartError::NotReady("its task has ended unexpectedly".into()))??;
+        open_result.await.map_err(|_| StartError::NotReady("its task has ended unexpectedly".into()))??;
 
         // Fetch the members for the monitor. The deadline keeps a host that was just suspended from blocking the open.
         let members =

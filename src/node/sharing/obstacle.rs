@@ -77,7 +77,7 @@ impl Obstacle<'_> {
 
     /// Returns whether the directory is known to hold no log, and so no map.
     fn lacks_log(&self) -> bool {
-        has_log(self.dir.fs(), self.path).is_ok_and(|has_log| !has_log)
+        matches!(has_log(self.dir.fs(), self.path), Ok(false))
     }
 
     /// Describes a host that exists, or may exist, but that this process cannot join. Returns `None` if there is no
@@ -94,7 +94,8 @@ impl Obstacle<'_> {
             )),
             (Occupant::HostByOtherPath, _) => Some(format!("{host} hosts it {OTHER_PATH}")),
             (Occupant::Host, JoinError::NoHost) => {
-                Some(match [SOCKET, LOCK].into_iter().find(|name| !self.path.join(name).exists()) {
+                let deleted_file = [SOCKET, LOCK].into_iter().find(|name| !self.path.join(name).exists());
+                Some(match deleted_file {
                     Some(name) => format!("{host} hosts it, but `{name}` was deleted: restart that process"),
                     None => format!("{host} is taking it over, or hosts it {OTHER_PATH}"),
                 })

@@ -33,7 +33,7 @@ use super::guest::{HostConnection, JoinError};
 use super::host::Host;
 use super::obstacle::Obstacle;
 use super::seat::{Recovery, Seat};
-use super::stand_in::{self, Doorkeeper, RequestGate, WaitingProgram};
+use super::stand_in::{self, Doorkeeper, RequestGate, StandInEnd, WaitingProgram};
 use super::succession::{Role, Succession, Vacancy};
 use super::{Ending, SESSION_OWNER, host_options};
 use crate::clerk::Clerk;
@@ -60,7 +60,7 @@ pub(super) struct SharingProcess {
     clerk: Clerk,
     succession: Succession,
     /// Reports the result of the open to the application. `None` once the result has been sent.
-    opened: Option<oneshot::Sender<Result<(), StartError>>>,
+    open_result: Option<oneshot::Sender<Result<(), StartError>>>,
     /// The application's request to leave the map. Holds `None` while the map is to stay open.
     ending: watch::Receiver<Option<Ending>>,
     /// This process's lock on the file `LOCK`, which keeps a new host from removing the sessions and leases of earlier
@@ -87,19 +87,38 @@ enum AfterAttempt {
     End(Option<StopReason>),
 }
 
+/// The way to a host that is this process's own stand-in.
+struct OwnHost {
+    /// This process's end of the connection to the stand-in.
+    socket: ParentOnly<UnixStream>,
+    /// Holds back this process's requests while the stand-in gives way.
+    gate: RequestGate,
+}
+
+/// How an attempt to be a guest has ended.
+enum Visit {
+    /// The connection to the host has ended, or the application is closing the map.
+    Ended,
+    /// No host has welcomed this process, for this reason.
+    NotJoined(JoinError),
+}
+
 impl SharingProcess {
     /// Creates the state for the map at `path`. Nothing is locked or connected until [`Self::run`] is called.
     pub(super) fn new(
         path: &Path,
         options: OpenOptions,
         clerk: Clerk,
-        opened: oneshot::Sender<Result<(), StartError>>,
+        open_result: oneshot::Sender<Result<(), StartError>>,
         ending: watch::Receiver<Option<Ending>>,
     ) -> Self {
         let open_timeout = options.lock_timeout_or_default();
         // Give a command's search for a host less time than its calls have. The calls then fail with the reason why
         // there is no host, instead of a bare timeout.
-        let takeover_timeout = options.command_timeout.map_or(open_timeout, |timeout| timeout / 4 * 3);
+        let takeover_timeout = match options.command_timeout {
+            Some(call_timeout) => call_timeout / 4 * 3,
+            None => open_timeout,
+        };
 
         Self {
             path: path.into(),
@@ -107,7 +126,7 @@ impl SharingProcess {
             succession: Succession::new(options.role(), open_timeout, takeover_timeout),
             options,
             clerk,
-            opened: Some(opened),
+            open_result: Some(open_result),
             ending,
             presence: None,
             known_host: None,
@@ -132,14 +151,14 @@ impl SharingProcess {
     /// Waits until the application asks to leave the map. A sender that is dropped without asking counts as a crash.
     pub(super) async fn wait_for_ending(&self) -> Ending {
         let mut ending = self.ending.clone();
-        let asked = ending.wait_for(Option::is_some).await;
-        asked.ok().and_then(|asked| *asked).unwrap_or(Ending::Crash)
+        let asked = ending.wait_for(Option::is_some).await.ok().and_then(|asked| *asked);
+        asked.unwrap_or(Ending::Crash)
     }
 
     /// Reports the result of the open to the application. Only the first call has an effect.
     fn finish_open(&mut self, result: Result<(), StartError>) {
-        if let Some(opened) = self.opened.take() {
-            let _gone = opened.send(result);
+        if let Some(sender) = self.open_result.take() {
+            let _gone = sender.send(result);
         }
     }
 
@@ -161,11 +180,12 @@ impl SharingProcess {
 
             // This process is not the host, so look for the process that is.
             let began = Instant::now();
-            if let Err(error) = self.visit_host(None).await? {
+            if let Visit::NotJoined(error) = self.visit_host(None).await? {
+                // A host that leaves before its welcome has failed to take over, so the wait for it counts.
                 if matches!(error, JoinError::HostLeft) {
                     self.succession.on_wait_in_vain(began.elapsed());
                 }
-                self.pause(error).await?;
+                self.wait_before_retry(error).await?;
             }
         }
         Ok(None)
@@ -183,7 +203,7 @@ impl SharingProcess {
     ///
     /// Once there has been no host for too long, the initial open fails. A map that is already open fails its calls
     /// instead, and keeps looking for a host.
-    async fn pause(&mut self, error: JoinError) -> Result<(), StartError> {
+    async fn wait_before_retry(&mut self, error: JoinError) -> Result<(), StartError> {
         // Waiting does not cure missing permissions, and a silent host has been waited for already. Both fail the
         // initial open at once.
         let is_final = match &error {
@@ -204,8 +224,8 @@ impl SharingProcess {
             Vacancy::GiveUp => return Err(obstacle.into_open_error()),
             Vacancy::Pause(pause) => pause,
             Vacancy::Overdue(pause) => {
-                self.clerk
-                    .fail_calls_without_host(obstacle.explain_failed_calls(self.failed_takeover.as_deref()));
+                let why = obstacle.explain_failed_calls(self.failed_takeover.as_deref());
+                self.clerk.fail_calls_without_host(why);
                 pause
             }
         };
@@ -244,7 +264,7 @@ impl SharingProcess {
         let opening = self.succession.opening(seat.lock.is_alone);
         let options = host_options(&self.path, self.options.clone(), opening);
         if self.options.role() == Role::StandIn {
-            return self.stand_in(seat, options).await;
+            return self.run_stand_in(seat, options).await;
         }
 
         let Recovery::Serves(node) = seat.recover(options, self.wait_for_ending()).await? else {
@@ -253,7 +273,7 @@ impl SharingProcess {
 
         // Hold `LOCK` separately from the seat, because leases can outlive a node that stops by itself.
         self.presence = Some(seat.lock.presence.clone());
-        Ok(AfterAttempt::End(self.host(Hosting { node: *node, seat }).await))
+        Ok(AfterAttempt::End(self.run_as_host(Hosting { node: *node, seat }).await))
     }
 
     /// Opens the files read-only and without a lock, and serves this process from their current state until the map is
@@ -287,7 +307,7 @@ impl SharingProcess {
     }
 
     /// Runs a stand-in: a host that serves only this process, until the map is closed or a program wants the directory.
-    async fn stand_in(&mut self, seat: Seat, options: NodeOptions) -> Result<AfterAttempt, StartError> {
+    async fn run_stand_in(&mut self, seat: Seat, options: NodeOptions) -> Result<AfterAttempt, StartError> {
         // Recover the map. A program that arrives meanwhile cancels the recovery.
         let mut doorkeeper = Doorkeeper::default();
         let cancellation = async {
@@ -311,14 +331,15 @@ impl SharingProcess {
         let host = Host::new(self.dir.clone(), &seat.lock, node.shared.clone(), self.options.wall_clock_ttls);
         let gate = RequestGate::new(self.clerk.clone());
         let serve = stand_in::serve(*node, seat, doorkeeper, gate.clone(), host.serve(host_end));
-        let ((program, fault), visited) = tokio::join!(serve, self.visit_host(Some((socket, gate))));
+        let (end, visit) = tokio::join!(serve, self.visit_host(Some(OwnHost { socket, gate })));
+        let StandInEnd { program, fault } = end;
 
         // A failure to join is an error only if neither a program nor a fault explains it.
-        match visited? {
-            Err(error) if program.is_none() && fault.is_none() => {
+        match visit? {
+            Visit::NotJoined(error) if program.is_none() && fault.is_none() => {
                 Err(StartError::NotShared { dir: self.path.to_path_buf(), why: error.to_string() })
             }
-            Ok(()) | Err(_) => Ok(self.give_way_to(program, fault)),
+            Visit::Ended | Visit::NotJoined(_) => Ok(self.give_way_to(program, fault)),
         }
     }
 
@@ -339,45 +360,40 @@ impl SharingProcess {
     }
 
     /// Connects to the host, and acts as its guest until the connection ends or the map is closed. With `own_host`, the
-    /// host is this process's own stand-in.
-    ///
-    /// The inner error says why this process has not become a guest. The outer error fails the initial open.
-    async fn visit_host(
-        &mut self,
-        own_host: Option<(ParentOnly<UnixStream>, RequestGate)>,
-    ) -> Result<Result<(), JoinError>, StartError> {
-        let (own_socket, gate) = own_host.unzip();
+    /// host is this process's own stand-in. An error fails the initial open.
+    async fn visit_host(&mut self, own_host: Option<OwnHost>) -> Result<Visit, StartError> {
+        let (own_socket, gate) = match own_host {
+            Some(OwnHost { socket, gate }) => (Some(socket), Some(gate)),
+            None => (None, None),
+        };
         let joined = tokio::select! {
             biased;
-            _ = self.wait_for_ending() => return Ok(Ok(())),
+            _ = self.wait_for_ending() => return Ok(Visit::Ended),
             joined = self.join(own_socket) => joined,
         };
 
         match joined {
-            Ok((connection, presence)) => self.visit(connection, presence, gate).await.map(Ok),
-            Err(error) => Ok(Err(error)),
+            Ok((connection, presence)) => {
+                self.run_as_guest(connection, presence, gate).await?;
+                Ok(Visit::Ended)
+            }
+            Err(error) => Ok(Visit::NotJoined(error)),
         }
     }
 
-    /// Connects to the host, or uses the socket `own_host` to this process's stand-in, and waits for the welcome. If
+    /// Connects to the host, or uses `own_socket` to reach this process's stand-in, and waits for the welcome. If
     /// this process may write, also returns a shared lock on the file `LOCK`.
     async fn join(
         &self,
-        own_host: Option<ParentOnly<UnixStream>>,
+        own_socket: Option<ParentOnly<UnixStream>>,
     ) -> Result<(HostConnection, Option<Presence>), JoinError> {
         let proof = self.dir.prove_access(self.options.access())?;
         let access = proof.access;
         let may_host = self.options.role() == Role::Heir && proof.allows_hosting();
 
-        let socket = match own_host.map_or_else(|| self.dir.connect(), Ok) {
-            // A socket that a dead host left behind must not lock anybody out, whatever its permissions.
-            Err(error)
-                if error.kind() == io::ErrorKind::PermissionDenied
-                    && self.dir.occupant() != Occupant::Host =>
-            {
-                return Err(JoinError::NoHost);
-            }
-            socket => socket?,
+        let socket = match own_socket {
+            Some(socket) => socket,
+            None => self.connect()?,
         };
 
         let connection = tokio::select! {
@@ -392,6 +408,19 @@ impl SharingProcess {
             Access::Read => None,
         };
         Ok((connection, presence))
+    }
+
+    /// Connects to the socket in the map's directory.
+    fn connect(&self) -> Result<ParentOnly<UnixStream>, JoinError> {
+        self.dir.connect().map_err(|error| {
+            // A socket that a dead host left behind must not lock anybody out, whatever its permissions.
+            let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+            if is_denied && self.dir.occupant() != Occupant::Host {
+                JoinError::NoHost
+            } else {
+                JoinError::from(error)
+            }
+        })
     }
 
     /// Runs beside an attempt to join a host that listens but does not answer. Returns, with an explanation, once the
@@ -445,7 +474,7 @@ impl SharingProcess {
     ///
     /// `presence` is the lock on `LOCK` that a writer has taken, and `gate` holds back the requests to a stand-in that
     /// is giving way.
-    async fn visit(
+    async fn run_as_guest(
         &mut self,
         connection: HostConnection,
         presence: Option<Presence>,
@@ -462,10 +491,15 @@ impl SharingProcess {
         self.failed_takeover = None;
         self.known_host = self.dir.latest_writer_pid();
         // Keep the lock from the previous connection if this connection brings none.
-        self.presence = presence.or(self.presence.take());
+        if presence.is_some() {
+            self.presence = presence;
+        }
         self.succession.on_welcome();
 
-        let link = gate.map_or_else(|| connection.link(), |gate| gate.in_front_of(connection.link()));
+        let link = match gate {
+            Some(gate) => gate.in_front_of(connection.link()),
+            None => connection.link(),
+        };
         let events = self.clerk.attach_host(link);
         self.finish_open(Ok(()));
 
@@ -480,15 +514,17 @@ impl SharingProcess {
     /// Checks that this process agrees with the host on `wall_clock_ttls`. If it did not, keys would expire at
     /// different times after it took over. A process that cannot take over may disagree.
     fn check_options(&self, connection: &HostConnection) -> Result<(), StartError> {
-        let theirs = connection.welcome().wall_clock_ttls;
-        if self.options.wall_clock_ttls == theirs
-            || self.options.role() != Role::Heir
-            || !self.files_allow_hosting()
-        {
+        let host_uses_wall_clock = connection.welcome().wall_clock_ttls;
+        if self.options.wall_clock_ttls == host_uses_wall_clock {
             return Ok(());
         }
 
-        let with = if theirs { "with" } else { "without" };
+        let can_take_over = self.options.role() == Role::Heir && self.files_allow_hosting();
+        if !can_take_over {
+            return Ok(());
+        }
+
+        let with = if host_uses_wall_clock { "with" } else { "without" };
         Err(StartError::NotShared {
             dir: self.path.to_path_buf(),
             why: format!(
@@ -499,14 +535,14 @@ impl SharingProcess {
 
     /// Serves this process and its guests until the map is closed or the node stops. If the node stopped by itself,
     /// returns the reason.
-    async fn host(&mut self, Hosting { node, seat }: Hosting) -> Option<StopReason> {
+    async fn run_as_host(&mut self, Hosting { node, seat }: Hosting) -> Option<StopReason> {
         self.send_calls_to(&node);
         let host = Host::new(self.dir.clone(), &seat.lock, node.shared.clone(), self.options.wall_clock_ttls);
         let mut guests = JoinSet::new();
 
         // Hosts that were killed may have left a directory that is much larger than the map. As for any private map,
         // the open waits until that is compacted. Guests are served meanwhile.
-        let run = async {
+        let open_and_wait = async {
             tokio::select! {
                 () = node.compact_if_wasteful() => {}
                 _ = self.wait_for_ending() => {}
@@ -517,8 +553,10 @@ impl SharingProcess {
         let ending = tokio::select! {
             () = host.accept_guests(&seat.listener, &mut guests) => None,
             _ = node.stop_reason() => None,
-            ending = run => Some(ending),
+            ending = open_and_wait => Some(ending),
         };
+
+        // The node may have stopped during the compaction, before the open was reported.
         self.finish_open(Ok(()));
 
         // A process that leaves the map no longer relies on its leases. If the node stopped by itself, the client is

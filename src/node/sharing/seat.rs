@@ -17,7 +17,7 @@ use raftmap_storage::os::{HostLock, Interruption, SharedDir};
 use raftmap_storage::{OpenError, has_log};
 
 use super::host_options;
-use super::succession::{Opening, Role, Succession};
+use super::succession::{Role, Succession};
 use crate::node::start::directory;
 use crate::node::start::offline::recover_private_map;
 use crate::node::{Node, NodeOptions, OpenOptions, StartError};
@@ -60,8 +60,7 @@ impl Seat {
         known_host: Option<u32>,
     ) -> Result<Option<Self>, StartError> {
         let fs = dir.fs();
-        let failed = |op| move |source| StartError::Storage(OpenError::Io { op, path: path.into(), source });
-        let opening @ Opening { creates, .. } = succession.opening(false);
+        let opening = succession.opening(false);
         let is_stand_in = options.role() == Role::StandIn;
         let options = host_options(path, options.clone(), opening);
 
@@ -69,19 +68,20 @@ impl Seat {
         let locked = match dir.try_lock() {
             Err(_) if !succession.has_joined() && !path.is_dir() => {
                 directory::check_directory(fs, &options)?;
-                if !creates {
+                if !opening.creates {
                     return Err(StartError::NoMap { dir: path.into() });
                 }
-                fs.create_dir_all(path).map_err(failed("make"))?;
+                fs.create_dir_all(path).map_err(|error| io_error("make", path, error))?;
                 dir.try_lock()
             }
             locked => locked,
         };
-        let Some(directory) = locked.map_err(failed("lock"))? else { return Ok(None) };
+        let directory_lock = locked.map_err(|error| io_error("lock", path, error))?;
+        let Some(directory_lock) = directory_lock else { return Ok(None) };
 
         // Check the contents before creating any file. A takeover must find an existing map.
         directory::check_directory(fs, &options)?;
-        if !creates && !has_log(fs, path)? {
+        if !opening.creates && !has_log(fs, path)? {
             return Err(StartError::NoMap { dir: path.into() });
         }
 
@@ -92,12 +92,13 @@ impl Seat {
         }
 
         // Lock the two lock files, and listen.
-        let Some(lock) = dir.try_host(directory, known_host).map_err(failed("lock"))? else {
+        let lock = dir.try_host(directory_lock, known_host).map_err(|error| io_error("lock", path, error))?;
+        let Some(lock) = lock else {
             return Ok(None);
         };
         let listener = dir.listen().and_then(AsyncSocket::new).map_err(|error| match error.kind() {
             io::ErrorKind::AddrInUse => StartError::ForeignFile { path: path.join(SOCKET) },
-            _ => failed("make a socket in")(error),
+            _ => io_error("make a socket in", path, error),
         })?;
         Ok(Some(Self { dir: dir.clone(), listener, lock: Arc::new(lock) }))
     }
@@ -138,4 +139,9 @@ impl Seat {
             }
         }
     }
+}
+
+/// Wraps the failure of the operation `op` on the map's directory at `path`.
+fn io_error(op: &'static str, path: &Path, source: io::Error) -> StartError {
+    StartError::Storage(OpenError::Io { op, path: path.into(), source })
 }

@@ -10,8 +10,8 @@
 //!
 //! | who connects | what the stand-in does |
 //! |---|---|
-//! | a process that may host, of any release | gives way, and the command becomes that process's guest |
-//! | a process that sends [`KNOCK`], because it waits to open the map unshared | gives way, and the command waits until that process closes the map |
+//! | a process that may host, of any release | gives way; the command becomes its guest |
+//! | a process that sends [`KNOCK`], because it waits to open the map unshared | gives way; the command waits |
 //! | any other guest | ends the connection, as if there were no host |
 
 use std::io;
@@ -60,6 +60,14 @@ pub(super) struct WaitingProgram {
     _connection: AsyncSocket<UnixStream>,
 }
 
+/// Why a stand-in has ended. If both fields are `None`, the command has left.
+pub(super) struct StandInEnd {
+    /// The program that wants the directory, if any.
+    pub(super) program: Option<WaitingProgram>,
+    /// The reason if the stand-in's node has stopped by itself.
+    pub(super) fault: Option<StopReason>,
+}
+
 /// Creates the connection between the command and its stand-in. Returns the command's end, and then the stand-in's end.
 pub(super) fn socket_pair() -> io::Result<(ParentOnly<UnixStream>, FrameStream)> {
     let (guest_end, host_end) = without_forks(|| {
@@ -73,15 +81,13 @@ pub(super) fn socket_pair() -> io::Result<(ParentOnly<UnixStream>, FrameStream)>
 
 /// Runs the stand-in until the command leaves, a program wants the directory, or the node stops by itself. Then stops
 /// the node and releases the directory. `serve_command` is the future that serves the command's connection.
-///
-/// Returns the program that wants the directory, if any, and the reason if the node stopped by itself.
 pub(super) async fn serve(
     node: Node,
     seat: Seat,
     mut doorkeeper: Doorkeeper,
     gate: RequestGate,
     serve_command: impl Future<Output = ()> + Send + 'static,
-) -> (Option<WaitingProgram>, Option<StopReason>) {
+) -> StandInEnd {
     // Serve the command in a separate task, so that its responses keep flowing while the stand-in gives way.
     let mut command = JoinSet::new();
     command.spawn(run_on_socket_thread(serve_command));
@@ -104,7 +110,7 @@ pub(super) async fn serve(
     let fault = node.stop_reason().await;
     drop(seat);
     command.shutdown().await;
-    (program, fault)
+    StandInEnd { program, fault }
 }
 
 /// Holds back the command's requests before the stand-in gives way, so that no write is left with an unknown outcome. A

@@ -124,9 +124,9 @@ impl FrameReader {
     /// Waits until a whole frame has arrived. Cancel safe.
     pub(super) async fn wait_for_frame(&mut self, stream: &FrameStream) -> io::Result<()> {
         while self.whole_frame_length()?.is_none() {
-            self.make_room();
-            let room = &mut self.buffer[self.end..];
-            match stream.socket.read(|socket| Ok(rustix::io::read(socket, &mut *room)?)).await? {
+            self.prepare_buffer();
+            let free = &mut self.buffer[self.end..];
+            match stream.socket.read(|socket| Ok(rustix::io::read(socket, &mut *free)?)).await? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 length => self.end += length,
             }
@@ -135,7 +135,7 @@ impl FrameReader {
     }
 
     /// Makes sure that the buffer has free bytes after `end`.
-    fn make_room(&mut self) {
+    fn prepare_buffer(&mut self) {
         // Move the unread bytes to the front.
         if self.start > 0 {
             self.buffer.copy_within(self.start..self.end, 0);

@@ -24,8 +24,11 @@ use std::time::Duration;
 
 use raftmap_storage::os::LOCK_WAIT_MIN;
 
-/// The shortest pause between two attempts to find a host. Pauses grow with the time already spent pausing.
+/// The shortest pause between two attempts to find a host.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
+
+/// Each pause is one part in this many of the time already spent pausing.
+const PAUSE_GROWTH_DIVISOR: u32 = 4;
 
 /// The longest pause between two attempts while calls still wait.
 const PAUSE_MAX: Duration = Duration::from_millis(10);
@@ -144,7 +147,7 @@ impl Succession {
 
     /// Returns whether the process should try to run the map itself before it connects to a host.
     pub fn tries_lock(&self) -> bool {
-        let may_run_map = self.role.may_write_files() || self.role == Role::Reader && self.has_joined;
+        let may_run_map = self.role.may_write_files() || (self.role == Role::Reader && self.has_joined);
         may_run_map && self.abstains_for.is_zero()
     }
 
@@ -194,17 +197,20 @@ impl Succession {
     /// pause is counted at once.
     pub fn on_no_host(&mut self) -> Vacancy {
         let is_overdue = self.time_left.is_zero();
-        let pause = if is_overdue { OVERDUE_PAUSE } else { (self.paused / 4).clamp(FIRST_PAUSE, PAUSE_MAX) };
+        let pause = if is_overdue {
+            OVERDUE_PAUSE
+        } else {
+            (self.paused / PAUSE_GROWTH_DIVISOR).clamp(FIRST_PAUSE, PAUSE_MAX)
+        };
 
         self.paused = self.paused.saturating_add(pause);
         self.time_left = self.time_left.saturating_sub(pause);
         self.abstains_for = self.abstains_for.saturating_sub(pause);
 
-        match is_overdue {
-            false => Vacancy::Pause(pause),
-            true if self.has_joined => Vacancy::Overdue(pause),
-            true => Vacancy::GiveUp,
+        if !is_overdue {
+            return Vacancy::Pause(pause);
         }
+        if self.has_joined { Vacancy::Overdue(pause) } else { Vacancy::GiveUp }
     }
 }
 

@@ -22,6 +22,9 @@ const MAPPED_BUFFER_BYTES: u64 = 16 << 20;
 /// The bytes of address space that glibc reserves for an arena. Each thread gets its own arena, up to a maximum number.
 const MALLOC_ARENA_BYTES: u64 = 64 << 20;
 
+/// A warning is logged if the arenas take more than one part in this many of the limit on address space.
+const ARENA_WARNING_DIVISOR: u64 = 4;
+
 /// What the process had mapped when its first node started, and how many arenas it may add.
 #[derive(Clone, Copy, Debug)]
 struct InitialUsage {
@@ -47,22 +50,27 @@ pub(super) fn is_address_space_limited() -> bool {
 /// Returns the bytes that the limits leave to a node. `threads` returns the number of threads that the node starts.
 /// Returns `None` if the process has neither limit.
 pub(super) fn usable_address_space_bytes(threads: impl FnOnce() -> u64) -> Option<u64> {
-    let [address_space, data] = [Resource::As, Resource::Data].map(|resource| getrlimit(resource).current);
-    address_space.or(data)?;
+    let address_space = getrlimit(Resource::As).current;
+    let data = getrlimit(Resource::Data).current;
+    if address_space.is_none() && data.is_none() {
+        return None;
+    }
 
     let threads = threads();
-    let process = INITIAL_MAPPINGS.get_or_init(|| {
-        let process = InitialUsage::measure();
-        if address_space.is_some_and(|limit| process.arena_bytes(threads) > limit / 4) {
+    let usage = INITIAL_MAPPINGS.get_or_init(|| {
+        let usage = InitialUsage::measure();
+        if let Some(limit) = address_space
+            && usage.arena_bytes(threads) > limit / ARENA_WARNING_DIVISOR
+        {
             tracing::warn!(
                 "the allocator reserves much of this process's limit on address space, which lowers the quota: start the process \
                  with MALLOC_ARENA_MAX=1"
             );
         }
-        process
+        usage
     });
 
-    process.bytes_left_within_rlimits(address_space, data, threads)
+    usage.bytes_left_within_rlimits(address_space, data, threads)
 }
 
 impl InitialUsage {
@@ -72,10 +80,12 @@ impl InitialUsage {
         let status = read_proc_file("/proc/self/status".as_ref()).unwrap_or_default();
         let bytes = |name| super::memory::parse_kb_field(&status, name).unwrap_or(0);
 
-        let setting = |name| std::env::var(name).ok();
-        let extra_arenas = match cfg!(all(target_os = "linux", target_env = "gnu")) {
-            true => malloc_arenas_max(setting("GLIBC_TUNABLES"), setting("MALLOC_ARENA_MAX")) - 1,
-            false => 0,
+        let variable = |name| std::env::var(name).ok();
+        let uses_glibc = cfg!(all(target_os = "linux", target_env = "gnu"));
+        let extra_arenas = if uses_glibc {
+            malloc_arenas_max(variable("GLIBC_TUNABLES"), variable("MALLOC_ARENA_MAX")) - 1
+        } else {
+            0
         };
 
         Self { address_space: bytes("VmSize:"), data: bytes("VmData:"), extra_arenas }
@@ -94,17 +104,19 @@ impl InitialUsage {
         data: Option<u64>,
         threads: u64,
     ) -> Option<u64> {
-        let left = |limit: u64, mapped: u64| {
-            limit.saturating_sub(mapped + MAPPED_BUFFER_BYTES + threads * THREAD_STACK_BYTES)
-        };
+        let buffers_and_stacks = MAPPED_BUFFER_BYTES + threads * THREAD_STACK_BYTES;
+        let data_left = data.map(|limit| limit.saturating_sub(self.data + buffers_and_stacks));
 
-        let address_space = address_space.map(|limit| {
-            let left = left(limit, self.address_space);
+        let address_space_left = address_space.map(|limit| {
+            let before_arenas = limit.saturating_sub(self.address_space + buffers_and_stacks);
+            let after_arenas = before_arenas.saturating_sub(self.arena_bytes(threads));
+
             // Even if the arenas take the whole limit, the map can use the memory inside one of them.
-            left.saturating_sub(self.arena_bytes(threads)).max(left.min(MALLOC_ARENA_BYTES / 2))
+            let within_one_arena = before_arenas.min(MALLOC_ARENA_BYTES / 2);
+            after_arenas.max(within_one_arena)
         });
 
-        address_space.into_iter().chain(data.map(|limit| left(limit, self.data))).min()
+        address_space_left.into_iter().chain(data_left).min()
     }
 }
 

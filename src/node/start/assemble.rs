@@ -21,6 +21,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 use super::memory;
 use super::open::OpenedNode;
@@ -29,6 +30,7 @@ use crate::clerk::Clerk;
 use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
 use crate::node::core::membership::SiblingWait;
+use crate::node::core::replica::Replica;
 use crate::node::core::stop::StopReason;
 use crate::node::error::StartError;
 use crate::node::io::cluster_name::ClusterName;
@@ -50,12 +52,33 @@ use crate::node::io::{leader_client, serve};
 use crate::node::options::NodeOptions;
 use crate::node::shutdown::{NodeThreads, stop_node_with_runtime, supervise_threads};
 use crate::node::{Monitor, Node};
+use crate::raft::SoftState;
 use crate::wire::client::ServerTiming;
 
 /// The bound port and the identity of a node that does not accept connections yet.
 pub(in crate::node) struct BoundNetwork {
     pub(in crate::node) port: BoundPort,
     pub(in crate::node) identity: Identity,
+}
+
+/// The node's own client, and the two ways in which it reaches servers.
+struct OwnClient {
+    clerk: Clerk,
+    /// The way to this node's replica, without the network.
+    gateway: LocalGateway,
+    /// The way to other members. `None` for a private map.
+    endpoint: Option<ClientEndpoint>,
+}
+
+/// The handles of a node's running network. All are `None` for a private map.
+#[derive(Default)]
+struct RunningNetwork {
+    /// The connections to the other members.
+    peers: Option<Arc<PeerTransport>>,
+    /// Reloads the node's certificate.
+    identity_reloader: Option<Arc<IdentityReloader>>,
+    /// Checks whether an address leads to the member that it is listed for.
+    prober: Option<Arc<AddressProber>>,
 }
 
 /// Starts the threads of an opened node, and its network. `network` is `None` for a private map.
@@ -65,15 +88,15 @@ pub(in crate::node) fn start_node<F: Fs>(
     network: Option<BoundNetwork>,
     opened: OpenedNode<F>,
 ) -> Result<Node, StartError> {
-    let usual = InboxLimits::default();
-    let usable = opened.memory;
+    let usable_memory = opened.memory;
     if options.private.is_none() {
-        memory::warn_if_low(usable);
+        memory::warn_if_low(usable_memory);
     }
 
     // With little memory, the inbox holds fewer bytes.
-    let [peer_bytes, client_bytes] =
-        [usual.peer_bytes, usual.client_bytes].map(|usual| memory::queue_bytes_max(usual, usable));
+    let usual = InboxLimits::default();
+    let peer_bytes = memory::queue_bytes_max(usual.peer_bytes, usable_memory);
+    let client_bytes = memory::queue_bytes_max(usual.client_bytes, usable_memory);
     let shared = Arc::new(SharedNodeState::new(InboxLimits { peer_bytes, client_bytes, ..usual }));
 
     // After an error, closing the inbox stops the threads that were already started.
@@ -92,100 +115,76 @@ fn assemble_node<F: Fs>(
     if let Some(registration) = &registration {
         registration.attach(shared);
     }
+
+    // The open may have raised the protocol version to what the log needs.
     let options = options.max_protocol(hello.protocol_max.0);
-    let config = &options.config;
+    let dir = &options.config.dir;
+    let threading = options.thread_policy();
+    let io_error = |source| StartError::Io { path: dir.clone(), source };
+
+    // A node without a configured identity publishes its cluster name, and may still learn another name from its peers.
     let dev_name_record =
         network.as_ref().and_then(|network| DevNameRecord::new(&options, &network.identity, hello.cluster));
-    let cluster = match dev_name_record {
+    let cluster_name = match dev_name_record {
         Some(_) => ClusterName::provisional(hello.cluster),
         None => hello.cluster.into(),
     };
-    let guard = wal.guard();
+
+    // Whatever writes to the directory holds a clone of `dir_guard`, which keeps it locked. The network decides by
+    // `admission` which peers to accept.
+    let dir_guard = wal.guard();
     let admission = replica.membership().admission().clone();
     shared.set_admission(&admission);
-    let no_thread = |source| StartError::Io { path: config.dir.clone(), source };
-    let name = match &network {
-        Some(network) => network.identity.name().clone(),
-        // Each run of a private map is a new owner of sessions.
-        None => CertificateName {
-            cluster: ClusterId(fs.entropy().map_err(no_thread)?),
-            role: CertificateRole::Node(config.id),
-        },
-    };
-    let endpoint = network.as_ref().map(|BoundNetwork { identity, .. }| {
-        ClientEndpoint::new(identity.clone(), raftmap_net::TransportLimits::default(), &Handle::current())
-    });
-    let endpoint = endpoint.transpose().map_err(raftmap_net::TransportStartError::Identity)?;
-    let clients = LocalGateway::new(shared.clone(), serve::session_owner_for_certificate(&name));
-    let clerk = new_local_clerk(&options, endpoint.clone(), &clients);
-    clerk.set_lent_map_cell(shared.shelf.clone());
-    clerk.set_node_failure(shared.failure.clone());
-    let timing = ServerTiming::new(config.timing.heartbeat, config.timing.election_min);
-    clerk.set_local_node_timing(NodeId(config.id), timing);
 
-    let snapshot_receiver =
-        SnapshotReceiver::new(fs.clone(), config.dir.clone(), cluster.clone()).with_guard(guard.clone());
-    let snapshot_receiver = snapshot_receiver.with_tables_above(tables.clone(), table_sizes.map_bytes);
+    // 1. The node's own client.
+    let OwnClient { endpoint, gateway, clerk } = connect_own_client(&fs, &options, network.as_ref(), shared)?;
+
+    // 2. The runtime and the network.
+    let snapshot_receiver = SnapshotReceiver::new(fs.clone(), dir.clone(), cluster_name.clone())
+        .with_guard(dir_guard.clone())
+        .with_tables_above(tables.clone(), table_sizes.map_bytes);
     let receive_progress = snapshot_receiver.progress();
-    let runtime = NodeRuntime::start(options.private.is_none()).map_err(no_thread)?;
-    let (soft_sender, soft_state) = watch::channel(replica.soft_state());
-    let mut peers = None;
-    let mut identity_reloader = None;
-    let mut prober = None;
-    if let Some((BoundNetwork { port, identity }, endpoint)) = network.zip(endpoint.clone()) {
-        let input = InboundPeerHandler {
-            shared: shared.clone(),
-            initial_admission: admission.clone(),
-            snapshot_receiver: snapshot_receiver.clone(),
-            guard: guard.clone(),
-        };
-        let reachability = Arc::new(AddressProber::new(endpoint.clone(), Handle::current(), shared.clone()));
-        prober = Some(reachability.clone());
-        let service = ClientAcceptor {
-            shared: shared.clone(),
-            node: NodeId(config.id),
-            timing,
-            soft_state: soft_state.clone(),
-            prober: reachability,
-        };
-        identity_reloader =
-            Some(IdentityReloader::new(config.identity.clone(), identity.clone(), endpoint, shared.clone()));
-        let peers = peers.insert(start_network(port, &options, identity, input, service, runtime.handle())?);
-        // Use the newest configuration: after a restart a node does not know which one is committed.
-        peers.revoke(&replica.raft().configuration().revoked);
-        effects::set_dial_addresses(peers, &admission);
-        let sought = admission.seed_addresses().iter().map(|address| address.as_str().into()).collect();
-        if admission.sibling_wait() == SiblingWait::Answers {
-            peers.seek_peers_without_delay(sought)
-        } else {
-            peers.seek(sought)
+    let runtime = NodeRuntime::start(options.private.is_none()).map_err(io_error)?;
+    let (soft_state_sender, soft_state) = watch::channel(replica.soft_state());
+    let RunningNetwork { peers, identity_reloader, prober } = match (network, &endpoint) {
+        (Some(network), Some(endpoint)) => {
+            let peer_handler = InboundPeerHandler {
+                shared: shared.clone(),
+                initial_admission: admission.clone(),
+                snapshot_receiver: snapshot_receiver.clone(),
+                guard: dir_guard.clone(),
+            };
+            start_network(network, endpoint, &options, peer_handler, &replica, &soft_state, runtime.handle())?
         }
-    }
+        _ => RunningNetwork::default(),
+    };
 
+    // 3. The threads for the log and for slow jobs.
     let (writer, writer_threads) =
-        log_threads::start_log_writer(wal, shared.clone(), options.thread_policy()).map_err(no_thread)?;
-    let jobs = JobResources {
+        log_threads::start_log_writer(wal, shared.clone(), threading).map_err(io_error)?;
+    let job_resources = JobResources {
         fs,
-        dir: config.dir.clone(),
-        cluster: cluster.clone(),
+        dir: dir.clone(),
+        cluster: cluster_name.clone(),
         shared: shared.clone(),
         peers: peers.clone(),
-        guard,
+        guard: dir_guard,
         files: files.clone(),
         tables,
         snapshot_receiver,
         readers: table_sizes.readers,
     };
-    let (jobs, job_workers) = jobs.start_workers(options.thread_policy()).map_err(no_thread)?;
-    let peer_output = peers.clone().map(|peers| PeerSender { peers });
+    let (jobs, job_workers) = job_resources.start_workers(threading).map_err(io_error)?;
+
+    // 4. The replica and its effects.
     let leader_requests = leader_client::spawn_leader_request_task(clerk.clone(), shared.clone());
     let (view_sender, views) = watch::channel(replica.cluster_view());
-    let host = ProductionReplicaHost {
-        peers: peer_output,
+    let replica_effects = ProductionReplicaHost {
+        peers: peers.clone().map(|peers| PeerSender { peers }),
         writer,
         shared: shared.clone(),
         jobs,
-        soft_state: soft_sender,
+        soft_state: soft_state_sender,
         views: view_sender,
         free_space: options.private.is_none().then(|| FreeSpaceCache::new(files.free_bytes())),
         files,
@@ -193,59 +192,117 @@ fn assemble_node<F: Fs>(
         reachability: prober,
         started: Instant::now(),
         hello,
-        cluster_name: cluster,
+        cluster_name,
         dev_name_record,
         receive_progress,
         memory: options.memory,
         memory_at_start: memory.into(),
         registration,
     };
-    let driver = Arc::new(ReplicaDriver::new(replica, host, shared.clone()));
-    if options.private.is_some() {
-        clerk.set_inline_replica(Arc::downgrade(&driver) as _);
-    }
-    let close = NodeGuard(shared.clone());
-    let replica = runtime.handle().spawn(async move {
-        let _close = close;
-        driver.run().await.0
-    });
-    let threads = NodeThreads { replica, writer: writer_threads, jobs: job_workers };
-    let has_stopped =
-        supervise_threads(threads, peers.clone(), shared.clone(), runtime.clone(), options.thread_policy())
-            .map_err(no_thread)?;
+    let replica_task = spawn_replica(replica, replica_effects, &options, &clerk, shared, runtime.handle());
+
+    // 5. The supervisor. The node also stops if the caller's runtime ends.
+    let threads = NodeThreads { replica: replica_task, writer: writer_threads, jobs: job_workers };
+    let has_stopped = supervise_threads(threads, peers.clone(), shared.clone(), runtime.clone(), threading)
+        .map_err(io_error)?;
     tokio::spawn(stop_node_with_runtime(shared.clone(), has_stopped.clone()));
-    let shared = shared.clone();
-    let peers = Mutex::new(peers);
-    let listen = config.listen.into();
+
     let monitor = Monitor {
         clerk: clerk.clone(),
-        clients: Some(clients),
+        clients: Some(gateway),
         shared: shared.clone(),
         stopped: has_stopped.clone(),
         views,
         endpoint,
-        listen,
+        listen: options.config.listen.into(),
         expects_peers: options.lists_other_nodes(),
     };
     clerk.flush_local_batches_on(runtime.handle());
-    let options = Box::new(options);
+
     Ok(Node {
         clerk,
         monitor,
-        shared,
-        peers,
+        shared: shared.clone(),
+        peers: Mutex::new(peers),
         identity_reloader,
         has_stopped,
         soft_state,
         is_private: false,
         sharing: None,
-        options,
+        options: Box::new(options),
         _runtime: runtime,
     })
 }
 
-/// Creates the node's own client. It tries this node first, and then the other members and the join addresses.
-fn new_local_clerk(options: &NodeOptions, endpoint: Option<ClientEndpoint>, clients: &LocalGateway) -> Clerk {
+/// Creates the node's own client, and connects it to the replica's inbox in `shared`.
+fn connect_own_client<F: Fs>(
+    fs: &F,
+    options: &NodeOptions,
+    network: Option<&BoundNetwork>,
+    shared: &Arc<SharedNodeState>,
+) -> Result<OwnClient, StartError> {
+    let config = &options.config;
+
+    // A client's sessions belong to the name in its certificate. A private map has no certificate, so each of its runs
+    // gets a random name, and is a new owner of sessions.
+    let name = match network {
+        Some(network) => network.identity.name().clone(),
+        None => {
+            let random =
+                fs.entropy().map_err(|source| StartError::Io { path: config.dir.clone(), source })?;
+            CertificateName { cluster: ClusterId(random), role: CertificateRole::Node(config.id) }
+        }
+    };
+
+    let mut endpoint = None;
+    if let Some(network) = network {
+        let limits = raftmap_net::TransportLimits::default();
+        let created = ClientEndpoint::new(network.identity.clone(), limits, &Handle::current());
+        endpoint = Some(created.map_err(raftmap_net::TransportStartError::Identity)?);
+    }
+
+    let gateway = LocalGateway::new(shared.clone(), serve::session_owner_for_certificate(&name));
+    let clerk = new_local_clerk(options, endpoint.clone(), &gateway);
+
+    // Let the client read the map directly where that is safe, and say in its errors why the node has stopped.
+    clerk.set_lent_map_cell(shared.shelf.clone());
+    clerk.set_node_failure(shared.failure.clone());
+    clerk.set_local_node_timing(NodeId(config.id), server_timing(options));
+    Ok(OwnClient { clerk, gateway, endpoint })
+}
+
+/// Returns the Raft timing that the node tells its clients, so that they know how soon a new leader can be elected.
+fn server_timing(options: &NodeOptions) -> ServerTiming {
+    let timing = &options.config.timing;
+    ServerTiming::new(timing.heartbeat, timing.election_min)
+}
+
+/// Spawns the task that runs `replica` on `runtime`. The task ends with an error if the replica stops by itself.
+fn spawn_replica<F: Fs>(
+    replica: Replica,
+    replica_effects: ProductionReplicaHost<F>,
+    options: &NodeOptions,
+    clerk: &Clerk,
+    shared: &Arc<SharedNodeState>,
+    runtime: &Handle,
+) -> JoinHandle<Result<(), StopReason>> {
+    let driver = Arc::new(ReplicaDriver::new(replica, replica_effects, shared.clone()));
+
+    // A blocking caller of a private map may run the replica on its own thread.
+    if options.private.is_some() {
+        clerk.set_inline_replica(Arc::downgrade(&driver) as _);
+    }
+
+    // The guard stops the whole node when the task ends, even by a panic.
+    let stop_guard = NodeGuard(shared.clone());
+    runtime.spawn(async move {
+        let _stop_guard = stop_guard;
+        driver.run().await.0
+    })
+}
+
+/// Creates a client that tries this node first, and then the other members and the join addresses.
+fn new_local_clerk(options: &NodeOptions, endpoint: Option<ClientEndpoint>, gateway: &LocalGateway) -> Clerk {
     let mut members = options.members();
     let own = ServerAddress::Local { alias: members.remove(&NodeId(options.config.id)) };
     let others = members.into_values().chain(options.join.iter().cloned()).map(ServerAddress::Remote);
@@ -256,17 +313,64 @@ fn new_local_clerk(options: &NodeOptions, endpoint: Option<ClientEndpoint>, clie
         None => Clerk::new(std::iter::once(own).chain(others).collect(), connector),
     };
 
-    clerk.attach_local_node(|events| clients.open_in_process_connection(events));
+    clerk.attach_local_node(|events| gateway.open_in_process_connection(events));
     clerk
 }
 
-/// Starts to serve `port`. `input` handles the connections of peers, and `service` those of clients.
+/// Starts to accept peers and clients, and to dial the members that `replica` knows.
 fn start_network<F: Fs>(
+    network: BoundNetwork,
+    endpoint: &ClientEndpoint,
+    options: &NodeOptions,
+    peer_handler: InboundPeerHandler<F>,
+    replica: &Replica,
+    soft_state: &watch::Receiver<SoftState>,
+    runtime: &Handle,
+) -> Result<RunningNetwork, StartError> {
+    let BoundNetwork { port, identity } = network;
+    let config = &options.config;
+    let shared = peer_handler.shared.clone();
+    let admission = peer_handler.initial_admission.clone();
+
+    let prober = Arc::new(AddressProber::new(endpoint.clone(), Handle::current(), shared.clone()));
+    let client_acceptor = ClientAcceptor {
+        shared: shared.clone(),
+        node: NodeId(config.id),
+        timing: server_timing(options),
+        soft_state: soft_state.clone(),
+        prober: prober.clone(),
+    };
+    let identity_reloader =
+        IdentityReloader::new(config.identity.clone(), identity.clone(), endpoint.clone(), shared);
+    let peers = start_transport(port, options, identity, peer_handler, client_acceptor, runtime)?;
+
+    // Refuse the revoked keys of the newest configuration. After a restart, a node does not know which is committed.
+    peers.revoke(&replica.raft().configuration().revoked);
+
+    // Dial the known members, and look for further peers at the seed addresses. A restored node does not serve until
+    // those addresses have answered, so it dials them without the usual delay.
+    effects::set_dial_addresses(&peers, &admission);
+    let seeds = admission.seed_addresses().iter().map(|address| address.as_str().into()).collect();
+    if admission.sibling_wait() == SiblingWait::Answers {
+        peers.seek_peers_without_delay(seeds);
+    } else {
+        peers.seek(seeds);
+    }
+
+    Ok(RunningNetwork {
+        peers: Some(peers),
+        identity_reloader: Some(identity_reloader),
+        prober: Some(prober),
+    })
+}
+
+/// Starts the QUIC transport on `port`, with the handlers for the connections of peers and of clients.
+fn start_transport<F: Fs>(
     port: BoundPort,
     options: &NodeOptions,
     identity: Identity,
-    input: InboundPeerHandler<F>,
-    service: ClientAcceptor,
+    peer_handler: InboundPeerHandler<F>,
+    client_acceptor: ClientAcceptor,
     runtime: &Handle,
 ) -> Result<Arc<PeerTransport>, StartError> {
     let config = &options.config;
@@ -275,7 +379,7 @@ fn start_network<F: Fs>(
         identity,
         // The transport must know a peer that connects at once, so it starts with each peer's first numeric address.
         // The order of dialling and the members with host names are set once the network is up.
-        peers: input
+        peers: peer_handler
             .initial_admission
             .addresses_to_dial()
             .iter()
@@ -284,10 +388,16 @@ fn start_network<F: Fs>(
         limits: raftmap_net::TransportLimits::default(),
     };
 
-    let shared = input.shared.clone();
+    let shared = peer_handler.shared.clone();
     // Stop the node if the transport dies, because a leader that cannot receive messages must not stay leader.
     let on_dead = Box::new(move |reason| shared.stop_with_fault(StopReason::Network(reason)));
-    let peers =
-        PeerTransport::start_on(port, peer_config, Arc::new(input), Arc::new(service), on_dead, runtime)?;
+    let peers = PeerTransport::start_on(
+        port,
+        peer_config,
+        Arc::new(peer_handler),
+        Arc::new(client_acceptor),
+        on_dead,
+        runtime,
+    )?;
     Ok(Arc::new(peers))
 }

@@ -37,15 +37,14 @@ pub(super) fn write_bootstrap_entry<F: Fs>(
     entry: Entry,
 ) -> Result<(), StartError> {
     // The entry belongs to term 1, so the stored term must be at least 1. A higher term and its vote are kept.
-    let hard_state = BOOTSTRAP_HARD_STATE;
-    let (hard_state, new) = match recovered.hard_state.term < hard_state.term {
-        true => (hard_state, Some(hard_state)),
-        false => (recovered.hard_state, None),
-    };
-    wal.push(0, Batch { hard_state: new, entries: vec![entry.clone()], ..Batch::default() })?;
+    let needs_term = recovered.hard_state.term < BOOTSTRAP_HARD_STATE.term;
+    let hard_state = needs_term.then_some(BOOTSTRAP_HARD_STATE);
+    wal.push(0, Batch { hard_state, entries: vec![entry.clone()], ..Batch::default() })?;
     sync_all_queued(wal)?;
 
-    recovered.hard_state = hard_state;
+    if needs_term {
+        recovered.hard_state = BOOTSTRAP_HARD_STATE;
+    }
     recovered.last = entry.position;
     let payload_len = u32::try_from(entry.payload.len()).unwrap_or(u32::MAX);
     recovered.log.push(EntryMeta { term: entry.position.term, payload_len });
@@ -57,9 +56,8 @@ pub(super) fn write_bootstrap_entry<F: Fs>(
 pub(super) fn read_bootstrap_entry(
     recovered: &RecoveredLog,
 ) -> Result<(BTreeSet<NodeId>, Limits), StartError> {
-    let bootstrap =
-        BootstrapEntry::decode(&read_entry(recovered, Index(1)).map_err(StartError::Bootstrap)?.payload)
-            .map_err(bootstrap_error)?;
+    let entry = read_entry(recovered, Index(1)).map_err(StartError::Bootstrap)?;
+    let bootstrap = BootstrapEntry::decode(&entry.payload).map_err(bootstrap_error)?;
     let limits = Limits::decode(&bootstrap.limits).map_err(bootstrap_error)?;
     Ok((bootstrap.voters, limits))
 }
@@ -80,19 +78,21 @@ pub(super) fn check_against_bootstrap(
     initial_members: Option<&BTreeSet<NodeId>>,
     limits: &Limits,
 ) -> Result<(), StartError> {
-    let Some(configured) = options.initial_members() else { return Ok(()) };
-
+    let Some(asked_members) = options.initial_members() else { return Ok(()) };
     let asked_limits = &options.config.limits;
-    let unsaid = initial_members.is_none() && *asked_limits == Limits::default();
-    let initial_members = initial_members.unwrap_or(&configured);
-    if configured != *initial_members || asked_limits != limits && !unsaid {
-        return Err(StartError::OtherTerms {
-            ours: describe_settings(initial_members, limits),
-            asked: describe_settings(&configured, asked_limits),
-        });
+
+    let logged_members = initial_members.unwrap_or(&asked_members);
+    let members_agree = asked_members == *logged_members;
+    let leaves_limits_to_log = initial_members.is_none() && *asked_limits == Limits::default();
+    let limits_agree = asked_limits == limits || leaves_limits_to_log;
+    if members_agree && limits_agree {
+        return Ok(());
     }
 
-    Ok(())
+    Err(StartError::OtherTerms {
+        ours: describe_settings(logged_members, limits),
+        asked: describe_settings(&asked_members, asked_limits),
+    })
 }
 
 /// Describes the settings in a bootstrap entry, for error messages and for the hello that is sent to peers.

@@ -57,9 +57,8 @@ where
         // From here on, the state of the node decides whether another open in this process is refused.
         let shared = Arc::downgrade(&node.shared);
         dir.refuse_local_lockers_while(move || {
-            shared
-                .upgrade()
-                .is_some_and(|it| !it.is_stopping.load(Ordering::Acquire) && !it.inbox.is_closed())
+            let Some(shared) = shared.upgrade() else { return false };
+            !shared.is_stopping.load(Ordering::Acquire) && !shared.inbox.is_closed()
         });
         Ok(node)
     })
@@ -70,8 +69,8 @@ pub(in crate::node) fn check_directory<F: Fs>(fs: &F, options: &NodeOptions) -> 
     let dir = &options.config.dir;
 
     // An error in inspecting the path is ignored here, because the next check reports it.
-    if let Some(kind) =
-        fs.path_kind(dir).ok().flatten().filter(|kind| !is_plausible_data_directory(kind, options))
+    if let Ok(Some(kind)) = fs.path_kind(dir)
+        && !is_plausible_data_directory(&kind, options)
     {
         return Err(kind.wrong_kind_error("keep a log in", dir).into());
     }
@@ -110,7 +109,8 @@ pub(super) fn read_only_options<F: Fs>(fs: &F, options: &NodeOptions) -> NodeOpt
     let stored = stored_bytes(fs, &options.config.dir);
     let mut options = options.clone();
 
-    let bound = &mut options.config.max_raft_state;
-    *bound = bound.map(|bound| bound.saturating_add(stored.saturating_mul(2)));
+    if let Some(bound) = &mut options.config.max_raft_state {
+        *bound = bound.saturating_add(stored.saturating_mul(2));
+    }
     options
 }

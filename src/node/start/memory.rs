@@ -31,7 +31,9 @@ const MEMBER_SAFE_MEMORY_BYTES_MIN: u64 = 96 << 20;
 
 /// Logs a warning if a member has so little usable `memory` that its quota cannot keep it from running out.
 pub(super) fn warn_if_low(memory: Option<u64>) {
-    if let Some(memory) = memory.filter(|memory| *memory < MEMBER_SAFE_MEMORY_BYTES_MIN) {
+    if let Some(memory) = memory
+        && memory < MEMBER_SAFE_MEMORY_BYTES_MIN
+    {
         tracing::warn!(
             "this member can use only {} MiB of memory, and may run out of it under load whatever the quota: leave it at least {} MiB",
             memory >> 20,
@@ -47,10 +49,18 @@ pub(super) fn warn_if_low(memory: Option<u64>) {
 pub(in crate::node) fn warn_if_nearly_full(usable: u64) {
     static HAS_WARNED: AtomicBool = AtomicBool::new(false);
 
-    if !HAS_WARNED.load(Ordering::Relaxed)
-        && let Some(resident) = resident_memory().filter(|resident| *resident > usable / 10 * 9)
-        && !HAS_WARNED.swap(true, Ordering::Relaxed)
-    {
+    if HAS_WARNED.load(Ordering::Relaxed) {
+        return;
+    }
+
+    let Some(resident) = resident_memory() else { return };
+    if resident <= usable / 10 * 9 {
+        return;
+    }
+
+    // Several maps may get here at once, and only the first one warns.
+    let had_warned = HAS_WARNED.swap(true, Ordering::Relaxed);
+    if !had_warned {
         tracing::warn!(
             "this process uses {} of the {} MiB that it may, all of which its maps count on: leave the program its part with the \
              option `memory`",
@@ -62,11 +72,12 @@ pub(in crate::node) fn warn_if_nearly_full(usable: u64) {
 
 /// Returns the usable memory in bytes. `given` is the node's `memory` option. Returns `None` if no limit is known.
 pub(crate) fn usable_memory(given: Option<u64>) -> Option<u64> {
+    let threads = || worker_thread_count() as u64 + NON_RUNTIME_THREADS_MAX;
+    let within_rlimits = address_space::usable_address_space_bytes(threads);
+
     // Keep to the minimum, because other members would take a smaller figure for a mistake, and ignore it.
-    let left =
-        address_space::usable_address_space_bytes(|| worker_thread_count() as u64 + NON_RUNTIME_THREADS_MAX)
-            .map(|left| left.max(MEMBER_MEMORY_MIN));
-    left.into_iter().chain(resident_memory_limit(given)).min()
+    let within_rlimits = within_rlimits.map(|bytes| bytes.max(MEMBER_MEMORY_MIN));
+    within_rlimits.into_iter().chain(resident_memory_limit(given)).min()
 }
 
 /// Returns the smallest of `given`, the machine's RAM and the limits of this process's cgroups, in bytes. Returns
@@ -105,19 +116,16 @@ pub(super) fn parse_kb_field(text: &str, name: &str) -> Option<u64> {
 pub(super) fn read_proc_file(path: &Path) -> Option<String> {
     // These files report no length. Without a buffer of some size, they would be read in pieces from 32 bytes up.
     let mut text = String::with_capacity(4_096);
-    ParentOnly::open(|| std::fs::File::open(path))
-        .ok()?
-        .take(u64::MAX)
-        .read_to_string(&mut text)
-        .ok()
-        .map(|_| text)
+    ParentOnly::open(|| std::fs::File::open(path)).ok()?.take(u64::MAX).read_to_string(&mut text).ok()?;
+    Some(text)
 }
 
 /// Returns the size limit of one queue, in bytes. That is `usual`, or less if the usable `memory` is small. Low memory
 /// never reduces the limit below two requests of the largest size.
 pub(in crate::node) fn queue_bytes_max(usual: usize, memory: Option<u64>) -> usize {
-    let share = memory.and_then(|memory| usize::try_from(memory / MEMORY_TO_QUEUE_RATIO).ok());
-    share.map_or(usual, |share| usual.min(share.max(2 * REQUEST_BYTES_MAX)))
+    let Some(memory) = memory else { return usual };
+    let affordable = usize::try_from(memory / MEMORY_TO_QUEUE_RATIO).unwrap_or(usize::MAX);
+    usual.min(affordable.max(2 * REQUEST_BYTES_MAX))
 }
 
 /// Returns the machine's RAM in bytes.

@@ -144,10 +144,10 @@ impl Node {
 
         // The `raftmap` command reads without a lock, so a program may start and change the files during the open. Any
         // error then means that the directory is in use.
-        Self::open_private(fs.clone(), options).await.map_err(|error| match fs.was_overtaken() {
-            true => OpenError::InUse { pid: lock_holder(&path), path }.into(),
-            false => error,
-        })
+        match Self::open_private(fs.clone(), options).await {
+            Err(_) if fs.was_overtaken() => Err(OpenError::InUse { pid: lock_holder(&path), path }.into()),
+            opened => opened,
+        }
     }
 
     /// Takes all three steps of an open, and returns once the map serves.
@@ -192,7 +192,8 @@ impl Node {
         }
 
         // The host of a shared map compacts later, so that it can serve the other processes meanwhile.
-        if !self.options.private.as_ref().is_some_and(|private| private.is_shared) {
+        let is_shared = self.options.private.as_ref().is_some_and(|private| private.is_shared);
+        if !is_shared {
             self.compact_if_wasteful().await;
         }
         Ok(())
@@ -214,19 +215,21 @@ pub(in crate::node) async fn recover_private_map<F: Fs>(
     // A new log gets a random cluster name, like the name that a certificate authority gives. If the map later grows
     // into a cluster, `authority_for` creates an authority with this name.
     let name = fs.entropy().map_err(|source| StartError::Io { path: dir.clone(), source })?;
-    let is_alone = |opened: &OpenedNode<F>| {
-        let members = opened.replica.raft().configuration().members_and_leaving_voters();
-        members.map(|(id, _)| *id).eq([NodeId(PRIVATE_NODE_ID)])
-    };
 
     // The directory of another node, or of a cluster with other members, cannot run without a network.
     match open_on_blocking_thread(fs, options, ClusterId(name)).await {
-        Ok(opened) if is_alone(&opened) => Ok(opened),
+        Ok(opened) if is_only_member(&opened) => Ok(opened),
         Ok(_) | Err(StartError::Storage(OpenError::WrongIdentity { .. })) => {
             Err(StartError::NotAlone { dir })
         }
         Err(error) => Err(error),
     }
+}
+
+/// Returns whether the private map's node is the only member in the newest configuration of its log.
+fn is_only_member<F: Fs>(opened: &OpenedNode<F>) -> bool {
+    let members = opened.replica.raft().configuration().members_and_leaving_voters();
+    members.map(|(id, _)| *id).eq([NodeId(PRIVATE_NODE_ID)])
 }
 
 /// Returns the options of the node that runs the private map in `dir`.

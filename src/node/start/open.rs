@@ -36,15 +36,16 @@ use super::bootstrap::{
     write_bootstrap_entry,
 };
 use super::recovered::{decode_configurations, last_sealed_index, read_membership_files};
-use super::settings::{RunEntropy, initial_hello, raft_config, replica_config, with_required_protocol};
+use super::settings::{
+    LOG_PEAK_TO_BOUND_RATIO, RunEntropy, initial_hello, membership_settings, raft_config, replica_config,
+    with_required_protocol,
+};
 use super::sizes::NodeSizeLimits;
-use super::snapshot::{self, LoadedSnapshot};
+use super::snapshot::{LoadedSnapshot, SnapshotLoader};
 use super::{directory, memory, restored, whole};
-use crate::config::duration_to_ticks;
 use crate::kv::{Limits, StateMachine};
-use crate::node::StartError;
 use crate::node::core::membership::files::{StateFileError, StateFileWrite};
-use crate::node::core::membership::{LocalHandshake, Membership, MembershipSettings};
+use crate::node::core::membership::{Membership, RecoveredMembership};
 use crate::node::core::replica::{LogGrowthPolicy, Replica};
 use crate::node::core::sizes::entry_payload_max;
 use crate::node::core::stop::chain;
@@ -55,10 +56,10 @@ use crate::node::io::private_files::read_machine_clocks;
 use crate::node::io::process::ProcessRegistration;
 use crate::node::io::state_files::{self, StateFiles};
 use crate::node::options::NodeOptions;
-use crate::raft::entry::{self, CONFIGURATION};
+use crate::node::{OpenOptions, StartError};
+use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION};
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::{NodeRunId, PersistedRaftState, Raft, RaftConfig, Version};
-use crate::wire::handshake::NodeProcess;
+use crate::raft::{Incarnation, NodeRunId, PersistedRaftState, Raft, RaftConfig, Version};
 use crate::wire::hello::MemberHello;
 
 /// The recovered parts of a node, from which `assemble` makes a running node.
@@ -99,45 +100,39 @@ pub fn open_node<F: Fs>(
     let for_reading = options.is_read_only().then(|| directory::read_only_options(fs, options));
     let options = for_reading.as_ref().unwrap_or(options);
     let config = &options.config;
-    let payload_max = u32::try_from(entry_payload_max(&config.limits)).unwrap_or(u32::MAX);
-    let sizes = NodeSizeLimits::new(config.max_raft_state, payload_max)
-        .limited_to_disk(raftmap_storage::disk_capacity(fs, &config.dir))
-        .limited_to_memory(memory::usable_memory(options.memory));
-    let sizes = if options.private.is_some() { sizes.with_growing_segments() } else { sizes };
-    let tables = match options.is_read_only() {
-        true => sizes.tables.read_only(),
-        // Tables need snapshots, which a log without a bound does not have.
-        false if config.max_raft_state.is_none() => sizes.tables.without_moving_to_tables(),
-        false => sizes.tables,
-    };
-    let sizes = NodeSizeLimits { tables, ..sizes };
-    // Without the stored name, every reopening of a private map would take two attempts.
-    let stored =
-        options.private.as_ref().and_then(|_| raftmap_storage::read_data_dir_identity(fs, &config.dir).ok());
-    let open = |cluster| {
-        let source = memory_source(options);
-        let registration = ProcessRegistration::new(source);
-        if source == MemorySource::Shared {
-            let fits = registration.check_maps_fit(sizes.tables.memory_bytes);
-            fits.map_err(|shortage| StartError::Memory(shortage.to_string()))?;
-        }
-        let opened = open_until_settled(fs, options, cluster, &sizes, Some(&registration))?;
-        Ok(OpenedNode { registration: Some(registration), ..opened })
-    };
-    let opened = open(stored.map_or(cluster, |stored| stored.cluster));
+    let sizes = choose_sizes(fs, options);
+
+    // A private map has no certificate, and `cluster` is a random name for a new log. Prefer the name of an existing
+    // log, or every reopening would take two attempts.
+    let mut expected_cluster = cluster;
+    if options.private.is_some()
+        && let Ok(stored) = raftmap_storage::read_data_dir_identity(fs, &config.dir)
+    {
+        expected_cluster = stored.cluster;
+    }
+
+    let opened = open_registered(fs, options, expected_cluster, &sizes);
     let Err(StartError::Storage(OpenError::WrongIdentity { found_cluster, found_node, .. })) = &opened else {
         return opened;
     };
 
-    // A directory belongs to a cluster only once its node has joined: an earlier start may have had a wrong secret or a wrong id.
-    let is_mismatch = found_node.0 != config.id || config.identity.is_some();
-    if is_mismatch && options.private.is_none() && rebind_if_unused(fs, options, cluster)? {
-        return open(cluster);
+    // The directory names another node or another cluster. An earlier start may have had a wrong id or a wrong secret,
+    // so the directory can still be reassigned if its node has never joined a cluster.
+    let is_of_other_node = found_node.0 != config.id;
+    let is_mismatch = is_of_other_node || config.identity.is_some();
+    if is_mismatch && options.private.is_none() {
+        let is_reassigned = rebind_if_unused(fs, options, cluster)?;
+        if is_reassigned {
+            return open_registered(fs, options, cluster, &sizes);
+        }
+    }
+    if is_of_other_node {
+        return opened;
     }
 
+    // Only the cluster name differs. Without a configured identity, the name in the log decides.
     match &config.identity {
-        _ if found_node.0 != config.id => opened,
-        None => open(*found_cluster),
+        None => open_registered(fs, options, *found_cluster, &sizes),
         Some(identity) => Err(StartError::OtherCluster {
             identity: identity.clone(),
             certified: cluster,
@@ -145,6 +140,45 @@ pub fn open_node<F: Fs>(
             log: *found_cluster,
         }),
     }
+}
+
+/// Returns the sizes that suit the node's options, its disk and its memory.
+fn choose_sizes<F: Fs>(fs: &F, options: &NodeOptions) -> NodeSizeLimits {
+    let config = &options.config;
+    let payload_max = u32::try_from(entry_payload_max(&config.limits)).unwrap_or(u32::MAX);
+    let mut sizes = NodeSizeLimits::new(config.max_raft_state, payload_max)
+        .limited_to_disk(raftmap_storage::disk_capacity(fs, &config.dir))
+        .limited_to_memory(memory::usable_memory(options.memory));
+
+    if options.private.is_some() {
+        sizes = sizes.with_growing_segments();
+    }
+
+    if options.is_read_only() {
+        sizes.tables = sizes.tables.read_only();
+    } else if config.max_raft_state.is_none() {
+        // Tables are written by snapshots, and a log without a bound never takes a snapshot.
+        sizes.tables = sizes.tables.without_moving_to_tables();
+    }
+    sizes
+}
+
+/// Enters the node in the list of this process's maps, which divide the process's memory, and recovers its directory.
+fn open_registered<F: Fs>(
+    fs: &F,
+    options: &NodeOptions,
+    cluster: ClusterId,
+    sizes: &NodeSizeLimits,
+) -> Result<OpenedNode<F>, StartError> {
+    let source = memory_source(options);
+    let registration = ProcessRegistration::new(source);
+    if source == MemorySource::Shared {
+        let fits = registration.check_maps_fit(sizes.tables.memory_bytes);
+        fits.map_err(|shortage| StartError::Memory(shortage.to_string()))?;
+    }
+
+    let opened = NodeOpener { fs, options, cluster, sizes, registration: Some(&registration) }.open()?;
+    Ok(OpenedNode { registration: Some(registration), ..opened })
 }
 
 /// Assigns the data directory to this node of `cluster`, unless the directory has been used in a cluster. Returns
@@ -188,226 +222,425 @@ pub fn open_node_with_sizes<F: Fs>(
     cluster: ClusterId,
     sizes: &NodeSizeLimits,
 ) -> Result<OpenedNode<F>, StartError> {
-    open_until_settled(fs, options, cluster, sizes, None)
+    NodeOpener { fs, options, cluster, sizes, registration: None }.open()
 }
 
-/// Recovers the data directory. If it holds a restored copy that has given way to a sibling, moves the files to
-/// `damaged/`, and starts over with the empty directory.
-fn open_until_settled<F: Fs>(
-    fs: &F,
-    options: &NodeOptions,
+/// The inputs of the recovery of a data directory. Its methods are the steps of that recovery.
+struct NodeOpener<'a, F: Fs> {
+    fs: &'a F,
+    options: &'a NodeOptions,
+    /// The cluster name that the directory must have, or that it gets if it is new.
     cluster: ClusterId,
-    sizes: &NodeSizeLimits,
-    registration: Option<&ProcessRegistration>,
-) -> Result<OpenedNode<F>, StartError> {
-    loop {
-        match try_open(fs, options, cluster, sizes, registration)? {
-            Some(opened) => return Ok(opened),
-            None => raftmap_storage::quarantine_log(fs, &options.config.dir)?,
+    sizes: &'a NodeSizeLimits,
+    /// The node's entry in the list of this process's maps. `None` if the node disregards other maps.
+    registration: Option<&'a ProcessRegistration>,
+}
+
+/// A locked data directory whose log and state files have been read.
+struct RecoveredDirectory<F: Fs> {
+    /// What the state files say about the node's membership.
+    membership: RecoveredMembership,
+    files: StateFiles<F>,
+    /// How often a node has been started from this directory.
+    boot_count: u64,
+    /// The cluster's configurations, each with its log index, oldest first. Empty at cluster version 1.
+    configurations: Vec<(Index, Arc<Configuration>)>,
+    /// The content of the log.
+    log: RecoveredLog,
+    /// The log, open for writing.
+    wal: Wal<F>,
+}
+
+/// Whether a node starts with a log, or else whom it waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LogState {
+    /// The log has entries or a snapshot, or has just been bootstrapped.
+    Begun,
+    /// The log is empty. The node learns from its peers whether to join a cluster or to bootstrap one.
+    AwaitsPeers,
+    /// The log is empty, but the node knows that its cluster exists. It waits for that cluster's leader.
+    AwaitsLeader,
+}
+
+/// What becomes of the recovered files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FilesVerdict {
+    /// The node runs on the files.
+    Keep,
+    /// The files are a restored copy that has given way to a sibling, and are moved to `damaged/`.
+    SetAside,
+}
+
+impl<F: Fs> NodeOpener<'_, F> {
+    /// Recovers the data directory. If it holds a restored copy that has given way to a sibling, moves the files to
+    /// `damaged/`, and starts over with the empty directory.
+    fn open(&self) -> Result<OpenedNode<F>, StartError> {
+        loop {
+            match self.try_open()? {
+                Some(opened) => return Ok(opened),
+                None => raftmap_storage::quarantine_log(self.fs, &self.options.config.dir)?,
+            }
         }
     }
-}
 
-/// Makes one attempt to recover the data directory. Returns `None` if the directory holds a restored copy that has
-/// given way to a sibling, and has no writes of its own.
-fn try_open<F: Fs>(
-    fs: &F,
-    options: &NodeOptions,
-    cluster: ClusterId,
-    sizes: &NodeSizeLimits,
-    registration: Option<&ProcessRegistration>,
-) -> Result<Option<OpenedNode<F>>, StartError> {
-    let config = &options.config;
-    let io = |source| StartError::Io { path: config.dir.clone(), source };
-    if let Some(why) = state_files::read_fence_reason(fs, &config.dir).map_err(io)? {
-        return Err(StartError::Fenced { path: config.dir.join(FENCED), why });
+    /// Takes the steps that the module's documentation lists. Returns `None` if the directory's files must be set
+    /// aside.
+    fn try_open(&self) -> Result<Option<OpenedNode<F>>, StartError> {
+        self.check_not_fenced()?;
+        let bootstrap = bootstrap_from_options(self.options, self.cluster)?;
+
+        let mut recovered = self.recover_directory()?;
+        let log_state = self.bootstrap_or_wait(&mut recovered, &bootstrap)?;
+        self.warn_of_hidden_quota();
+
+        let tables = self.open_table_dir(&recovered.wal);
+        let mut loaded = self.load_map(&recovered.log, &tables, log_state)?;
+        recovered.files.load_leased_keys(&mut loaded.map);
+        self.complete_configurations(&mut recovered, &loaded.configuration)?;
+
+        match self.update_lineage(&mut recovered, loaded.map.limits())? {
+            FilesVerdict::Keep => self.build_node(recovered, tables, loaded, bootstrap, log_state).map(Some),
+            FilesVerdict::SetAside => Ok(None),
+        }
     }
-    let configured = bootstrap_from_options(options, cluster)?;
-    let identity = DataDirIdentity { cluster, node: NodeId(config.id) };
-    let first =
-        sizes.first_segment_bytes.map_or(sizes.log, |bytes| sizes.log.with_initial_segment_bytes(bytes));
-    let starts_alone =
-        options.private.is_some() || options.initial_members().is_some_and(|members| members.len() <= 1);
-    whole::check_not_restoring(fs, &config.dir)?;
-    let check = |log: &InspectedLog<'_>| whole::check_log_is_whole(fs, log, starts_alone);
-    let check = LogCheck { keep: Some(CONFIGURATION), check: &check };
-    let (mut wal, mut recovered, kept) =
-        raftmap_storage::open_checking(fs.clone(), &config.dir, identity, first, check)?;
-    if !options.is_read_only() {
-        wal.hold_files(&recovered.sealed);
+
+    /// Refuses a node that is *fenced*: an earlier run found its log in conflict with the cluster's, and left a file
+    /// that forbids further starts.
+    fn check_not_fenced(&self) -> Result<(), StartError> {
+        let dir = &self.options.config.dir;
+        match state_files::read_fence_reason(self.fs, dir).map_err(|error| self.io_error(error))? {
+            Some(why) => Err(StartError::Fenced { path: dir.join(FENCED), why }),
+            None => Ok(()),
+        }
     }
-    if sizes.first_segment_bytes.is_some() {
-        wal.enable_segment_growth_up_to(sizes.log)?;
-    }
-    wal.allow_spans(entry::log_indexes_spanned);
-    wal.set_format_upgrade_callback(format::format_required_by_entry);
-    // The log never frees more than twice its bound at once, and a bound that follows the map has no fixed size.
-    let log_bytes_max = config.max_raft_state.map_or(0, |bound| bound.saturating_mul(2));
-    wal.recycle_segments(if options.log_growth == LogGrowthPolicy::Fixed { log_bytes_max } else { u64::MAX });
-    if options.private.is_some() {
-        reserve_space_for_election(&mut wal)?;
-    }
-    let mut configurations = decode_configurations(&kept)?;
-    if recovered.fresh {
-        log_new_directory(options);
-    }
-    let unknown = if recovered.fresh { 1 } else { boots::LOST };
-    // Only peers tell runs apart by the count, and none meets a private map.
-    let uncounted = options.private.as_ref().and_then(|_| boots::read_current_boot_count(fs, &config.dir));
-    let boot = uncounted.map_or_else(|| boots::count_from(fs, &config.dir, unknown), Ok).map_err(io)?;
-    let files = StateFiles::new(fs.clone(), &config.dir, wal.disk_id(), wal.guard());
-    files.hold().map_err(io)?;
-    let mut found =
-        read_membership_files(fs, &config.dir, &files, &recovered, configurations.len()).map_err(io)?;
-    let is_empty = recovered.last == Position::ZERO && recovered.snapshot.is_none();
-    let awaits_leader = is_empty && (found.cluster_record.is_some() || found.quarantine.is_some());
-    let waits = awaits_leader || is_empty && waits_for_peer_handshakes(options);
-    if is_empty && !waits {
-        write_bootstrap_entry(&mut wal, &mut recovered, configured.entry().map_err(bootstrap_error)?)?;
-        found.bootstrapped_alone = configured.voters.len() == 1;
-    }
-    if let Some(quota) = fs.hidden_quota(&config.dir)
-        && !options.is_read_only()
-    {
-        tracing::warn!(
-            "{quota}, which the free space does not show: at that quota even deletes fail, so \
-             give the map a third of it with `Clerk::set_quota`"
-        );
-    }
-    let tables =
-        TableDir::new(fs.clone(), &config.dir, wal.disk_id(), BlockCache::new(sizes.tables.cache_bytes));
-    let tables = Arc::new(tables.guarded(wal.guard()).with_block_bytes(sizes.tables.block_bytes));
-    let LoadedSnapshot { configuration: first_configuration, mut map, has_built_table } =
-        match &recovered.snapshot {
-            Some(recorded) => snapshot::load_recorded_snapshot(
-                (fs, &tables),
-                options,
-                (recorded, cluster),
-                (sizes.tables, registration),
-            )?,
-            None => {
-                if !recovered.fresh {
-                    tables.recover(0).map_err(|error| {
-                        OpenError::from_snapshot_error(error, &config.dir, Position::ZERO)
-                    })?;
-                }
-                let (voters, limits) =
-                    if waits { (BTreeSet::new(), config.limits) } else { read_bootstrap_entry(&recovered)? };
-                let configuration = Configuration::from_bootstrap_voters(&voters).into();
-                let map = StateMachine::new(limits);
-                LoadedSnapshot { configuration, map, has_built_table: false }
-            }
+
+    /// Locks the directory, recovers its log or creates an empty log, and reads the state files.
+    fn recover_directory(&self) -> Result<RecoveredDirectory<F>, StartError> {
+        let Self { fs, options, cluster, sizes, .. } = *self;
+        let dir = &options.config.dir;
+        let identity = DataDirIdentity { cluster, node: NodeId(options.config.id) };
+        let wal_options = match sizes.first_segment_bytes {
+            Some(bytes) => sizes.log.with_initial_segment_bytes(bytes),
+            None => sizes.log,
         };
-    files.load_leased_keys(&mut map);
-    let membership = first_configuration.membership();
-    if let Some(snapshot) = recovered.snapshot
-        && first_configuration.cluster_version.has_dynamic_membership()
-    {
-        configurations.insert(0, (snapshot.position.index, first_configuration));
+
+        // Storage runs the check before it changes any file, and collects the configuration entries on its way.
+        let starts_alone =
+            options.private.is_some() || options.initial_members().is_some_and(|members| members.len() <= 1);
+        whole::check_not_restoring(fs, dir)?;
+        let check_whole = |log: &InspectedLog<'_>| whole::check_log_is_whole(fs, log, starts_alone);
+        let check = LogCheck { keep: Some(CONFIGURATION), check: &check_whole };
+        let (mut wal, log, configuration_entries) =
+            raftmap_storage::open_checking(fs.clone(), dir, identity, wal_options, check)?;
+
+        self.prepare_for_writing(&mut wal, &log)?;
+        let configurations = decode_configurations(&configuration_entries)?;
+        if log.fresh {
+            log_new_directory(options);
+        }
+
+        let boot_count = self.count_boot(log.fresh).map_err(|error| self.io_error(error))?;
+        let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
+        files.hold().map_err(|error| self.io_error(error))?;
+        let membership = read_membership_files(fs, dir, &files, &log, configurations.len())
+            .map_err(|error| self.io_error(error))?;
+
+        Ok(RecoveredDirectory { membership, files, boot_count, configurations, log, wal })
     }
-    if let Some((_, newest)) = configurations.last() {
-        format::require_format_for(Some(&wal.guard()), newest)
-            .map_err(|error| io(io::Error::other(error)))?;
+
+    /// Configures the log that was just opened.
+    fn prepare_for_writing(&self, wal: &mut Wal<F>, log: &RecoveredLog) -> Result<(), StartError> {
+        let Self { options, sizes, .. } = *self;
+
+        // Keep the log's files open, so that they can be written again if another program deletes them.
+        if !options.is_read_only() {
+            wal.hold_files(&log.sealed);
+        }
+        if sizes.first_segment_bytes.is_some() {
+            wal.enable_segment_growth_up_to(sizes.log)?;
+        }
+
+        // Storage does not understand payloads. Tell it how many log indexes an entry takes, and which format of the
+        // directory an entry needs.
+        wal.allow_spans(entry::log_indexes_spanned);
+        wal.set_format_upgrade_callback(format::format_required_by_entry);
+
+        // Keep compacted segments for reuse. A compaction frees at most the log's peak size, which is known only if the
+        // log's bound does not grow with the map.
+        let recycled_bytes_max = if options.log_growth == LogGrowthPolicy::Fixed {
+            options.config.max_raft_state.unwrap_or(0).saturating_mul(LOG_PEAK_TO_BOUND_RATIO)
+        } else {
+            u64::MAX
+        };
+        wal.recycle_segments(recycled_bytes_max);
+
+        if options.private.is_some() {
+            reserve_space_for_election(wal)?;
+        }
+        Ok(())
     }
-    if let Some((_, newest)) = configurations.last().filter(|(_, it)| it.era > 0 && options.private.is_none())
-    {
-        let stored = state_files::read_restore_lineage(fs, &config.dir, wal.disk_id()).map_err(io)?;
-        found.lineage = restored::current_lineage(
-            stored,
-            (identity.node, wal.disk_id()),
-            (&recovered, newest),
-            map.limits(),
-        );
-        if let Some(lineage) = &mut found.lineage {
-            let can_join =
-                found.quarantine.is_none() && (!options.join.is_empty() || options.members().len() > 1);
-            if std::mem::take(&mut lineage.has_yielded) && lineage.no_writes_through.is_some() && can_join {
-                tracing::warn!(
-                    dir = %config.dir.display(),
-                    "another restored node goes on: this copy has no writes of its own, and stays in `damaged` until this node has \
-                     joined that cluster"
-                );
-                return Ok(None);
-            }
-            if stored != Some(*lineage)
-                && let Err(StateFileError::Failed(why)) = files.store(&StateFileWrite::Lineage(*lineage))
-            {
-                return Err(io(io::Error::other(why)));
-            }
+
+    /// Adds this start to the directory's boot counter, by which peers tell a node's runs apart. Returns the count.
+    fn count_boot(&self, is_new_directory: bool) -> io::Result<u64> {
+        let dir = &self.options.config.dir;
+
+        // A private map has no peers, so it saves the write.
+        if self.options.private.is_some()
+            && let Some(count) = boots::read_current_boot_count(self.fs, dir)
+        {
+            return Ok(count);
+        }
+
+        let count_without_counter = if is_new_directory { 1 } else { boots::LOST };
+        boots::count_from(self.fs, dir, count_without_counter)
+    }
+
+    /// Writes `bootstrap` to an empty log, unless the node must wait for its cluster. Returns the resulting state.
+    fn bootstrap_or_wait(
+        &self,
+        recovered: &mut RecoveredDirectory<F>,
+        bootstrap: &BootstrapEntry,
+    ) -> Result<LogState, StartError> {
+        let RecoveredDirectory { membership, log, wal, .. } = recovered;
+        let is_empty = log.last == Position::ZERO && log.snapshot.is_none();
+        if !is_empty {
+            return Ok(LogState::Begun);
+        }
+
+        // The record of a cluster, or files that a repair has moved aside, show that the cluster exists already.
+        if membership.cluster_record.is_some() || membership.quarantine.is_some() {
+            return Ok(LogState::AwaitsLeader);
+        }
+        if waits_for_peer_handshakes(self.options) {
+            return Ok(LogState::AwaitsPeers);
+        }
+
+        write_bootstrap_entry(wal, log, bootstrap.entry().map_err(bootstrap_error)?)?;
+        membership.bootstrapped_alone = bootstrap.voters.len() == 1;
+        Ok(LogState::Begun)
+    }
+
+    /// Logs a warning if the file system has a quota that the node cannot see in the free space.
+    fn warn_of_hidden_quota(&self) {
+        if let Some(quota) = self.fs.hidden_quota(&self.options.config.dir)
+            && !self.options.is_read_only()
+        {
+            tracing::warn!(
+                "{quota}, which the free space does not show: at that quota even deletes fail, so \
+                 give the map a third of it with `Clerk::set_quota`"
+            );
         }
     }
-    // The handshake reports the log's bootstrap settings, even if the command line has changed since.
-    let mut begun = configured.clone();
-    if !waits {
-        // Once configurations have disk ids, the log alone defines the membership.
-        let initial_members = configurations.is_empty().then_some(&membership.voters);
-        check_against_bootstrap(options, initial_members, map.limits())?;
-        (begun.voters, begun.limits) =
-            (membership.voters.clone(), map.limits().encode().map_err(bootstrap_error)?.into());
+
+    /// Returns the handle to the directory's tables, with an empty block cache. No table is opened yet.
+    fn open_table_dir(&self, wal: &Wal<F>) -> Arc<TableDir<F>> {
+        let sizes = &self.sizes.tables;
+        let cache = BlockCache::new(sizes.cache_bytes);
+        let tables = TableDir::new(self.fs.clone(), &self.options.config.dir, wal.disk_id(), cache);
+        Arc::new(tables.guarded(wal.guard()).with_block_bytes(sizes.block_bytes))
     }
-    let options = &with_required_protocol(options, &configurations, awaits_leader);
-    let RunEntropy { seed, process_id: process, cluster_id } =
-        RunEntropy::new(fs.entropy().map_err(io)?, config.id);
-    let start = NodeRunId { count: boot, mark: seed as u16 }; // any part of it will do
-    let mut hello = initial_hello(options, &wal, boot, &begun, map.limits())?
-        .with_run_nonce(start.mark)
-        .with_no_lead(options.no_lead);
-    if waits && options.initial_members().is_none() {
-        // Protocol 1 cannot add this node, and no initial member may count it as one of them.
-        hello.protocol_min = Version::V2;
-    }
-    let process = NodeProcess { id: process, address: options.advertised_address() };
-    let settings = MembershipSettings {
-        local: LocalHandshake {
-            hello: hello.clone(),
-            process,
-            peers: options.members(),
-            join: options.join.clone(),
-        },
-        listen: options.private.is_none().then_some(config.listen),
-        dir: config.dir.display().to_string(),
-        wanted_role: options.wanted_role,
-        bootstrap: configured,
-        wait_unit_ticks: options.wait_unit_ticks(),
-        random_cluster_id: cluster_id,
-        startup_wait_ticks: duration_to_ticks(
-            options.startup_wait.max(config.timing.election_max.saturating_mul(2)),
-        ),
-    };
-    // An empty log may catch up from a cluster with any limits.
-    let limits = if waits { &Limits::WIDEST } else { map.limits() };
-    let raft_config = raft_config(options, limits, sizes, (wal.disk_id(), start), seed);
-    let sealed = std::mem::take(&mut recovered.sealed);
-    let snapshot = recovered.snapshot;
-    let mut raft = restore_raft(raft_config, recovered, membership, configurations)?;
-    let membership = Membership::new(settings, found, &mut raft, &map);
-    let mut replica = Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
-    replica.set_recovered_file_bytes(wal.disk_bytes());
-    replica.set_initial_table_state(tables.capacity_bytes_for_tables(), has_built_table);
-    replica.resume_scrub(|| files.read_scrub_mark());
-    if let Some(private) = &options.private {
-        let status = replica.raft().status();
-        let follows_wall_clock =
-            private.wall_clock_ttls || private.keeps_clock && files.has_clock_anchor(status.last.term);
-        let wall_clock = follows_wall_clock.then(|| {
-            let (boot, reading) = private.clocks_at_open.unwrap_or_else(read_machine_clocks);
-            files.load_wall_clock(status.last, status.term.next(), boot, reading)
-        });
-        replica.start_as_private_map(wall_clock.transpose().map_err(|why| io(io::Error::other(why)))?);
-        if private.is_shared || private.keeps_clients {
-            replica.share_private_map(private.keeps_clients);
+
+    /// Returns the map and the configuration to which the log's entries apply: those of the log's snapshot, or else an
+    /// empty map with the initial voters.
+    fn load_map(
+        &self,
+        log: &RecoveredLog,
+        table_dir: &TableDir<F>,
+        log_state: LogState,
+    ) -> Result<LoadedSnapshot, StartError> {
+        let Self { fs, options, cluster, sizes, registration } = *self;
+        if let Some(snapshot) = &log.snapshot {
+            let loader =
+                SnapshotLoader { fs, table_dir, options, cluster, sizes: sizes.tables, registration };
+            return loader.load_recorded_snapshot(snapshot);
         }
+
+        // Without a snapshot the map has no tables, so unlink any that an earlier run has left.
+        if !log.fresh {
+            table_dir.recover(0).map_err(|error| {
+                OpenError::from_snapshot_error(error, &options.config.dir, Position::ZERO)
+            })?;
+        }
+
+        let (voters, limits) = match log_state {
+            LogState::Begun => read_bootstrap_entry(log)?,
+            LogState::AwaitsPeers | LogState::AwaitsLeader => (BTreeSet::new(), options.config.limits),
+        };
+        let configuration = Configuration::from_bootstrap_voters(&voters).into();
+        Ok(LoadedSnapshot { configuration, map: StateMachine::new(limits), has_built_table: false })
     }
-    Ok(Some(OpenedNode {
-        wal,
-        replica,
-        hello,
-        files,
-        memory: sizes.memory,
-        tables,
-        table_sizes: sizes.tables,
-        registration: None,
-    }))
+
+    /// Puts the snapshot's configuration before those of the log's entries, and upgrades the directory to the format
+    /// that the newest configuration needs.
+    fn complete_configurations(
+        &self,
+        recovered: &mut RecoveredDirectory<F>,
+        snapshot_configuration: &Arc<Configuration>,
+    ) -> Result<(), StartError> {
+        if let Some(snapshot) = recovered.log.snapshot
+            && snapshot_configuration.cluster_version.has_dynamic_membership()
+        {
+            recovered.configurations.insert(0, (snapshot.position.index, Arc::clone(snapshot_configuration)));
+        }
+
+        if let Some((_, newest)) = recovered.configurations.last() {
+            format::require_format_for(Some(&recovered.wal.guard()), newest)
+                .map_err(|error| self.io_error(io::Error::other(error)))?;
+        }
+        Ok(())
+    }
+
+    /// Updates the *lineage* of a restored directory, which records whether its log has writes of its own. Returns
+    /// whether the node keeps the directory's files, or sets them aside to join a sibling.
+    fn update_lineage(
+        &self,
+        recovered: &mut RecoveredDirectory<F>,
+        limits: &Limits,
+    ) -> Result<FilesVerdict, StartError> {
+        let Self { fs, options, .. } = *self;
+        let config = &options.config;
+
+        // Only a restored cluster with a network can meet siblings. The era counts the restores in its history.
+        let Some((_, newest)) = recovered.configurations.last() else { return Ok(FilesVerdict::Keep) };
+        if newest.era == 0 || options.private.is_some() {
+            return Ok(FilesVerdict::Keep);
+        }
+
+        let disk = recovered.wal.disk_id();
+        let stored =
+            state_files::read_restore_lineage(fs, &config.dir, disk).map_err(|error| self.io_error(error))?;
+        let own = Incarnation { id: NodeId(config.id), disk };
+        let Some(mut lineage) = restored::current_lineage(stored, own, &recovered.log, newest, limits) else {
+            return Ok(FilesVerdict::Keep);
+        };
+
+        // The last run may have stopped for a sibling. Setting the files aside is safe only if they still have no
+        // writes, and helps only if `damaged/` is free and the node knows where to join. Otherwise the decision is
+        // withdrawn.
+        let has_yielded = std::mem::take(&mut lineage.has_yielded);
+        let has_no_writes = lineage.no_writes_through.is_some();
+        let knows_other_nodes = !options.join.is_empty() || options.members().len() > 1;
+        let can_join = recovered.membership.quarantine.is_none() && knows_other_nodes;
+        if has_yielded && has_no_writes && can_join {
+            tracing::warn!(
+                dir = %config.dir.display(),
+                "another restored node goes on: this copy has no writes of its own, and stays in `damaged` until this node has \
+                 joined that cluster"
+            );
+            return Ok(FilesVerdict::SetAside);
+        }
+
+        if stored != Some(lineage) {
+            let written = recovered.files.store(&StateFileWrite::Lineage(lineage));
+            if let Err(StateFileError::Failed(why)) = written {
+                return Err(self.io_error(io::Error::other(why)));
+            }
+        }
+        recovered.membership.lineage = Some(lineage);
+        Ok(FilesVerdict::Keep)
+    }
+
+    /// Builds the Raft core and the replica from the recovered state. `bootstrap` is the bootstrap entry that follows
+    /// from the node's options.
+    fn build_node(
+        &self,
+        recovered: RecoveredDirectory<F>,
+        tables: Arc<TableDir<F>>,
+        loaded: LoadedSnapshot,
+        bootstrap: BootstrapEntry,
+        log_state: LogState,
+    ) -> Result<OpenedNode<F>, StartError> {
+        let RecoveredDirectory { wal, mut log, configurations, boot_count, files, membership } = recovered;
+        let LoadedSnapshot { configuration, map, has_built_table } = loaded;
+        let first_voters = configuration.membership();
+        let sizes = self.sizes;
+
+        // Check the options against the log. Peers are told the log's settings, even if the options have changed since.
+        let mut logged_bootstrap = bootstrap.clone();
+        if log_state == LogState::Begun {
+            // Once the log has configurations, they alone define the members.
+            let fixed_members = configurations.is_empty().then_some(&first_voters.voters);
+            check_against_bootstrap(self.options, fixed_members, map.limits())?;
+            logged_bootstrap.voters = first_voters.voters.clone();
+            logged_bootstrap.limits = map.limits().encode().map_err(bootstrap_error)?.into();
+        }
+        let options =
+            &with_required_protocol(self.options, &configurations, log_state == LogState::AwaitsLeader);
+
+        // Identify this run to the peers. Its mark only has to be random, so any bits of the seed will do.
+        let entropy =
+            RunEntropy::new(self.fs.entropy().map_err(|error| self.io_error(error))?, options.config.id);
+        let run_id = NodeRunId { count: boot_count, mark: entropy.seed as u16 };
+        let mut hello = initial_hello(options, &wal, boot_count, &logged_bootstrap, map.limits())?
+            .with_run_nonce(run_id.mark)
+            .with_no_lead(options.no_lead);
+
+        // Protocol 1 cannot add a joining node, and no initial member may mistake this node for another initial member.
+        let is_joining = log_state != LogState::Begun && options.initial_members().is_none();
+        if is_joining {
+            hello.protocol_min = Version::V2;
+        }
+        let settings = membership_settings(options, hello.clone(), bootstrap, &entropy);
+
+        // Build the Raft core. An empty log may catch up from a cluster with any limits.
+        let limits = if log_state == LogState::Begun { map.limits() } else { &Limits::WIDEST };
+        let raft_config = raft_config(options, limits, sizes, wal.disk_id(), run_id, entropy.seed);
+        let sealed = std::mem::take(&mut log.sealed);
+        let snapshot = log.snapshot;
+        let mut raft = restore_raft(raft_config, log, first_voters, configurations)?;
+
+        // Build the replica around the core and the map.
+        let membership = Membership::new(settings, membership, &mut raft, &map);
+        let mut replica =
+            Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
+        replica.set_recovered_file_bytes(wal.disk_bytes());
+        replica.set_initial_table_state(tables.capacity_bytes_for_tables(), has_built_table);
+        replica.resume_scrub(|| files.read_scrub_mark());
+        if let Some(private) = &options.private {
+            configure_private_map(&mut replica, private, &files).map_err(|error| self.io_error(error))?;
+        }
+
+        Ok(OpenedNode {
+            wal,
+            replica,
+            hello,
+            files,
+            memory: sizes.memory,
+            tables,
+            table_sizes: sizes.tables,
+            registration: None,
+        })
+    }
+
+    /// Wraps an I/O error in the data directory.
+    fn io_error(&self, source: io::Error) -> StartError {
+        StartError::Io { path: self.options.config.dir.clone(), source }
+    }
+}
+
+/// Tells the replica of a private map which clock its TTLs follow, and whether other processes may be its clients.
+fn configure_private_map<F: Fs>(
+    replica: &mut Replica,
+    private: &OpenOptions,
+    files: &StateFiles<F>,
+) -> io::Result<()> {
+    // With `keeps_clock`, TTLs follow the wall clock if the last run has left an anchor, a record that it did so.
+    let status = replica.raft().status();
+    let follows_wall_clock =
+        private.wall_clock_ttls || (private.keeps_clock && files.has_clock_anchor(status.last.term));
+
+    let mut wall_clock = None;
+    if follows_wall_clock {
+        let (boot, reading) = private.clocks_at_open.unwrap_or_else(read_machine_clocks);
+        let mapping = files.load_wall_clock(status.last, status.term.next(), boot, reading);
+        wall_clock = Some(mapping.map_err(io::Error::other)?);
+    }
+    replica.start_as_private_map(wall_clock);
+
+    if private.is_shared || private.keeps_clients {
+        replica.share_private_map(private.keeps_clients);
+    }
+    Ok(())
 }
 
 /// Returns whether a node with an empty log must hear from its peers before it may bootstrap a cluster. The directory
@@ -416,10 +649,11 @@ fn try_open<F: Fs>(
 /// A joining node always waits. An initial member bootstraps at once if it is limited to protocol 1, or if it is alone
 /// and no other machine can reach it.
 fn waits_for_peer_handshakes(options: &NodeOptions) -> bool {
-    options.initial_members().is_none_or(|initial_members| {
-        options.max_protocol.has_dynamic_membership()
-            && (initial_members.len() > 1 || options.is_reachable_from_other_hosts())
-    })
+    let Some(initial_members) = options.initial_members() else { return true };
+    if !options.max_protocol.has_dynamic_membership() {
+        return false;
+    }
+    initial_members.len() > 1 || options.is_reachable_from_other_hosts()
 }
 
 /// Logs that the data directory is new. This message is the only sign of a volume that is not mounted, or of a relative
@@ -458,10 +692,10 @@ fn reserve_space_for_election<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError>
         wal.finish_maintenance_job(job.run()?)?;
     }
 
-    match wal.no_space() && !wal.has_room_for_election() {
-        true => Err(OpenError::NoSpace { path: wal.dir().to_owned() }.into()),
-        false => Ok(()),
+    if wal.no_space() && !wal.has_room_for_election() {
+        return Err(OpenError::NoSpace { path: wal.dir().to_owned() }.into());
     }
+    Ok(())
 }
 
 /// Makes all queued batches of `wal` durable. If a batch needs a new segment file, creates that file on this thread.
@@ -470,11 +704,15 @@ fn reserve_space_for_election<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError>
 /// The disk is full or fails.
 pub fn sync_all_queued<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
     while wal.queued() {
-        let waits = wal.sync()?.waiting_for_spare;
-        if waits && wal.no_space() {
+        let needs_new_segment = wal.sync()?.waiting_for_spare;
+        if !needs_new_segment {
+            continue;
+        }
+
+        if wal.no_space() {
             return Err(OpenError::NoSpace { path: wal.dir().to_owned() }.into());
         }
-        if waits && let Some(job) = wal.next_maintenance_job() {
+        if let Some(job) = wal.next_maintenance_job() {
             wal.finish_maintenance_job(job.run()?)?;
         }
     }

@@ -52,12 +52,12 @@ fn first_non_loopback_address(options: &NodeOptions) -> SocketAddr {
 pub(in crate::node) fn load_identity(options: &NodeOptions) -> Result<Identity, StartError> {
     let config = &options.config;
     let role = CertificateRole::Node(config.id);
-    let farthest = first_non_loopback_address(options);
+    let address = first_non_loopback_address(options);
 
-    Ok(match &config.identity {
-        None if is_loopback(farthest) => dev_identity_beside(&config.dir, &role)?,
-        dir => Identity::resolve(dir.as_deref(), farthest, &role)?,
-    })
+    if config.identity.is_none() && is_loopback(address) {
+        return Ok(dev_identity_beside(&config.dir, &role)?);
+    }
+    Ok(Identity::resolve(config.identity.as_deref(), address, &role)?)
 }
 
 /// Returns the cluster name that a new log gets, which is normally the name in the certificate.
@@ -70,9 +70,10 @@ pub(in crate::node) fn cluster_name(options: &NodeOptions, identity: &Identity) 
         return ClusterId(identity.cluster().0);
     }
 
-    let mut ports =
+    let mut join_ports =
         options.join.iter().filter_map(|address| address.as_str().rsplit_once(':')?.1.parse().ok());
-    ClusterId(ports.find_map(recorded_dev_cluster_id_at_port).unwrap_or(identity.cluster()).0)
+    let published = join_ports.find_map(recorded_dev_cluster_id_at_port);
+    ClusterId(published.unwrap_or(identity.cluster()).0)
 }
 
 /// The published cluster name of a node with the development identity. The record is a locked file that belongs to the
@@ -113,28 +114,30 @@ impl DevNameRecord {
 /// earlier run of this node that is still exiting.
 pub(in crate::node) async fn bind_port<F: Fs>(fs: &F, config: &NodeConfig) -> Result<BoundPort, StartError> {
     let limits = raftmap_net::TransportLimits::default();
-    let in_use = match BoundPort::bind(config.listen, &limits, PORT_RELEASE_TIMEOUT_IN_PROCESS).await {
+    match BoundPort::bind(config.listen, &limits, PORT_RELEASE_TIMEOUT_IN_PROCESS).await {
         Err(raftmap_net::TransportStartError::Bind { source, .. })
-            if source.kind() == io::ErrorKind::AddrInUse =>
-        {
-            directory_in_use_error(fs, config).await
-        }
+            if source.kind() == io::ErrorKind::AddrInUse => {}
         bound => return Ok(bound?),
-    };
+    }
 
-    // A running node of this process is not about to release the address, so waiting would not help.
-    let in_use = match in_use {
+    // The address is in use. Whoever holds the node's directory probably holds the address too.
+    let by = match directory_in_use_error(fs, config).await {
+        // A running node of this process is not about to release the address, so waiting would not help.
         Some(in_use) if is_dir_held_by_running_node_in_process(&config.dir) => return Err(in_use.into()),
-        in_use => in_use,
+        Some(in_use) => in_use.to_string(),
+        None => String::from("unknown"),
     };
-
-    let by = in_use.map_or_else(|| "unknown".into(), |in_use| in_use.to_string());
     tracing::warn!(listen = %config.listen, by, "the address is in use: waiting {PORT_RELEASE_TIMEOUT:?} for it to be released");
 
-    // If the address stays in use, prefer an error that names the process which holds the directory.
-    match BoundPort::bind(config.listen, &limits, PORT_RELEASE_TIMEOUT).await {
-        Err(error) => Err(directory_in_use_error(fs, config).await.map_or(error.into(), StartError::Storage)),
-        Ok(port) => Ok(port),
+    let bind_error = match BoundPort::bind(config.listen, &limits, PORT_RELEASE_TIMEOUT).await {
+        Ok(port) => return Ok(port),
+        Err(error) => error,
+    };
+
+    // The address has stayed in use. Prefer an error that names the process which holds the directory.
+    match directory_in_use_error(fs, config).await {
+        Some(in_use) => Err(StartError::Storage(in_use)),
+        None => Err(bind_error.into()),
     }
 }
 
@@ -143,7 +146,7 @@ pub(in crate::node) async fn bind_port<F: Fs>(fs: &F, config: &NodeConfig) -> Re
 /// Callers expect a single node to serve once it has started, but such a node first listens for peers. If a peer turns
 /// out to have a log, the node catches up from that cluster instead, and the wait may time out.
 pub(in crate::node) async fn wait_for_leader(mut soft: watch::Receiver<SoftState>) {
-    let _is_filled_instead =
+    let _may_time_out =
         tokio::time::timeout(SOLE_LEADER_TIMEOUT, soft.wait_for(|soft| soft.leader.is_some())).await;
 }
 
@@ -157,20 +160,31 @@ async fn directory_in_use_error<F: Fs>(fs: &F, config: &NodeConfig) -> Option<Op
 /// Checks that this node can dial every member with a higher id and a numeric address. Of two members, the one with the
 /// lower id dials first, and it dials from its listening socket.
 pub(in crate::node) fn check_peers_reachable(options: &NodeOptions) -> Result<(), StartError> {
-    let id = NodeId(options.config.id);
+    let own_id = NodeId(options.config.id);
     let listen = options.config.listen;
-    let family = |address: SocketAddr| address.ip().to_canonical().is_ipv4();
-    // An IPv6 wildcard socket also covers IPv4.
-    let reaches = |address: SocketAddr| match listen {
-        _ if address.ip().is_unspecified() || address.port() == 0 => false,
-        SocketAddr::V4(_) => address.is_ipv4(),
-        SocketAddr::V6(own) => own.ip().is_unspecified() || family(listen) == family(address),
-    };
 
-    let members = options.members().into_iter().filter(|(peer, _)| *peer > id);
-    let mut numeric = members.filter_map(|(peer, address)| Some((peer.0, address.socket()?)));
-    match numeric.find(|(_, address)| !reaches(*address)) {
-        Some((peer, address)) => Err(StartError::OutOfReach { listen, peer, address }),
-        None => Ok(()),
+    for (peer, address) in options.members() {
+        if peer > own_id
+            && let Some(address) = address.socket()
+            && !can_dial(listen, address)
+        {
+            return Err(StartError::OutOfReach { listen, peer: peer.0, address });
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a socket that is bound to `listen` can send to `peer`.
+fn can_dial(listen: SocketAddr, peer: SocketAddr) -> bool {
+    if peer.ip().is_unspecified() || peer.port() == 0 {
+        return false;
+    }
+
+    // An IPv6 wildcard socket also covers IPv4. Any other IPv6 socket needs a peer of its own family, in which an IPv4
+    // address that is mapped to IPv6 counts as IPv4.
+    let is_ipv4 = |address: SocketAddr| address.ip().to_canonical().is_ipv4();
+    match listen {
+        SocketAddr::V4(_) => peer.is_ipv4(),
+        SocketAddr::V6(own) => own.ip().is_unspecified() || is_ipv4(listen) == is_ipv4(peer),
     }
 }

@@ -41,34 +41,43 @@ pub(super) fn read_membership_files<F: Fs>(
         read_entry(log, mark.position.index).is_ok_and(|entry| CommittedEntryFingerprint::of(&entry) == *mark)
     };
 
-    // Find out from the payload lengths alone whether a client has written. A no-op has one byte. Any longer entry is a
-    // command, unless it is a configuration, or the bootstrap entry of a log without a snapshot. One command may be the
-    // entry with the cluster id. A client's write takes two commands, because the client first opens a session.
-    let others = configurations + usize::from(log.snapshot.is_none());
-    let commands =
-        log.log.iter().filter(|entry| entry.payload_len > 1).take(others + 2).count().saturating_sub(others);
-
     Ok(RecoveredMembership {
         cluster_record,
         commit_mark: marks.into_iter().flatten().find(is_in_log),
         last_starts: files.read_peer_start_records()?,
         quarantine: repair::read_quarantine(fs, dir)?,
-        has_writes: commands > 1,
+        has_writes: has_client_writes(log, configurations),
         bootstrapped_alone: false,
         lineage: None,
     })
+}
+
+/// Returns whether `log` holds a client's write, judging by the lengths of its payloads alone. `configurations` is the
+/// number of its configuration entries.
+fn has_client_writes(log: &RecoveredLog, configurations: usize) -> bool {
+    // A no-op has one byte. Any longer entry is a command, unless it is a configuration or the bootstrap entry, which
+    // is in the log until the first snapshot.
+    let bootstrap_entries = usize::from(log.snapshot.is_none());
+    let non_commands = configurations + bootstrap_entries;
+
+    // A single command may be the entry with the cluster id. A write takes two, because its client first opens a
+    // session.
+    let needed = non_commands + 2;
+    log.log.iter().filter(|entry| entry.payload_len > 1).take(needed).count() == needed
 }
 
 /// Decodes configuration entries, and returns each configuration with its log index.
 pub(super) fn decode_configurations(
     entries: &[Entry],
 ) -> Result<Vec<(Index, Arc<Configuration>)>, StartError> {
-    let read = |entry: &Entry| {
-        let broken =
-            |error| StartError::Core(format!("the configuration in entry {}: {error}", entry.position));
-        Ok((entry.position.index, Arc::new(Configuration::decode(&entry.payload).map_err(broken)?)))
-    };
-    entries.iter().map(read).collect()
+    let mut configurations = Vec::new();
+    for entry in entries {
+        let configuration = Configuration::decode(&entry.payload).map_err(|error| {
+            StartError::Core(format!("the configuration in entry {}: {error}", entry.position))
+        })?;
+        configurations.push((entry.position.index, Arc::new(configuration)));
+    }
+    Ok(configurations)
 }
 
 /// Returns the entry at `index`, from memory or from a sealed segment. Fails with a description of the cause if the
@@ -80,8 +89,8 @@ pub(super) fn read_entry(recovered: &RecoveredLog, index: Index) -> Result<Entry
 
     // A sealed segment may still hold entries that were compacted or overwritten, so check the range of the index, and
     // prefer the newest segment.
-    let base = recovered.snapshot.map_or(Index(0), |snapshot| snapshot.position.index);
-    let is_live = base < index && index <= last_sealed_index(recovered);
+    let snapshot_index = recovered.snapshot.map_or(Index(0), |snapshot| snapshot.position.index);
+    let is_live = snapshot_index < index && index <= last_sealed_index(recovered);
     let segment = recovered.sealed.iter().rev().find(|segment| is_live && segment.holds(index));
     segment
         .ok_or("the log has neither that entry nor a snapshot")?

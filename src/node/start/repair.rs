@@ -61,10 +61,9 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
 
     // Ask the other members for their configuration.
     let others = other_member_addresses(fs, options).await;
-    let Some((members, cluster_id)) = request_members(&others, identity)
-        .await
-        .filter(|(members, _)| members.cluster_version().has_dynamic_membership())
-    else {
+    let answer = request_members(&others, identity).await;
+    let usable_answer = answer.filter(|(members, _)| members.cluster_version().has_dynamic_membership());
+    let Some((members, cluster_id)) = usable_answer else {
         let configured = others.iter().map(Address::as_str).collect::<Vec<_>>().join(",");
         tracing::warn!(
             node, %dir, %damage, asked = configured,
@@ -77,13 +76,12 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
     // Compare what can still be read from the directory with what the cluster lists for this node.
     let member = members.get(node);
     let address = options.advertised_address();
+    let disk = disk_of(fs, &options.config.dir);
+    let earlier_quarantine = read_quarantine(fs, &options.config.dir).ok().flatten();
     let found = MemberRecord {
-        disk: disk_of(fs, &options.config.dir),
+        disk,
         address: Some(&address),
-        cluster_id: read_quarantine(fs, &options.config.dir)
-            .ok()
-            .flatten()
-            .and_then(|files| files.cluster_id),
+        cluster_id: earlier_quarantine.and_then(|files| files.cluster_id),
     };
     let listed = MemberRecord {
         disk: member.and_then(|member| member.disk),
@@ -163,8 +161,8 @@ pub(in crate::node) async fn quarantine_files<F: Fs>(
 
 /// Describes the files that are quarantined in `damaged/`, or returns `None` if there are none.
 ///
-/// The node deletes those files later only if their cluster id shows that they are of its cluster. Files without a readable
-/// disk id are given no cluster id, and are therefore kept.
+/// The node deletes those files later only if their cluster id shows that they are of its cluster. Files without a
+/// readable disk id are given no cluster id, and are therefore kept.
 pub(in crate::node) fn read_quarantine<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<QuarantinedFiles>> {
     let damaged = dir.join(DAMAGED);
     let names = match fs.list(&damaged) {
@@ -172,12 +170,25 @@ pub(in crate::node) fn read_quarantine<F: Fs>(fs: &F, dir: &Path) -> io::Result<
         names => names?,
     };
 
+    if !names.iter().any(|name| is_data_dir_file_name(name)) {
+        return Ok(None);
+    }
+
+    let cluster_id = quarantined_cluster_id(fs, &damaged);
+    let lineage = match disk_of(fs, &damaged) {
+        Some(disk) => read_restore_lineage(fs, &damaged, disk).ok().flatten(),
+        None => None,
+    };
+    Ok(Some(QuarantinedFiles { cluster_id, lineage }))
+}
+
+/// Returns the cluster id of the files in the directory `damaged`, or `None` if that id or their disk id is unreadable.
+fn quarantined_cluster_id<F: Fs>(fs: &F, damaged: &Path) -> Option<ClusterUuid> {
+    disk_of(fs, damaged)?;
+    if let Some(id) = read_cluster_id(fs, damaged) {
+        return Some(id);
+    }
+
     // Release 0.2.0 wrote no file `CLUSTER`, so fall back on the cluster id in the log.
-    let logged = || salvage_configurations(fs, &damaged).iter().find_map(Configuration::cluster_id);
-    let cluster_id = || disk_of(fs, &damaged).and_then(|_| read_cluster_id(fs, &damaged).or_else(logged));
-    let lineage = || read_restore_lineage(fs, &damaged, disk_of(fs, &damaged)?).ok()?;
-    Ok(names
-        .iter()
-        .any(|name| is_data_dir_file_name(name))
-        .then(|| QuarantinedFiles { cluster_id: cluster_id(), lineage: lineage() }))
+    salvage_configurations(fs, damaged).iter().find_map(Configuration::cluster_id)
 }

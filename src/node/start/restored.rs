@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use raftmap_storage::RecoveredLog;
-use raftmap_storage::types::{DiskId, Index, NodeId, Position, Term};
+use raftmap_storage::types::{Index, Position, Term};
 use tokio::time::{Instant, sleep};
 
 use super::recovered::read_entry;
@@ -32,14 +32,16 @@ const SIBLING_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a start checks whether its wait for siblings has ended.
 const SIBLING_CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Returns the lineage of a directory, brought up to date with its `log`. `stored` is the content of `LINEAGE`, and
-/// `newest` is the newest configuration in the log.
+/// Returns the lineage of a directory, brought up to date with its `log`. Returns `None` if the directory was not
+/// restored, or if its lineage is unknown.
 ///
-/// Returns `None` if the directory was not restored, or if its lineage is unknown.
+/// `stored` is the content of `LINEAGE`, `own` identifies this node and its directory, and `newest` is the newest
+/// configuration in the log.
 pub(super) fn current_lineage(
     stored: Option<RestoreLineage>,
-    (id, disk): (NodeId, DiskId),
-    (log, newest): (&RecoveredLog, &Configuration),
+    own: Incarnation,
+    log: &RecoveredLog,
+    newest: &Configuration,
     limits: &Limits,
 ) -> Option<RestoreLineage> {
     // The era counts the restores in the cluster's history.
@@ -48,28 +50,48 @@ pub(super) fn current_lineage(
     }
     let snapshot = log.snapshot?.position;
 
-    // Release 0.3.0 wrote no `LINEAGE`. An untouched restore by that release is recognized by its sole voter, which has
-    // no entries and has never voted. Its term is one above the term of the restore's sources.
-    let is_new = log.last == snapshot
-        && (log.hard_state.term, log.hard_state.vote) == (snapshot.term, None)
-        && newest.members_and_leaving_voters().count() == 1
-        && newest.has_vote(Incarnation { id, disk });
-    let base = Position { term: Term(snapshot.term.0.saturating_sub(1)), ..snapshot };
     let mut lineage = match stored {
         Some(stored) => stored,
-        None if is_new => RestoreLineage::for_restore(newest, base),
+        // Release 0.3.0 wrote no `LINEAGE`. Its restore left a snapshot whose term is one above that of the sources.
+        None if is_untouched_restore(own, log, snapshot, newest) => {
+            let base = Position { term: Term(snapshot.term.0.saturating_sub(1)), ..snapshot };
+            RestoreLineage::for_restore(newest, base)
+        }
         None => return None,
     };
 
-    // The directory stays free of writes only if its configuration is unchanged, and every entry after
-    // `no_writes_through` is still in the log and is no client's write. An unreadable entry may be a write.
-    let may_be_write =
-        |index| read_entry(log, Index(index)).map_or(true, |entry| is_client_write(&entry, limits));
-    let is_unchanged = lineage.has_restored_configuration(newest);
-    lineage.no_writes_through = lineage.no_writes_through.filter(|through| {
-        is_unchanged && snapshot.index <= *through && !(through.next().0..=log.last.index.0).any(may_be_write)
-    });
+    // The directory is still free of writes only if its configuration is unchanged, and if all entries that the lineage
+    // does not vouch for are still in the log and are no writes.
+    if let Some(through) = lineage.no_writes_through {
+        let is_free_of_writes = lineage.has_restored_configuration(newest)
+            && snapshot.index <= through
+            && !may_have_write_after(log, through, limits);
+        if !is_free_of_writes {
+            lineage.no_writes_through = None;
+        }
+    }
     Some(lineage)
+}
+
+/// Returns whether `log`, whose snapshot is at `snapshot`, is as a restore leaves it: it has no entries, and this node
+/// is its only member and has never voted.
+fn is_untouched_restore(
+    own: Incarnation,
+    log: &RecoveredLog,
+    snapshot: Position,
+    newest: &Configuration,
+) -> bool {
+    let has_never_voted = log.hard_state.term == snapshot.term && log.hard_state.vote.is_none();
+    let is_sole_voter = newest.members_and_leaving_voters().count() == 1 && newest.has_vote(own);
+    log.last == snapshot && has_never_voted && is_sole_voter
+}
+
+/// Returns whether an entry of `log` above the index `after` is a client's write, or cannot be read and so may be one.
+fn may_have_write_after(log: &RecoveredLog, after: Index, limits: &Limits) -> bool {
+    (after.next().0..=log.last.index.0).any(|index| match read_entry(log, Index(index)) {
+        Ok(entry) => is_client_write(&entry, limits),
+        Err(_) => true,
+    })
 }
 
 /// Waits briefly to see whether a node that has just started gives way to a sibling. Returns at once for a node that is
@@ -79,12 +101,12 @@ pub(super) fn current_lineage(
 pub(in crate::node) async fn yields_to_sibling_cluster(node: &Node) -> bool {
     let begun = Instant::now();
     while !node.monitor.has_stopped() {
-        let timeout =
-            match node.shared.admission().map(|admission| admission.sibling_wait()).unwrap_or_default() {
-                SiblingWait::Nothing => return false,
-                SiblingWait::Answers => FIRST_PEER_RESPONSES_TIMEOUT,
-                SiblingWait::Sibling => SIBLING_TIMEOUT,
-            };
+        let wait = node.shared.admission().map(|admission| admission.sibling_wait()).unwrap_or_default();
+        let timeout = match wait {
+            SiblingWait::Nothing => return false,
+            SiblingWait::Answers => FIRST_PEER_RESPONSES_TIMEOUT,
+            SiblingWait::Sibling => SIBLING_TIMEOUT,
+        };
 
         if begun.elapsed() >= timeout {
             return false;
@@ -92,5 +114,11 @@ pub(in crate::node) async fn yields_to_sibling_cluster(node: &Node) -> bool {
         sleep(SIBLING_CLUSTER_POLL_INTERVAL).await;
     }
 
-    matches!(node.shared.fault(), Some(StopReason::GaveWay(_))) && node.stop().await.is_err()
+    let has_given_way = matches!(node.shared.fault(), Some(StopReason::GaveWay(_)));
+    if !has_given_way {
+        return false;
+    }
+
+    // Finish the stop, which also closes the node's network. Its result is the fault that was just seen.
+    node.stop().await.is_err()
 }

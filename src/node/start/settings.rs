@@ -17,27 +17,35 @@ use super::sizes::NodeSizeLimits;
 use crate::config::{RAFT_TICK, duration_to_ticks};
 use crate::kv::Limits;
 use crate::node::StartError;
+use crate::node::core::membership::{LocalHandshake, MembershipSettings};
 use crate::node::core::replica::ReplicaConfig;
 use crate::node::core::sizes::entry_payload_max;
 use crate::node::options::{NodeOptions, Repair};
 use crate::raft::entry::BootstrapEntry;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::raft::{NodeRunId, RaftConfig, Version};
+use crate::wire::handshake::NodeProcess;
 use crate::wire::hello::MemberHello;
 
 /// The number of segments by which the log's data on disk may exceed twice the log's bound before it triggers a
 /// snapshot. A compaction deletes only whole segments, so it may leave this much behind.
 const LOG_SLACK_SEGMENTS: u64 = 4;
 
+/// The log's peak size, as a multiple of its bound.
+pub(super) const LOG_PEAK_TO_BOUND_RATIO: u64 = 2;
+
+/// The minimum of the option `startup_wait`, as a multiple of the longest election timeout.
+const STARTUP_WAIT_MIN_ELECTION_TIMEOUTS: u32 = 2;
+
 /// Returns the settings of the replica.
 pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizeLimits) -> ReplicaConfig {
     let max_raft_state = options.config.max_raft_state;
-    let frames = max_raft_state.unwrap_or(0).saturating_mul(2);
+    let log_peak_bytes = max_raft_state.unwrap_or(0).saturating_mul(LOG_PEAK_TO_BOUND_RATIO);
 
     ReplicaConfig {
         max_raft_state,
         log_growth: options.log_growth,
-        log_bytes_max: frames.saturating_add(LOG_SLACK_SEGMENTS * sizes.log.segment_bytes),
+        log_bytes_max: log_peak_bytes.saturating_add(LOG_SLACK_SEGMENTS * sizes.log.segment_bytes),
         // A read-only map must not compact, because its snapshot would stay in memory.
         shrink_threshold_bytes: if options.is_read_only() { u64::MAX } else { sizes.shrink_threshold_bytes },
         first_segment_bytes: sizes.first_segment_bytes,
@@ -70,29 +78,30 @@ pub(super) fn raft_config(
     options: &NodeOptions,
     limits: &Limits,
     sizes: &NodeSizeLimits,
-    (disk, start): (DiskId, NodeRunId),
+    disk: DiskId,
+    start: NodeRunId,
     seed: u64,
 ) -> RaftConfig {
     let config = &options.config;
-    let (heartbeat_ticks, election_min, election_max) = config.timing.heartbeat_and_election_ticks();
+    let timing = &config.timing;
 
     RaftConfig {
         id: NodeId(config.id),
         disk,
         start,
-        max_protocol: options.max_protocol, // at most the newest
+        max_protocol: options.max_protocol,
         addresses: options.members(),
         tick_ms: RAFT_TICK.as_millis() as u64,
-        election_ticks: (election_min, election_max),
+        election_ticks: (duration_to_ticks(timing.election_min), duration_to_ticks(timing.election_max)),
         startup_wait_ticks: duration_to_ticks(options.startup_wait),
         wait_unit_ticks: options.wait_unit_ticks(),
-        heartbeat_ticks,
+        heartbeat_ticks: duration_to_ticks(timing.heartbeat).max(1),
         append_bytes_max: sizes.append_bytes,
         append_entries_max: sizes.append_entries,
         inflight_appends_max: sizes.inflight_appends,
         inflight_bytes_max: sizes.inflight_bytes,
         uncommitted_bytes_max: sizes.uncommitted_bytes,
-        log_bytes_max: config.max_raft_state.map(|bound| bound.saturating_mul(2)),
+        log_bytes_max: config.max_raft_state.map(|bound| bound.saturating_mul(LOG_PEAK_TO_BOUND_RATIO)),
         payload_max: entry_payload_max(limits),
         tail_bytes: sizes.tail_bytes,
         seed,
@@ -110,8 +119,10 @@ pub(super) fn with_required_protocol(
     awaits_leader: bool,
 ) -> NodeOptions {
     let least = if awaits_leader { Version::V2 } else { Version::V1 };
-    let cluster_version =
-        configurations.last().map_or(least, |(_, configuration)| configuration.cluster_version);
+    let cluster_version = match configurations.last() {
+        Some((_, newest)) => newest.cluster_version,
+        None => least,
+    };
 
     if options.max_protocol < cluster_version {
         tracing::warn!(
@@ -124,27 +135,51 @@ pub(super) fn with_required_protocol(
     options.clone().max_protocol(options.max_protocol.max(cluster_version).0)
 }
 
-/// Returns the hello for this run. `boot` is the number of starts from this data directory. `begun` is the bootstrap
-/// entry, whose hash lets peers check that they were created with the same settings.
+/// Returns the hello for this run. `boot` is the number of starts from this data directory. `bootstrap` is the
+/// bootstrap entry, whose hash lets peers check that they were created with the same settings.
 pub(super) fn initial_hello<F: Fs>(
     options: &NodeOptions,
     wal: &Wal<F>,
     boot: u64,
-    begun: &BootstrapEntry,
+    bootstrap: &BootstrapEntry,
     limits: &Limits,
 ) -> Result<MemberHello, StartError> {
     Ok(MemberHello {
         protocol_min: Version::V1,
         protocol_max: options.max_protocol,
         features: 0,
-        cluster: begun.cluster,
+        cluster: bootstrap.cluster,
         node: NodeId(options.config.id),
         disk: wal.disk_id(),
         boot,
         group: 0,
-        bootstrap: begun.hash().map_err(bootstrap_error)?,
-        settings_text: describe_settings(&begun.voters, limits),
+        bootstrap: bootstrap.hash().map_err(bootstrap_error)?,
+        settings_text: describe_settings(&bootstrap.voters, limits),
     })
+}
+
+/// Returns the settings of the replica's membership logic, which admits peers, and bootstraps or joins a cluster.
+/// `bootstrap` is the entry that the node writes if it bootstraps a cluster later.
+pub(super) fn membership_settings(
+    options: &NodeOptions,
+    hello: MemberHello,
+    bootstrap: BootstrapEntry,
+    entropy: &RunEntropy,
+) -> MembershipSettings {
+    let config = &options.config;
+    let process = NodeProcess { id: entropy.process_id, address: options.advertised_address() };
+    let startup_wait_min = config.timing.election_max.saturating_mul(STARTUP_WAIT_MIN_ELECTION_TIMEOUTS);
+
+    MembershipSettings {
+        local: LocalHandshake { hello, process, peers: options.members(), join: options.join.clone() },
+        listen: options.private.is_none().then_some(config.listen),
+        dir: config.dir.display().to_string(),
+        wanted_role: options.wanted_role,
+        bootstrap,
+        wait_unit_ticks: options.wait_unit_ticks(),
+        random_cluster_id: entropy.cluster_id,
+        startup_wait_ticks: duration_to_ticks(options.startup_wait.max(startup_wait_min)),
+    }
 }
 
 /// The random values that one run of a node needs.
@@ -161,12 +196,11 @@ impl RunEntropy {
     /// Derives the values from `entropy` and from the node's `id`, so that nodes differ even if their entropy is equal.
     pub(super) fn new(entropy: [u8; 16], id: u64) -> Self {
         let digest = *blake3::Hasher::new().update(&entropy).update(&id.to_le_bytes()).finalize().as_bytes();
-        let number =
-            |from| digest.iter().skip(from).take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
+        let number_at = |offset: usize| u64::from_be_bytes(std::array::from_fn(|at| digest[offset + at]));
 
         Self {
-            seed: number(0),
-            process_id: number(8),
+            seed: number_at(0),
+            process_id: number_at(8),
             cluster_id: ClusterUuid::from_bytes(std::array::from_fn(|at| digest[16 + at])),
         }
     }

@@ -10,6 +10,30 @@ use crate::kv::ReadSnapshotLimits;
 use crate::node::core::tables::sizes::TableSizeLimits;
 use crate::wire::peer::ENTRIES_PER_MESSAGE_MAX;
 
+/// The size of a private map's first segment, in bytes. It is small because every open writes the unused rest of the
+/// active segment.
+const FIRST_SEGMENT_BYTES: u64 = 32 << 10;
+
+/// The upper limit of [`NodeSizeLimits::tail_bytes`], in bytes.
+const LOG_TAIL_BYTES_MAX: usize = 8 << 20;
+
+/// The log's tail in memory is at most this multiple of the log's bound.
+const LOG_TAIL_TO_BOUND_RATIO: u64 = 64;
+
+/// On a small disk, segments are sized for a log whose bound is one part in this many of the disk's capacity.
+const DISK_TO_LOG_BOUND_RATIO: u64 = 12;
+
+/// With little memory, segments are sized for a log whose bound is one part in this many of the memory. A segment is a
+/// quarter of the bound, and so a thirty-second of the memory.
+const MEMORY_TO_LOG_BOUND_RATIO: u64 = 8;
+
+/// The most segments that a compaction creates. It is worthwhile only if it frees more than that.
+const SEGMENTS_PER_COMPACTION: u64 = 2;
+
+/// The number of threads that read tables under a limit on address space. Each thread takes memory that the quota has
+/// promised to keys.
+const TABLE_READERS_WITH_LIMITED_STACKS: usize = 2;
+
 /// The internal size limits of a node. Users cannot set them, but tests and the simulator choose smaller values.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeSizeLimits {
@@ -55,12 +79,11 @@ impl NodeSizeLimits {
         Self {
             log,
             first_segment_bytes: None,
-            // A compaction may create two new segments, so it must free more than that to be worthwhile.
-            shrink_threshold_bytes: 2 * log.segment_bytes,
+            shrink_threshold_bytes: SEGMENTS_PER_COMPACTION * log.segment_bytes,
             // A follower that lags by more than the tail may need a snapshot. The tail is a large multiple of the log's
             // bound, so that a tiny bound does not cause a long series of snapshots.
             tail_bytes: max_raft_state.map_or(LOG_TAIL_BYTES_MAX, |bound| {
-                bound.saturating_mul(64).min(LOG_TAIL_BYTES_MAX as u64) as usize
+                bound.saturating_mul(LOG_TAIL_TO_BOUND_RATIO).min(LOG_TAIL_BYTES_MAX as u64) as usize
             }),
             append_bytes: 1 << 20,
             append_entries: ENTRIES_PER_MESSAGE_MAX,
@@ -86,24 +109,31 @@ impl NodeSizeLimits {
     /// Returns these sizes with smaller segments if the disk is small. `capacity` is the bytes that the disk has for
     /// the data directory, if known.
     pub(super) fn limited_to_disk(self, capacity: Option<u64>) -> Self {
-        let short = WalOptions::new(capacity.map(|capacity| capacity / 12), self.log.payload_max);
-        let segment_bytes = self.log.segment_bytes.min(short.segment_bytes);
+        let smaller_log = WalOptions::new(
+            capacity.map(|capacity| capacity / DISK_TO_LOG_BOUND_RATIO),
+            self.log.payload_max,
+        );
+        let segment_bytes = self.log.segment_bytes.min(smaller_log.segment_bytes);
         Self { log: WalOptions { segment_bytes, ..self.log }, ..self }
     }
 
     /// Returns these sizes with shorter queues and smaller segments if the usable `memory` is small. The segment size
     /// matters because entries stay in memory until their segment is full.
     pub(super) fn limited_to_memory(self, memory: Option<u64>) -> Self {
-        // A segment is a quarter of the log's bound, so this limits it to a thirty-second of the memory.
-        let short = WalOptions::new(memory.map(|memory| memory / 8), self.log.payload_max);
-        let segment_bytes = self.log.segment_bytes.min(short.segment_bytes);
+        let smaller_log =
+            WalOptions::new(memory.map(|memory| memory / MEMORY_TO_LOG_BOUND_RATIO), self.log.payload_max);
+        let segment_bytes = self.log.segment_bytes.min(smaller_log.segment_bytes);
 
-        let tables = TableSizeLimits::for_memory(memory);
+        let mut tables = TableSizeLimits::for_memory(memory);
+        if memory::limit_counts_stacks() {
+            tables.readers = TABLE_READERS_WITH_LIMITED_STACKS;
+        }
+
         let uncommitted = usize::try_from(self.uncommitted_bytes).unwrap_or(usize::MAX);
 
         Self {
             log: WalOptions { segment_bytes, ..self.log },
-            shrink_threshold_bytes: 2 * segment_bytes,
+            shrink_threshold_bytes: SEGMENTS_PER_COMPACTION * segment_bytes,
             tail_bytes: memory::queue_bytes_max(self.tail_bytes, memory),
             inflight_bytes: memory::queue_bytes_max(self.inflight_bytes, memory),
             uncommitted_bytes: memory::queue_bytes_max(uncommitted, memory) as u64,
@@ -112,20 +142,9 @@ impl NodeSizeLimits {
                 bytes: memory::queue_bytes_max(self.read_snapshots.bytes, memory),
                 ..self.read_snapshots
             },
-            // Under a limit on address space, each reader thread would take memory that the quota has promised to keys.
-            tables: TableSizeLimits {
-                readers: if memory::limit_counts_stacks() { 2 } else { tables.readers },
-                ..tables
-            },
+            tables,
             memory,
             ..self
         }
     }
 }
-
-/// The size of a private map's first segment, in bytes. It is small because every open writes the unused rest of the
-/// active segment.
-const FIRST_SEGMENT_BYTES: u64 = 32 << 10;
-
-/// The upper limit of [`NodeSizeLimits::tail_bytes`], in bytes.
-const LOG_TAIL_BYTES_MAX: usize = 8 << 20;

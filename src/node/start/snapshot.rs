@@ -19,7 +19,7 @@ use raftmap_storage::table::{TableDir, TableFormat};
 use raftmap_storage::types::{ClusterId, SnapshotId};
 
 use super::memory;
-use crate::kv::{FootprintEstimate, SnapshotDecoder, StateMachine};
+use crate::kv::{SnapshotDecoder, StateMachine};
 use crate::node::core::effects::UsageResponse;
 use crate::node::core::stop::chain;
 use crate::node::core::tables::memory::{MapUsage, MemoryNeed};
@@ -31,6 +31,10 @@ use crate::node::options::Repair;
 use crate::node::{NodeOptions, StartError};
 use crate::raft::membership::configuration::Configuration;
 
+/// The memory that a map with tables needs, as a multiple of its TTLs. Its cache and its latest changes take up to as
+/// much as the TTLs.
+const MEMORY_TO_TTL_RATIO: u64 = 2;
+
 /// The state that a node starts from, before it applies its log.
 pub(super) struct LoadedSnapshot {
     /// The cluster's configuration at the snapshot.
@@ -41,95 +45,194 @@ pub(super) struct LoadedSnapshot {
     pub(super) has_built_table: bool,
 }
 
-/// Loads the map from `snapshot`, and unlinks the tables that the snapshot does not need. The snapshot file was
-/// verified when the directory was opened.
-pub(super) fn load_recorded_snapshot<F: Fs>(
-    (fs, dir): (&F, &TableDir<F>),
-    NodeOptions { config, max_protocol, repair, .. }: &NodeOptions,
-    (snapshot, cluster): (&SnapshotId, ClusterId),
-    (sizes, registration): (TableSizeLimits, Option<&ProcessRegistration>),
-) -> Result<LoadedSnapshot, StartError> {
-    let load = || {
-        let reader = SnapshotFileReader::open_verified(fs, &config.dir, snapshot)?;
+/// Loads the recorded snapshot of one data directory.
+pub(super) struct SnapshotLoader<'a, F: Fs> {
+    pub(super) fs: &'a F,
+    pub(super) table_dir: &'a TableDir<F>,
+    pub(super) options: &'a NodeOptions,
+    /// The cluster name that the snapshot must have.
+    pub(super) cluster: ClusterId,
+    /// The node's memory, and the size at which its map moves to tables.
+    pub(super) sizes: TableSizeLimits,
+    /// The node's entry in the list of this process's maps. `None` if the node disregards other maps.
+    pub(super) registration: Option<&'a ProcessRegistration>,
+}
+
+/// The sizes of a snapshot that holds all pairs, in bytes.
+#[derive(Clone, Copy, Debug)]
+struct SnapshotSize {
+    /// The length of the snapshot file.
+    file_bytes: u64,
+    /// The estimated memory of the loaded map.
+    loaded_bytes: u64,
+    /// The disk space needed to copy the pairs into a table.
+    conversion_bytes: u64,
+}
+
+impl<F: Fs> SnapshotLoader<'_, F> {
+    /// Loads the map from `snapshot`, and unlinks the tables that the snapshot does not need. The snapshot file was
+    /// verified when the directory was opened.
+    pub(super) fn load_recorded_snapshot(&self, snapshot: &SnapshotId) -> Result<LoadedSnapshot, StartError> {
+        self.load(snapshot).map_err(|error| match error {
+            SnapshotLoadError::File(error) => {
+                OpenError::from_snapshot_error(error, &self.options.config.dir, snapshot.position).into()
+            }
+            SnapshotLoadError::Memory(shortage) => StartError::Memory(shortage.to_string()),
+            error => StartError::Snapshot(chain(&error)),
+        })
+    }
+
+    /// Loads `snapshot` according to the three cases in the module's documentation.
+    fn load(&self, snapshot: &SnapshotId) -> Result<LoadedSnapshot, SnapshotLoadError> {
+        let reader = SnapshotFileReader::open_verified(self.fs, &self.options.config.dir, snapshot)?;
         let index = snapshot.position.index.0;
-        let configuration = load::read_configuration_of_cluster(&reader, cluster)?;
-        let start = reader.content().next().transpose()?.unwrap_or_default();
-        let has_tables = SnapshotDecoder::needs_tables(&start);
-        let FootprintEstimate { bytes, ttl_bytes } =
-            SnapshotDecoder::estimate_footprint(&start, snapshot.length);
-        // Before anything is loaded: other maps may be opened at the same time.
-        let held = if has_tables { ttl_bytes } else { bytes };
-        let peak_bytes = if has_tables { 0 } else { bytes };
-        let usage = MapUsage { bytes: held, has_tables, peak_bytes, memory_bytes: sizes.memory_bytes };
-        let UsageResponse { share, others_bytes } =
-            registration.map_or(UsageResponse::ALONE, |it| it.report(usage));
-        let memory = sizes.memory_bytes.saturating_sub(others_bytes);
-        // Other maps make room for TTLs, but for their own.
-        let memory_for_ttls = sizes.memory_bytes.saturating_sub(2 * share.others_ttl_bytes);
+        let configuration = load::read_configuration_of_cluster(&reader, self.cluster)?;
+
+        // The first chunk of the content tells where the pairs are, and how much memory they take.
+        let head = reader.content().next().transpose()?.unwrap_or_default();
+        let has_tables = SnapshotDecoder::needs_tables(&head);
+        let footprint = SnapshotDecoder::estimate_footprint(&head, snapshot.length);
+
+        // Case 1: the pairs are in tables.
         if has_tables {
-            MemoryNeed::Ttls.check(ttl_bytes, memory_for_ttls)?;
-            let map = match dir.recover(index) {
-                Err(SnapshotError::Missing { .. })
-                    if *repair != Repair::Never && dir.has_dropped_tables() =>
-                {
-                    dir.recover(0)?;
-                    tables::load_map_without_tables(&reader, dir)?
-                }
-                found => tables::load_map_with_tables(&reader, found?)?,
-            };
+            let others = self.report_usage_with_tables(footprint.ttl_bytes);
+            MemoryNeed::Ttls.check(footprint.ttl_bytes, self.memory_for_ttls(others))?;
+            let map = self.load_on_tables(&reader, index)?;
             return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
         }
-        dir.recover(0)?;
-        let is_allowed = configuration.members_and_leaving_voters().map(|(id, _)| id.0).eq([config.id])
-            && max_protocol.allows_tables()
-            || configuration.cluster_version.allows_tables();
+
+        // The snapshot holds all pairs, so any tables in the directory are left over, and are unlinked.
+        let others = self.report_usage_in_memory(footprint.bytes);
+        self.table_dir.recover(0)?;
         let format = tables::table_format_at(configuration.cluster_version);
-        let needed = tables::room_to_convert_snapshot(&start, snapshot.length, format);
-        let has_room = || dir.capacity_bytes_for_tables().is_none_or(|room| room > needed);
-        let stays_in_memory = if !sizes.merges_enabled {
-            MemoryNeed::ReadOnly.check(bytes, memory)?;
-            true
-        } else if !is_allowed || sizes.map_bytes == u64::MAX {
-            // Such a node has always been let beyond the memory that it was given.
-            if bytes > sizes.memory_bytes / 2 {
-                MemoryNeed::TablesNotAllowed.check(bytes, memory::usable_memory(None).unwrap_or(u64::MAX))?;
-            }
-            true
-        } else if snapshot.length.max(bytes / 2) <= sizes.within_process(share).map_bytes {
-            true
-        } else if !has_room() {
-            MemoryNeed::NoRoomForTables.check(bytes, memory)?;
-            tracing::warn!(
-                bytes = snapshot.length,
-                "the map is larger than this node's memory allows with a margin, and the disk has no room to move it to a table: \
-                 free some space"
-            );
-            true
-        } else {
-            false
+        let size = SnapshotSize {
+            file_bytes: snapshot.length,
+            loaded_bytes: footprint.bytes,
+            conversion_bytes: tables::room_to_convert_snapshot(&head, snapshot.length, format),
         };
-        if stays_in_memory {
+
+        // Case 2: the pairs are loaded into memory.
+        if self.stays_in_memory(&configuration, size, others)? {
             let map = load::read_map_from_snapshot(&reader)?;
             return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
         }
-        let ttl_bytes = if format == TableFormat::First { ttl_bytes } else { 0 };
-        MemoryNeed::Ttls.check(ttl_bytes, memory_for_ttls)?;
-        if let Some(registration) = registration {
-            registration.report(MapUsage { bytes: ttl_bytes, has_tables: true, peak_bytes: 0, ..usage });
-        }
+
+        // Case 3: the pairs move to a table. The first table format cannot hold TTLs, which then stay in memory.
+        let ttl_bytes = if format == TableFormat::First { footprint.ttl_bytes } else { 0 };
+        MemoryNeed::Ttls.check(ttl_bytes, self.memory_for_ttls(others))?;
+        self.report_usage_with_tables(ttl_bytes);
         tracing::info!(
             bytes = snapshot.length,
             "the map is larger than this node's memory allows, and moves to a table on disk"
         );
-        let mut spilling = TableConverter::new(dir, index, format);
-        reader.content().try_for_each(|chunk| chunk.map(|chunk| spilling.feed(&chunk)))?;
-        Ok(LoadedSnapshot { configuration, map: spilling.finish(&reader)?, has_built_table: true })
-    };
-    load().map_err(|error| match error {
-        SnapshotLoadError::File(error) => {
-            OpenError::from_snapshot_error(error, &config.dir, snapshot.position).into()
+
+        let mut converter = TableConverter::new(self.table_dir, index, format);
+        for chunk in reader.content() {
+            converter.feed(&chunk?);
         }
-        SnapshotLoadError::Memory(shortage) => StartError::Memory(shortage.to_string()),
-        error => StartError::Snapshot(chain(&error)),
-    })
+        Ok(LoadedSnapshot { configuration, map: converter.finish(&reader)?, has_built_table: true })
+    }
+
+    /// Opens the tables of the snapshot at log index `index`, and returns the map on top of them.
+    fn load_on_tables(
+        &self,
+        reader: &SnapshotFileReader,
+        index: u64,
+    ) -> Result<StateMachine, SnapshotLoadError> {
+        match self.table_dir.recover(index) {
+            // The member has dropped its tables on purpose, and will receive the pairs from its leader again.
+            Err(SnapshotError::Missing { .. })
+                if self.options.repair != Repair::Never && self.table_dir.has_dropped_tables() =>
+            {
+                self.table_dir.recover(0)?;
+                tables::load_map_without_tables(reader, self.table_dir)
+            }
+            found => tables::load_map_with_tables(reader, found?),
+        }
+    }
+
+    /// Decides whether a snapshot that holds all pairs is loaded into memory (`true`) or copied into a table (`false`).
+    /// Fails if the map cannot move to a table, and does not fit into memory either.
+    fn stays_in_memory(
+        &self,
+        configuration: &Configuration,
+        size: SnapshotSize,
+        others: UsageResponse,
+    ) -> Result<bool, SnapshotLoadError> {
+        let free_memory = self.sizes.memory_bytes.saturating_sub(others.others_bytes);
+
+        // A read-only map cannot write a table.
+        if !self.sizes.merges_enabled {
+            MemoryNeed::ReadOnly.check(size.loaded_bytes, free_memory)?;
+            return Ok(true);
+        }
+
+        // A node that may not use tables is allowed to exceed its `memory` option, but not the memory of its process.
+        if !self.may_move_to_tables(configuration) {
+            if size.loaded_bytes > self.sizes.memory_bytes / 2 {
+                let process_memory = memory::usable_memory(None).unwrap_or(u64::MAX);
+                MemoryNeed::TablesNotAllowed.check(size.loaded_bytes, process_memory)?;
+            }
+            return Ok(true);
+        }
+
+        // The map is small enough. Its size is that of the file, unless the loaded map takes more than twice as much.
+        let map_bytes = size.file_bytes.max(size.loaded_bytes / 2);
+        if map_bytes <= self.sizes.within_process(others.share).map_bytes {
+            return Ok(true);
+        }
+
+        // The map should move to a table, but can do so only if the disk can hold that table.
+        let disk_capacity = self.table_dir.capacity_bytes_for_tables();
+        let fits_disk = disk_capacity.is_none_or(|capacity| capacity > size.conversion_bytes);
+        if fits_disk {
+            return Ok(false);
+        }
+
+        MemoryNeed::NoRoomForTables.check(size.loaded_bytes, free_memory)?;
+        tracing::warn!(
+            bytes = size.file_bytes,
+            "the map is larger than this node's memory allows with a margin, and the disk has no room to move it to a table: \
+             free some space"
+        );
+        Ok(true)
+    }
+
+    /// Returns whether the cluster and the node's settings allow tables. Tables came with protocol 4, so a cluster
+    /// needs that cluster version. A node that is alone needs only to allow that protocol itself.
+    fn may_move_to_tables(&self, configuration: &Configuration) -> bool {
+        let members = configuration.members_and_leaving_voters().map(|(id, _)| id.0);
+        let is_alone = members.eq([self.options.config.id]);
+        let version_allows_tables = configuration.cluster_version.allows_tables()
+            || (is_alone && self.options.max_protocol.allows_tables());
+
+        let never_moves = self.sizes.map_bytes == u64::MAX;
+        version_allows_tables && !never_moves
+    }
+
+    /// Tells the other maps of the process that this map keeps `bytes` in memory. Returns what they leave to this map.
+    fn report_usage_in_memory(&self, bytes: u64) -> UsageResponse {
+        let memory_bytes = self.sizes.memory_bytes;
+        self.report_usage(MapUsage { bytes, has_tables: false, peak_bytes: bytes, memory_bytes })
+    }
+
+    /// Tells the other maps of the process that this map has tables, and keeps only `ttl_bytes` of TTLs in memory.
+    /// Returns what they leave to this map.
+    fn report_usage_with_tables(&self, ttl_bytes: u64) -> UsageResponse {
+        let memory_bytes = self.sizes.memory_bytes;
+        self.report_usage(MapUsage { bytes: ttl_bytes, has_tables: true, peak_bytes: 0, memory_bytes })
+    }
+
+    fn report_usage(&self, usage: MapUsage) -> UsageResponse {
+        match self.registration {
+            Some(registration) => registration.report(usage),
+            None => UsageResponse::ALONE,
+        }
+    }
+
+    /// Returns the bytes of memory that this map can count on for its TTLs. The other maps of the process can move
+    /// their pairs to tables, but must keep the memory for their own TTLs.
+    fn memory_for_ttls(&self, others: UsageResponse) -> u64 {
+        self.sizes.memory_bytes.saturating_sub(MEMORY_TO_TTL_RATIO * others.share.others_ttl_bytes)
+    }
 }

@@ -92,9 +92,8 @@ fn check_tables_are_present<F: Fs>(
 
     // Nothing is missing if the snapshot holds the pairs itself, or if the member has dropped its tables on purpose, to
     // receive the map from its leader again.
-    if !snapshot_needs_tables(&SnapshotFileReader::open_verified(fs, log.dir, snapshot)?)?
-        || tables.has_dropped_tables()
-    {
+    let needs_tables = snapshot_needs_tables(&SnapshotFileReader::open_verified(fs, log.dir, snapshot)?)?;
+    if !needs_tables || tables.has_dropped_tables() {
         return Ok(());
     }
 
