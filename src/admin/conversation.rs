@@ -1,4 +1,8 @@
-//! A connection to one server for a series of requests, without the retries and redirects of a client.
+//! A connection to one specific server, for a series of requests.
+//!
+//! The ordinary client, `Clerk`, retries its requests and follows redirects to the leader. That is wrong for questions
+//! about one node, such as its status, and for downloading a backup that only one member holds. An [`AdminConnection`]
+//! sends each request once, to one server, and waits for the response.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,21 +16,27 @@ use crate::clerk::machine::servers::ConnectFailureKind;
 use crate::wire::WireError;
 use crate::wire::client::{ReportedClusterId, Request, RequestBody, Response, ResponseBody};
 
-/// Handshake attempts before a refusal counts as final. A busy server also aborts a handshake that takes too long.
+/// The number of refused handshakes after which the refusal counts as final. One refusal proves little, because a busy
+/// server also aborts a handshake that takes too long.
 const HANDSHAKE_ATTEMPTS_MAX: u32 = 5;
 
 /// Sequential requests to one server, each with its own timeout.
 pub(crate) struct AdminConnection {
     server: SocketAddr,
+    /// How long the server may take to answer one request.
     timeout: Duration,
+    /// The sending side of the connection.
     link: ServerLink,
     /// Dropping the connector closes its connections.
     _connector: Connector,
+    /// The receiving side of the connection. The channel closes when the connection ends.
     responses: mpsc::UnboundedReceiver<Result<Response, WireError>>,
+    /// The id of the latest request. Ids begin at 1.
     last_request_id: u64,
 }
 
 impl AdminConnection {
+    /// Connects to `server` from the local `endpoint`. `timeout` applies to each handshake, and later to each request.
     pub(crate) async fn connect(
         server: SocketAddr,
         endpoint: ClientEndpoint,
@@ -34,6 +44,7 @@ impl AdminConnection {
     ) -> Result<Self> {
         let (sender, responses) = mpsc::unbounded_channel();
         let connector = Connector::new(endpoint);
+
         let mut handshakes = 1;
         let link = loop {
             match connector.connect(server, timeout, ResponseForwarder(sender.clone())).await {
@@ -47,23 +58,31 @@ impl AdminConnection {
                 Err(failure) => return Err(Error::Unreachable { server, why: failure.why }),
             }
         };
+
         Ok(Self { server, timeout, link, _connector: connector, responses, last_request_id: 0 })
     }
 
-    /// Whether the server can decode the requests that version 0.3.0 added.
+    /// Returns whether the server can decode the requests that release 0.3.0 added. That release also began to report
+    /// its cluster id to each new connection, which is how it is recognized.
     pub(crate) fn server_supports_0_3(&self) -> bool {
         self.link.cluster_info().cluster != ReportedClusterId::NotReported
     }
 
+    /// Sends a request, and waits for the response. A refusal by the server is returned as an error.
+    ///
+    /// Responses are not matched by id, so the connection must not be used again after a timeout.
     pub(crate) async fn request(&mut self, body: RequestBody) -> Result<ResponseBody> {
         let unreachable = |why: String| Error::Unreachable { server: self.server, why };
+
         self.last_request_id += 1;
         if self.link.send(Request { id: self.last_request_id, body }) != SendOutcome::Sent {
             return Err(unreachable("connection closed".into()));
         }
+
         let answer = tokio::time::timeout(self.timeout, self.responses.recv()).await;
         let answer = answer.map_err(|_| Error::NoAnswer { deadline: self.timeout })?;
         let response = answer.ok_or_else(|| unreachable("connection closed".into()))?;
+
         match response.map_err(|error| Error::Protocol(error.to_string()))? {
             // A server responds with id 0 to a request that it cannot decode.
             Response { id: 0, .. } => {

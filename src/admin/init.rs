@@ -1,4 +1,17 @@
 //! `init`: bootstraps a cluster on nodes that were started with `--join`.
+//!
+//! Such a node never creates a cluster by itself, so that it cannot create a second cluster after losing its data. It
+//! waits until `init` is called with the list of initial members. `init` repeats these steps until the cluster serves
+//! or its time is up:
+//!
+//! 1. It asks every listed node how far it is on its way into a cluster.
+//! 2. [`init_plan`] derives the next step from the answers.
+//! 3. If all nodes are empty, [`init_addresses`] checks the addresses that they were configured with. The node with the
+//!    lowest id is then asked to bootstrap. That node starts as the only voter, and adds the others.
+//! 4. If a cluster exists, `init` tries a read, and returns if the read succeeds.
+//!
+//! Every step starts from a fresh poll, which is why a call may be repeated or cancelled. This module does the I/O, and
+//! the two modules above make the decisions.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,9 +33,12 @@ use crate::wire::members::{Address, MEMBERS_MAX};
 
 /// How long a node may take to respond to one request.
 const INIT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longer than `INIT_REQUEST_TIMEOUT`, because only the response to the bootstrap request shows that this call created the cluster.
+
+/// How long a node may take to respond to the bootstrap request. This is longer than for other requests, because only
+/// that response shows that this call created the cluster.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two polls of the nodes.
+
+/// The pause between two polls of the nodes.
 const INIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of [`init`]: a cluster that serves.
@@ -43,7 +59,7 @@ pub enum InitError {
     /// The list of members is invalid. Nothing was sent.
     #[error("{0}")]
     Members(String),
-    /// There is no identity, or it cannot be used. Nothing was sent.
+    /// There is no certificate to connect with, or it cannot be used. Nothing was sent.
     #[error(transparent)]
     Connect(#[from] ConnectError),
     /// The nodes cannot form one cluster in their present state. Fix what the message names.
@@ -52,7 +68,8 @@ pub enum InitError {
     /// Not every node was ready in time, and this call changed nothing. Call again.
     #[error("no cluster was bootstrapped: {0}")]
     NotReady(String),
-    /// A cluster was or may have been bootstrapped, and did not serve in time. The nodes continue; call again to wait for them.
+    /// A cluster was or may have been bootstrapped, and did not serve in time. The nodes continue; call again to wait
+    /// for them.
     #[error("the cluster does not serve yet: {waits_for}; run init again to keep waiting")]
     Unfinished {
         /// A description of what is still missing.
@@ -61,11 +78,16 @@ pub enum InitError {
 }
 
 /// Bootstraps a cluster with these initial members, and returns once it serves. Each member must run with
-/// [`NodeOptions::join`](crate::NodeOptions::join), so that it never bootstraps by itself. Needs a member or operator identity.
+/// [`NodeOptions::join`](crate::NodeOptions::join), so that it never bootstraps by itself. Needs the certificate of a
+/// member or of an operator.
 ///
-/// A cluster is bootstrapped only if every listed node responds with its listed id, also at the address that it advertises, is
-/// empty, and has heard of no cluster. The list must have the lowest id of the nodes that wait at their join addresses. An existing
-/// cluster is left unchanged. The call may therefore be repeated, run concurrently, or cancelled.
+/// A cluster is bootstrapped only if all of the following hold:
+///
+/// - Every listed node responds with its listed id, both at its listed address and at the address that it advertises.
+/// - Every listed node is empty, and has heard of no cluster.
+/// - The list includes the lowest id among the nodes that wait at the join addresses of the listed nodes.
+///
+/// An existing cluster is left unchanged. The call may therefore be repeated, run concurrently, or cancelled.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -96,7 +118,8 @@ pub async fn init(
     init_with_progress(members, options, timeout, |_| {}).await
 }
 
-/// As [`init`], and calls `progress` after each poll of the nodes with a description of what it is waiting for.
+/// Bootstraps a cluster as [`init`] does. After each poll of the nodes, calls `progress` with a description of what the
+/// call is waiting for.
 ///
 /// # Errors
 /// See [`InitError`].
@@ -107,8 +130,11 @@ pub async fn init_with_progress(
     mut progress: impl FnMut(&str),
 ) -> Result<Initialized, InitError> {
     check_member_list(members).map_err(InitError::Members)?;
+
+    // Fail early if the certificate is unusable. The polls would report that as nodes that do not answer.
     let addresses: Vec<Address> = members.iter().map(|(_, address)| address.clone()).collect();
     options.new_endpoint(&addresses)?;
+
     let mut run = ClusterInitRun {
         options,
         created: false,
@@ -125,10 +151,13 @@ pub async fn init_with_progress(
             tokio::time::sleep(INIT_POLL_INTERVAL).await;
         }
     };
+
+    // A timeout too large to add to the clock means no timeout.
     let ended = match end {
         Some(end) => tokio::time::timeout_at(end, steps).await.ok(),
         None => Some(steps.await),
     };
+
     match ended {
         Some(cluster_id) => cluster_id.map(|cluster_id| Initialized { cluster_id, created: run.created }),
         None if run.has_begun => Err(InitError::Unfinished { waits_for: run.waits_for }),
@@ -136,11 +165,12 @@ pub async fn init_with_progress(
     }
 }
 
-/// Checks the number of members, and that each has an id and an address of its own. The error says what is wrong.
+/// Checks the number of members, and that each member has its own id and its own address. The error says what is wrong.
 pub(crate) fn check_member_list(members: &[(u64, Address)]) -> Result<(), String> {
     if !(1..=MEMBERS_MAX).contains(&members.len()) {
         return Err(format!("{} members are listed: a cluster has 1 to {MEMBERS_MAX}", members.len()));
     }
+
     for (at, (id, address)) in members.iter().enumerate() {
         match members.iter().take(at).find(|(other, there)| other == id || there == address) {
             _ if *id == 0 => return Err("node 0 is listed: node ids begin at 1".into()),
@@ -151,15 +181,18 @@ pub(crate) fn check_member_list(members: &[(u64, Address)]) -> Result<(), String
             None => {}
         }
     }
+
     Ok(())
 }
 
 /// The state of one call of [`init`].
 struct ClusterInitRun<'a> {
     options: &'a ConnectOptions,
+    /// Whether a node has confirmed that this call bootstrapped the cluster.
     created: bool,
-    /// A cluster was seen, or a request to bootstrap one was sent.
+    /// Whether a cluster was seen, or a request to bootstrap one was sent. This decides which error a timeout gives.
     has_begun: bool,
+    /// What the call is waiting for, in words for the progress callback and for the error after a timeout.
     waits_for: String,
 }
 
@@ -179,9 +212,11 @@ impl ClusterInitRun<'_> {
                 self.waits_for = format!(
                     "waiting for cluster {cluster_id} to have a quorum (if a majority of its data directories is lost, see `raftmap::restore`)"
                 );
+
                 let clerk = Clerk::connect_pinned(&addresses, self.options, cluster_id)?
                     .with_deadline(INIT_REQUEST_TIMEOUT);
                 let is_read = clerk.read_index().await.is_ok();
+
                 // During the joint consensus that promotes the others, the cluster still depends on its first member.
                 let depends_on_one =
                     |found: Members| found.voters() == 1 && members.len() > 1 && self.created;
@@ -194,13 +229,18 @@ impl ClusterInitRun<'_> {
             }
             InitStep::AwaitNodes(why) => self.waits_for = why,
         }
+
         Ok(None)
     }
 
+    /// Asks the member with the lowest id to bootstrap the cluster. Fails only if the client is not allowed to ask.
+    /// After any other failure, the next poll shows what happened.
     async fn bootstrap(&mut self, init: ClusterInitRequest) -> Result<(), InitError> {
         let Some(first) = init.members.first().cloned() else { return Ok(()) };
+
         self.has_begun = true;
         self.waits_for = format!("waiting for node {} to bootstrap", first.incarnation.id);
+
         match resolve_and_request(&first.address, self.options, BOOTSTRAP_TIMEOUT, RequestBody::Init(init))
             .await
         {
@@ -210,11 +250,13 @@ impl ClusterInitRun<'_> {
             Some(Err(error)) => self.waits_for = format!("{} ({})", self.waits_for, chain(&error)),
             None => {}
         }
+
         Ok(())
     }
 }
 
-/// Asks all nodes at once which cluster they belong to.
+/// Asks all listed nodes at once which cluster they belong to, and returns the answers by node id. Fails if a node is
+/// too old to take part in `init`.
 async fn request_cluster_infos(
     members: &[(u64, Address)],
     options: &ConnectOptions,
@@ -230,6 +272,7 @@ async fn request_cluster_infos(
             )
         });
     }
+
     let inspected = |(id, answer, address)| match answer {
         Some(Ok(ResponseBody::ClusterInfo(info))) => Ok((id, (address, Ok(info)))),
         Some(Ok(_) | Err(Error::Unsupported(_))) => {
@@ -243,11 +286,13 @@ async fn request_cluster_infos(
     asking.join_all().await.into_iter().map(inspected).collect()
 }
 
-/// Dials the addresses on the nodes' command lines. Returns what to wait for, if anything.
+/// Checks the addresses that the members advertise and join at. Returns `None` if `init` may bootstrap, and otherwise a
+/// reason to wait.
 async fn check_node_addresses(
     init: &ClusterInitRequest,
     options: &ConnectOptions,
 ) -> Result<Option<String>, InitError> {
+    // Ask each member which addresses it was configured with.
     let mut reported = ReportedAddresses::new();
     for member in &init.members {
         let id = member.incarnation.id.0;
@@ -256,6 +301,8 @@ async fn check_node_addresses(
         };
         reported.extend(addresses.map(|addresses| (id, addresses)));
     }
+
+    // Find out who answers at those that are not in the member list.
     let mut asking = tokio::task::JoinSet::new();
     for address in init_addresses::unlisted_addresses_to_dial(init, &reported) {
         let options = options.clone();
@@ -268,6 +315,7 @@ async fn check_node_addresses(
             Some((address, info))
         });
     }
+
     init_addresses::check_reported_addresses(
         init,
         &reported,
@@ -275,8 +323,10 @@ async fn check_node_addresses(
     )
 }
 
-/// `None`: the node does not answer. `Some(None)`: it is too old to report its addresses.
+/// Asks `node` for the addresses that it was configured with. Returns `None` if the node does not answer, and
+/// `Some(None)` if it is too old to report them.
 async fn request_addresses(node: &Address, options: &ConnectOptions) -> Option<Option<NodeAddresses>> {
+    // An old node cannot decode the request for its addresses. Only nodes that can decode it have this metric.
     let ResponseBody::Metrics(metrics) =
         resolve_and_request(node, options, INIT_REQUEST_TIMEOUT, RequestBody::Metrics).await?.ok()?
     else {
@@ -285,6 +335,7 @@ async fn request_addresses(node: &Address, options: &ConnectOptions) -> Option<O
     if !metrics.counters.contains_key(WRONG_ADDRESSES_GAUGE) {
         return Some(None);
     }
+
     let ResponseBody::Addresses(addresses) =
         resolve_and_request(node, options, INIT_REQUEST_TIMEOUT, RequestBody::Addresses).await?.ok()?
     else {
@@ -293,7 +344,8 @@ async fn request_addresses(node: &Address, options: &ConnectOptions) -> Option<O
     Some(Some(*addresses))
 }
 
-/// Sends a request to the node at `address`. `None`: the name does not resolve, which may change while `init` runs.
+/// Resolves `address`, and sends one request to the node there. Returns `None` if the name does not resolve, which may
+/// change while `init` runs.
 async fn resolve_and_request(
     address: &Address,
     options: &ConnectOptions,

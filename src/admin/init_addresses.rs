@@ -1,8 +1,19 @@
-//! The last check of `init` before it bootstraps: who answers at the addresses on the nodes' command lines. No I/O, so the
-//! simulator runs it too.
+//! The last check before `init` bootstraps a cluster: who answers at the addresses that the nodes were configured with.
 //!
-//! Each node must answer where it advertises. And two calls with different lists must not both bootstrap: the request goes to the
-//! lowest listed id, which accepts only one, so a list must have the lowest id of all nodes that wait at the `--join` addresses.
+//! The *listed* nodes are those in the member list that was given to `init`. Each of them reports the address that it
+//! *advertises* to others, and its *join addresses* (`--join`), at which it looks for a cluster. `init` dials those
+//! addresses, and this module judges the answers by two rules:
+//!
+//! 1. Each listed node must be the node that answers at its advertised address. Otherwise the other members would not
+//!    find it there.
+//! 2. Two calls of `init` with different lists must not both bootstrap. A call sends its request to its lowest listed
+//!    id, and a node accepts only one request. It is therefore enough that every list contains the lowest id of all
+//!    nodes that wait at the join addresses.
+//!
+//! For example, suppose that nodes 1 to 3 name each other as join addresses. The list `[2, 3]` is refused, because a
+//! concurrent call with the list `[1]` would create a second cluster. The list `[1, 2]` is accepted.
+//!
+//! The module does no I/O, so the simulator runs it too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +22,12 @@ use crate::wire::addresses::{AddressFault, NodeAddresses, WrongAddress};
 use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterInitRequest, InitialMember};
 use crate::wire::members::Address;
 
-/// The addresses of the listed nodes, by id. Nodes of version 0.3.0 do not report them.
+/// The addresses that the listed nodes have reported, by node id. A node of release 0.3.0 cannot report them, and is
+/// left out.
 pub type ReportedAddresses = BTreeMap<u64, NodeAddresses>;
 
-/// The addresses that `init` has not dialled yet.
+/// Returns the advertised addresses and the join addresses that are not in the member list. `init` has yet to dial
+/// these.
 pub fn unlisted_addresses_to_dial(
     init: &ClusterInitRequest,
     reported: &ReportedAddresses,
@@ -23,10 +36,14 @@ pub fn unlisted_addresses_to_dial(
     all.filter(|address| member_listed_at(init, address).is_none()).cloned().collect()
 }
 
-/// What `init` must wait for, if anything. `found` has the nodes that answered at the addresses of [`unlisted_addresses_to_dial`].
+/// Checks the addresses of all listed nodes. Returns `None` if `init` may bootstrap, and otherwise the first reason to
+/// wait.
+///
+/// `found` has the responses from the addresses of [`unlisted_addresses_to_dial`]. An address at which nobody answered
+/// is missing from it.
 ///
 /// # Errors
-/// A node advertises a wrong address, or the list lacks a node.
+/// Fails if a node advertises a wrong address, or if the list lacks a node that it must contain.
 pub fn check_reported_addresses(
     init: &ClusterInitRequest,
     reported: &ReportedAddresses,
@@ -35,14 +52,18 @@ pub fn check_reported_addresses(
     let mut waits_for = None;
     for member in &init.members {
         let Some(addresses) = reported.get(&member.incarnation.id.0) else { continue };
+
         waits_for = waits_for.or(check_advertised_address(init, member, addresses, found)?);
         for (address, other) in addresses.join.iter().filter_map(|at| Some((at, found.get(at)?))) {
             waits_for = waits_for.or(check_unlisted_node(init, address, other)?);
         }
     }
+
     Ok(waits_for)
 }
 
+/// Checks that `member` answers at the address that it advertises. Returns a reason to wait if nobody answers there,
+/// and fails if the address is wrong.
 fn check_advertised_address(
     init: &ClusterInitRequest,
     member: &InitialMember,
@@ -52,6 +73,7 @@ fn check_advertised_address(
     let node = member.incarnation.id.0;
     let wrong =
         |fault| WrongAddress { node, address: advertised.clone(), is_advertised: true, fault }.to_string();
+
     let listed =
         member_listed_at(init, advertised).map(|there| (there.incarnation.id.0, there.incarnation.disk));
     let is_remote = |other: &InitialMember| other.address.socket().is_some() && !other.address.is_loopback();
@@ -62,13 +84,17 @@ fn check_advertised_address(
         Some((id, _)) if id != node => AddressFault::OtherNode(id),
         Some((_, disk)) if disk != member.incarnation.disk => AddressFault::SameId,
         Some(_) => return Ok(None),
-        // The members' names may not resolve where `init` runs.
+        // The node has reached itself at the address. That suffices, because the members' names may not resolve where
+        // `init` runs.
         None if *is_confirmed && !advertised.is_loopback() => return Ok(None),
         None => return Ok(Some(wrong(AddressFault::NoAnswer))),
     };
+
     Err(InitError::Refused(format!("{} with `NodeOptions::advertise`", wrong(fault))))
 }
 
+/// Checks the node `other`, which answered at a join address that is not in the member list. Returns a reason to wait
+/// if that node knows of a cluster, and fails if the list must contain the node.
 fn check_unlisted_node(
     init: &ClusterInitRequest,
     address: &Address,
@@ -77,7 +103,9 @@ fn check_unlisted_node(
     let id = other.node;
     let is_listed = init.members.iter().any(|member| member.incarnation.disk == other.disk);
     let is_lowest = init.members.iter().all(|member| id < member.incarnation.id.0);
+
     match other.state {
+        // The address is only another name for a listed node.
         _ if is_listed => Ok(None),
         BootstrapState::AwaitsInit if is_lowest && !other.is_learner => Err(InitError::Refused(format!(
             "node {id} at {address} waits for init too, and is not listed, so another init could make a second cluster of it: \
@@ -92,6 +120,7 @@ fn check_unlisted_node(
     }
 }
 
+/// Returns the member that the list gives for `address`.
 fn member_listed_at<'a>(init: &'a ClusterInitRequest, address: &Address) -> Option<&'a InitialMember> {
     init.members.iter().find(|member| member.address == *address)
 }
@@ -104,7 +133,8 @@ mod tests {
     use crate::wire::cluster::BootstrapState::{AwaitsInit, HasLog, Initializing};
     use crate::wire::members::Incarnation;
 
-    /// Nodes 2 and 3 are listed, and have node 1 or 4 at `other:1` among their join addresses. Node 3 advertises `advertised`.
+    /// Nodes 2 and 3 are listed, and have node 1 or 4 at `other:1` among their join addresses. Node 3 advertises
+    /// `advertised`.
     fn describe_check(
         advertised: &str,
         is_confirmed: bool,

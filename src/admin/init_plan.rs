@@ -1,4 +1,11 @@
-//! Decides the next step of `init` from the states that the listed nodes report. No I/O, so the simulator runs it too.
+//! Decides the next step of `init`, the call that bootstraps a cluster from a list of nodes.
+//!
+//! `init` polls every listed node for its [`BootstrapState`] and its cluster id, and passes the answers to
+//! [`next_init_step`]. The danger is to create a second cluster beside one that exists. So any sign of a cluster makes
+//! `init` wait for that cluster, and it bootstraps only if every listed node answers, is empty, and has heard of no
+//! cluster.
+//!
+//! The module does no I/O, so the simulator runs it too.
 
 use std::collections::BTreeMap;
 
@@ -14,29 +21,33 @@ pub type InspectedNode = (Address, Result<ClusterInfo, String>);
 /// The next step of `init`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InitStep {
-    /// Send this request to its first member, then poll again.
+    /// Send this request to the first member that it lists, then poll again.
     Bootstrap(ClusterInitRequest),
-    /// A cluster exists on the nodes at these addresses: `init` is done once it serves a read.
+    /// The cluster with this id exists on the nodes at these addresses. `init` is done once that cluster serves a read.
     AwaitRead(ClusterUuid, Vec<Address>),
-    /// A bootstrap is in progress and waits for this. Poll again.
+    /// A cluster exists but does not serve yet. The text says what it waits for. Poll again.
     AwaitCluster(String),
-    /// Bootstrapping is not allowed yet, for this reason. Poll again.
+    /// Bootstrapping is not allowed yet. The text gives the reason. Poll again.
     AwaitNodes(String),
 }
 
-/// The next step, given a fresh poll of every listed node.
+/// Returns the next step, given a fresh poll of every listed node by its listed id.
 ///
 /// # Errors
-/// The nodes cannot form one cluster in their present state.
+/// Fails if the nodes cannot form one cluster in their present state.
 pub fn next_init_step(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, InitError> {
     let answered =
         || nodes.iter().filter_map(|(id, (address, info))| Some((*id, address, info.as_ref().ok()?)));
+
+    // Each address must lead to the node that it is listed for.
     if let Some((id, address, info)) = answered().find(|(id, _, info)| info.node != *id) {
         return Err(InitError::Refused(format!(
             "node {} answers at {address}, which is listed for node {id}",
             info.node
         )));
     }
+
+    // All nodes that know a cluster id must agree on it.
     let with_id = || answered().filter_map(|(id, address, info)| Some((id, address, info.cluster_id?)));
     let first = with_id().next();
     if let Some(((one, _, ours), (other, _, theirs))) =
@@ -47,6 +58,8 @@ pub fn next_init_step(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, 
              init was run with two different lists"
         )));
     }
+
+    // If a cluster exists or is being created, wait for it.
     let in_state = |state| answered().find(move |(.., info)| info.state == state).map(|(id, ..)| id);
     if let Some(id) = in_state(BootstrapState::Initializing) {
         return Ok(InitStep::AwaitCluster(format!(
@@ -61,6 +74,8 @@ pub fn next_init_step(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, 
             "the cluster of node {id} to elect a leader and commit its id"
         )));
     }
+
+    // No node has a log. Each must also be waiting for `init`, and want a vote.
     if let Some(id) = in_state(BootstrapState::AwaitsPeers) {
         return Err(InitError::Refused(format!(
             "node {id} bootstraps by its own list of peers: start it with `NodeOptions::join`"
@@ -77,6 +92,7 @@ pub fn next_init_step(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, 
              nodes and give each a new data directory"
         )));
     }
+
     // Every node must respond: an unreachable node may hold the only remaining log.
     let member = |(id, (address, info)): (&u64, &InspectedNode)| match info {
         Ok(info) => Ok(InitialMember {
@@ -90,13 +106,15 @@ pub fn next_init_step(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, 
         .map_or_else(InitStep::AwaitNodes, |members| InitStep::Bootstrap(ClusterInitRequest { members })))
 }
 
-/// Why `init` waits for a node that has given no response, and what to do.
+/// Describes why `init` waits for a node that has given no response, and what the operator should do. `why` is the
+/// error of the request.
 fn describe_missing_response(id: u64, address: &Address, why: &str) -> String {
     // A node whose handshake fails is running, and the transport's message has the remedy.
     if [" refused: ", " is not a node of this cluster"].iter().any(|words| why.contains(words)) {
         return format!("the handshake with node {id} fails: {why}");
     }
 
+    // Name the address only if the error does not.
     let place = if why.contains(address.as_str()) { String::new() } else { format!(" at {address}") };
     format!(
         "node {id} does not answer{place}: {why}; it may hold the cluster, so start it rather than leave it out"

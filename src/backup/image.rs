@@ -1,4 +1,21 @@
-//! Finds a member of the right cluster, and has it hold a point-in-time image of the map for one backup.
+//! Finds a member of the right cluster, and has that member hold an image of the map for one backup.
+//!
+//! An *image* is a point-in-time view of the map, which the member keeps while the backup downloads it. The image must
+//! contain every acknowledged write. The leader therefore confirms a *read index*, a log index that covers all those
+//! writes, and the member waits until it has applied the log that far.
+//!
+//! A client with a node in its own process simply asks that node ([`hold_local_image`]). Any other client has a list of
+//! servers, which may name nodes of two clusters, for instance after a restore. A read index means nothing in another
+//! cluster, so [`hold_cluster_image`] takes these steps:
+//!
+//! 1. It asks the leader for the cluster's id, then for a read index, then for the id again. If the id has changed, it
+//!    starts over.
+//! 2. It ranks the servers, with followers before the leader.
+//! 3. It asks one server after another for an image, and accepts the first image that belongs to the cluster.
+//!
+//! Old clusters make the last step harder. Only from *cluster version* 2 on does the Raft configuration, and with it
+//! the image, contain the cluster id. At cluster version 1, a node of release 0.3.0 or later can report the id on
+//! request. With older nodes only a server's address shows that it is a member.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -18,73 +35,91 @@ use crate::clerk::error::Error;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::wire::client::{RequestBody, ResponseBody};
 
-/// Between two requests to a member that lags, or has too many backups in progress.
+/// The pause before a request is repeated to a member that lags or has too many backups in progress.
 const BACKUP_MEMBER_BUSY_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Attempts to find a member while the cluster id changes, which it does once on reaching cluster version 2.
+
+/// The number of times that the search for a member may start, if the cluster id changes during the search. The id
+/// changes once when a cluster reaches cluster version 2.
 const BACKUP_MEMBER_SEARCH_ATTEMPTS_MAX: usize = 3;
-/// How long a server may take to report its status, at most: one that is down must not hold up a call without a deadline.
+
+/// The longest time that a server may take to report its status. A server that is down must not hold up a call without
+/// a deadline.
 const BACKUP_MEMBER_STATUS_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// The cluster that a client talks to, as its leader describes it.
 #[derive(Default)]
 struct SourceCluster {
-    /// `None`: the cluster version is 1, and the leader runs version 0.2.0 or earlier or knows no id.
+    /// The cluster id. `None` if the cluster version is 1 and the leader runs release 0.2.0 or earlier, or knows no id.
     id: Option<ClusterUuid>,
-    /// The index of its newest configuration.
+    /// The log index of the cluster's newest configuration.
     configured_at: u64,
-    /// The addresses of its members, as far as they are known.
+    /// The addresses of the cluster's members, as far as they are known.
     members: Vec<SocketAddr>,
+    /// The leader's address, if it is known.
     leader: Option<SocketAddr>,
 }
 
 impl SourceCluster {
+    /// Asks the leader of `clerk` to describe its cluster.
     async fn discover(clerk: &Clerk) -> Result<Self, Error> {
         let members = match clerk.members().await {
-            // Version 0.1.0 cannot list the members.
+            // Release 0.1.0 cannot list the members.
             Err(Error::Unsupported(_)) => return Ok(Self::default()),
             members => members?,
         };
+
+        // From cluster version 2 on, the id is part of the configuration. Before that, the leader may report it.
         let id = match members.cluster_version().has_dynamic_membership() {
             true => Some(ClusterUuid::from_origin(&members.origin)),
             false => clerk.reported_cluster_id().await?,
         };
+
         let address = |id| members.get(id)?.address.as_ref()?.socket();
         let addresses = members.members.iter().filter_map(|member| address(member.id)).collect();
         Ok(Self { id, configured_at: members.index, members: addresses, leader: address(members.node) })
     }
 
-    /// The servers to ask, in order.
+    /// Returns the servers to ask for an image, in order, given the ranked `servers` that have responded.
     fn order_servers(&self, mut servers: Vec<SocketAddr>) -> Vec<SocketAddr> {
         if self.id.is_some() {
-            // At cluster version 1 a follower on 0.2.0 or earlier cannot report the id, and it may be the only listed server.
+            // Add the leader as a last resort. At cluster version 1, a follower of release 0.2.0 or earlier cannot
+            // report the id, and it may be the only listed server.
             let leader = self.leader.filter(|leader| !servers.contains(leader));
             servers.extend(leader);
         } else if servers.iter().any(|server| self.members.contains(server)) {
-            // Without an id, only its address shows that a server is a member.
+            // Without an id, only its address shows that a server is a member. If no address matches, as behind a
+            // forwarded port, keep all servers.
             servers.retain(|server| self.members.contains(server));
         }
+
         servers
     }
 
-    /// Whether a snapshot with `configuration`, from a node that reported the cluster id `reported`, belongs to this cluster.
+    /// Returns whether an image belongs to this cluster. `configuration` is the image's encoded configuration, and
+    /// `reported` is the cluster id that the image's node has reported.
     fn is_origin_of_snapshot(&self, configuration: &[u8], reported: Option<ClusterUuid>) -> bool {
         match cluster_id_in(configuration) {
             Some(id) => self.id == Some(id),
+            // At cluster version 1 the image has no id, so rely on the node's report.
             None => self.id.is_none() || self.id == reported,
         }
     }
 }
 
+/// Returns the cluster id in an encoded Raft configuration, or `None` if it has no id or cannot be decoded.
 pub(super) fn cluster_id_in(configuration: &[u8]) -> Option<ClusterUuid> {
     Configuration::decode(configuration).ok()?.cluster_id()
 }
 
 /// A point-in-time image of the map that a member keeps for this backup.
 pub(super) struct BackupImageHandle {
+    /// The connection over which the image is downloaded.
     pub(super) member: BackupMemberConnection,
-    /// The image's number on that member.
+    /// The number by which the member knows the image.
     pub(super) image: u64,
+    /// The header for the backup file, which has the image's log position.
     pub(super) header: SnapshotFileHeader,
+    /// The encoded Raft configuration at the image's log position.
     pub(super) configuration: Bytes,
 }
 
@@ -95,6 +130,7 @@ pub(super) enum BackupMemberConnection {
 }
 
 impl BackupMemberConnection {
+    /// Sends one request, and waits for its response.
     async fn ask(&mut self, ask: RequestBody) -> Result<ResponseBody, Error> {
         match self {
             Self::Remote(member) => member.request(ask).await,
@@ -102,6 +138,8 @@ impl BackupMemberConnection {
         }
     }
 
+    /// Asks the member for an image that covers the log up to `at_least`. Retries for up to `timeout` while the member
+    /// lags or is busy.
     async fn request_image(mut self, at_least: Index, timeout: Duration) -> Result<BackupImageHandle, Error> {
         match request_retrying_while_busy(&mut self, RequestBody::Image { at_least }, timeout).await? {
             ResponseBody::Image { image, position, cluster, membership, configuration } => {
@@ -117,16 +155,18 @@ impl BackupMemberConnection {
     }
 }
 
-/// Gives the endpoint with which to connect to a server.
+/// A function that returns the local QUIC endpoint from which to connect to a given server.
 type EndpointFactory<'a> = &'a (dyn Fn(SocketAddr) -> Result<ClientEndpoint, Error> + Sync);
 
-/// Gets an image from the node of `clerk`, once that has applied all acknowledged writes.
+/// Gets an image from `node`, the local node of `clerk`, once that node has applied all acknowledged writes.
 pub(super) async fn hold_local_image(
     clerk: &Clerk,
     node: LocalNodeConnection,
 ) -> Result<BackupImageHandle, Error> {
     let at_least = Index(clerk.read_index().await?);
     let held = BackupMemberConnection::InProcess(node).request_image(at_least, clerk.call_timeout()).await?;
+
+    // The image must come from the cluster that the client has been using.
     match cluster_id_in(&held.configuration).zip(clerk.cluster_id()) {
         Some((own, used)) if own != used => Err(Error::ClusterChanged),
         Some(_) | None => Ok(held),
@@ -135,18 +175,22 @@ pub(super) async fn hold_local_image(
 
 /// Gets an image from one of the servers that `clerk` knows.
 pub(super) async fn hold_backup_image_remotely(clerk: &Clerk) -> Result<BackupImageHandle, Error> {
-    // Tells why no server can be reached, which the lookups would hide.
+    // Make a read first. If no server can be reached, its error says why, whereas the name lookups below ignore their
+    // errors.
     clerk.read_index().await?;
+
     let (names, endpoint) = clerk.remote_servers();
     let mut servers = Vec::new();
     let endpoint = endpoint.ok_or(Error::Stopped)?;
     for name in names {
         servers.extend(lookup_host(name.as_str()).await.into_iter().flatten());
     }
+
     Ok(hold_cluster_image(clerk, &servers, &|_| Ok(endpoint.clone()), clerk.call_timeout()).await?.0)
 }
 
-/// Gets an image with all acknowledged writes of the cluster that `clerk` talks to, and that cluster's id.
+/// Gets an image with all acknowledged writes of the cluster that `clerk` talks to. Also returns that cluster's id, if
+/// it is known.
 pub(super) async fn hold_cluster_image(
     clerk: &Clerk,
     servers: &[SocketAddr],
@@ -155,20 +199,26 @@ pub(super) async fn hold_cluster_image(
 ) -> Result<(BackupImageHandle, Option<ClusterUuid>), Error> {
     for _ in 0..BACKUP_MEMBER_SEARCH_ATTEMPTS_MAX {
         let target = SourceCluster::discover(clerk).await?;
+        // The image must also cover the configuration from which the id was taken.
         let at_least = Index(clerk.read_index().await?.max(target.configured_at));
+
         // A read index is valid only in the cluster that returned it.
         if SourceCluster::discover(clerk).await?.id != target.id {
             continue;
         }
+
         match hold_member_image(&target, servers, endpoints, timeout, at_least).await {
+            // If the id has changed meanwhile, the members were compared with an outdated id. Start over.
             Err(_) if SourceCluster::discover(clerk).await.is_ok_and(|now| now.id != target.id) => {}
             held => return Ok((held?, target.id)),
         }
     }
+
     Err(Error::Protocol("the cluster id keeps changing: name the servers of one cluster".into()))
 }
 
-/// The servers that respond: followers first, the one with the highest applied index at the front.
+/// Returns the servers that answer a status request. Followers come first, and among them the follower that has applied
+/// the most. Fails with the last error if no server answers.
 async fn rank_servers_followers_first(
     servers: &[SocketAddr],
     endpoints: EndpointFactory<'_>,
@@ -176,6 +226,7 @@ async fn rank_servers_followers_first(
 ) -> Result<Vec<SocketAddr>, Error> {
     let mut found = Vec::new();
     let mut failed = None;
+
     for server in servers {
         let status = async {
             AdminConnection::connect(
@@ -187,6 +238,7 @@ async fn rank_servers_followers_first(
             .request(RequestBody::Status)
             .await
         };
+
         match status.await {
             Ok(ResponseBody::Status(status)) => {
                 found.push((status.role != "follower", Reverse(status.applied), *server))
@@ -195,6 +247,8 @@ async fn rank_servers_followers_first(
             Err(error) => failed = Some(error),
         }
     }
+
+    // Sort followers first (`false` is lower than `true`), then by descending applied index.
     found.sort();
     match failed {
         Some(error) if found.is_empty() => Err(error),
@@ -202,7 +256,8 @@ async fn rank_servers_followers_first(
     }
 }
 
-/// Gets an image from the first member of `target` that provides one.
+/// Gets an image that covers the log up to `at_least` from the first member of `target` that provides one. Fails with
+/// the error of the last server that was asked.
 async fn hold_member_image(
     target: &SourceCluster,
     servers: &[SocketAddr],
@@ -214,22 +269,25 @@ async fn hold_member_image(
     for server in target.order_servers(rank_servers_followers_first(servers, endpoints, timeout).await?) {
         let begin = || async move { AdminConnection::connect(server, endpoints(server)?, timeout).await };
         let foreign = || Error::Protocol(format!("{server} does not report the id of this cluster"));
+
         let held = async {
             let mut member = begin().await?;
             let reported = match member.request(RequestBody::ClusterInfo).await {
                 Ok(ResponseBody::ClusterInfo(info)) => info.cluster_id,
                 Ok(other) => return Err(unexpected_response(&other)),
-                // Versions up to 0.2.0 may close the connection after a request that they cannot decode.
+                // Releases up to 0.2.0 may close the connection after a request that they cannot decode.
                 Err(Error::Unsupported(_)) => {
                     member = begin().await?;
                     None
                 }
                 Err(error) => return Err(error),
             };
-            // A node of another cluster may never reach `at_least`, so this does not wait for its image.
+
+            // Refuse a node of another cluster before asking for its image, because it may never reach `at_least`.
             if target.id.zip(reported).is_some_and(|(ours, theirs)| ours != theirs) {
                 return Err(foreign());
             }
+
             let held = BackupMemberConnection::Remote(member).request_image(at_least, timeout).await?;
             if target.is_origin_of_snapshot(&held.configuration, reported) {
                 Ok(held)
@@ -237,16 +295,18 @@ async fn hold_member_image(
                 Err(foreign())
             }
         };
+
         match held.await {
             Ok(held) => return Ok(held),
             // This member may run an old version, or lag: try the next one.
             Err(error) => failed = error,
         }
     }
+
     Err(failed)
 }
 
-/// Retries the request while the member is busy or lags.
+/// Sends a request to `member`, and repeats it for up to `timeout` while the member is busy or lags.
 pub(super) async fn request_retrying_while_busy(
     member: &mut BackupMemberConnection,
     ask: RequestBody,
@@ -268,6 +328,7 @@ pub(super) async fn request_retrying_while_busy(
     }
 }
 
+/// Returns the error for a response of the wrong kind.
 pub(super) fn unexpected_response(answer: &ResponseBody) -> Error {
     Error::Protocol(format!("unexpected response to a backup request: {answer:?}"))
 }

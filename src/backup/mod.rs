@@ -1,10 +1,18 @@
-//! Backups: a copy of the whole map in one file, taken while the map is in use. [`Clerk::backup`] and [`create`] write one, and
-//! [`restore`](crate::restore) turns it into a data directory.
+//! Backups: a copy of the whole map in one file, taken while the map is in use. [`Clerk::backup`] and [`create`] write
+//! one, and [`restore`](crate::restore) turns it into a data directory.
 //!
-//! The file has the members' snapshot format, with a checksum for each chunk and one for the whole.
+//! The file has the format of the members' own snapshots, with a checksum for each chunk and one for the whole. A
+//! backup is taken in these steps:
 //!
-//! The snapshot comes from one member over one connection, and only from a member of the cluster whose leader confirmed the read
-//! index: a list of servers may name nodes of two clusters, for instance after a restore.
+//! 1. A temporary folder is created beside the target file.
+//! 2. The leader confirms a *read index*: a log index that covers every acknowledged write.
+//! 3. One member that has applied the log up to that index holds an *image* of the map. The image is a point-in-time
+//!    view that later writes do not change.
+//! 4. The image is downloaded into the folder, part by part over one connection.
+//! 5. The file is synced, read back and verified. Only then is it renamed to the target.
+//!
+//! A list of servers may name nodes of two clusters, for instance after a restore. The image is therefore accepted only
+//! from a member of the cluster whose leader confirmed the read index.
 
 mod image;
 mod partial;
@@ -50,7 +58,8 @@ pub struct Backup {
     pub pairs: u64,
     /// The file's size in bytes.
     pub bytes: u64,
-    /// The cluster id in the file. A backup taken at cluster version 1 has none.
+    /// The id of the cluster that the backup was taken from. `None` for a backup taken at cluster version 1, whose
+    /// configuration has no cluster id.
     pub cluster_id: Option<ClusterUuid>,
 }
 
@@ -68,8 +77,8 @@ pub enum BackupError {
     /// The file is missing, has a later format, or cannot be read or written.
     #[error(transparent)]
     Disk(SnapshotError),
-    /// The file is intact but holds no valid map: another version wrote it, the map was corrupt before the backup, or it is the
-    /// snapshot file of a directory with tables.
+    /// The file is intact but holds no valid map. Either another version wrote it, or the map was corrupt before the
+    /// backup, or the file is the snapshot of a data directory whose pairs are in separate table files.
     #[error(
         "{} holds no {}",
         path.display(), if *source == SnapshotDecodeError::NeedsTables { "whole map" } else { "map that this version can read" }
@@ -88,14 +97,16 @@ pub enum BackupError {
         /// The I/O error.
         source: io::Error,
     },
-    /// The file is something else than a backup, or cannot be opened, received or decompressed.
+    /// The file is not a backup, or cannot be opened, received or decompressed.
     #[error(transparent)]
     Source(SourceError),
 }
 
 impl BackupError {
-    /// Whether the file was read, and holds no usable backup. Otherwise it may: it was not read, has a later format, or is known
-    /// to be something else, such as an encrypted file.
+    /// Returns whether the file was read and certainly holds no usable backup.
+    ///
+    /// Returns `false` if the file may still hold a backup: it could not be read, has a later format, or was recognized
+    /// as another kind of file, such as an encrypted one.
     pub fn is_invalid(&self) -> bool {
         match self {
             Self::Damaged(_) | Self::Source(SourceError::Gzip { .. }) => true,
@@ -134,11 +145,13 @@ impl From<SnapshotError> for BackupError {
     }
 }
 
-/// Writes a backup of the map to `file`. An existing file is replaced only once the new one is complete and synced. The backup
-/// contains every write that was acknowledged before the call. It is read from a follower if `servers` names one. Servers of
-/// another cluster than the first to respond are skipped. `progress` is called with the number of bytes received so far.
+/// Writes a backup of the map to `file`. The backup contains every write that was acknowledged before the call. An
+/// existing file is replaced only once the new file is complete and synced.
 ///
-/// Needs the identity of a member, or of a client named `operator` or `operator-…`.
+/// The map is read from a follower if `servers` names one. The first server to respond determines the cluster, and
+/// servers of other clusters are skipped. `progress` is called with the number of bytes received so far.
+///
+/// Needs the certificate of a member, or of a client named `operator` or `operator-…`.
 ///
 /// # Errors
 /// See [`BackupError`]. `timeout` applies to each response.
@@ -154,7 +167,8 @@ pub async fn create(
         .map(|(backup, _)| backup)
 }
 
-/// As [`create`], and also returns the source cluster's id, which the file lacks at cluster version 1.
+/// Writes a backup as [`create`] does, and also returns the id of the source cluster. At cluster version 1 the file
+/// itself does not record that id.
 #[doc(hidden)]
 pub async fn create_with_id(
     servers: &[SocketAddr],
@@ -167,6 +181,10 @@ pub async fn create_with_id(
         .await
 }
 
+/// Writes a backup from one of `servers` to `file`, and returns its summary and the id of the source cluster.
+///
+/// There is a parameter for each of the two public kinds of callback. `received` gets the number of bytes received so
+/// far, and `progress` gets reports on both the download and the verification.
 async fn create_from_servers(
     servers: &[SocketAddr],
     options: &ConnectOptions,
@@ -180,7 +198,8 @@ async fn create_from_servers(
     Ok((download_to_file(held, output, timeout, received, progress).await?, cluster_id))
 }
 
-/// As [`create_with_id`], into a file without a name in `dir`. Not even a killed process leaves any of it behind.
+/// Takes a backup as [`create_with_id`] does, but into a file without a name in `dir`, and returns the open file. Not
+/// even a killed process leaves any of the backup behind.
 #[doc(hidden)]
 pub async fn create_unnamed(
     servers: &[SocketAddr],
@@ -194,6 +213,8 @@ pub async fn create_unnamed(
     Ok((download_unnamed(held, dir, timeout, progress).await?, cluster_id))
 }
 
+/// Connects to the cluster at `servers`, and has one of its members hold an image. Also returns the cluster's id, if it
+/// is known.
 async fn hold_image_on_servers(
     servers: &[SocketAddr],
     options: &ConnectOptions,
@@ -205,15 +226,17 @@ async fn hold_image_on_servers(
 }
 
 impl Clerk {
-    /// Writes a backup of the whole map to `file`, while reads and writes go on. It contains every write that was acknowledged
-    /// before the call, also outside the prefix of [`within`](Self::within). An existing file is replaced only once the new one
-    /// is complete, verified and synced.
+    /// Writes a backup of the whole map to `file`, while reads and writes go on. The backup contains every write that
+    /// was acknowledged before the call, also outside the prefix of [`within`](Self::within). An existing file is
+    /// replaced only once the new file is complete, verified and synced.
     ///
-    /// A [`Node`](crate::Node) and its clients read that node's own copy, without the network. Any other client reads from a
-    /// member, as [`backup::create`](create) does, and needs the same identity. The deadline applies to each part of the map.
+    /// A [`Node`](crate::Node) and its clients read that node's own copy, without the network. Any other client reads
+    /// from a member, as [`backup::create`](create) does, and needs the same identity. The deadline applies to each
+    /// part of the map.
     ///
-    /// The backup of a [shared](crate::OpenOptions::shared) map begins again when the host changes, and so does its progress. A
-    /// host that closes first gives it up to two seconds to finish.
+    /// The backup of a [shared](crate::OpenOptions::shared) map comes from its *host*, the process that runs the map.
+    /// When another process becomes the host, the backup and its progress begin again. A host that closes gives the
+    /// backup up to two seconds to finish.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let temp = tempfile::tempdir()?; let home = temp.path();
@@ -235,7 +258,8 @@ impl Clerk {
         self.create_backup_boxed(file.as_ref().into(), ProgressReporter::default()).await
     }
 
-    /// As [`backup`](Self::backup), and calls `progress` often, from any thread.
+    /// Writes a backup as [`backup`](Self::backup) does, and reports to `progress` as it goes. `progress` is called
+    /// often, and from any thread.
     ///
     /// # Errors
     /// See [`BackupError`].
@@ -247,7 +271,8 @@ impl Clerk {
         self.create_backup_boxed(file.as_ref().into(), ProgressReporter::from_callback(progress)).await
     }
 
-    /// Boxed, so that it is compiled in this crate.
+    /// Writes a backup to `file`. The future is boxed so that its code is compiled in this crate, and not in each
+    /// caller's.
     #[inline(never)]
     fn create_backup_boxed(
         &self,
@@ -256,18 +281,20 @@ impl Clerk {
     ) -> Pin<Box<dyn Future<Output = Result<Backup, BackupError>> + Send + '_>> {
         Box::pin(async move {
             self.check_usable()?;
+
             let (file, progress) = (&file, &progress);
             let attempt = || async move {
                 let output = PartialBackup::begin(file).await?;
                 let held = self.hold_backup_image().await?;
                 download_to_file(held, output, self.call_timeout(), drop, progress.clone()).await
             };
+
             self.restart_with_each_host(attempt).await
         })
     }
 
-    /// Runs `attempt`, which takes a whole backup. For a shared map it does so again whenever the host, and with it the image of
-    /// the map, has gone meanwhile.
+    /// Runs `attempt`, which takes a whole backup. The image of a shared map is lost when its host goes away, so
+    /// `attempt` runs again for each new host.
     async fn restart_with_each_host<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, BackupError>
     where
         F: Future<Output = Result<T, BackupError>>,
@@ -281,18 +308,21 @@ impl Clerk {
         }
     }
 
+    /// Has a node hold an image of this client's map: the client's own node if it has one, and otherwise a remote
+    /// member.
     async fn hold_backup_image(&self) -> Result<BackupImageHandle, Error> {
         if self.is_shared() {
-            // Waits for a host.
+            // A read waits until the shared map has a host.
             self.read_index().await?;
         }
+
         match self.connect_to_local_node() {
             Some(node) => hold_local_image(self, node).await,
             None => hold_backup_image_remotely(self).await,
         }
     }
 
-    /// As [`create_unnamed`], from this client's map.
+    /// Takes a backup of this client's map into a file without a name in `dir`, as [`create_unnamed`] does.
     #[doc(hidden)]
     pub async fn backup_unnamed(
         &self,
@@ -308,6 +338,7 @@ impl Clerk {
     }
 }
 
+/// Downloads the image into a file without a name in `dir`, and verifies the file.
 async fn download_unnamed(
     held: BackupImageHandle,
     dir: &Path,
@@ -315,12 +346,13 @@ async fn download_unnamed(
     progress: ProgressReporter,
 ) -> Result<VerifiedBackup, BackupError> {
     let writer = download_image(held, UnnamedFileFs, dir, timeout, drop, &progress).await?;
+
     let dir = dir.to_owned();
     let verify = move || VerifiedBackup::of_reader(writer.into_unpublished_reader()?, &dir, &progress);
     run_blocking_io(verify).await?
 }
 
-/// Writes the image to the file, and verifies it.
+/// Downloads the image into the temporary folder of `output`, verifies the file, and renames it to the target.
 async fn download_to_file(
     held: BackupImageHandle,
     output: PartialBackup,
@@ -329,15 +361,21 @@ async fn download_to_file(
     progress: ProgressReporter,
 ) -> Result<Backup, BackupError> {
     let writer = download_image(held, OsFs, &output.folder, timeout, received, &progress).await?;
+
+    // Publishing completes and syncs the file, and gives it a snapshot's name within the temporary folder.
     let id = run_blocking_io(move || writer.publish()).await??;
     let published = output.folder.join(file_name(id.position));
+
+    // Verify what is on disk before it replaces an earlier backup.
     let checked = published.clone();
     let backup = run_blocking_io(move || VerifiedBackup::read(&checked, &progress)).await??.summary();
     output.rename_to_target(&published)?;
+
     Ok(backup)
 }
 
-/// Writes the image, part by part, to a temporary file in `dir`.
+/// Downloads the image, part by part, into a temporary file in `dir`. Returns the file's writer, which the caller must
+/// still finish. `received` is called with the number of bytes received so far.
 async fn download_image<F: Fs>(
     BackupImageHandle { mut member, image, header, configuration }: BackupImageHandle,
     fs: F,
@@ -347,6 +385,7 @@ async fn download_image<F: Fs>(
     progress: &ProgressReporter,
 ) -> Result<SnapshotFileWriter<F>, BackupError> {
     let mut writer = SnapshotFileWriter::with_roster(fs, dir, header, &configuration)?;
+
     let mut offset = 0;
     let mut last = false;
     while !last {
@@ -355,12 +394,16 @@ async fn download_image<F: Fs>(
         let ResponseBody::Part { bytes, last: is_last } = answer else {
             return Err(unexpected_response(&answer).into());
         };
+
         offset += bytes.len() as u64;
         last = is_last;
+
+        // The writer moves to a blocking thread for the write, and comes back with the result.
         writer = run_blocking_io(move || writer.write(&bytes).map(|()| writer)).await??;
         received(offset);
         progress.report(Step::Receiving, offset, None);
     }
+
     Ok(writer)
 }
 

@@ -1,4 +1,11 @@
-//! The temporary folder in which a backup is written, and the removal of those that killed backups have left.
+//! The temporary folder in which a backup is written.
+//!
+//! An unfinished backup must never appear under the target's name. It is therefore written in a new folder beside the
+//! target, which is on the same file system, and renamed once it has been verified.
+//!
+//! The folder is removed when the backup ends, but a killed process leaves it behind. The next backup to the same
+//! target removes such folders. A running backup holds a lock on its folder, which distinguishes that folder from an
+//! abandoned one.
 
 use std::ffi::OsStr;
 use std::io;
@@ -11,24 +18,31 @@ use raftmap_storage::snapshot::parse_file_name;
 
 use super::{BackupError, run_blocking_io};
 
-/// The backup while it is written, in a new folder beside the target file: `FILE.part-` and a random number.
+/// A backup that is being written. Dropping it removes the temporary folder.
 pub(super) struct PartialBackup {
+    /// The target: the path that the finished backup gets.
     file: PathBuf,
+    /// The temporary folder beside the target. Its name is the target's, followed by `.part-` and a random number.
     pub(super) folder: PathBuf,
-    /// Distinguishes this folder from that of a killed backup. On a file system without locks, leftovers are never removed.
+    /// The lock that marks the folder as in use. `None` if it could not be taken. On a file system without locks,
+    /// abandoned folders are never removed.
     _lock: Option<<OsFs as Fs>::Lock>,
 }
 
 impl PartialBackup {
+    /// Creates the temporary folder for a backup to `file`, without blocking the async runtime.
     pub(super) async fn begin(file: &Path) -> Result<Self, BackupError> {
         let file = file.to_path_buf();
         run_blocking_io(move || Self::create(file)).await?
     }
 
+    /// Checks that `file` can be the target of a backup, removes abandoned folders, and creates and locks a new folder.
     fn create(file: PathBuf) -> Result<Self, BackupError> {
         let failed = |path: &Path, source| BackupError::Io { path: path.to_path_buf(), source };
+
         let name = if file.is_dir() { None } else { file.file_name() };
         let mut name = name.ok_or_else(|| failed(&file, io::ErrorKind::IsADirectory.into()))?.to_os_string();
+
         // The final rename would replace a device, a pipe or a link to one with a plain file.
         if file == Path::new("-") || file.symlink_metadata().is_ok_and(|found| !found.is_file()) {
             return Err(failed(
@@ -36,18 +50,21 @@ impl PartialBackup {
                 io::Error::other("a backup goes to a plain file, not to a link, pipe or device"),
             ));
         }
+
         let file = absolute_path_if_accessible(&file);
         name.push(".part-");
         remove_abandoned_backup_folders(parent_directory(&file), &name);
+
         let random = OsFs.entropy().map_err(|source| failed(&file, source))?;
         name.push(format!("{:032x}", u128::from_le_bytes(random)));
         let folder = parent_directory(&file).join(name);
         std::fs::create_dir(&folder).map_err(|source| failed(&folder, source))?;
         let lock = OsFs.claim(&folder, DirectoryLockMode::Write).ok();
+
         Ok(Self { file, folder, _lock: lock })
     }
 
-    /// Renames the finished snapshot to the target file, and syncs the directory.
+    /// Renames the finished file `published` to the target, and syncs the target's directory.
     pub(super) fn rename_to_target(&self, published: &Path) -> Result<(), BackupError> {
         let renamed = std::fs::rename(published, &self.file);
         let synced = renamed.and_then(|()| OsFs.sync_dir(parent_directory(&self.file)));
@@ -61,22 +78,27 @@ impl Drop for PartialBackup {
     }
 }
 
+/// Returns the directory that contains `file`, which is `.` for a bare file name.
 fn parent_directory(file: &Path) -> &Path {
     file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// The names in `dir`, as far as they can be read.
+/// Returns the names of the entries in `dir`, skipping whatever cannot be read.
 fn entry_names(dir: &Path) -> Vec<std::ffi::OsString> {
+    // A forked child must not inherit the directory's descriptor.
     without_forks(|| {
         std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name()).collect()
     })
 }
 
-/// Removes the leftovers of killed backups to the same file: folders whose lock is not held.
+/// Removes the folders that killed backups have left in `parent`: those whose name is `prefix` and a random number, and
+/// whose lock is free.
 fn remove_abandoned_backup_folders(parent: &Path, prefix: &OsStr) {
     for entry in entry_names(parent) {
         let folder = parent.join(&entry);
         let is_random = |rest: &[u8]| rest.len() == 32 && rest.iter().all(u8::is_ascii_hexdigit);
+
+        // Without a lock file, the folder may belong to a backup that has only just created it.
         if entry.as_encoded_bytes().strip_prefix(prefix.as_encoded_bytes()).is_some_and(is_random)
             && folder.join(LOCK).exists()
             && let Ok(_lock) = OsFs.claim(&folder, DirectoryLockMode::Look)
@@ -90,6 +112,7 @@ fn remove_abandoned_backup_folders(parent: &Path, prefix: &OsStr) {
 fn remove_partial_backup_folder(folder: &Path) {
     let is_ours = |name: &str| name == LOCK || name.starts_with("tmp-") || parse_file_name(name).is_some();
     let names = entry_names(folder);
+
     if names.iter().all(|name| name.to_str().is_some_and(is_ours)) {
         for name in names.iter() {
             _ = std::fs::remove_file(folder.join(name));

@@ -1,4 +1,11 @@
 //! Verifies a backup file, and reads its pairs.
+//!
+//! A backup is a snapshot file: checksummed chunks whose content lists all pairs of the map, and after them the TTLs.
+//! There are two ways to read one:
+//!
+//! - [`VerifiedBackup`] checks the whole file but leaves the pairs in it, so it works for a map that is larger than
+//!   memory. [`check`] uses it, and so does every new backup before it gets its final name.
+//! - [`Contents`] loads the pairs into memory, for scans.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,8 +19,9 @@ use crate::kv::{Page, Scan, SnapshotDecodeError, SnapshotDecoder, SnapshotWithou
 use crate::progress::{Progress, ProgressReporter, Step};
 use crate::source;
 
-/// Verifies a whole backup, and returns its summary. It may be gzipped or a pipe, and then passes through an unnamed file in the
-/// directory for temporary files. Its pairs need not fit in memory.
+/// Verifies a whole backup, and returns its summary. The backup's pairs need not fit in memory.
+///
+/// `file` may be gzipped or a pipe. Its content is then copied to an unnamed file in the directory for temporary files.
 ///
 /// # Errors
 /// See [`BackupError`].
@@ -21,7 +29,7 @@ pub fn check(file: &Path) -> Result<Backup, BackupError> {
     VerifiedBackup::read(file, &ProgressReporter::default()).map(|checked| checked.summary())
 }
 
-/// As [`check`], and calls `progress` often.
+/// Verifies a backup as [`check`] does, and calls `progress` often along the way.
 ///
 /// # Errors
 /// See [`BackupError`].
@@ -32,12 +40,14 @@ pub fn check_with_progress(
     VerifiedBackup::open(file, progress).map(|checked| checked.summary())
 }
 
-/// A backup that was verified. Its pairs stay in the file.
+/// An open backup that has been verified. Its pairs stay in the file, and are read again on demand.
 #[derive(Debug)]
 #[doc(hidden)]
 pub struct VerifiedBackup {
+    /// The path that error messages name.
     path: PathBuf,
     reader: SnapshotFileReader,
+    /// Everything in the backup but the pairs themselves, including the numbers of pairs and of TTLs.
     outline: SnapshotWithoutPairs,
 }
 
@@ -53,16 +63,18 @@ impl VerifiedBackup {
         Self::read(file, &ProgressReporter::from_callback(progress))
     }
 
+    /// Opens `file`, which may be gzipped or a pipe, and verifies it.
     pub(super) fn read(file: &Path, progress: &ProgressReporter) -> Result<Self, BackupError> {
         Self::of_reader(source::open_backup(file, progress)?, file, progress)
     }
 
-    /// `file` is for messages.
+    /// Verifies the backup that `reader` has opened. `file` is only for error messages.
     pub(super) fn of_reader(
         reader: SnapshotFileReader,
         file: &Path,
         progress: &ProgressReporter,
     ) -> Result<Self, BackupError> {
+        // First pass: check every chunk's checksum and decode every record, without keeping the pairs.
         let mut restore = SnapshotDecoder::without_keeping_ttls();
         let mut has_read = progress.byte_counter(Step::Reading, reader.content_len());
         for chunk in reader.content() {
@@ -72,8 +84,10 @@ impl VerifiedBackup {
         }
         let outline = restore.finish_without_pairs().map_err(backup_content_error(file))?;
         let checked = Self { path: file.into(), reader, outline };
+
+        // Second pass: check that every TTL belongs to a pair. The TTLs come after the pairs, so the first pass could
+        // not match them.
         let mut with_ttl = 0;
-        // The TTLs come after the pairs, so matching them takes a second pass.
         if checked.has_ttls() {
             let count = |_: TableRecord<'_>, ttl: Option<Duration>| {
                 with_ttl += u64::from(ttl.is_some());
@@ -81,28 +95,29 @@ impl VerifiedBackup {
             };
             checked.visit_pairs(progress, count)?.unwrap_or_else(|never| match never {});
         }
+
         checked.outline.check_ttls(with_ttl).map_err(backup_content_error(file)).map(|()| checked)
     }
 
-    /// The backup's file.
+    /// Returns the reader of the backup's file.
     pub fn file(&self) -> &SnapshotFileReader {
         &self.reader
     }
 
-    /// The backup's summary.
+    /// Returns the backup's summary.
     pub fn summary(&self) -> Backup {
         summarize_backup(&self.reader, self.outline.pair_count())
     }
 
-    /// Whether any pair has a TTL.
+    /// Returns whether any pair has a TTL.
     pub fn has_ttls(&self) -> bool {
         self.outline.ttl_count() > 0
     }
 
-    /// Passes each pair and its remaining TTL to `visit`, in key order, until that fails.
+    /// Passes each pair and its remaining TTL to `visit`, in key order. Stops at the first error of `visit`.
     ///
     /// # Errors
-    /// The file can no longer be read. The inner error is that of `visit`.
+    /// The outer error means that the file can no longer be read. The inner error is the error of `visit`.
     pub fn for_each<E>(
         &self,
         visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), E>,
@@ -110,6 +125,7 @@ impl VerifiedBackup {
         self.visit_pairs(&ProgressReporter::default(), visit)
     }
 
+    /// Implements [`Self::for_each`], and reports the bytes that it reads to `progress`.
     fn visit_pairs<E>(
         &self,
         progress: &ProgressReporter,
@@ -121,17 +137,21 @@ impl VerifiedBackup {
     }
 }
 
+/// Returns a function that turns a decoding error into an error that names `file`.
 fn backup_content_error(file: &Path) -> impl Fn(SnapshotDecodeError) -> BackupError {
     |source| BackupError::Content { path: file.to_path_buf(), source }
 }
 
+/// Builds the summary of the backup in `reader`, which holds `pairs` pairs.
 fn summarize_backup(reader: &SnapshotFileReader, pairs: u64) -> Backup {
     let id = reader.id();
+    // The file's roster is the encoded configuration of the cluster.
     let cluster_id = cluster_id_in(reader.roster());
     Backup { index: id.position.index.0, pairs, bytes: id.length, cluster_id }
 }
 
-/// A backup's pairs, loaded into memory. [`restore::look`](crate::restore::look) also reads a backup that does not fit.
+/// A backup's pairs, loaded into memory. For a backup that does not fit in memory, use
+/// [`restore::look`](crate::restore::look).
 #[derive(Debug)]
 pub struct Contents {
     backup: Backup,
@@ -139,32 +159,34 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Reads and checks a backup, as [`check`] does.
+    /// Verifies a backup as [`check`] does, and loads its pairs.
     ///
     /// # Errors
     /// See [`BackupError`].
     pub fn open(file: &Path) -> Result<Self, BackupError> {
         let reader = source::open_backup(file, &ProgressReporter::default())?;
+
         let mut restore = SnapshotDecoder::new();
         for chunk in reader.content() {
             restore.feed(&chunk?).map_err(backup_content_error(file))?;
         }
         let map = restore.finish().map_err(backup_content_error(file))?;
+
         Ok(Self { backup: summarize_backup(&reader, map.len() as u64), map })
     }
 
-    /// The backup's summary.
+    /// Returns the backup's summary.
     pub fn backup(&self) -> Backup {
         self.backup
     }
 
-    /// A page of pairs, as [`Clerk::scan`](crate::Clerk::scan) returns it.
+    /// Returns a page of pairs, as [`Clerk::scan`](crate::Clerk::scan) returns it.
     pub fn scan(&self, scan: &Scan) -> Page {
         // Only a read of a table can fail, and `SnapshotDecoder::new` builds no map with tables.
         self.map.scan(scan).unwrap_or_default()
     }
 
-    /// The key's remaining TTL when the backup was taken. `None`: the key has no TTL, or is absent.
+    /// Returns the TTL that `key` had left when the backup was taken, or `None` if the key has no TTL or is absent.
     pub fn ttl(&self, key: &[u8]) -> Option<Duration> {
         self.map.remaining_ttl(key).unwrap_or_default()
     }

@@ -1,4 +1,6 @@
-//! Calls that move a whole map: bulk loads and backups.
+//! The blocking calls that move large amounts of data: bulk loads into the map, and backups of the whole map.
+//!
+//! Each method waits for the async client's method of the same name.
 
 use std::path::Path;
 
@@ -9,8 +11,8 @@ use crate::results::Row;
 
 impl Map {
     /// Stores any number of rows in constant memory, and returns their number once all are on disk. A row is a pair
-    /// `(key, value)`, or a `Result` of one. The rows take effect in order, up to 1,024 at a time, so the last value of a repeated
-    /// key wins. Keys in ascending order load fastest.
+    /// `(key, value)`, or a `Result` of one. The rows take effect in order, up to 1,024 at a time, so the last value of
+    /// a repeated key wins. Keys in ascending order load fastest.
     ///
     /// ```
     /// # fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
@@ -25,8 +27,8 @@ impl Map {
     /// ```
     ///
     /// # Errors
-    /// The first error of the iterator, or the first row that the map does not take. The rows before it are stored, and
-    /// [`LoadError`] tells how to resume. See also [`Clerk::load`](crate::Clerk::load).
+    /// Stops at the first error of the iterator, or at the first row that the map refuses. The rows before that point
+    /// are stored, and [`LoadError`] tells how to resume. See also [`Clerk::load`](crate::Clerk::load).
     #[doc(alias("bulk_load", "import", "extend", "ingest"))]
     pub fn load<R>(&self, rows: impl IntoIterator<Item = R>) -> Result<u64, LoadError<R::Error>>
     where
@@ -35,7 +37,7 @@ impl Map {
         self.runtime.wait_without_timers(self.inner.load(rows))
     }
 
-    /// As [`load`](Self::load), and each key expires `ttl` after it is stored.
+    /// Stores rows as [`load`](Self::load) does, and makes each key expire `ttl` after it is stored.
     ///
     /// # Errors
     /// As [`load`](Self::load).
@@ -50,8 +52,9 @@ impl Map {
         self.runtime.wait_without_timers(self.inner.load_for(rows, ttl))
     }
 
-    /// Writes a backup of the whole map to `file`, while other threads go on reading and writing. It contains every write that was
-    /// acknowledged before the call. An existing file is replaced only once the new one is complete and synced.
+    /// Writes a backup of the whole map to `file`, while other threads go on reading and writing. The backup contains
+    /// every write that was acknowledged before the call. An existing file is replaced only once the new file is
+    /// complete and synced.
     ///
     /// ```
     /// # fn main() -> raftmap::Result<()> { let temp = tempfile::tempdir()?; let home = temp.path();
@@ -73,7 +76,8 @@ impl Map {
         self.runtime.wait_with_timers(self.inner.backup(file.as_ref()))
     }
 
-    /// As [`backup`](Self::backup), and calls `progress` often, from any thread.
+    /// Writes a backup as [`backup`](Self::backup) does, and reports to `progress` as it goes. `progress` is called
+    /// often, and from any thread.
     ///
     /// # Errors
     /// As [`Clerk::backup`](crate::Clerk::backup).

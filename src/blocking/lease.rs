@@ -1,5 +1,12 @@
-//! Leases, locks, elections and registrations. Dropping a lock or a registration waits for the removal of its key: a program may
-//! exit right afterwards, which would cut a background task short.
+//! The blocking forms of leases, locks, elections and registrations.
+//!
+//! A lock is a key with a TTL, which its holder's *lease* renews in the background. If the process dies, the key
+//! expires and the lock is free again. Permits of a semaphore, won elections and *claims* (keys that a lease holds with
+//! a value of the caller's choice) are all represented by [`Lock`]. A *registration* is a single key that is renewed in
+//! the same way.
+//!
+//! Unlike the async types, [`Lock`] and [`Registration`] wait for the removal of their key when they are dropped. A
+//! program may exit right after the drop, which would cut a background task short.
 
 use std::time::Duration;
 
@@ -15,36 +22,38 @@ wrapper! {
     Lease(crate::Lease)
 }
 
-/// Follows who holds a lock or leads an election: see [`Map::observe`](super::Map::observe). As an iterator it waits without a
-/// time limit for each change, and yields the new holder, or `None` if there is none. Ends after the first error.
+/// Follows who holds a lock or leads an election: see [`Map::observe`](super::Map::observe). As an iterator it waits
+/// without a time limit for each change, and yields the new holder, or `None` if there is none. Ends after the first
+/// error.
 #[derive(Debug)]
 pub struct Election {
     inner: results::Election,
     runtime: BlockingRuntime,
+    /// Whether the iterator has yielded an error, after which it ends.
     has_failed: bool,
 }
 
 wrapper! {
-    /// A lock, permit, won election or claim, held until it is released or dropped. Dropping it waits up to five seconds for the
-    /// release.
+    /// A lock, permit, won election or claim, held until it is released or dropped. Dropping it waits up to five
+    /// seconds for the release.
     ///
-    /// A paused holder may resume after its lock has expired. Guard writes with [`held`](Self::held), and other resources with
-    /// [`token`](Self::token): see [`crate::Lock`].
+    /// A paused holder may resume after its lock has expired. Guard writes with [`held`](Self::held), and other
+    /// resources with [`token`](Self::token): see [`crate::Lock`].
     Lock(crate::Lock)
 }
 
-/// Keeps the key of [`Map::register`](super::Map::register) alive. Dropping it removes the key, and waits up to five seconds for
-/// that.
+/// Keeps the key of [`Map::register`](super::Map::register) alive. Dropping the registration removes the key, and waits
+/// up to five seconds for the removal.
 #[derive(Debug)]
 #[must_use = "dropping it removes the key"]
 pub struct Registration {
-    /// `None` once it has ended.
+    /// The async registration, or `None` once [`Self::end`] or the drop has taken it.
     inner: Option<results::Registration>,
     runtime: BlockingRuntime,
 }
 
 impl Lease {
-    /// Acquires the lock `name`. Waits without a time limit, first come, first served.
+    /// Acquires the lock `name`, waiting without a time limit. Waiters get the lock in the order of their arrival.
     ///
     /// # Errors
     /// As [`crate::Lease::lock`].
@@ -52,7 +61,7 @@ impl Lease {
         forward!(@open self.runtime, self.inner.lock(name.as_ref()))
     }
 
-    /// Acquires the lock `name` if it is free. `None`: it is held, or has waiters.
+    /// Acquires the lock `name` if it is free. Returns `None` if the lock is held or has waiters.
     ///
     /// # Errors
     /// As [`crate::Lease::try_lock`].
@@ -63,8 +72,8 @@ impl Lease {
             .map(|lock| self.runtime.wrap_as_blocking(lock)))
     }
 
-    /// Acquires the lock `name`, or leaves its wait queue after `timeout` and returns `None`. A free lock is acquired however
-    /// short the timeout is.
+    /// Acquires the lock `name`, or leaves its wait queue after `timeout` and returns `None`. A free lock is acquired
+    /// however short the timeout is.
     ///
     /// # Errors
     /// As [`crate::Lease::lock_timeout`].
@@ -75,8 +84,8 @@ impl Lease {
             .map(|lock| self.runtime.wrap_as_blocking(lock)))
     }
 
-    /// Acquires one of the `permits` permits of the semaphore `name`, and waits without a time limit for one to be free. All its
-    /// users must pass the same number, 1 to 1,000.
+    /// Acquires one of the `permits` permits of the semaphore `name`, and waits without a time limit for a permit to be
+    /// free. All users of the semaphore must pass the same number of permits, from 1 to 1,000.
     ///
     /// # Errors
     /// As [`crate::Lease::permit`].
@@ -84,8 +93,8 @@ impl Lease {
         forward!(@open self.runtime, self.inner.permit(name.as_ref(), permits))
     }
 
-    /// Stands in the election `name`, and waits without a time limit until it is won. Others read the winner's `value` with
-    /// [`Map::holder`](super::Map::holder).
+    /// Becomes a candidate in the election `name`, and waits without a time limit until this candidate wins. Other
+    /// clients read the winner's `value` with [`Map::holder`](super::Map::holder).
     ///
     /// # Errors
     /// As [`crate::Lease::campaign`].
@@ -93,8 +102,10 @@ impl Lease {
         forward!(@open self.runtime, self.inner.campaign(name.as_ref(), value.as_ref()))
     }
 
-    /// Stores `value` under `key` if that is absent, and holds the key like a lock. `None`: the key exists. [`Lock::set_value`]
-    /// changes the value; any other write of the key loses the claim.
+    /// Stores `value` under `key` if the key is absent, and holds the key like a lock. Returns `None` if the key
+    /// exists.
+    ///
+    /// Use [`Lock::set_value`] to change the value. Any other write of the key ends the claim.
     ///
     /// # Errors
     /// As [`crate::Lease::claim`].
@@ -114,21 +125,24 @@ impl Lease {
 
 impl Lock {
     forward! { crate::Lock;
-        /// The fencing token, for resources outside the map. It is higher than that of every earlier holder of this lock.
+        /// Returns the fencing token, which guards resources outside the map. The token is higher than the token of
+        /// every earlier holder of this lock.
         direct fn token() -> u64;
-        /// A condition for a transaction, which is met only if the lock is still held when the transaction is applied.
+        /// Returns a condition for a transaction, which is met only if the lock is still held when the transaction is
+        /// applied.
         direct fn held() -> Condition;
-        /// Whether the lock can still be relied on. Sends no request, and is no safety guarantee.
+        /// Returns whether the lock can still be relied on. Sends no request, so the answer is no safety guarantee.
         direct fn is_held() -> bool;
-        /// How much longer the lock is held even if no renewal succeeds. Zero once it is lost, or the map is closed.
-        direct fn valid_for() -> Duration;
-        /// Waits until the lock can no longer be relied on: it was not renewed in time, its key was changed, or the map was
+        /// Returns how much longer the lock is held even if no renewal succeeds. Zero once it is lost, or the map is
         /// closed.
+        direct fn valid_for() -> Duration;
+        /// Waits until the lock can no longer be relied on: it was not renewed in time, its key was changed, or the map
+        /// was closed.
         timed fn lost();
     }
 
-    /// Stores another value under the key of a claim, and keeps the claim. The [token](Self::token) rises to the key's new
-    /// version.
+    /// Stores another value under the key of a claim, and keeps the claim. The [token](Self::token) rises to the key's
+    /// new version.
     ///
     /// # Errors
     /// As [`crate::Lock::set_value`].
@@ -147,6 +161,7 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
+        // A drop cannot report an error. If the release fails, the lock expires after its TTL.
         let _expires_otherwise =
             self.runtime.wait_with_timeout(DEFAULT_DEADLINE, self.inner.release_if_held());
     }
@@ -170,6 +185,7 @@ impl BlockingWrapper<results::Registration> for Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
+        // A drop cannot report an error. If the removal fails, the key expires after its TTL.
         let _expires_otherwise =
             self.inner.take().map(|inner| self.runtime.wait_with_timeout(DEFAULT_DEADLINE, inner.end()));
     }
@@ -177,12 +193,13 @@ impl Drop for Registration {
 
 impl Election {
     forward! { results::Election;
-        /// The holder's value and fencing token as last read, or `None` if there was none. Sends no request.
+        /// Returns the holder's value and fencing token as last read, or `None` if there was no holder. Sends no
+        /// request.
         direct fn holder() -> Option<&Versioned>;
     }
 
-    /// Waits up to `timeout` for a change of the [holder](Self::holder), and returns whether there was one. A change that has
-    /// already happened is found however short the timeout is.
+    /// Waits up to `timeout` for a change of the [holder](Self::holder), and returns whether there was one. A change
+    /// that has already happened is found however short the timeout is.
     ///
     /// # Errors
     /// As [`results::Election::changed`].
@@ -204,6 +221,7 @@ impl Iterator for Election {
         if self.has_failed {
             return None;
         }
+
         Some(self.runtime.wait_with_timers(self.inner.changed()).inspect_err(|_| self.has_failed = true))
     }
 }

@@ -1,4 +1,4 @@
-//! A whole cluster in one process, for tests.
+//! Starts a whole cluster in one process, for tests of code that uses the blocking API.
 
 use std::path::Path;
 
@@ -6,7 +6,9 @@ use super::Map;
 use crate::errors::StartError;
 use crate::local::{LOCAL_CLUSTER_READY_TIMEOUT, local_configs, not_ready_error};
 
-/// Starts `nodes` members on free loopback ports, in the directories `1`, `2`, … under `dir`, and waits until all serve.
+/// Starts a cluster of `nodes` members in this process, and returns a map for each member once all of them serve.
+///
+/// The members listen on free loopback ports, and keep their data in the directories `1`, `2`, … under `dir`.
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -26,6 +28,8 @@ use crate::local::{LOCAL_CLUSTER_READY_TIMEOUT, local_configs, not_ready_error};
 pub fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Map>, StartError> {
     let maps: Vec<Map> =
         local_configs(nodes, dir.as_ref())?.into_iter().map(Map::start).collect::<Result<_, _>>()?;
+
+    // Start all members before waiting for any: a member is ready only once a quorum runs.
     maps.iter()
         .filter_map(Map::node)
         .try_for_each(|node| node.wait_ready(LOCAL_CLUSTER_READY_TIMEOUT).map_err(not_ready_error))?;

@@ -1,4 +1,12 @@
-//! The calls of a map.
+//! The blocking [`Map`] and most of its calls: writes, reads, watches, leases, settings of a handle, and
+//! administration.
+//!
+//! A `Map` wraps a [`Clerk`], the async client. The `forward!` macro of the parent module turns each signature in this
+//! file into a method that calls the `Clerk` method of the same name. The word before `fn` says how: `wait` and `timed`
+//! block until the result is there, `open` blocks and wraps the result in a blocking type, and `wrap` and `direct`
+//! return at once.
+//!
+//! The other methods of `Map` are in sibling modules: `open`, `transact`, `bulk` and `node`.
 
 use std::time::Duration;
 
@@ -14,39 +22,45 @@ use crate::{Clerk, Keys, Result, Transacted, Transaction, Versioned};
 wrapper! {
     /// A durable map with blocking calls. Cheap to clone, and shared freely between threads.
     ///
-    /// The map stays open while any clone, lock, snapshot or iterator of it exists. Dropping the last one closes it, and unlocks
-    /// the data directory; [`close`](Self::close) does so at once. A write returns once it is on disk, in a cluster on a majority
-    /// of the disks.
+    /// The map stays open while any clone, lock, snapshot or iterator of it exists. Dropping the last of these handles
+    /// closes the map and unlocks the data directory; [`close`](Self::close) does so at once.
     ///
-    /// Handles may be used and dropped on any thread, also in an async task or in the destructor of a thread-local. They do not
-    /// survive a `fork`: in the child their calls fail with [`Error::Forked`](crate::Error::Forked), and their drops do nothing.
+    /// A write returns once it is on disk, in a cluster on a majority of the disks. Each key has a *version*, which is
+    /// the position (*log index*) of the key's last change in the map's log of writes.
     ///
-    /// Reads of a private map run on the caller's thread, and so does a write without a deadline while no other is in progress.
-    /// An idle map has three threads, which sleep. Keys with a TTL wake it when they expire, and every five seconds to record the
-    /// time, unless they run by the wall clock. Leases and watches wake it too.
+    /// Handles may be used and dropped on any thread, also in an async task or in the destructor of a thread-local.
+    /// They do not survive a `fork`: in the child their calls fail with [`Error::Forked`](crate::Error::Forked), and
+    /// their drops do nothing.
+    ///
+    /// Reads of a private map, which is a map from [`open`](Self::open), run on the caller's thread. So does a write
+    /// without a deadline while no other write is in progress.
+    ///
+    /// An idle map has three threads, which sleep. Keys with a TTL wake the map when they expire, and every five
+    /// seconds to record the time, unless their TTLs run by the wall clock. Leases and watches wake the map too.
     #[doc(alias("Database", "Db"))]
     #[derive(Clone)]
     Map(Clerk)
 }
 
 impl Map {
-    /// The async client behind this map, with the same prefix and deadline. It does not keep the map open.
+    /// Returns the async client behind this map, with the same prefix and deadline. It does not keep the map open.
     pub fn clerk(&self) -> &Clerk {
         &self.inner
     }
 
-    /// Waits for an async call that has no blocking form, such as [`admin::init`](crate::admin::init). Tasks that it
-    /// spawns run on a background thread, and end when the map is closed. That thread blocks signals, and a program that such
-    /// a task starts inherits its mask.
+    /// Waits for an async call that has no blocking form, such as [`admin::init`](crate::admin::init).
     ///
-    /// This is the only blocking call that starts tokio's I/O driver. If tokio has its feature `signal`, that driver opens a
-    /// socket for the whole process, which a daemon must not close between two calls of `block_on`.
+    /// Tasks that the future spawns run on a background thread, and end when the map is closed. That thread blocks
+    /// signals, so a program that one of the tasks starts inherits a signal mask that blocks them too.
+    ///
+    /// This is the only blocking call that starts tokio's I/O driver. If tokio has its feature `signal`, that driver
+    /// opens a socket for the whole process, which a daemon must not close between two calls of `block_on`.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         self.runtime.block_on_application_future(future)
     }
 
-    /// Learns the outcome of a write that ended as [`Error::Unknown`](crate::Error::Unknown), and waits up to `deadline` for it.
-    /// The write is executed now if it was not yet, and never twice.
+    /// Returns the outcome of a write that ended as [`Error::Unknown`](crate::Error::Unknown), waiting up to
+    /// `deadline`. If the write has not been executed yet, this call executes it. The write is never executed twice.
     ///
     /// # Errors
     /// As [`Pending::resolve`].
@@ -54,7 +68,7 @@ impl Map {
         self.runtime.wait_with_timers(pending.resolve(deadline))
     }
 
-    /// Whether the map has no pair.
+    /// Returns whether the map has no pair.
     ///
     /// # Errors
     /// As [`Clerk::scan`].
@@ -62,8 +76,8 @@ impl Map {
         Ok(self.scan(Scan { limit: 1, ..Scan::prefix("") })?.pairs.is_empty())
     }
 
-    /// The map from `K` to `V` whose keys lie under `name` and a slash, with values as JSON. Sends no request. Needs the feature
-    /// `json`.
+    /// Returns the map from `K` to `V` whose keys lie under `name` and a slash, with values as JSON. Sends no request.
+    /// Needs the feature `json`.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -82,8 +96,8 @@ impl Map {
         self.runtime.wrap_as_blocking(self.inner.typed(name))
     }
 
-    /// Stores `value` under `key`, and renews its TTL in the background until the result is dropped. The key expires `ttl` after
-    /// this process dies: for service discovery.
+    /// Stores `value` under `key`, and renews the key's TTL in the background until the returned [`Registration`] is
+    /// dropped. The key expires `ttl` after this process dies, which suits service discovery.
     ///
     /// # Errors
     /// As [`Clerk::register`].
@@ -96,7 +110,7 @@ impl Map {
         forward!(@open self.runtime, self.inner.register(key.as_ref(), value.as_ref(), ttl))
     }
 
-    /// Reads who holds the lock or leads the election `name`, and returns an iterator over the changes of that.
+    /// Reads who holds the lock or leads the election `name`, and returns an iterator that yields each new holder.
     ///
     /// # Errors
     /// As [`Clerk::observe`].
@@ -105,6 +119,8 @@ impl Map {
     }
 
     forward! { Clerk;
+
+        // Writes.
         /// Stores `value` under `key`, and returns its version once it is on disk. Any old value and TTL are replaced.
         ///
         /// ```
@@ -119,17 +135,21 @@ impl Map {
         wait fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64>;
         /// Stores `value` under `key`, which expires after `ttl`. Returns its version once it is on disk.
         wait fn put_for(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Result<u64>;
-        /// Stores many pairs, hundreds to a sync, and returns their versions once all are on disk. The puts are not atomic
-        /// together: after a failure the error has the outcome of each. [`load`](Self::load) is faster.
+        /// Stores many pairs, and returns their versions once all are on disk. Hundreds of pairs share one sync of the
+        /// disk.
+        ///
+        /// The puts are not atomic as a group. After a failure, the error has the outcome of each put.
+        /// [`load`](Self::load) is faster.
         wait fn put_many(pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>) -> Result<Vec<u64>, PutManyError>;
-        /// Appends `value` to the value of `key`, creating the key if it is absent. Returns the new version once it is on disk.
+        /// Appends `value` to the value of `key`, creating the key if it is absent. Returns the new version once it is
+        /// on disk.
         wait fn append(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64>;
-        /// Stores `value` under a new key that sorts last among those made with `prefix`, as in a queue, and returns that key.
-        /// [`put`](Self::put) stores under a given key.
+        /// Stores `value` under a new key that sorts last among those made with `prefix`, as in a queue, and returns
+        /// that key. [`put`](Self::put) stores under a given key.
         #[doc(alias("enqueue", "sequential"))]
         wait fn push(prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Bytes>;
-        /// Stores `value` only if `key` is at `version`, where 0 means absent. Returns the new version, or the current one if it
-        /// differs.
+        /// Stores `value` only if `key` is at `version`, where 0 means absent. Returns the key's new version, or its
+        /// current version if that differs from `version`.
         ///
         /// ```
         /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -142,22 +162,23 @@ impl Map {
         /// # Ok(()) }
         /// ```
         wait fn compare_and_put(key: impl AsRef<[u8]>, version: u64, value: impl AsRef<[u8]>) -> Result<Compared>;
-        /// Adds `by` to the decimal number under `key`, and returns the sum once it is on disk. An absent key counts as 0.
+        /// Adds `by` to the decimal number under `key`, and returns the sum once it is on disk. An absent key counts
+        /// as 0.
         wait fn add(key: impl AsRef<[u8]>, by: i64) -> Result<i64>;
-        /// Adds `by` to the number under `key`, and returns the sum. If that creates the key, it expires after `ttl`, so the sum
-        /// counts the events of one time window.
+        /// Adds `by` to the number under `key`, and returns the sum. If that creates the key, it expires after `ttl`,
+        /// so the sum counts the events of one time window.
         wait fn add_for(key: impl AsRef<[u8]>, by: i64, ttl: Duration) -> Result<i64>;
         /// Sets `key` to expire `ttl` from now, and returns whether it exists. Its value and version do not change.
         wait fn touch(key: impl AsRef<[u8]>, ttl: Duration) -> Result<bool>;
         /// Removes `key`, and returns whether it existed, once the removal is on disk.
         wait fn delete(key: impl AsRef<[u8]>) -> Result<bool>;
-        /// Removes all keys of a range, however many, and returns their number. Not atomic: they are removed up to 1,024 at a
-        /// time.
+        /// Removes all keys of a range, however many, and returns their number. Not atomic: they are removed up to
+        /// 1,024 at a time.
         wait fn delete_all(keys: Keys) -> Result<u64>;
         /// Executes a single-key write that is given as a value, and returns its log index and its result.
         wait fn write(command: Command) -> Result<Written>;
-        /// Applies all steps of a transaction if its conditions are met, and otherwise none. Returns which of the two happened,
-        /// once that is on disk.
+        /// Applies all steps of a transaction if its conditions are met, and otherwise none. Returns which of the two
+        /// happened, once that is on disk.
         wait fn commit(transaction: Transaction) -> Result<Transacted>;
         /// Applies all steps of a transaction or none, and returns the version of the keys that it stores. Unlike in
         /// [`commit`](Self::commit), an unmet condition is an error.
@@ -174,24 +195,25 @@ impl Map {
         /// ```
         wait fn apply(transaction: Transaction) -> Result<u64>;
 
-        /// The value of `key` and its version, or `None` if it is absent. Sees every write that had returned before the call,
-        /// unless [`with_reads`](Self::with_reads) asks for less.
+        // Reads.
+        /// Returns the value of `key` and its version, or `None` if it is absent. Sees every write that had returned
+        /// before the call, unless [`with_reads`](Self::with_reads) asks for less.
         wait fn get(key: impl AsRef<[u8]>) -> Result<Option<Versioned>>;
-        /// The value of `key` as the nearest member has it, which may be out of date. Works without a quorum.
+        /// Returns the value of `key` as the nearest member has it, which may be out of date. Works without a quorum.
         wait fn get_stale(key: impl AsRef<[u8]>) -> Result<Option<Versioned>>;
-        /// The log index of the state that was read, and the value of `key` in it. A [watch](Self::watch) after that index misses
-        /// no change.
+        /// Returns the log index of the state that was read, and the value of `key` in it. A [watch](Self::watch) after
+        /// that index misses no change.
         wait fn get_with_index(key: impl AsRef<[u8]>) -> Result<(u64, Option<Versioned>)>;
-        /// Reads up to 1,024 keys at one point in time. Returns the log index of that state, and the values in the order of
-        /// `keys`.
+        /// Reads up to 1,024 keys at one point in time. Returns the log index of that state, and the values in the
+        /// order of `keys`.
         wait fn get_many(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<(u64, Vec<Option<Versioned>>)>;
         /// Reads up to 1,024 keys at one point in time, each with the time until it expires.
         wait fn get_with_ttl(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<Vec<Option<WithTtl>>>;
-        /// Reads one page of pairs in key order. [`Scan::next`] continues after it; [`pairs`](Self::pairs) does the paging for
-        /// you.
+        /// Reads one page of pairs in key order. [`Scan::next`] continues after it; [`pairs`](Self::pairs) does the
+        /// paging for you.
         wait fn scan(scan: Scan) -> Result<Page>;
-        /// An iterator over the pairs of a range in ascending key order. It reads page by page, so it may see writes that happen
-        /// meanwhile; a [`snapshot`](Self::snapshot) does not.
+        /// Returns an iterator over the pairs of a range in ascending key order. It reads page by page, so it may see
+        /// writes that happen meanwhile; a [`snapshot`](Self::snapshot) does not.
         ///
         /// ```
         /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -202,12 +224,13 @@ impl Map {
         /// # Ok(()) }
         /// ```
         wrap fn pairs(keys: Keys) -> Pairs;
-        /// The same as [`pairs`](Self::pairs), under the name that it has on a [`Snapshot`].
+        /// Returns the same iterator as [`pairs`](Self::pairs). This is the name that the call has on a [`Snapshot`].
         wrap fn range(keys: Keys) -> Pairs;
         /// Iterates over a range in descending key order. Each page shows the map at the time when it is read.
         #[doc(alias("rev", "reverse", "last", "pairs_back"))]
         wrap fn range_back(keys: Keys) -> Pairs;
-        /// Opens a read snapshot: all its reads see the map as it is now. Nothing is copied, and writers do not wait for it.
+        /// Opens a read snapshot: all its reads see the map as it is now. Nothing is copied, and writers do not wait
+        /// for it.
         ///
         /// ```
         /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -219,15 +242,16 @@ impl Map {
         /// # Ok(()) }
         /// ```
         open fn snapshot() -> Result<Snapshot>;
-        /// The number of pairs in a range, at one point in time. No pair is copied.
+        /// Returns the number of pairs in a range, at one point in time. No pair is copied.
         timed fn count(keys: Keys) -> Result<u64>;
-        /// The number of pairs. A handle from [`within`](Self::within) reads its pairs to count them.
+        /// Returns the number of pairs. A handle from [`within`](Self::within) reads its pairs to count them.
         wait fn len() -> Result<u64>;
-        /// A log index that covers every write that had returned before this call. Reads no key.
+        /// Returns a log index that covers every write that had returned before this call. Reads no key.
         wait fn read_index() -> Result<u64>;
 
-        /// Starts to watch `keys`, and returns an iterator over their changes after the log index `after`, or from now on with
-        /// `None`. Changes arrive in order, and never twice.
+        // Watches, mirrors and locks.
+        /// Starts to watch `keys`, and returns an iterator over their changes after the log index `after`, or from now
+        /// on with `None`. Changes arrive in order, and never twice.
         ///
         /// ```
         /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -241,10 +265,11 @@ impl Map {
         /// # Ok(()) }
         /// ```
         open fn watch(keys: Keys, after: Option<u64>) -> Result<Watch>;
-        /// Copies `keys` into this process, and keeps the copy up to date in the background. Returns once it is complete.
+        /// Copies `keys` into this process, and keeps the copy up to date in the background. Returns once it is
+        /// complete.
         open fn mirror(keys: Keys) -> Result<Mirror>;
-        /// Creates a lease, which acquires locks and renews them in the background. They expire at most `ttl` after this process
-        /// dies; `ttl` is between a second and a day.
+        /// Creates a lease, which acquires locks and renews them in the background. They expire at most `ttl` after
+        /// this process dies; `ttl` is between a second and a day.
         ///
         /// ```
         /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -256,42 +281,47 @@ impl Map {
         /// # Ok(()) }
         /// ```
         open fn lease(ttl: Duration) -> Result<Lease>;
-        /// The value that the holder of the lock or election `name` has published, with its fencing token as the version. `None`:
-        /// there is no holder.
+        /// Returns the value that the holder of the lock or election `name` has published, with the holder's fencing
+        /// token as the version. Returns `None` if there is no holder.
         wait fn holder(name: impl AsRef<[u8]>) -> Result<Option<Versioned>>;
 
-        /// A handle to the same map whose calls give up after `deadline`. A write may then end with an unknown outcome: see
-        /// [`resolve`](Self::resolve).
+        // Settings and state of the client.
+        /// Returns a handle to the same map whose calls give up after `deadline`. A write may then end with an unknown
+        /// outcome: see [`resolve`](Self::resolve).
         wrap fn with_deadline(deadline: Duration) -> Self;
-        /// A handle to the same map whose reads have the consistency level `reads`, so that any member may serve them.
+        /// Returns a handle to the same map whose reads have the consistency level `reads`, so that any member may
+        /// serve them.
         wrap fn with_reads(reads: Reads) -> Self;
-        /// A handle to the same map whose calls fail once the cluster has been restored or bootstrapped again, so that its
-        /// versions stay comparable.
+        /// Returns a handle to the same map whose calls fail once the cluster has been restored or bootstrapped again,
+        /// so that its versions stay comparable.
         wrap fn with_one_cluster() -> Self;
-        /// A handle to the same map that prepends `prefix` to all keys, and returns keys without it.
+        /// Returns a handle to the same map that prepends `prefix` to all keys, and returns keys without it.
         wrap fn within(prefix: impl AsRef<[u8]>) -> Self;
-        /// A handle to the same map that retries a write of unknown outcome by itself, for up to `timeout` after the deadline.
-        /// The write is still applied once.
+        /// Returns a handle to the same map that retries a write of unknown outcome by itself, for up to `timeout`
+        /// after the deadline. The write is still applied once.
         wrap fn resolving(timeout: Duration) -> Self;
-        /// The highest log index that this map and its clones have seen. Pass it to another client's [`saw`](Self::saw), and that
-        /// client reads nothing older.
+        /// Returns the highest log index that this map and its clones have seen. Pass the index to another client's
+        /// [`saw`](Self::saw), and that client reads nothing older.
         direct fn seen() -> u64;
-        /// From now on [`Reads::Own`] reads no state older than `index`, which another client has [`seen`](Self::seen).
+        /// Ensures that later reads with [`Reads::Own`] see no state older than `index`, which another client has
+        /// [`seen`](Self::seen).
         direct fn saw(index: u64);
-        /// The id of the cluster that this map talks to, or `None` if that is not known yet. Sends no request.
+        /// Returns the id of the cluster that this map talks to, or `None` if that is not known yet. Sends no request.
         direct fn cluster_id() -> Option<ClusterUuid>;
-        /// Closes the session that deduplicates this client's writes, and waits for that. The map stays open, and the next write
-        /// opens another session.
+        /// Closes the session by which the cluster recognizes retries of this client's writes, and waits until it is
+        /// closed. The map stays open, and the next write opens another session.
         wait fn close_session() -> Result<()>;
 
-        /// The longest key and value that the map accepts.
+        // Administration.
+        /// Returns the longest key and value that the map accepts.
         timed fn limits() -> Result<Limits>;
-        /// How large the map is, and the size at which writes that grow it are refused.
+        /// Returns how large the map is, and the size at which writes that grow it are refused.
         timed fn quota() -> Result<Quota>;
-        /// Sets the quota in bytes, and returns once that is on disk. `None` restores the default, which follows from the disk,
-        /// or in a cluster from the smallest voter's.
+        /// Sets the quota, the size in bytes at which writes that grow the map are refused, and returns once the
+        /// setting is on disk. `None` restores the default, which is derived from the size of the disk, or in a cluster
+        /// from the smallest disk of a voter.
         timed fn set_quota(bytes: Option<u64>) -> Result<(), MemberError>;
-        /// The members of the cluster and their state, as the leader knows them.
+        /// Returns the members of the cluster and their state, as the leader knows them.
         timed fn members() -> Result<Members>;
         /// Waits up to `timeout` until the member `id` is a voter and that change is final, and returns the members.
         /// [`authority_for`](crate::cluster::authority_for) has an example.
@@ -300,8 +330,8 @@ impl Map {
         timed fn remove_member(id: u64) -> Result<Members, MemberError>;
         /// Allows a removed node to rejoin with an empty data directory, and returns the members once that is final.
         timed fn allow_member(id: u64) -> Result<Members, MemberError>;
-        /// Makes the member `to` the leader, or with `None` the most up-to-date other voter. Returns the new leader's id once it
-        /// leads.
+        /// Makes the member `to` the leader, or with `None` the most up-to-date other voter. Returns the new leader's
+        /// id once it leads.
         timed fn transfer_leadership(to: Option<u64>) -> Result<u64, MemberError>;
     }
 }

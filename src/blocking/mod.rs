@@ -1,5 +1,8 @@
-//! The map for programs without async: start with [`Map`]. Each call blocks its thread, and fails like the async call that it
-//! names. A background thread renews leases, and keeps watches and mirrors up to date, between calls.
+//! The map for programs without async. Start with [`Map`].
+//!
+//! Each type here wraps an async type of this crate. A call blocks its thread until the async method has finished, and
+//! fails with that method's errors. Between calls, a background thread renews leases and keeps watches and mirrors up
+//! to date.
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -13,16 +16,18 @@
 
 #![deny(missing_docs)]
 
-/// Defines methods that forward to those of the same name of `self.inner`, which is a `$target`. Each needs a doc comment, to
-/// which the link to the async method is added. The first word says how:
+/// Defines blocking methods that forward to the methods of the same name on `self.inner`, whose type is `$target`.
 ///
-/// | word     | the async type's method                  | this method                        |
-/// |----------|------------------------------------------|------------------------------------|
-/// | `wait`   | is async, without timers or tasks        | waits for its result               |
-/// | `timed`  | is async, with timers or tasks           | the same; the future must be `Send` |
-/// | `open`   | as `timed`, and returns an async type    | waits, and wraps the result        |
-/// | `wrap`   | returns an async type                    | wraps the result                   |
-/// | `direct` | returns at once                          | returns its result                 |
+/// Each method needs a doc comment, to which the macro adds a link to the async method. The word before `fn` selects
+/// how the call is forwarded:
+///
+/// | word     | the async type's method                      | the blocking method                             |
+/// |----------|----------------------------------------------|-------------------------------------------------|
+/// | `wait`   | is async, and uses no timers or tasks        | waits for the result                            |
+/// | `timed`  | is async, and uses timers or tasks           | waits for the result; the future must be `Send` |
+/// | `open`   | is like `timed`, and returns an async type   | waits, and wraps the result in a blocking type  |
+/// | `wrap`   | returns an async type at once                | wraps the result in a blocking type             |
+/// | `direct` | returns a plain value at once                | returns the result unchanged                    |
 macro_rules! forward {
     ($target:path; $(
         #[doc = $summary:literal] $(#[$attribute:meta])*
@@ -36,6 +41,8 @@ macro_rules! forward {
             forward!(@$how self.runtime, self.inner.$name($($argument),*))
         }
     )*};
+
+    // The rules below generate the body of a method, one rule for each word of the table.
     (@wait $runtime:expr, $call:expr) => { $runtime.wait_may_run_replica($call) };
     (@timed $runtime:expr, $call:expr) => { $runtime.call_with_timers($call) };
     (@open $runtime:expr, $call:expr) => { $runtime.call_with_timers($call).map(|inner| $runtime.wrap_as_blocking(inner)) };
@@ -43,7 +50,9 @@ macro_rules! forward {
     (@direct $runtime:expr, $call:expr) => { $call };
 }
 
-/// Defines the blocking form of an async type. It keeps the runtime, and so the map, open.
+/// Defines the blocking form of an async type: a struct with the async value in `inner`, and the map's
+/// `BlockingRuntime` in `runtime`. The runtime waits for the futures of `inner`, and keeps the map open for as long as
+/// the struct exists.
 macro_rules! wrapper {
     ($(#[$attribute:meta])* $name:ident $(<$($parameter:ident),*>)? ($inner:ty)) => {
         $(#[$attribute])*

@@ -1,4 +1,7 @@
-//! The node in this process: its readiness, its state, and its end.
+//! Observing and maintaining the node that runs in this process: readiness, status, metrics, and why it stopped.
+//!
+//! The blocking [`Node`] wraps a [`Monitor`], which only observes. The real node belongs to the map's runtime, and
+//! methods that need it borrow it for one call through `self.runtime.node()`. That call fails once the map is closed.
 
 use std::time::Duration;
 
@@ -8,19 +11,21 @@ use crate::net::IdentityError;
 use crate::{NodeOptions, Result};
 
 wrapper! {
-    /// Observes the node behind a [`Map`]: see [`Map::node`]. Cheap to clone. Unlike other handles, it does not keep the map open.
+    /// Observes the node behind a [`Map`]: see [`Map::node`]. Cheap to clone. Unlike other handles, it does not keep
+    /// the map open.
     #[derive(Clone)]
     Node(Monitor)
 }
 
 wrapper! {
-    /// An iterator over the leader and the members: as they are now, and after each change. `next` waits without a time limit, and
-    /// a slow reader skips to the latest view. Ends when the node has stopped.
+    /// An iterator over views of the cluster's leader and members. It yields the current view first, and a new view
+    /// after each change. `next` waits without a time limit, and a slow reader skips to the latest view. Ends when the
+    /// node has stopped.
     ClusterChanges(cluster::ClusterChanges)
 }
 
 impl Map {
-    /// The node that runs in this process. `None` for a map from [`connect`](Self::connect).
+    /// Returns the node that runs in this process, or `None` for a map from [`connect`](Self::connect).
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -42,19 +47,21 @@ impl Map {
         Some(self.runtime.weak_handle().wrap_as_blocking(self.runtime.monitor()?))
     }
 
-    /// Waits until the cluster serves. A member also waits until it has applied everything that was committed before the call.
+    /// Waits until the cluster serves. A member also waits until it has applied everything that was committed before
+    /// the call.
     ///
     /// # Errors
     /// As [`crate::Node::wait_ready`], whose message says what the member was still waiting for.
     pub fn wait_ready(&self, deadline: Duration) -> Result<()> {
         match self.node() {
             Some(node) => node.wait_ready(deadline),
+            // A client has no node to ask. A linearizable read shows that the cluster serves.
             None => self.with_deadline(deadline).read_index().map(drop),
         }
     }
 
-    /// Gives disk space back now: writes a snapshot of the map, and returns once the older files are deleted. Other calls continue
-    /// meanwhile. [`Node::compact`](crate::Node::compact) says when this happens by itself.
+    /// Frees disk space now: writes a snapshot of the map, and returns once the older files are deleted. Other calls
+    /// continue meanwhile. [`Node::compact`](crate::Node::compact) says when this happens automatically.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -66,8 +73,8 @@ impl Map {
     /// ```
     ///
     /// # Errors
-    /// As [`Node::compact`](crate::Node::compact). [`Error::Protocol`](crate::Error::Protocol): the map is from
-    /// [`connect`](Self::connect), and has no directory.
+    /// As [`Node::compact`](crate::Node::compact). Fails with [`Error::Protocol`](crate::Error::Protocol) for a map
+    /// from [`connect`](Self::connect), which has no directory.
     #[doc(alias("vacuum", "shrink", "defragment"))]
     pub fn compact(&self) -> Result<()> {
         self.runtime.wait_with_timers(self.runtime.node()?.compact())
@@ -88,24 +95,25 @@ impl Node {
         self.runtime.wait_with_timers(self.inner.stop_reason())
     }
 
-    /// Waits up to `timeout` for the node to stop by itself, and returns the reason. `None`: it still runs, or the map was closed;
-    /// [`has_stopped`](Self::has_stopped) tells which.
+    /// Waits up to `timeout` for the node to stop by itself, and returns the reason. Returns `None` if the node still
+    /// runs or the map was closed; [`has_stopped`](Self::has_stopped) tells the two apart.
     pub fn stop_reason_timeout(&self, timeout: Duration) -> Option<StopReason> {
         self.runtime.wait_with_timeout(timeout, self.inner.stop_reason()).flatten()
     }
 
-    /// The id of the leader, as far as this node knows. Does not wait.
+    /// Returns the id of the leader, as far as this node knows. Does not wait.
     pub fn leader(&self) -> Option<u64> {
         self.runtime.node().ok()?.leader()
     }
 
-    /// The options with which [`Map::start`] runs this member again: see [`local_cluster`](super::local_cluster). `None` for a
-    /// private map, and once the map is closed.
+    /// Returns the options with which [`Map::start`] runs this member again: see
+    /// [`local_cluster`](super::local_cluster). Returns `None` for a private map (from [`Map::open`]), and once the map
+    /// is closed.
     pub fn options(&self) -> Option<NodeOptions> {
         self.runtime.node().ok()?.options()
     }
 
-    /// This node's role, log positions, sizes and fsync latencies.
+    /// Returns this node's role, log positions, sizes and fsync latencies.
     ///
     /// # Errors
     /// As [`crate::Node::node_status`].
@@ -113,7 +121,7 @@ impl Node {
         self.runtime.wait_with_timers(self.inner.status())
     }
 
-    /// This node's metrics since it started, by name.
+    /// Returns this node's metrics since it started, by name.
     ///
     /// # Errors
     /// As [`crate::Node::metrics`].
@@ -121,7 +129,8 @@ impl Node {
         self.runtime.wait_with_timers(self.runtime.node()?.metrics())
     }
 
-    /// This node's applied index, and a hash of its map there: equal on all nodes that have applied the same entries.
+    /// Returns the log index up to which this node has applied entries, and a hash of its map at that index. The hash
+    /// is equal on all nodes that have applied the same entries.
     ///
     /// # Errors
     /// As [`crate::Node::digest`].
@@ -129,8 +138,8 @@ impl Node {
         self.runtime.wait_with_timers(self.runtime.node()?.digest())
     }
 
-    /// Reads the node's certificate files again, and returns whether they changed. If so, all new connections use them. Does
-    /// nothing without an identity directory, or once the map is closed.
+    /// Reads the node's certificate files again, and returns whether they changed. If so, all new connections use the
+    /// new files. Does nothing if the node has no certificate directory, or once the map is closed.
     ///
     /// # Errors
     /// As [`crate::Node::reload_identity`].
@@ -138,22 +147,24 @@ impl Node {
         self.runtime.node().map_or(Ok(false), |node| self.runtime.wait_with_timers(node.reload_identity()))
     }
 
-    /// The async handle for health checks and metrics, for code that takes one. This type has its calls without async.
+    /// Returns the async handle for health checks and metrics, for code that takes a [`Monitor`]. This type offers the
+    /// same calls in blocking form.
     pub fn monitor(&self) -> Monitor {
         self.inner.clone()
     }
 
     forward! { Monitor;
-        /// Whether the node has stopped, for any reason. Does not wait.
+        /// Returns whether the node has stopped, for any reason. Does not wait.
         direct fn has_stopped() -> bool;
-        /// Whether this node can serve, and if not, why. Costs one linearizable read, and takes about a second if it cannot.
+        /// Returns whether this node can serve, and if not, why. Costs one linearizable read, and takes about a second
+        /// if the node cannot serve.
         timed fn readiness() -> Result<Readiness>;
-        /// All that this node reports about itself: its status, its metrics, and its view of the members.
+        /// Returns all that this node reports about itself: its status, its metrics, and its view of the members.
         timed fn report() -> Result<NodeReport>;
-        /// This node's metrics in the Prometheus text format. Needs the feature `metrics`.
+        /// Returns this node's metrics in the Prometheus text format. Needs the feature `metrics`.
         #[cfg(feature = "metrics")]
         timed fn metrics_text() -> Result<String>;
-        /// An iterator over the changes of the leader and of the members.
+        /// Returns an iterator over the changes of the leader and of the members.
         wrap fn changes() -> ClusterChanges;
     }
 }
@@ -162,9 +173,11 @@ impl Iterator for ClusterChanges {
     type Item = ClusterView;
 
     fn next(&mut self) -> Option<ClusterView> {
+        // A forked child has no node that could report a change.
         if self.runtime.clerk().is_forked() {
             return None;
         }
+
         self.runtime.wait_with_timers(self.inner.next())
     }
 }

@@ -1,4 +1,13 @@
-//! Opening and closing a map.
+//! Opening and closing a blocking [`Map`].
+//!
+//! The constructor decides where the data lives:
+//!
+//! - `open` and `temporary` run a *private map* in this process, which is a single node without a network.
+//! - `start` and `start_member` run one member of a cluster in this process.
+//! - `connect` creates only a client, for a cluster that runs elsewhere.
+//!
+//! Each constructor runs its async counterpart on a new [`BlockingRuntime`], which owns the client and the node from
+//! then on.
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -14,8 +23,8 @@ use crate::member::{NO_LIST_OF_MEMBERS, member_options};
 use crate::{Address, Clerk, ConnectOptions, Node, NodeOptions, OpenOptions};
 
 impl Map {
-    /// Opens the map in `dir`, or creates it, and returns once it serves. Only this process can use the map: it has no socket,
-    /// and the directory is locked. [`Node::open`] has the details.
+    /// Opens or creates the map in `dir`, and returns once the map accepts calls. Only this process can use the map,
+    /// because it has no socket and the directory is locked. [`Node::open`] has the details.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -44,7 +53,7 @@ impl Map {
         Self::open_private(dir.into(), options)
     }
 
-    /// A new private map for a test, whose files are removed with its last handle: see [`Node::temporary`].
+    /// Returns a new private map for a test, whose files are removed with its last handle: see [`Node::temporary`].
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -52,12 +61,13 @@ impl Map {
         Self::from_node_future(std::env::temp_dir(), pin!(Node::temporary()))
     }
 
+    /// Implements [`Self::open_with`] without generics.
     fn open_private(dir: PathBuf, options: OpenOptions) -> Result<Self, StartError> {
         Self::from_node_future(dir.clone(), pin!(Node::open_with(dir, options)))
     }
 
-    /// Runs a member of a cluster in this process, and returns once it runs, perhaps before it has a leader or has caught up.
-    /// [`node`](Self::node) tells when it is ready, and if it stops. [`Node::start`] has the details.
+    /// Runs a member of a cluster in this process, and returns once it runs, perhaps before it has a leader or has
+    /// caught up. [`node`](Self::node) tells when it is ready, and if it stops. [`Node::start`] has the details.
     ///
     /// # Errors
     /// As [`Node::start`].
@@ -65,9 +75,13 @@ impl Map {
         Self::start_with_options(options.into())
     }
 
-    /// Runs member `id` of a cluster, with its data in `dir`. `members` has the id and the `host:port` of each member, and `secret` is
-    /// the cluster's secret. Returns once the node runs, which may be before the cluster serves: see
-    /// [`wait_ready`](Self::wait_ready). [`Node::start_member`] has the details.
+    /// Runs member `id` of a cluster, with its data in `dir`.
+    ///
+    /// `members` has the id and the `host:port` of each member. `secret` is the directory with the cluster's
+    /// certificate authority, from which the node issues its own certificate.
+    ///
+    /// Returns once the node runs, which may be before the cluster serves: see [`wait_ready`](Self::wait_ready).
+    /// [`Node::start_member`] has the details.
     ///
     /// ```
     /// # fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?; let dir = dir.path();
@@ -96,23 +110,29 @@ impl Map {
         Self::start_with_options(member_options(dir.into(), id, members, secret.into())?)
     }
 
-    /// Begins the cluster of the members that this map was [started with](Self::start_member), and returns once it serves. Call it
-    /// once, on any one member, and not at every start: [`Node::init_cluster`] says why.
+    /// Bootstraps a cluster from the members that this map was [started with](Self::start_member), and returns once the
+    /// cluster serves. Call this method once, on any one member, and not at every start. [`Node::init_cluster`]
+    /// explains why.
     ///
     /// # Errors
     /// As [`Node::init_cluster`]. [`InitError::Refused`] if the map is closed.
     pub fn init_cluster(&self, timeout: Duration) -> Result<Initialized, InitError> {
+        // A map from `connect` has no node, and therefore no list of members.
         if self.runtime.monitor().is_none() {
             return Err(InitError::Members(NO_LIST_OF_MEMBERS.into()));
         }
+
         let node = self.runtime.node().map_err(|closed| InitError::Refused(closed.to_string()))?;
         self.runtime.wait_with_timers(node.init_cluster(timeout))
     }
 
+    /// Implements [`Self::start`] without generics.
     fn start_with_options(options: NodeOptions) -> Result<Self, StartError> {
         Self::from_node_future(options.config.dir.clone(), pin!(Node::start(options)))
     }
 
+    /// Starts a runtime, waits on it for the future `node`, and returns a map that owns the new node. `path` is named
+    /// in the error if the runtime cannot start.
     fn from_node_future(
         path: PathBuf,
         node: Pin<&mut (dyn Future<Output = Result<Node, StartError>> + Send)>,
@@ -120,40 +140,52 @@ impl Map {
         let open = async { node.await.map(|node| (node.clerk(), Some(node))) };
         let runtime =
             BlockingRuntime::start(pin!(open)).map_err(|source| StartError::Io { path, source })??;
+
         Ok(runtime.wrap_as_blocking(runtime.clerk().clone()))
     }
 
-    /// Creates a client of a cluster that runs elsewhere, and returns at once: the first call connects. One server is enough, but
-    /// it is better to list all. [`Clerk::connect_by_name`] has the details.
+    /// Creates a client of a cluster that runs elsewhere, and returns at once: the first call connects. One server is
+    /// enough, but it is better to list all. [`Clerk::connect_by_name`] has the details.
     ///
     /// # Errors
-    /// As [`Clerk::connect_by_name`]. [`ConnectError::Runtime`]: the system is out of threads or file descriptors.
+    /// As [`Clerk::connect_by_name`]. Fails with [`ConnectError::Runtime`] if the system is out of threads or file
+    /// descriptors.
     pub fn connect(servers: &[Address], options: &ConnectOptions) -> Result<Self, ConnectError> {
         let connect = async { Clerk::connect_by_name(servers, options).map(|clerk| (clerk, None)) };
         let runtime = BlockingRuntime::start(pin!(connect)).map_err(ConnectError::Runtime)??;
+
         Ok(runtime.wrap_as_blocking(runtime.clerk().clone()))
     }
 
-    /// Closes the map for all its handles, and returns once an embedded node has [shut down](Node::shutdown) and its directory is
-    /// unlocked. Of several concurrent calls each waits for that.
+    /// Closes the map for all its handles. If the map's node runs in this process, returns once the node has [shut
+    /// down](Node::shutdown) and its directory is unlocked. If several threads close the map at once, each of them
+    /// waits.
     ///
-    /// Writes that were already sent get their result, unless a cluster takes more than a second for it, or they wait for space on
-    /// a full disk. Every other call, waiting or later, fails with [`Error::Stopped`](crate::Error::Stopped), and iterators end
-    /// after that error. Locks and registrations are no longer renewed: they expire after their TTL, and those of a private map
-    /// are gone at its next open.
+    /// Writes that were already sent get their result, unless a cluster takes more than a second to answer, or they
+    /// wait for space on a full disk. Every other call, waiting or later, fails with
+    /// [`Error::Stopped`](crate::Error::Stopped), and iterators end after that error.
     ///
-    /// The close of a private map waits for a snapshot that is being written, and for a merge of up to 256 MiB. A larger merge is
-    /// left to the next run that writes, whose close waits for it. The host of a [shared](OpenOptions::shared) map does the same,
-    /// and waits up to two seconds for its guests' backups and counts. It serves the guests meanwhile.
+    /// Locks and registrations are no longer renewed, so they expire after their TTL. Those of a private map are gone
+    /// at its next open.
+    ///
+    /// Closing a private map waits for a snapshot that is being written, and for a merge of tables of up to 256 MiB. A
+    /// larger merge is left to the next run that writes, and the close of that run waits for it.
+    ///
+    /// The host of a [shared](OpenOptions::shared) map, which is the process that runs the map for all others, waits
+    /// for the same work. The host also waits up to two seconds for the backups and counts of the other processes, and
+    /// serves those processes meanwhile.
     ///
     /// # Errors
-    /// The node had stopped by itself, for this reason. Or this process is a forked child, which leaves the map open.
+    /// Fails with the node's fault if the node had stopped by itself. Also fails in a forked child, and then leaves the
+    /// map open.
     pub fn close(self) -> Result<(), Fault> {
         self.runtime.close(NodeStopMode::Gracefully)
     }
 
-    /// Ends the map at once, as SIGKILL would: nothing is flushed, and the session stays open. Returns once the directory is
-    /// unlocked. Other handles fail as after [`close`](Self::close). For testing code that uses the map: see [`Node::crash`].
+    /// Ends the map at once, as SIGKILL would: nothing is flushed, and the client's session stays open. Returns once
+    /// the directory is unlocked. Other handles fail as after [`close`](Self::close).
+    ///
+    /// This method is for testing code that uses the map: see [`Node::crash`].
     pub fn crash(self) {
         let _logged_already = self.runtime.close(NodeStopMode::AtOnce);
     }

@@ -1,4 +1,7 @@
-//! Read snapshots, and iterators over pairs and changes.
+//! The blocking forms of read snapshots, range scans, watches and mirrors.
+//!
+//! Each type wraps the async type of the same name, and async streams become iterators. The `forward!` macro of the
+//! parent module generates the methods that only pass a call on.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -8,59 +11,63 @@ use crate::results::{self, Event, PairRef, Update, View};
 use crate::{Keys, Pair, Result, Versioned};
 
 wrapper! {
-    /// The map at one point in time: see [`Map::snapshot`](super::Map::snapshot). Cheap to clone. Dropping the last clone
-    /// releases the state. [`crate::Snapshot`] says when it expires.
+    /// A read-only view of the map at one point in time: see [`Map::snapshot`](super::Map::snapshot). Cheap to clone.
+    /// Dropping the last clone releases the old state of the map. [`crate::Snapshot`] says when a snapshot expires.
     #[derive(Clone)]
     Snapshot(crate::Snapshot)
 }
 
 wrapper! {
-    /// An iterator over the pairs of a range, which reads them page by page as they are needed. Ends after the first error.
+    /// An iterator over the pairs of a range, which reads them page by page as they are needed. Ends after the first
+    /// error.
     #[must_use = "nothing is read until the iterator is used"]
     Pairs(results::Pairs)
 }
 
 wrapper! {
-    /// An iterator over all changes of some keys, in log order: see [`Map::watch`](super::Map::watch). `next` waits without a
-    /// time limit. Ends after the first error.
+    /// An iterator over all changes of some keys, in log order: see [`Map::watch`](super::Map::watch). `next` waits
+    /// without a time limit. Ends after the first error.
     Watch(crate::Watch)
 }
 
 wrapper! {
-    /// A local copy of some keys that stays up to date: see [`Map::mirror`](super::Map::mirror). As an iterator it waits without
-    /// a time limit for each update. Ends after the first error.
+    /// A local copy of some keys that stays up to date: see [`Map::mirror`](super::Map::mirror). As an iterator it
+    /// waits without a time limit for each update. Ends after the first error.
     Mirror(crate::Mirror)
 }
 
 impl Snapshot {
+    /// Returns the async snapshot.
     #[cfg(feature = "json")]
     pub(super) fn inner(&self) -> &crate::Snapshot {
         &self.inner
     }
 
     forward! { crate::Snapshot;
-        /// The log index of the snapshot's state. A watch after this index continues from the snapshot without a gap.
+        /// Returns the log index of the snapshot's state. A watch after this index continues from the snapshot without
+        /// a gap.
         direct fn index() -> u64;
-        /// The value that `key` had and its version, or `None` if it was absent.
+        /// Returns the value that `key` had and its version, or `None` if it was absent.
         wait fn get(key: impl AsRef<[u8]>) -> Result<Option<Versioned>>;
-        /// The values that up to 1,024 keys had, in their order, read in one request.
+        /// Returns the values that up to 1,024 keys had, in the order of `keys`. Sends one request.
         wait fn get_many(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<Vec<Option<Versioned>>>;
-        /// An iterator over the pairs of a range in ascending key order.
+        /// Returns an iterator over the pairs of a range in ascending key order.
         wrap fn range(keys: Keys) -> Pairs;
-        /// An iterator over the pairs of a range in descending key order.
+        /// Returns an iterator over the pairs of a range in descending key order.
         wrap fn range_back(keys: Keys) -> Pairs;
-        /// The number of pairs in a range. No pair is copied.
+        /// Returns the number of pairs in a range. No pair is copied.
         wait fn count(keys: Keys) -> Result<u64>;
     }
 }
 
 impl Pairs {
-    /// Leaves all values empty: see [`Pairs::keys_only`](crate::Pairs::keys_only).
+    /// Makes the iterator yield every key with an empty value: see [`Pairs::keys_only`](crate::Pairs::keys_only).
     pub fn keys_only(self) -> Self {
         Self { inner: self.inner.keys_only(), ..self }
     }
 
-    /// Lends each remaining pair to `visit`, which is the fastest scan: see [`Pairs::visit`](results::Pairs::visit).
+    /// Calls `visit` with a reference to each remaining pair. This is the fastest way to scan: see
+    /// [`Pairs::visit`](results::Pairs::visit).
     ///
     /// ```
     /// # fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
@@ -73,22 +80,25 @@ impl Pairs {
     /// ```
     ///
     /// # Errors
-    /// As the iterator. The pairs before the error were visited.
+    /// Fails with the first error that the iterator would yield. The pairs before that error have been visited.
     pub fn visit(self, visit: impl FnMut(PairRef<'_>)) -> Result<()> {
         self.try_visit(without_break(visit)).map(drop)
     }
 
-    /// As [`visit`](Self::visit), until the closure breaks off. Returns the value with which it did.
+    /// Calls `visit` with each remaining pair, until it returns [`ControlFlow::Break`]. Returns the value in that
+    /// `Break`, or `None` if all pairs were visited.
     ///
     /// # Errors
     /// As [`visit`](Self::visit).
     pub fn try_visit<B>(mut self, mut visit: impl FnMut(PairRef<'_>) -> ControlFlow<B>) -> Result<Option<B>> {
         // The closure runs outside the runtime, so that it may make blocking calls itself.
         loop {
+            // Visit the pairs that are available without a request. `true` allows this thread to wait for the disk.
             match self.inner.visit_part(true, &mut visit) {
                 VisitStep::Continue => {}
                 VisitStep::End(result) => return Ok(result),
                 VisitStep::Fetch => {
+                    // Asking for the next pair fetches a new page, whose other pairs the next iteration visits.
                     let Some(pair) = self.next().transpose()? else { return Ok(None) };
                     if let ControlFlow::Break(result) = visit((&pair).into()) {
                         return Ok(Some(result));
@@ -108,7 +118,7 @@ impl Iterator for Pairs {
 }
 
 impl Watch {
-    /// The next event, or `None` if there is none within `timeout`.
+    /// Returns the next event, or `None` if there is none within `timeout`.
     ///
     /// # Errors
     /// As [`crate::Watch::next`].
@@ -127,15 +137,17 @@ impl Iterator for Watch {
 
 impl Mirror {
     forward! { crate::Mirror;
-        /// All mirrored keys at one log index. Sends no request, and copies nothing. After a close it is the last view.
+        /// Returns all mirrored keys at one log index. Sends no request, and copies nothing. After a close it is the
+        /// last view.
         direct fn view() -> View;
-        /// How long ago the copy was last confirmed to be current: up to five seconds in a healthy cluster.
+        /// Returns how long ago the copy was last confirmed to be current: up to five seconds in a healthy cluster.
         direct fn age() -> Duration;
-        /// Waits until the copy includes everything up to the log index `index`, such as the version of the caller's own write.
+        /// Waits until the copy includes everything up to the log index `index`, such as the version of the caller's
+        /// own write.
         timed fn reached(index: u64) -> Result<()>;
     }
 
-    /// The next update, or `None` if there is none within `timeout`.
+    /// Waits for the next update of the copy. Returns `None` if there is none within `timeout`.
     ///
     /// # Errors
     /// As [`crate::Mirror::changed`].

@@ -1,4 +1,27 @@
-//! What all handles of one map share: the client's thread and the embedded node, and their end.
+//! The state that all blocking handles of one map share, and the ways in which they wait for a future.
+//!
+//! A *handle* is any blocking type of a map, such as a `Map`, a lock or an iterator. Each handle holds a clone of the
+//! [`BlockingRuntime`], which owns:
+//!
+//! - the async client,
+//! - the *embedded node*, if the map's node runs in this process, and
+//! - the *client's thread*, a [`TokioExecutor`] that runs the client's timers and background tasks.
+//!
+//! A blocking call polls its future on the caller's own thread. The methods that wait differ in two ways:
+//!
+//! | | future without timers or tasks | any future |
+//! |---|---|---|
+//! | only waits | `wait_without_timers` | `wait_with_timers` |
+//! | may also run the replica | `wait_may_run_replica` | `call_with_timers` |
+//!
+//! Timers and tasks need tokio's thread-local context, which a thread loses while it exits. The methods on the right
+//! then move the future to another thread, so it must be `Send`.
+//!
+//! The *replica* is the state machine of the embedded node. A caller that is going to block anyway may execute its own
+//! request there, which saves the switch to the node's thread.
+//!
+//! The map is closed by [`BlockingRuntime::close`], or when its last handle is dropped. A forked child inherits the
+//! handles but none of the threads, so its calls fail and its drops do nothing.
 
 use std::io;
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -20,24 +43,30 @@ use crate::{Clerk, Error, Node, Result};
 /// How long a close waits for a cluster to answer the last writes and to close the session.
 const CLUSTER_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Shared by all handles of one map.
+/// A reference to the client, the node and the threads of one map. Every handle of the map holds a clone.
 #[derive(Clone, Debug)]
 pub(super) struct BlockingRuntime {
+    /// The shared state, which a forked child leaks instead of dropping.
     inner: ForkGuarded<Arc<BlockingRuntimeInner>>,
-    /// `None` in a handle that does not keep the map open.
+    /// Closes the map when its last clone is dropped. `None` in a handle that does not keep the map open.
     _open: Option<Arc<OpenGuard>>,
 }
 
+/// The state behind all clones of a [`BlockingRuntime`].
 #[derive(Debug)]
 struct BlockingRuntimeInner {
+    /// The async client, without a key prefix.
     clerk: Clerk,
-    /// `None` once the map is closed. Calls in progress hold their own references, and the last of them ends the threads.
+    /// Owns the node and the client's thread, until a close takes them. Calls in progress hold references of their own,
+    /// and the last reference ends the threads.
     running: Mutex<Option<RunningParts>>,
-    /// `None` for a client of a cluster.
+    /// The embedded node and its monitor, which outlives the node. `None` for a client of a cluster.
     node: Option<(Weak<Node>, Monitor)>,
+    /// The client's thread. A call upgrades this reference, so it need not lock `running`.
     executor: Weak<TokioExecutor>,
+    /// The result of the first close, which every later close returns too.
     closed: OnceCell<Result<(), Fault>>,
-    /// For [`BlockingRuntime::block_on_application_future`] after the close.
+    /// The executor that [`BlockingRuntime::block_on_application_future`] uses once the map is closed.
     spare: OnceLock<TokioExecutor>,
 }
 
@@ -47,27 +76,33 @@ type RunningParts = (Option<Arc<Node>>, Arc<TokioExecutor>);
 /// A client, and its node if that is embedded.
 type OpenedMap = (Clerk, Option<Node>);
 
-// A panic of the caller leaves nothing here half done.
+// A panic in the caller's code cannot leave this state half updated.
 impl UnwindSafe for BlockingRuntimeInner {}
 impl RefUnwindSafe for BlockingRuntimeInner {}
 
+/// Closes the map when dropped. The runtime inside has no guard itself, or the two would keep each other alive.
 #[derive(Debug)]
 struct OpenGuard(BlockingRuntime);
 
 /// The blocking form of the async type `T`.
 pub(super) trait BlockingWrapper<T> {
+    /// Wraps `inner`, whose futures will be waited for on `runtime`.
     fn new(inner: T, runtime: BlockingRuntime) -> Self;
 }
 
 /// How a map ends.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum NodeStopMode {
+    /// Lets the writes in flight finish, closes the client's session, and shuts the node down.
     Gracefully,
+    /// Stops the node as a crash would.
     AtOnce,
 }
 
 impl BlockingRuntime {
-    /// Starts the client's thread, and makes a client with it, and perhaps its node.
+    /// Starts the client's thread, and waits for `open` to create the client and, perhaps, an embedded node.
+    ///
+    /// The outer error means that the thread could not start. The inner error is the error of `open`.
     pub(super) fn start<E: Send>(
         open: Pin<&mut (dyn Future<Output = Result<OpenedMap, E>> + Send)>,
     ) -> io::Result<Result<Self, E>> {
@@ -79,6 +114,7 @@ impl BlockingRuntime {
         })
     }
 
+    /// Takes ownership of the parts of a map that has just been opened.
     fn new(clerk: Clerk, node: Option<Arc<Node>>, executor: Arc<TokioExecutor>) -> Self {
         let inner = ForkGuarded::new(Arc::new(BlockingRuntimeInner {
             clerk,
@@ -88,50 +124,60 @@ impl BlockingRuntime {
             closed: OnceCell::new(),
             spare: OnceLock::new(),
         }));
+
         let observer = Self { inner: inner.clone(), _open: None };
         Self { inner, _open: Some(Arc::new(OpenGuard(observer))) }
     }
 
-    /// The client as it was made, without a prefix.
+    /// Returns the async client, without a key prefix.
     pub(super) fn clerk(&self) -> &Clerk {
         &self.inner.clerk
     }
 
-    /// The node in this process. Hold it for one call only: its threads end with the last reference.
+    /// Returns the embedded node. Hold the result for one call only, because the node's threads end with the last
+    /// reference.
+    ///
+    /// Fails if the map is closed or has no embedded node, and in a forked child.
     pub(super) fn node(&self) -> Result<Arc<Node>> {
         self.clerk().check_usable()?;
+
         let no_node =
             || Error::Protocol("this call needs a map from `open` or `start`, not from `connect`".into());
         self.inner.node.as_ref().ok_or_else(no_node)?.0.upgrade().ok_or(Error::Stopped)
     }
 
-    /// `None` for a client of a cluster.
+    /// Returns the monitor of the embedded node, or `None` for a client of a cluster.
     pub(super) fn monitor(&self) -> Option<Monitor> {
         self.inner.node.as_ref().map(|(_, monitor)| monitor.clone())
     }
 
-    /// A handle that does not keep the map open.
+    /// Returns a clone of this runtime that does not keep the map open.
     pub(super) fn weak_handle(&self) -> Self {
         Self { inner: self.inner.clone(), _open: None }
     }
 
-    /// Returns once the map is closed, also if another thread is closing it.
+    /// Closes the map and returns the node's fault, if any. If another thread is already closing the map, waits for
+    /// that thread.
     pub(super) fn close(&self, stop: NodeStopMode) -> Result<(), Fault> {
         if self.inner.is_forked() {
             return Err(StopReason::Forked.into());
         }
+
         if let Some(closed) = self.inner.closed.get() {
             return closed.clone();
         }
+
+        // Only the first caller runs the close. The others wait for its result.
         self.wait_with_timers(self.inner.closed.get_or_init(|| self.inner.close(stop))).clone()
     }
 
-    /// As [`wait`](Self::wait_without_timers), for a call of the map: this thread may run the replica. A call that ends at once, as a read of a
-    /// lent map does, writes to no memory that the map's other threads use.
+    /// Waits for a call of the map that uses no timer and spawns no task. This thread may run the replica meanwhile.
     #[inline]
     pub(super) fn wait_may_run_replica<T>(&self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(tokio::task::unconstrained(future));
         inline::run_as_blocking_caller(|| {
+            // Poll once before taking a reference to the executor. A call that ends at once, such as a read on the
+            // caller's thread, then writes to no memory that other threads use.
             match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(result) => result,
                 Poll::Pending => self.inner.wait(future),
@@ -139,7 +185,7 @@ impl BlockingRuntime {
         })
     }
 
-    /// As [`wait_with_timers`](Self::wait_with_timers), for a call of the map: this thread may run the replica.
+    /// Waits for a call of the map that uses timers or tasks. This thread may run the replica meanwhile.
     pub(super) fn call_with_timers<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
         inline::run_as_blocking_caller(|| self.wait_with_timers(future))
     }
@@ -154,7 +200,7 @@ impl BlockingRuntime {
         with_tokio_context(|| self.wait_without_timers(future))
     }
 
-    /// As [`wait_with_timers`](Self::wait_with_timers). `None`: the timeout passed first.
+    /// Waits for any future of this crate, for at most `timeout`. Returns `None` if the timeout passed first.
     pub(super) fn wait_with_timeout<T: Send>(
         &self,
         timeout: Duration,
@@ -163,58 +209,69 @@ impl BlockingRuntime {
         self.wait_with_timers(async { tokio::time::timeout(timeout, future).await.ok() })
     }
 
-    /// Waits for a future of the application, which needs a running thread even if the map is closed.
+    /// Waits for a future of the application. Unlike the map's own futures, it needs a running executor even if the map
+    /// is closed.
     pub(super) fn block_on_application_future<T>(&self, future: impl Future<Output = T>) -> T {
         let start = TokioExecutor::start_for_application;
         match self.inner.executor() {
             Some(running) => running.for_application().block_on_reentrant(pin!(future)),
+            // The parent's executors have no threads in a forked child.
             None if self.inner.is_forked() => start().block_on_reentrant(pin!(future)),
             None => self.inner.spare.get_or_init(start).block_on_reentrant(pin!(future)),
         }
     }
 
-    /// Keeps the client's thread running, for a call that waits several times.
+    /// Returns a guard that keeps the client's thread running, for a call that waits several times.
     pub(super) fn keep_executor_alive(&self) -> impl Sized + use<> {
         ForkGuarded::new(self.inner.executor())
     }
 
+    /// Waits for the next item of a stream that uses no timer and spawns no task.
     pub(super) fn wait_for_next<S: Stream + Unpin>(&self, stream: &mut S) -> Option<S::Item> {
         self.wait_without_timers(std::future::poll_fn(|context| Pin::new(&mut *stream).poll_next(context)))
     }
 
+    /// Wraps an async value in its blocking form, which shares this runtime.
     pub(super) fn wrap_as_blocking<T, W: BlockingWrapper<T>>(&self, inner: T) -> W {
         W::new(inner, self.clone())
     }
 }
 
 impl BlockingRuntimeInner {
-    /// Every blocking call waits here.
+    /// Blocks this thread until `future` is ready.
     fn wait<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> T {
         match self.executor() {
             Some(executor) => executor.block_on_reentrant(future),
+            // The map is closed, or this process is a forked child. Either way the call is about to fail.
             None => TokioExecutor::threadless_for_failing_calls().block_on_reentrant(future),
         }
     }
 
-    /// `None`: the client's thread has ended, or exists only in the parent of this process.
+    /// Returns the client's thread, or `None` if that thread has ended or exists only in the parent of this process.
     fn executor(&self) -> Option<Arc<TokioExecutor>> {
         if self.clerk.is_forked() { None } else { self.executor.upgrade() }
     }
 
+    /// Closes the client and stops the embedded node. Returns the node's fault, if it had stopped by itself.
     async fn close(&self, stop: NodeStopMode) -> Result<(), Fault> {
+        // `_executor` keeps the client's thread running until the close has finished.
         let running = self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some((node, _executor)) = running else { return Ok(()) };
+
         let stopped = match (stop, node) {
             (NodeStopMode::Gracefully, node) => {
+                // From here on, another open of the directory in this process waits for the close.
                 if let Some(node) = node.as_ref() {
                     node.mark_stopping();
                 }
+
                 // The node of a shared map closes this client itself.
                 if !self.clerk.is_shared() {
                     let timeout =
                         if self.clerk.is_private() { DEFAULT_DEADLINE } else { CLUSTER_CLOSE_TIMEOUT };
                     self.clerk.close_gracefully(timeout).await;
                 }
+
                 if let Some(node) = node { node.stop().await } else { Ok(()) }
             }
             (NodeStopMode::AtOnce, Some(node)) => {
@@ -224,6 +281,7 @@ impl BlockingRuntimeInner {
             }
             (NodeStopMode::AtOnce, None) => Ok(()),
         };
+
         self.clerk.close();
         stopped
     }

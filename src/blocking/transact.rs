@@ -1,5 +1,16 @@
-//! Transactions with a closure. The closure runs between two waits, and so outside the client's runtime: it is ordinary code of
-//! its thread, whose `tokio::spawn` reaches the application's runtime.
+//! Blocking transactions: runs a synchronous closure as the body of an async transaction.
+//!
+//! [`Clerk::transact`] runs an async body, commits its writes, and runs the body again after a conflict. Each run is an
+//! *attempt*. The application's closure could be called from inside that async body, but would then run in the context
+//! of the client's runtime, where a `tokio::spawn` would miss the application's own runtime.
+//!
+//! The closure therefore runs between two waits, as ordinary code of the calling thread:
+//!
+//! 1. The thread polls the async call. When an attempt begins, the async body leaves the attempt in a mailbox and
+//!    returns `Pending`.
+//! 2. The thread takes the attempt, stops waiting, and runs the closure.
+//! 3. The thread leaves in the mailbox whether the closure succeeded, and polls again. The async body ends with that
+//!    outcome, and the call commits, fails, or begins another attempt.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -13,15 +24,20 @@ use crate::results::PushedKey;
 use crate::{Clerk, Condition, Error, Keys, Pair, Result, Versioned};
 
 wrapper! {
-    /// One run of the closure given to [`Map::transact`]. Its reads see one state of the map and its own writes. Its writes wait
-    /// for nothing: they are buffered, and take effect together if the closure returns `Ok` and nothing that it read has changed.
+    /// One run of the closure given to [`Map::transact`].
+    ///
+    /// The attempt's reads see one state of the map, and the attempt's own writes. Writes return at once, because they
+    /// are only buffered. They take effect together if the closure returns `Ok` and nothing that the attempt read has
+    /// changed.
     #[derive(Clone)]
     Attempt(crate::Attempt)
 }
 
 impl Map {
-    /// Runs `body` as an optimistic transaction, and returns its result once its writes are on disk. If something that it read
-    /// has changed meanwhile, `body` runs again, so its other side effects may repeat. An `Err` from it writes nothing.
+    /// Runs `body` as an optimistic transaction, and returns its result once its writes are on disk.
+    ///
+    /// If something that `body` read has changed meanwhile, `body` runs again, so its other side effects may repeat. If
+    /// `body` returns an error, nothing is written.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -48,16 +64,22 @@ impl Map {
     }
 }
 
-/// What the async call and the caller's thread pass to each other.
+/// The content of the mailbox between the async body and the thread that runs the closure.
 #[expect(clippy::large_enum_variant, reason = "a call has only one")]
 enum TransactThreadMessage {
+    /// The mailbox is empty.
     Call,
+    /// The async body asks the thread to run the closure for this attempt.
     Run(crate::Attempt),
+    /// The closure has run. `is_ok` is whether it returned `Ok`.
     Ran { is_ok: bool },
 }
 
+/// Why the async transaction failed.
 enum TransactFailure {
+    /// The closure returned an error. That error stays with the calling thread, because it need not be `Send`.
     Body,
+    /// The transaction failed for a reason other than the closure's result.
     Call(Error),
 }
 
@@ -68,6 +90,8 @@ impl From<Error> for TransactFailure {
 }
 
 impl BlockingRuntime {
+    /// Runs `body` on this thread as a transaction of `clerk`. Returns the result of the last run of `body`, or the
+    /// error of the transaction itself.
     pub(super) fn transact<T, E: From<Error>>(
         &self,
         clerk: &Clerk,
@@ -82,7 +106,8 @@ impl BlockingRuntime {
         }
     }
 
-    /// Polls the async call until it wants `body` to run, runs that, and polls on.
+    /// Drives the async transaction to its end, and runs `body` on this thread for each attempt. `body` returns whether
+    /// it succeeded.
     fn run_body_here(
         &self,
         clerk: &Clerk,
@@ -91,6 +116,9 @@ impl BlockingRuntime {
         let _running = self.keep_executor_alive();
         let turn = Mutex::new(TransactThreadMessage::Call);
         let swap = |next| std::mem::replace(&mut *turn.lock().unwrap_or_else(PoisonError::into_inner), next);
+
+        // The async body posts its attempt at the first poll, and ends once it finds the closure's outcome. It needs no
+        // waker, because the loop below polls again after each run of the closure.
         let mut call = pin!(clerk.transact(|attempt| {
             let mut attempt = Some(attempt);
             poll_fn(move |_| {
@@ -102,8 +130,11 @@ impl BlockingRuntime {
                 }
             })
         }));
+
         loop {
             clerk.check_usable()?;
+
+            // Wait until the transaction ends (`None`) or asks for a run of the closure (`Some`).
             let step =
                 poll_fn(|context| match (call.as_mut().poll(context), swap(TransactThreadMessage::Call)) {
                     (Poll::Ready(ended), _) => Poll::Ready(ended.map(|()| None)),
@@ -113,32 +144,39 @@ impl BlockingRuntime {
                     }
                 });
             let Some(attempt) = self.call_with_timers(step)? else { return Ok(()) };
+
             swap(TransactThreadMessage::Ran { is_ok: body(attempt) });
         }
     }
 }
 
 impl Attempt {
+    /// Returns the async attempt.
     #[cfg(feature = "json")]
     pub(super) fn inner(&self) -> &crate::Attempt {
         &self.inner
     }
 
     forward! { crate::Attempt;
-        /// The value of `key` and its version, or `None` if it is absent. A later change of the key makes the closure run again.
-        /// Return an error from the closure: after a conflict, that starts the next attempt.
+        /// Returns the value of `key` and its version, or `None` if it is absent. A later change of the key makes the
+        /// closure run again.
+        ///
+        /// If this call fails, return its error from the closure. If the cause was a conflict, the next attempt then
+        /// starts.
         wait fn get(key: impl AsRef<[u8]>) -> Result<Option<Versioned>>;
-        /// The values of several keys in their order, read in one request.
+        /// Returns the values of several keys, in the order of `keys`. Sends one request.
         wait fn get_many(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<Vec<Option<Versioned>>>;
-        /// All pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB. A change in the range is a conflict.
+        /// Returns all pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB. A change in the range is
+        /// a conflict.
         wait fn range(keys: Keys) -> Result<Vec<Pair>>;
-        /// The first `count` pairs of a range of any length. A change beyond the last of them is no conflict, so consumers of a
-        /// queue do not meet its producers.
+        /// Returns the first `count` pairs of a range of any length. A change beyond the last returned pair is no
+        /// conflict, so the consumers of a queue do not conflict with its producers.
         wait fn first(keys: Keys, count: usize) -> Result<Vec<Pair>>;
-        /// The last `count` pairs of a range of any length, the highest key first. A change below the lowest is no conflict.
+        /// Returns the last `count` pairs of a range of any length, the highest key first. A change below the lowest is
+        /// no conflict.
         wait fn last(keys: Keys, count: usize) -> Result<Vec<Pair>>;
-        /// Commits only if `condition` is met, such as [`Lock::held`](super::Lock::held). Otherwise the transaction ends with
-        /// [`Error::Unmet`], and is not retried.
+        /// Commits only if `condition` is met, such as [`Lock::held`](super::Lock::held). Otherwise the transaction
+        /// ends with [`Error::Unmet`], and is not retried.
         direct fn when(condition: Condition);
         /// Stores `value` under `key` at the commit, and clears the key's TTL.
         direct fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>);
@@ -146,9 +184,11 @@ impl Attempt {
         direct fn put_for(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration);
         /// Stores `value` under `key` at the commit, and keeps the key's TTL.
         direct fn replace(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>);
-        /// Appends `value` to the value of `key` at the commit. The key is not read, so other writers of it cause no conflict.
+        /// Appends `value` to the value of `key` at the commit. The key is not read, so other writers of it cause no
+        /// conflict.
         direct fn append(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>);
-        /// Adds `by` to the decimal number under `key` at the commit. The key is not read, so other writers cause no conflict.
+        /// Adds `by` to the decimal number under `key` at the commit. The key is not read, so other writers cause no
+        /// conflict.
         direct fn add(key: impl AsRef<[u8]>, by: i64);
         /// Adds `by` to the number under `key` at the commit. If that creates the key, it expires after `ttl`.
         direct fn add_for(key: impl AsRef<[u8]>, by: i64, ttl: Duration);
@@ -160,8 +200,8 @@ impl Attempt {
         direct fn delete(key: impl AsRef<[u8]>);
         /// Removes all keys of a range at the commit. The range may hold at most 1,024.
         direct fn clear(keys: Keys);
-        /// Stores `value` under a new key that sorts last among those made with `prefix`. The key is known after the commit: return
-        /// the result from the closure.
+        /// Stores `value` under a new key that sorts last among the keys made with `prefix`. The key is known only
+        /// after the commit, so return the [`PushedKey`] from the closure to read it.
         direct fn push(prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> PushedKey;
         /// Stores `value` under a new key that sorts last among those made with `prefix`, and expires after `ttl`.
         direct fn push_for(prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> PushedKey;

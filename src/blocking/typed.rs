@@ -1,4 +1,12 @@
-//! Typed maps with blocking calls.
+//! The blocking forms of typed maps, and of their transactions, snapshots, scans, mirrors and watches.
+//!
+//! A typed map is a key prefix in the map, with keys of type `K` and JSON values of type `V`. All encoding and decoding
+//! happens in [`crate::typed`]. Each type here wraps the async type of the same name, and async streams become
+//! iterators.
+//!
+//! The `forward!` macro of the parent module turns each signature into a method that calls the async method of the same
+//! name. The word before `fn` says how: `wait` and `timed` block until the result is there, `open` blocks and wraps the
+//! result in a blocking type, and `wrap` and `direct` return at once.
 
 use std::ops::RangeBounds;
 use std::time::Duration;
@@ -16,13 +24,14 @@ use crate::{Condition, Error, Keys};
 type Result<T, E = TypedError> = std::result::Result<T, E>;
 
 wrapper! {
-    /// A named map from `K` to `V`, with ordered keys and JSON values: see [`Map::typed`](super::Map::typed). Cheap to clone.
-    /// Data that does not match the types gives a [`TypedError`] that names its key.
+    /// A named map from `K` to `V`, with ordered keys and JSON values: see [`Map::typed`](super::Map::typed). Cheap to
+    /// clone. Data that does not match the types gives a [`TypedError`] that names its key.
     TypedMap<K, V>(typed::TypedMap<K, V>)
 }
 
 wrapper! {
-    /// A [`TypedMap`] as one run of a transaction's closure reads and writes it. Writes are buffered until the commit.
+    /// A [`TypedMap`] within one *attempt*, which is one run of a transaction's closure. Writes are buffered until the
+    /// commit.
     TypedAttempt<K, V>(typed::TypedAttempt<K, V>)
 }
 
@@ -32,21 +41,21 @@ wrapper! {
 }
 
 wrapper! {
-    /// An iterator over the pairs of a range, read page by page. A pair that does not match the types yields an error, and the
-    /// iterator continues. Any other error ends it.
+    /// An iterator over the pairs of a range, read page by page. A pair that does not match the types yields an error,
+    /// and the iterator continues. Any other error ends it.
     #[must_use = "nothing is read until the iterator is used"]
     TypedPairs<K, V>(typed::TypedPairs<K, V>)
 }
 
 wrapper! {
-    /// A local copy of a [`TypedMap`] that stays up to date. As an iterator it waits without a time limit for each set of
-    /// changes, and ends after the first error.
+    /// A local copy of a [`TypedMap`] that stays up to date. As an iterator it waits without a time limit for each set
+    /// of changes, and ends after the first error.
     TypedMirror<K, V>(typed::TypedMirror<K, V>)
 }
 
 wrapper! {
-    /// An iterator over all changes of a range, in log order: see [`TypedMap::watch`]. `next` waits without a time limit. Ends
-    /// after the first error.
+    /// An iterator over all changes of a range, in log order: see [`TypedMap::watch`]. `next` waits without a time
+    /// limit. Ends after the first error.
     TypedWatch<K, V>(typed::TypedWatch<K, V>)
 }
 
@@ -65,53 +74,55 @@ impl<K, V> Clone for TypedMap<K, V> {
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     forward! { typed::TypedMap;
-        /// The value of `key`, or `None` if it is absent.
+        /// Returns the value of `key`, or `None` if it is absent.
         wait fn get(key: &K) -> Result<Option<V>>;
-        /// The value of `key` and its version, or `None` if it is absent.
+        /// Returns the value of `key` and its version, or `None` if it is absent.
         wait fn get_versioned(key: &K) -> Result<Option<(V, u64)>>;
-        /// The values of up to 1,024 keys at one point in time, in the order of `keys`.
+        /// Returns the values of up to 1,024 keys at one point in time, in the order of `keys`.
         wait fn get_many(keys: &[K]) -> Result<Vec<Option<V>>>;
-        /// The value of `key` and the time until it expires, or `None` if it is absent.
+        /// Returns the value of `key` and the time until it expires, or `None` if it is absent.
         wait fn get_with_ttl(key: &K) -> Result<Option<(V, Option<Duration>)>>;
         /// Stores `value` under `key`, and returns its version once it is on disk.
         wait fn put(key: &K, value: &V) -> Result<u64>;
         /// Stores `value` under `key`, which expires after `ttl`. Returns its version once it is on disk.
         wait fn put_for(key: &K, value: &V, ttl: Duration) -> Result<u64>;
-        /// Stores `value` only if `key` is at `version`, where 0 means absent. Returns the new version, or the current one if it
-        /// differs.
+        /// Stores `value` only if `key` is at `version`, where 0 means absent. Returns the key's new version, or its
+        /// current version if that differs from `version`.
         wait fn compare_and_put(key: &K, version: u64, value: &V) -> Result<Compared>;
         /// Sets `key` to expire `ttl` from now, and returns whether it exists. Its value and version are unchanged.
         wait fn touch(key: &K, ttl: Duration) -> Result<bool>;
-        /// The number of pairs in a range, at one point in time. No pair is copied.
+        /// Returns the number of pairs in a range, at one point in time. No pair is copied.
         timed fn count(range: impl RangeBounds<K>) -> Result<u64>;
         /// Removes `key`, and returns whether it existed, once the removal is on disk.
         wait fn delete(key: &K) -> Result<bool>;
         /// Removes all keys of a range, however many, and returns their number. This is not atomic.
         wait fn delete_all(range: impl RangeBounds<K>) -> Result<u64>;
-        /// The first `limit` pairs of a range, in ascending key order.
+        /// Returns the first `limit` pairs of a range, in ascending key order.
         wait fn range(range: impl RangeBounds<K>, limit: usize) -> Result<Vec<(K, V)>>;
-        /// An iterator over the pairs of a range in ascending key order. It may see writes that happen meanwhile.
+        /// Returns an iterator over the pairs of a range in ascending key order. It may see writes that happen
+        /// meanwhile.
         wrap fn pairs(range: impl RangeBounds<K>) -> TypedPairs<K, V>;
         /// Iterates over a range in descending key order. Each page shows the map at the time when it is read.
         #[doc(alias("rev", "reverse", "last", "pairs_back"))]
         wrap fn range_back(range: impl RangeBounds<K>) -> TypedPairs<K, V>;
         /// Opens a read snapshot: all its reads see this map as it is now.
         open fn snapshot() -> Result<TypedSnapshot<K, V>>;
-        /// Copies this map into the process, and keeps the copy up to date in the background. Returns once it is complete.
+        /// Copies this map into the process, and keeps the copy up to date in the background. Returns once it is
+        /// complete.
         open fn mirror() -> Result<TypedMirror<K, V>>;
-        /// Starts to watch a range, and returns an iterator over its changes after the log index `after`, or from now on with
-        /// `None`.
+        /// Starts to watch a range, and returns an iterator over its changes after the log index `after`, or from now
+        /// on with `None`.
         open fn watch(range: impl RangeBounds<K>, after: Option<u64>) -> Result<TypedWatch<K, V>>;
-        /// The bytes under which `key` is stored, for untyped calls and transactions.
+        /// Returns the bytes under which `key` is stored, for untyped calls and transactions.
         direct fn key(key: &K) -> Bytes;
-        /// The stored keys of a range, for untyped calls and transactions.
+        /// Returns the stored keys of a range, for untyped calls and transactions.
         direct fn keys(range: impl RangeBounds<K>) -> Keys;
-        /// The key that is stored under these bytes, which an untyped call has returned.
+        /// Decodes the bytes of a stored key, such as an untyped call returns.
         direct fn decode_key(key: &[u8]) -> Result<K>;
     }
 
-    /// Stores any number of rows in constant memory, and returns their number once all are on disk. A row is a pair, or a
-    /// `Result` of one. The last value of a repeated key wins.
+    /// Stores any number of rows in constant memory, and returns their number once all are on disk. A row is a pair, or
+    /// a `Result` of one. The last value of a repeated key wins.
     ///
     /// ```
     /// # fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
@@ -131,7 +142,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         self.runtime.wait_without_timers(self.inner.load(rows))
     }
 
-    /// As [`load`](Self::load), and each key expires `ttl` after it is stored.
+    /// Stores rows as [`load`](Self::load) does, and makes each key expire `ttl` after it is stored.
     ///
     /// # Errors
     /// As [`load`](Self::load).
@@ -146,8 +157,8 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         self.runtime.wait_without_timers(self.inner.load_for(rows, ttl))
     }
 
-    /// Runs `body` as an optimistic transaction on this map, and returns its result once its writes are on disk. After a conflict
-    /// `body` runs again, as in [`Map::transact`](super::Map::transact).
+    /// Runs `body` as an optimistic transaction on this map, and returns its result once its writes are on disk. After
+    /// a conflict `body` runs again, as in [`Map::transact`](super::Map::transact).
     ///
     /// # Errors
     /// As [`Clerk::transact`](crate::Clerk::transact).
@@ -160,12 +171,14 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         })
     }
 
-    /// This map within `attempt`, for a transaction over several typed maps of one [`Map`](super::Map).
+    /// Returns a handle that reads and writes this map within `attempt`, for a transaction over several typed maps of
+    /// one [`Map`](super::Map).
     pub fn during(&self, attempt: &Attempt) -> TypedAttempt<K, V> {
         self.runtime.wrap_as_blocking(self.inner.during(attempt.inner()))
     }
 
-    /// This map in `snapshot`, to read several typed maps of one [`Map`](super::Map) at one point in time.
+    /// Returns a handle that reads this map from `snapshot`, so that several typed maps of one [`Map`](super::Map) can
+    /// be read at one point in time.
     pub fn at(&self, snapshot: &Snapshot) -> TypedSnapshot<K, V> {
         self.runtime.wrap_as_blocking(self.inner.at(snapshot.inner()))
     }
@@ -173,7 +186,8 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
 
 impl<K: TupleKey, V> TypedMap<K, V> {
     forward! { typed::TypedMap;
-        /// The pairs whose keys have `first` as their first part, as a map from the other parts. Sends no request.
+        /// Returns the pairs whose keys have `first` as their first part, as a map keyed by the other parts. Sends no
+        /// request.
         #[must_use]
         wrap fn within(first: &K::First) -> TypedMap<K::Rest, V>;
     }
@@ -197,19 +211,23 @@ impl<V: Serialize + DeserializeOwned> TypedMap<String, V> {
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
     forward! { typed::TypedAttempt;
-        /// The value of `key`, or `None` if it is absent. A later change of the key makes the closure run again.
+        /// Returns the value of `key`, or `None` if it is absent. A later change of the key makes the closure run
+        /// again.
         wait fn get(key: &K) -> Result<Option<V>>;
-        /// The values of several keys in their order, read in one request.
+        /// Returns the values of several keys, in the order of `keys`. Sends one request.
         wait fn get_many(keys: &[K]) -> Result<Vec<Option<V>>>;
-        /// All pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB.
+        /// Returns all pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB.
         wait fn range(range: impl RangeBounds<K>) -> Result<Vec<(K, V)>>;
-        /// The first `count` pairs of a range of any length. A change beyond the last of them is no conflict.
+        /// Returns the first `count` pairs of a range of any length. A change beyond the last returned pair causes no
+        /// conflict.
         wait fn first(range: impl RangeBounds<K>, count: usize) -> Result<Vec<(K, V)>>;
-        /// The last `count` pairs of a range of any length, the highest key first.
+        /// Returns the last `count` pairs of a range of any length, the highest key first.
         wait fn last(range: impl RangeBounds<K>, count: usize) -> Result<Vec<(K, V)>>;
-        /// Commits only if `condition` is met. Otherwise the transaction ends with [`Error::Unmet`], and is not retried.
+        /// Commits only if `condition` is met. Otherwise the transaction ends with [`Error::Unmet`], and is not
+        /// retried.
         direct fn when(condition: Condition);
-        /// Stores `value` under `key` at the commit, and clears the key's TTL. Fails at once if the value does not fit into JSON.
+        /// Stores `value` under `key` at the commit, and clears the key's TTL. Fails at once if the value does not fit
+        /// into JSON.
         direct fn put(key: &K, value: &V) -> Result<()>;
         /// Stores `value` under `key` at the commit. The key expires after `ttl`.
         direct fn put_for(key: &K, value: &V, ttl: Duration) -> Result<()>;
@@ -228,7 +246,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
 
 impl<K: TupleKey, V> TypedAttempt<K, V> {
     forward! { typed::TypedAttempt;
-        /// The pairs whose keys have `first` as their first part, in the same attempt.
+        /// Returns a handle to the pairs whose keys have `first` as their first part, within the same attempt.
         #[must_use]
         wrap fn within(first: &K::First) -> TypedAttempt<K::Rest, V>;
     }
@@ -236,7 +254,8 @@ impl<K: TupleKey, V> TypedAttempt<K, V> {
 
 impl<K: MapKey> TypedAttempt<K, i64> {
     forward! { typed::TypedAttempt;
-        /// Adds `by` to the value of `key` at the commit. The key is not read, so other writers of it cause no conflict.
+        /// Adds `by` to the value of `key` at the commit. The key is not read, so other writers of it cause no
+        /// conflict.
         direct fn add(key: &K, by: i64);
         /// Adds `by` to the value of `key` at the commit. If that creates the key, it expires after `ttl`.
         direct fn add_for(key: &K, by: i64, ttl: Duration);
@@ -245,7 +264,8 @@ impl<K: MapKey> TypedAttempt<K, i64> {
 
 impl<V: Serialize + DeserializeOwned> TypedAttempt<String, V> {
     forward! { typed::TypedAttempt;
-        /// Stores `value` under a new key that sorts after all pushed keys. After the commit, [`TypedMap::decode_key`] reads it.
+        /// Stores `value` under a new key that sorts after all pushed keys. After the commit, [`TypedMap::decode_key`]
+        /// decodes the new key.
         direct fn push(value: &V) -> Result<PushedKey>;
         /// Stores `value` under a new key that sorts after all pushed keys, and expires after `ttl`.
         direct fn push_for(value: &V, ttl: Duration) -> Result<PushedKey>;
@@ -254,7 +274,7 @@ impl<V: Serialize + DeserializeOwned> TypedAttempt<String, V> {
 
 impl<K: TupleKey, V> TypedSnapshot<K, V> {
     forward! { typed::TypedSnapshot;
-        /// The pairs whose keys have `first` as their first part, at the same point in time.
+        /// Returns a handle to the pairs whose keys have `first` as their first part, at the same point in time.
         #[must_use]
         wrap fn within(first: &K::First) -> TypedSnapshot<K::Rest, V>;
     }
@@ -262,17 +282,17 @@ impl<K: TupleKey, V> TypedSnapshot<K, V> {
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedSnapshot<K, V> {
     forward! { typed::TypedSnapshot;
-        /// The log index of the snapshot's state.
+        /// Returns the log index of the snapshot's state.
         direct fn index() -> u64;
-        /// The value that `key` had, or `None` if it was absent.
+        /// Returns the value that `key` had, or `None` if it was absent.
         wait fn get(key: &K) -> Result<Option<V>>;
-        /// The values that up to 1,024 keys had, in their order, read in one request.
+        /// Returns the values that up to 1,024 keys had, in the order of `keys`. Sends one request.
         wait fn get_many(keys: &[K]) -> Result<Vec<Option<V>>>;
-        /// An iterator over the pairs of a range in ascending key order.
+        /// Returns an iterator over the pairs of a range in ascending key order.
         wrap fn range(range: impl RangeBounds<K>) -> TypedPairs<K, V>;
-        /// An iterator over the pairs of a range in descending key order.
+        /// Returns an iterator over the pairs of a range in descending key order.
         wrap fn range_back(range: impl RangeBounds<K>) -> TypedPairs<K, V>;
-        /// The number of pairs in a range. No pair is copied.
+        /// Returns the number of pairs in a range. No pair is copied.
         wait fn count(range: impl RangeBounds<K>) -> Result<u64>;
     }
 }
@@ -281,7 +301,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedPairs<K, V> {
     /// Passes each remaining pair to `visit`: see [`TypedPairs::visit`](typed::TypedPairs::visit).
     ///
     /// # Errors
-    /// As the iterator. A pair that does not match the types ends the visit.
+    /// Fails with the first error that the iterator would yield. A pair that does not match the types ends the visit.
     pub fn visit(self, visit: impl FnMut(K, V)) -> Result<()> {
         let (inner, decode) = self.inner.into_untyped_visit(visit);
         super::Pairs { inner, runtime: self.runtime }.try_visit(decode)?.map_or(Ok(()), Err)
@@ -298,19 +318,22 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> Iterator for TypedPairs<K, V> {
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMirror<K, V> {
     forward! { typed::TypedMirror;
-        /// The value of `key` in the local copy. Sends no request.
+        /// Returns the value of `key` in the local copy. Sends no request.
         direct fn get(key: &K) -> Result<Option<V>>;
-        /// The pairs of a range in the local copy, all at one log index. Sends no request.
+        /// Returns the pairs of a range in the local copy, all at one log index. Sends no request.
         direct fn range(range: impl RangeBounds<K>) -> Result<Vec<(K, V)>>;
-        /// The local copy at one log index, for several reads of one state. Sends no request, and copies nothing.
+        /// Returns the local copy at one log index, for several reads of one state. Sends no request, and copies
+        /// nothing.
         direct fn view() -> TypedView<K, V>;
-        /// How long ago the copy was last confirmed to be current: up to five seconds in a healthy cluster.
+        /// Returns how long ago the copy was last confirmed to be current: up to five seconds in a healthy cluster.
         direct fn age() -> Duration;
-        /// Waits until the copy includes everything up to the log index `index`, such as the version of the caller's own write.
+        /// Waits until the copy includes everything up to the log index `index`, such as the version of the caller's
+        /// own write.
         timed fn reached(index: u64) -> Result<(), Error>;
     }
 
-    /// The next changes, or `None` if there are none within `timeout`.
+    /// Waits for the next changes, and returns `None` if there are none within `timeout`. A changed pair that does not
+    /// match the types is an error in the list, and does not hide the other changes.
     ///
     /// # Errors
     /// As [`typed::TypedMirror::changed`].
@@ -334,7 +357,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> Iterator for TypedMirror<K, V> 
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedWatch<K, V> {
-    /// The next event, or `None` if there is none within `timeout`.
+    /// Returns the next event, or `None` if there is none within `timeout`.
     ///
     /// # Errors
     /// As [`typed::TypedWatch::next`].

@@ -1,12 +1,18 @@
-//! Counts checks, and those that ran out of budget, per checker. A checker that gives up has not passed, and another checker's
-//! many checks must not hide that.
+//! Counts the checks that each linearizability checker has made, and how many of them it gave up.
+//!
+//! The witness and search checkers explore orders of operations, which can take exponential time. Each check therefore
+//! has a budget of steps. A check that runs out of budget is *undecided*: it has found no violation, but has not ruled
+//! one out.
+//!
+//! A history passes only if very few checks are undecided. The share is judged for each checker separately, so that one
+//! checker's many checks cannot hide that another has given up.
 
 use std::ops::AddAssign;
 
 /// At most one in this many checks of a kind may run out of budget.
 const CHECKS_PER_UNDECIDED_CHECK_MIN: u64 = 1_000;
 
-/// Checks of one kind.
+/// The number of checks that one checker has made, and how many of them are undecided.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CheckTally {
     /// The total number of checks.
@@ -16,7 +22,7 @@ pub struct CheckTally {
 }
 
 impl CheckTally {
-    /// Whether more than one in a thousand is unknown.
+    /// Returns whether more than one check in a thousand ran out of budget.
     pub fn has_too_many_undecided(&self) -> bool {
         self.unknown.saturating_mul(CHECKS_PER_UNDECIDED_CHECK_MIN) > self.checks
     }
@@ -32,26 +38,26 @@ impl AddAssign for CheckTally {
 /// The checks of all checkers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinearizabilityCheckCounts {
-    /// Keys checked by the order that their values show; this check always finishes.
+    /// The number of keys that the order checker has checked. That checker needs no budget.
     pub ordered: u64,
-    /// Responses with a log index, checked by witness.
+    /// The checks of the witness checker: one for each response with a log index.
     pub answers: CheckTally,
-    /// Windows of time, by search.
+    /// The checks of the search checker: one for each window, which is a run of consecutive responses on one key.
     pub windows: CheckTally,
 }
 
 impl LinearizabilityCheckCounts {
-    /// The total number of checks.
+    /// Returns the total number of checks.
     pub fn total(&self) -> u64 {
         self.ordered + self.answers.checks + self.windows.checks
     }
 
-    /// The number of checks that ran out of budget.
+    /// Returns the number of checks that ran out of budget.
     pub fn undecided_count(&self) -> u64 {
         self.answers.unknown + self.windows.unknown
     }
 
-    /// Whether more than one in a thousand checks of any kind ran out of budget.
+    /// Returns whether any checker ran out of budget in more than one of a thousand checks.
     pub fn has_too_many_undecided(&self) -> bool {
         self.answers.has_too_many_undecided() || self.windows.has_too_many_undecided()
     }

@@ -1,4 +1,8 @@
-//! Splits a history by key: the checkers examine one key at a time.
+//! Splits a history by key. Keys are independent of each other, so the linearizability checkers examine one key at a
+//! time.
+//!
+//! A key that is only appended to is called a *log*. For a log, [`AppendedValues`] derives from the reads which values
+//! the key can have had. The checkers use that to discard wrong orders of concurrent appends early.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +11,15 @@ use super::history::{Call, FinalRead, Operation, OperationHistory, Reply};
 
 /// The operations of one key.
 pub(super) struct KeyHistory<'a> {
-    /// The key, for describing findings.
+    /// The key as text, for describing violations.
     pub(super) name: String,
-    /// In the order of the history.
+    /// The key's operations, in recording order.
     pub(super) operations: Vec<&'a Operation>,
-    /// Its last get.
+    /// The key's last get, and the bytes that it read. `None` if the history marks no final read for the key.
     pub(super) last: Option<(&'a Operation, &'a FinalRead)>,
 }
 
-/// All keys with their operations.
+/// Returns the operations of each key, indexed by the key's id.
 pub(super) fn split_by_key(history: &OperationHistory) -> Vec<KeyHistory<'_>> {
     let mut key_histories: Vec<KeyHistory<'_>> = history
         .keys()
@@ -27,16 +31,18 @@ pub(super) fn split_by_key(history: &OperationHistory) -> Vec<KeyHistory<'_>> {
                 .and_then(|last| Some((history.operations().get(last.position)?, last))),
         })
         .collect();
+
     for operation in history.operations() {
         if let Some(key_history) = key_histories.get_mut(operation.key.0 as usize) {
             key_history.operations.push(operation);
         }
     }
+
     key_histories
 }
 
 impl KeyHistory<'_> {
-    /// Whether the key is a log: all its writes are appends of non-empty tokens.
+    /// Returns whether the key is a log: all its writes are appends of at least one byte.
     pub(super) fn is_append_only(&self) -> bool {
         self.operations.iter().all(|operation| match operation.call {
             Call::Append(token) => !token.is_empty(),
@@ -45,29 +51,35 @@ impl KeyHistory<'_> {
         })
     }
 
-    /// The values that the key can have had, if it is a log.
+    /// Returns the values that the key can have had, or `None` if the key is not a log.
     pub(super) fn appended_values(&self) -> Option<AppendedValues> {
         if !self.is_append_only() {
             return None;
         }
+
         let seen = self.operations.iter().filter_map(|operation| match operation.reply() {
             Some(Reply::Found { value, .. }) => Some((value.length(), value)),
             Some(Reply::Stored { .. } | Reply::Mismatch { .. } | Reply::Deleted { .. } | Reply::Absent)
             | None => None,
         });
+
         let prefixes = self.last.map(|(_, last)| PrefixFingerprints::of(&last.value));
         Some(AppendedValues { seen: seen.collect(), prefixes })
     }
 }
 
-/// The values that a log can have had. A log only grows, so it has at most one value of each length; reads reveal some of them.
+/// The values that a log can have had. A log only grows, so it has at most one value of each length, and reads reveal
+/// some of those values.
 pub(super) struct AppendedValues {
+    /// The values that gets have returned, by their length.
     seen: BTreeMap<u32, ValueFingerprint>,
+    /// The prefixes of the final value, if the key has a final read.
     prefixes: Option<PrefixFingerprints>,
 }
 
 impl AppendedValues {
-    /// Whether the log can have had this value.
+    /// Returns whether the log can have had `value`, which is so unless a read has revealed a different value of that
+    /// length.
     pub(super) fn is_possible(&self, value: ValueFingerprint) -> bool {
         let beginning = self.prefixes.as_ref().and_then(|prefixes| prefixes.prefix(value.length()));
         let seen = self.seen.get(&value.length());

@@ -1,30 +1,36 @@
-//! A value represented by its length and a fingerprint. The result of an append can be computed from the two parts alone, so a
-//! history of millions of operations can be replayed without the bytes.
+//! Fingerprints that stand in for the values in a history of operations.
 //!
-//! The fingerprint is the polynomial `sum((byte + 1) * BASE^(bytes after it))` modulo the prime 2^61 - 1. Two different values of
-//! up to 1 MiB collide with a chance of about 1 in 2^40; the hash is not cryptographic.
+//! A history has millions of operations, so it keeps only the length and a hash of each value. The hash is a rolling
+//! hash: the fingerprint of a concatenation can be computed from the fingerprints of its two parts. The checkers can
+//! therefore replay appends without the bytes.
+//!
+//! The hash is the polynomial `sum((byte + 1) * BASE^(number of bytes after it))` modulo the prime 2^61 - 1. Two
+//! different values of up to 1 MiB collide with a chance of about 1 in 2^40. The hash is not cryptographic.
 
 use std::fmt;
 
-/// 2^61 - 1.
+/// The modulus of the hash. It is a Mersenne prime, so a product can be reduced without a division.
 const FINGERPRINT_PRIME: u64 = (1 << 61) - 1;
-/// Any large number below [`FINGERPRINT_PRIME`] will do.
+
+/// The base of the polynomial. Any large number below [`FINGERPRINT_PRIME`] will do.
 const FINGERPRINT_BASE: u64 = 0x0B7E_1516_28AE_D2A7;
 
 /// The length and fingerprint of a value, or of a part of one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ValueFingerprint {
+    /// The length of the value in bytes.
     length: u32,
-    /// The fingerprint in two halves, so that the struct takes 12 bytes instead of 16.
+    /// The upper half of the hash. The hash is stored in halves so that the struct takes 12 bytes instead of 16.
     high: u32,
+    /// The lower half of the hash.
     low: u32,
 }
 
 impl ValueFingerprint {
-    /// The empty value.
+    /// The fingerprint of the empty value.
     pub const EMPTY: Self = Self { length: 0, high: 0, low: 0 };
 
-    /// The content of `bytes`. The length saturates at 4 GiB.
+    /// Returns the fingerprint of `bytes`. The length saturates at 4 GiB.
     pub fn of(bytes: &[u8]) -> Self {
         let fingerprint = bytes.iter().fold(0, |sum, byte| {
             add_mod_prime(multiply_mod_prime(sum, FINGERPRINT_BASE), u64::from(*byte) + 1)
@@ -32,31 +38,32 @@ impl ValueFingerprint {
         Self::new(u32::try_from(bytes.len()).unwrap_or(u32::MAX), fingerprint)
     }
 
-    /// This content with `more` appended.
+    /// Returns the fingerprint of this value with `more` appended.
     #[must_use]
     pub fn followed_by(self, more: Self) -> Self {
         let shifted = multiply_mod_prime(self.fingerprint(), fingerprint_base_power(more.length));
         Self::new(self.length.saturating_add(more.length), add_mod_prime(shifted, more.fingerprint()))
     }
 
-    /// The rest after the prefix `front`, such that `front.followed_by(rest)` equals `self`.
+    /// Returns the fingerprint `rest` for which `front.followed_by(rest)` equals `self`, or `None` if `front` is longer
+    /// than this value. The result is meaningful only if this value begins with `front`.
     pub fn strip_prefix(self, front: Self) -> Option<Self> {
         let length = self.length.checked_sub(front.length)?;
         let shifted = multiply_mod_prime(front.fingerprint(), fingerprint_base_power(length));
         Some(Self::new(length, add_mod_prime(self.fingerprint(), FINGERPRINT_PRIME - shifted)))
     }
 
-    /// The length in bytes.
+    /// Returns the length of the value in bytes.
     pub fn length(self) -> u32 {
         self.length
     }
 
-    /// Whether the length is 0.
+    /// Returns whether the value is empty.
     pub fn is_empty(self) -> bool {
         self.length == 0
     }
 
-    /// The fingerprint, which is below 2^61.
+    /// Returns the hash of the value, which is below 2^61.
     pub fn fingerprint(self) -> u64 {
         u64::from(self.high) << 32 | u64::from(self.low)
     }
@@ -72,7 +79,8 @@ impl fmt::Debug for ValueFingerprint {
     }
 }
 
-/// The fingerprints of all prefixes of a value, from which that of any substring can be computed.
+/// The fingerprints of all prefixes of a value, indexed by their length. The fingerprint of any substring can be
+/// computed from two of them.
 pub struct PrefixFingerprints(Vec<ValueFingerprint>);
 
 impl PrefixFingerprints {
@@ -81,34 +89,41 @@ impl PrefixFingerprints {
         let mut all = Vec::with_capacity(bytes.len() + 1);
         let mut so_far = ValueFingerprint::EMPTY;
         all.push(so_far);
+
         for byte in bytes {
             so_far = so_far.followed_by(ValueFingerprint::of(&[*byte]));
             all.push(so_far);
         }
+
         Self(all)
     }
 
-    /// The first `length` bytes; `None` if out of bounds.
+    /// Returns the fingerprint of the first `length` bytes, or `None` if the value is shorter.
     pub fn prefix(&self, length: u32) -> Option<ValueFingerprint> {
         self.0.get(length as usize).copied()
     }
 
-    /// `length` bytes from `start`; `None` if out of bounds.
+    /// Returns the fingerprint of the `length` bytes at the offset `start`, or `None` if they reach beyond the value.
     pub fn substring(&self, start: u32, length: u32) -> Option<ValueFingerprint> {
         self.prefix(start.checked_add(length)?)?.strip_prefix(self.prefix(start)?)
     }
 }
 
+/// Returns `a + b` modulo the prime. The sum must be less than twice the prime.
 fn add_mod_prime(a: u64, b: u64) -> u64 {
     let sum = a + b;
     if sum >= FINGERPRINT_PRIME { sum - FINGERPRINT_PRIME } else { sum }
 }
 
+/// Returns `a * b` modulo the prime.
 fn multiply_mod_prime(a: u64, b: u64) -> u64 {
     let product = u128::from(a) * u128::from(b);
+
+    // 2^61 is 1 modulo the prime, so the bits from 61 up can simply be added to the lower bits.
     add_mod_prime((product as u64) & FINGERPRINT_PRIME, (product >> 61) as u64)
 }
 
+/// Returns [`FINGERPRINT_BASE`] to the power of `exponent`, modulo the prime, by repeated squaring.
 fn fingerprint_base_power(mut exponent: u32) -> u64 {
     let mut result = 1;
     let mut square = FINGERPRINT_BASE;

@@ -1,11 +1,14 @@
-//! Violations counted by kind, with descriptions of each checker's first few.
+//! The violations of linearizability that a checker has found.
+//!
+//! One bug can spoil a great many operations. [`Violations`] therefore counts all violations by kind, but keeps a
+//! description only of the first few.
 
 use std::ops::AddAssign;
 
-/// The maximum number of findings that are described.
+/// The maximum number of descriptions that one [`Violations`] keeps.
 pub const VIOLATION_EXAMPLES_MAX: usize = 20;
 
-/// Kinds of violation.
+/// The ways in which a history can fail to be linearizable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ViolationKind {
     /// An acknowledged write is missing.
@@ -14,11 +17,11 @@ pub enum ViolationKind {
     Doubled,
     /// The order of acknowledged writes contradicts real time.
     Reordered,
-    /// A value that no client sent, or that was refused, or seen before it was sent.
+    /// A read returned a value that no client sent, that was refused, or that was sent only after the read.
     NeverSent,
     /// A read misses what had been acknowledged, or what another read had seen, before it began.
     StaleRead,
-    /// A read of a value that the key never had.
+    /// A read returned a value that the key never had.
     TornRead,
     /// The result of a compare or a delete contradicts the key's state.
     Miscompared,
@@ -27,6 +30,7 @@ pub enum ViolationKind {
 }
 
 impl ViolationKind {
+    /// Every kind, with its name in reports.
     const ALL: [(Self, &'static str); 8] = [
         (Self::Lost, "lost"),
         (Self::Doubled, "doubled"),
@@ -46,28 +50,29 @@ impl ViolationKind {
 /// The violations that one or more checkers found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Violations {
+    /// The number of violations of each kind, indexed by the kind's discriminant.
     counts: [u64; ViolationKind::ALL.len()],
-    /// Descriptions of the first findings.
+    /// The descriptions of the first violations.
     pub examples: Vec<String>,
 }
 
 impl Violations {
-    /// The number of findings of this kind.
+    /// Returns the number of violations of this kind.
     pub fn count(&self, kind: ViolationKind) -> u64 {
         self.counts.get(kind as usize).copied().unwrap_or(0)
     }
 
-    /// The total number of findings.
+    /// Returns the total number of violations.
     pub fn total(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// Whether there are no findings.
+    /// Returns whether there are no violations.
     pub fn is_clean(&self) -> bool {
         self.total() == 0
     }
 
-    /// The kinds that were found, by name, with their counts.
+    /// Returns the name and the count of each kind that was found at least once.
     pub fn counts_by_kind_name(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
         ViolationKind::ALL
             .iter()
@@ -75,11 +80,12 @@ impl Violations {
             .filter(|(_, count)| *count > 0)
     }
 
-    /// Records a finding. `describe` is called only if the description is kept.
+    /// Records a violation. `describe` is called only if the description is kept.
     pub fn note(&mut self, kind: ViolationKind, describe: impl FnOnce() -> String) {
         if let Some(count) = self.counts.get_mut(kind as usize) {
             *count += 1;
         }
+
         if self.examples.len() < VIOLATION_EXAMPLES_MAX {
             self.examples.push(format!("{}: {}", kind.name(), describe()));
         }
@@ -91,6 +97,7 @@ impl AddAssign for Violations {
         for (count, more) in self.counts.iter_mut().zip(more.counts) {
             *count += more;
         }
+
         self.examples.extend(more.examples);
         self.examples.truncate(VIOLATION_EXAMPLES_MAX);
     }

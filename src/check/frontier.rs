@@ -1,10 +1,27 @@
-//! The states that one key can be in, given the responses so far, each with the pending operations that have taken effect in it.
-//! Each response narrows the set; an empty set means that no order explains the responses.
+//! The set of states that one key can be in, given the responses so far. The witness and search checkers feed it one
+//! response at a time. If the set would become empty, no order of operations explains the responses.
 //!
-//! This is Wing and Gong's search in Lowe's breadth-first form ("Testing for linearizability", 2017): an operation takes effect
-//! only when a response requires it, and orders that reach the same state with the same operations applied are merged. An
-//! indeterminate operation (one without a response) need never take effect, so of two orders that reach the same state, the one
-//! with fewer of those suffices.
+//! This is Wing and Gong's search, in Lowe's breadth-first form ("Testing for linearizability", 2017). It uses these
+//! terms:
+//!
+//! - A *pending* operation has been invoked, and its response has not been checked yet. It may or may not have taken
+//!   effect. Each has its own bit, so a set of pending operations is a `u64` mask.
+//! - A pending operation is *determinate* if the history has a response for it, and otherwise *indeterminate*. An
+//!   indeterminate operation need never take effect.
+//! - A *configuration* is a state of the key, together with the pending operations that have been *applied* to reach
+//!   that state.
+//! - The *frontier* is the set of all configurations that explain the responses so far.
+//!
+//! Three rules keep the frontier small:
+//!
+//! 1. An operation is applied only when a response is checked, and only before the operation that got the response.
+//! 2. Orders that lead to the same configuration are merged.
+//! 3. If two configurations differ only in that one has applied additional indeterminate operations, that one is
+//!    redundant. The other can still apply those operations later.
+//!
+//! For example, suppose that the key holds `a`, and that a put of `b` and a get are pending. If the get returns `a`,
+//! the frontier stays at "`a`, nothing applied". If the get returns `b`, the frontier becomes "`b`, the put applied",
+//! and the put's own response will later only clear its bit. If the get returns `c`, no configuration is left.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,13 +29,14 @@ use super::by_key::AppendedValues;
 use super::history::{Call, Operation, Reply};
 use super::model::{ModelKeyState, ModelKeyVersion};
 
-/// The budget of model steps for one window of a history, which also bounds memory.
+/// The number of model steps that may be spent between two resets of the budget. This bounds the memory of the search
+/// too.
 pub(super) const SEARCH_STEPS_MAX: u64 = 300_000;
 
-/// An operation in flight.
+/// An operation that has been invoked, and whose response has not been checked yet.
 #[derive(Clone, Copy)]
 pub(super) struct PendingOperation {
-    /// A bit that is unique among the pending operations.
+    /// A mask with the single bit that stands for this operation among the pending operations.
     pub(super) bit: u64,
     pub(super) operation: Operation,
 }
@@ -26,27 +44,31 @@ pub(super) struct PendingOperation {
 /// The result of checking one response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ResponseCheck {
-    /// Some order explains it.
+    /// Some order explains the response, and the frontier has advanced past it.
     Explained,
-    /// No order explains it. The frontier is as before.
+    /// No order explains the response. The frontier is unchanged.
     Impossible,
-    /// The budget ended before an order was found or excluded. The frontier is as before.
+    /// The budget ran out before the search had finished. The frontier is unchanged.
     OutOfBudget,
 }
 
-/// Maps (applied operations that have a response, resulting state) to the sets of indeterminate operations that lead there. No
-/// set contains another.
+/// A set of configurations. The key is the mask of the applied determinate operations, and the state of the model. The
+/// value lists the masks of applied indeterminate operations with which that state can be reached. No mask in a list is
+/// a subset of another.
 type ReachableStates = BTreeMap<(u64, ModelKeyState), Vec<u64>>;
 
+/// The configurations of one key that explain all responses so far.
 pub(super) struct LinearizationFrontier<'a> {
     configurations: ReachableStates,
-    /// For an append-only key: the values that it can have had.
+    /// For a key that is only appended to: the values that it can have had. Orders that give another value are
+    /// discarded.
     possible_values: Option<&'a AppendedValues>,
+    /// The model steps that remain of the budget.
     steps_left: u64,
 }
 
 impl<'a> LinearizationFrontier<'a> {
-    /// A frontier with `state` as its only state.
+    /// Creates a frontier with `state` as its only state, and a full budget.
     pub(super) fn new(state: ModelKeyState, possible_values: Option<&'a AppendedValues>) -> Self {
         Self { configurations: Self::single_state(state), possible_values, steps_left: SEARCH_STEPS_MAX }
     }
@@ -56,17 +78,18 @@ impl<'a> LinearizationFrontier<'a> {
         self.configurations = Self::single_state(state);
     }
 
-    /// Resets the budget for the next window.
+    /// Restores the budget to [`SEARCH_STEPS_MAX`].
     pub(super) fn reset_budget(&mut self) {
         self.steps_left = SEARCH_STEPS_MAX;
     }
 
-    /// One of the states, for describing a finding.
+    /// Returns one of the possible states, for describing a violation.
     pub(super) fn any_state(&self) -> Option<ModelKeyState> {
         self.configurations.keys().next().map(|(_, state)| *state)
     }
 
-    /// Returns the indeterminate operations among `bits` that are applied in every state, and stops tracking them.
+    /// Returns the mask of the indeterminate operations among `bits` that every configuration has applied. These
+    /// operations have certainly taken effect, so the frontier forgets them and the caller may reuse their bits.
     pub(super) fn retire_applied(&mut self, bits: u64) -> u64 {
         let done = self.configurations.values().flatten().fold(bits, |done, unknown| done & unknown);
         for unknown in self.configurations.values_mut().flatten() {
@@ -75,7 +98,8 @@ impl<'a> LinearizationFrontier<'a> {
         done
     }
 
-    /// Checks the response to `target`, which may have taken effect after any of the pending `others`, indeterminate or not.
+    /// Checks the response to `target`, which may have taken effect after any of the `others` that are pending. If the
+    /// response is explained, `target` is no longer pending and the caller may reuse its bit.
     pub(super) fn check_response(
         &mut self,
         target: PendingOperation,
@@ -91,6 +115,9 @@ impl<'a> LinearizationFrontier<'a> {
             queue: VecDeque::new(),
             result: BTreeMap::new(),
         };
+
+        // A configuration that has already applied the target has matched its response then. The search continues from
+        // all other configurations.
         for ((known, state), unknowns) in &self.configurations {
             for unknown in unknowns {
                 if known & target.bit != 0 {
@@ -100,47 +127,62 @@ impl<'a> LinearizationFrontier<'a> {
                 }
             }
         }
+
         if !search.run_within_budget(&mut self.steps_left) {
             return ResponseCheck::OutOfBudget;
         }
         if search.result.is_empty() {
             return ResponseCheck::Impossible;
         }
+
         self.configurations = search.result;
         ResponseCheck::Explained
     }
 
+    /// Returns a set with one configuration: `state`, with no operation applied.
     fn single_state(state: ModelKeyState) -> ReachableStates {
         BTreeMap::from([((0, state), vec![0])])
     }
 }
 
-/// The search for one response.
+/// A breadth-first search for all the ways in which the operation `target` can take effect and get its response.
 struct LinearizationSearch<'a> {
     target: PendingOperation,
+    /// The other pending operations, which may take effect before the target.
     others: &'a [PendingOperation],
-    /// All other pending operations are indeterminate.
+    /// Whether all other pending operations are indeterminate.
     alone: bool,
+    /// For a key that is only appended to: the values that it can have had.
     possible_values: Option<&'a AppendedValues>,
-    /// A longer append-only value cannot lead to the value that the target read.
+    /// For a key that is only appended to: the length that the target read. Such a value never shrinks, so a longer
+    /// value is a dead end.
     longest: u32,
+    /// The configurations that have been queued so far. The target is applied in none of them.
     seen: ReachableStates,
+    /// The configurations that have yet to be expanded.
     queue: VecDeque<((u64, ModelKeyState), u64)>,
+    /// The configurations after the target has taken effect, which become the new frontier.
     result: ReachableStates,
 }
 
 impl LinearizationSearch<'_> {
-    /// `false`: out of budget.
+    /// Expands configurations until the queue is empty, and deducts the steps from `steps_left`. Returns `false` if the
+    /// budget runs out first.
     fn run_within_budget(&mut self, steps_left: &mut u64) -> bool {
         while let Some(((known, state), unknown)) = self.queue.pop_front() {
+            // An expansion takes up to one step for the target, and one for each other operation.
             let Some(left) = steps_left.checked_sub(1 + self.others.len() as u64) else { return false };
             *steps_left = left;
+
+            // Try the target now.
             if let Some(next) = self.step(state, &self.target.operation) {
                 insert_unless_subsumed(&mut self.result, (known, next), unknown);
                 if self.can_skip_other_orders(state) {
                     continue;
                 }
             }
+
+            // Try each operation that is not applied yet before the target.
             for other in self.others.iter().filter(|other| (known | unknown) & other.bit == 0) {
                 let Some(next) = self.step(state, &other.operation) else { continue };
                 match other.operation.reply() {
@@ -149,15 +191,18 @@ impl LinearizationSearch<'_> {
                 }
             }
         }
+
         true
     }
 
+    /// Queues a configuration for expansion, unless an earlier configuration makes it redundant.
     fn visit(&mut self, at: (u64, ModelKeyState), unknown: u64) {
         if insert_unless_subsumed(&mut self.seen, at, unknown) {
             self.queue.push_back((at, unknown));
         }
     }
 
+    /// Returns the state after `operation`, or `None` if the operation is impossible in `state` or leads to a dead end.
     fn step(&self, state: ModelKeyState, operation: &Operation) -> Option<ModelKeyState> {
         state.step(operation).filter(|next| match (next, self.possible_values) {
             (ModelKeyState::Present { value, .. }, Some(possible_values)) => {
@@ -167,21 +212,23 @@ impl LinearizationSearch<'_> {
         })
     }
 
-    /// Whether the target, which is possible in this state, need not also be tried after other operations. True for a get of a
-    /// known version: an earlier write would change the version, and a read may as well come later. True for a put if all other
-    /// pending operations are indeterminate, so that none could have read the value that it overwrites.
+    /// Returns whether the target, which is possible in `state`, need not also be tried after other operations.
     fn can_skip_other_orders(&self, state: ModelKeyState) -> bool {
         match (self.target.operation.call, self.target.operation.reply()) {
+            // The get saw exactly this version. A write before it would change the version, and another read may as
+            // well come after it.
             (Call::Get, Some(Reply::Found { version: reported, .. })) => {
                 matches!(state, ModelKeyState::Present { version: ModelKeyVersion::Known(version), .. } if version == reported)
             }
+            // The put would overwrite any write before it. That write matters only if another response depends on it,
+            // and no other pending operation has a response.
             (Call::Put(_), Some(Reply::Stored { version })) => self.alone && version != 0,
             (Call::Get | Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Delete, _) => false,
         }
     }
 }
 
-/// The maximum length of an append-only value at the time of this response.
+/// Returns the length of the value that `target` read, or `u32::MAX` if `target` is a write.
 fn value_length_bound(target: &Operation) -> u32 {
     match target.reply() {
         Some(Reply::Found { value, .. }) => value.length(),
@@ -190,18 +237,22 @@ fn value_length_bound(target: &Operation) -> u32 {
     }
 }
 
-/// Inserts and returns `true`, unless a subset of `unknown` already leads to this state or to one at least as permissive.
+/// Adds a configuration to `configurations`, unless it is redundant. Returns whether it was added.
 fn insert_unless_subsumed(
     configurations: &mut ReachableStates,
     at: (u64, ModelKeyState),
     unknown: u64,
 ) -> bool {
     let (known, state) = at;
+    // The configuration is redundant if the same state, or a state that allows at least the same responses, is already
+    // reached with a subset of its indeterminate operations.
     let mut ways =
         configurations.range((known, state.with_version_bound_zeroed())..=at).flat_map(|(_, ways)| ways);
     if ways.any(|way| way & !unknown == 0) {
         return false;
     }
+
+    // In turn, it makes the supersets of its indeterminate operations redundant.
     let ways = configurations.entry(at).or_default();
     ways.retain(|way| unknown & !way != 0);
     ways.push(unknown);

@@ -1,7 +1,13 @@
-//! A history of client requests and responses. An operation takes under 100 bytes, because a run records millions.
+//! A history of client requests and responses, which is the input of the linearizability checkers.
 //!
-//! A client may have several operations in flight; only real time orders them. A scan is recorded as one get per pair, each with
-//! the scan's times and index.
+//! A client records an [`Operation`] when it sends a request, and sets its [`Outcome`] when the response arrives. A
+//! client may have several operations in flight, and only real time orders them. A scan is recorded as one get for each
+//! pair, each with the scan's times and log index.
+//!
+//! A run records millions of operations, so an operation takes under 100 bytes: its key is a number, and its values are
+//! fingerprints.
+//!
+//! The *version* of a key is the log index of its last change.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,7 +15,7 @@ use std::sync::Arc;
 
 use super::content::ValueFingerprint;
 
-/// A key of one history, as a number.
+/// A key, as a number that is unique within one history. See [`OperationHistory::intern_key`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId(pub u32);
 
@@ -18,28 +24,29 @@ pub struct KeyId(pub u32);
 pub struct Operation {
     /// The client's id.
     pub client: u32,
-    /// Identifies the operation within its client: a count from 1, or the line number in the file that it was read from.
+    /// Identifies the operation within its client: a count from 1, or the line number in the file that it was read
+    /// from.
     pub number: u32,
     /// The key.
     pub key: KeyId,
     /// The request.
     pub call: Call,
-    /// The invocation time: the request was not sent before it.
+    /// The time of the invocation, in nanoseconds. The request was not sent before this time.
     pub invoked_ns: u64,
     /// The outcome, and when it became known.
     pub outcome: Outcome,
 }
 
-/// The request.
+/// The request that an operation makes for its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
     /// Store this value.
     Put(ValueFingerprint),
-    /// Append this to the value; an absent key counts as empty.
+    /// Append these bytes to the key's value. An absent key counts as empty.
     Append(ValueFingerprint),
-    /// Store this value if the key has this version; 0: only if it is absent.
+    /// Store a value, but only if the key has a given version.
     Compare {
-        /// The version to replace.
+        /// The version that the key must have, or 0 if the key must be absent.
         version: u64,
         /// The value.
         value: ValueFingerprint,
@@ -53,7 +60,7 @@ pub enum Call {
 /// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// No response: the operation took effect once, may still take effect, or never will.
+    /// No response arrived. The operation has taken effect once, may still take effect, or never will.
     Unknown,
     /// The operation was not executed, and never will be.
     Refused {
@@ -64,7 +71,7 @@ pub enum Outcome {
     Done {
         /// When the response arrived.
         returned_ns: u64,
-        /// The log index of the write, or of the state that was read; 0: not reported.
+        /// The log index of the write, or of the state that was read. 0 if the response did not report one.
         index: u64,
         /// The response.
         reply: Reply,
@@ -74,24 +81,24 @@ pub enum Outcome {
 /// The response to an executed operation. For an existing key, version 0 means that the version was not reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// To a put, an append, and a compare whose version matched.
+    /// A put, an append, or a compare whose version matched has stored its value.
     Stored {
         /// The key's new version.
         version: u64,
     },
-    /// To a compare whose version did not match: nothing changed.
+    /// A compare found another version, and changed nothing.
     Mismatch {
-        /// The key's version; 0: it is absent.
+        /// The key's version, or 0 if the key is absent.
         current: u64,
     },
-    /// To a delete.
+    /// A delete was executed.
     Deleted {
         /// Whether the key existed.
         existed: bool,
     },
-    /// To a get of an absent key.
+    /// A get found that the key is absent.
     Absent,
-    /// To a get.
+    /// A get found the key.
     Found {
         /// The key's version.
         version: u64,
@@ -101,7 +108,7 @@ pub enum Reply {
 }
 
 impl Operation {
-    /// Whether the operation can change the key.
+    /// Returns whether the operation can change the key.
     pub fn is_write(&self) -> bool {
         match self.call {
             Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Delete => true,
@@ -109,7 +116,7 @@ impl Operation {
         }
     }
 
-    /// When its outcome was known, if that ever was.
+    /// Returns the time at which the outcome became known, or `None` if it is unknown.
     pub fn returned_ns(&self) -> Option<u64> {
         match self.outcome {
             Outcome::Unknown => None,
@@ -117,7 +124,7 @@ impl Operation {
         }
     }
 
-    /// Its log index, if reported.
+    /// Returns the log index that the response reported, if any.
     pub fn log_index(&self) -> Option<u64> {
         match self.outcome {
             Outcome::Done { index: 0, .. } | Outcome::Unknown | Outcome::Refused { .. } => None,
@@ -125,7 +132,7 @@ impl Operation {
         }
     }
 
-    /// Its response, if there was one.
+    /// Returns the response, or `None` if the operation was refused or its outcome is unknown.
     pub fn reply(&self) -> Option<Reply> {
         match self.outcome {
             Outcome::Unknown | Outcome::Refused { .. } => None,
@@ -133,7 +140,7 @@ impl Operation {
         }
     }
 
-    /// The value that it tried to write.
+    /// Returns the value that the operation tried to store or append, or `None` for a delete or a get.
     pub fn value_to_write(&self) -> Option<ValueFingerprint> {
         match self.call {
             Call::Put(value) | Call::Append(value) | Call::Compare { value, .. } => Some(value),
@@ -142,37 +149,42 @@ impl Operation {
     }
 }
 
-/// The operation's name: its client and its number.
+/// Prints the operation's name, which consists of its client and its number.
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "c{}-{:06}", self.client, self.number)
     }
 }
 
-/// The last get of a key with the full value, which shows the order of all appends in it.
+/// The last get of a key, with the bytes that it read. Unlike a fingerprint, the bytes show the order of all appends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FinalRead {
     /// The position of that get in the history.
     pub position: usize,
-    /// Empty where the key is absent.
+    /// The value that was read, or empty if the key was absent.
     pub value: Vec<u8>,
 }
 
-/// Everything that clients did.
+/// All operations that the clients of one map have made.
 #[derive(Clone, Debug, Default)]
 pub struct OperationHistory {
+    /// The bytes of each key, indexed by its id.
     names: Vec<Arc<[u8]>>,
+    /// The id of each key: the inverse of `names`.
     ids: BTreeMap<Arc<[u8]>, KeyId>,
+    /// The operations in recording order. An operation's *position* is its index here.
     operations: Vec<Operation>,
+    /// The final read of each key that has one.
     last: BTreeMap<KeyId, FinalRead>,
 }
 
 impl OperationHistory {
-    /// The id of this key, assigned on first use.
+    /// Returns the id of the key `name`, and assigns a new id if the key is used for the first time.
     pub fn intern_key(&mut self, name: &[u8]) -> KeyId {
         if let Some(id) = self.ids.get(name) {
             return *id;
         }
+
         let id = KeyId(self.names.len() as u32);
         let name: Arc<[u8]> = name.into();
         self.names.push(name.clone());
@@ -180,17 +192,18 @@ impl OperationHistory {
         id
     }
 
-    /// The key with this id; empty if the history has none.
+    /// Returns the bytes of the key with this id, or an empty slice if the history has no such key.
     pub fn key_name(&self, key: KeyId) -> &[u8] {
         self.names.get(key.0 as usize).map_or(&[], |name| name)
     }
 
-    /// All keys, in the order of their first use.
+    /// Returns the ids of all keys, in the order of their first use.
     pub fn keys(&self) -> impl Iterator<Item = KeyId> + use<> {
         (0..self.names.len() as u32).map(KeyId)
     }
 
-    /// Records an operation, in any order, and returns its position. The outcome may be set later.
+    /// Records an operation, and returns its position. Operations may be recorded in any order, and their outcomes may
+    /// be set later.
     pub fn push(&mut self, operation: Operation) -> usize {
         self.operations.push(operation);
         self.operations.len() - 1
@@ -203,17 +216,17 @@ impl OperationHistory {
         }
     }
 
-    /// All operations, in recording order.
+    /// Returns all operations, in recording order.
     pub fn operations(&self) -> &[Operation] {
         &self.operations
     }
 
-    /// The number of operations.
+    /// Returns the number of operations.
     pub fn len(&self) -> usize {
         self.operations.len()
     }
 
-    /// Whether the history has no operations.
+    /// Returns whether the history has no operations.
     pub fn is_empty(&self) -> bool {
         self.operations.is_empty()
     }
@@ -225,19 +238,22 @@ impl OperationHistory {
         }
     }
 
-    /// The last get of a key, where there was one.
+    /// Returns the last get of `key`, if one was marked with [`Self::set_final_read`].
     pub fn final_read(&self, key: KeyId) -> Option<&FinalRead> {
         self.last.get(&key)
     }
 
     /// Appends another client's history, translating its key ids.
     pub fn extend(&mut self, other: Self) {
+        // The two histories have numbered their keys independently.
         let keys: Vec<KeyId> = other.names.iter().map(|name| self.intern_key(name)).collect();
         let here = |key: KeyId| keys.get(key.0 as usize).copied().unwrap_or(key);
+
         let behind = self.operations.len();
         self.operations.extend(
             other.operations.into_iter().map(|operation| Operation { key: here(operation.key), ..operation }),
         );
+
         let shifted = |last: FinalRead| FinalRead { position: last.position + behind, ..last };
         self.last.extend(other.last.into_iter().map(|(key, last)| (here(key), shifted(last))));
     }

@@ -1,8 +1,17 @@
-//! A linearizability checker: can the clients' observations come from one map that executes every acknowledged write exactly
-//! once, in an order that respects real time? Three checkers rely on different evidence: `order` on the values read, `witness` on
-//! the log indexes in responses, and `search` on a search over all orders.
+//! A linearizability checker for the operations that clients have made on a map.
 //!
-//! A history starts with an empty map, and its times come from one monotonic clock. Checking is a pure function of it.
+//! Tests record every request and response in an [`OperationHistory`]. [`run_linearizability_checkers`] then asks
+//! whether those responses could have come from a single map that executes every acknowledged write exactly once, in an
+//! order that respects real time.
+//!
+//! Three checkers answer this question, each from different evidence:
+//!
+//! - `order` derives the order of a key's writes from the values and versions that were read.
+//! - `witness` takes the order from the log indexes in the responses, and replays the operations in that order.
+//! - `search` tries all orders that real time allows. It needs the least evidence, and the most time.
+//!
+//! A history must start with an empty map, and all its times must come from one monotonic clock. The verdict is a pure
+//! function of the history.
 
 #![deny(clippy::disallowed_methods)]
 

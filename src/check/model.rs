@@ -1,22 +1,39 @@
-//! The sequential model of one key: the effect of each operation, and the responses that it may get.
+//! The sequential model of one key: what each operation does to the key, and which responses it may get.
+//!
+//! The witness and search checkers test an order of operations by feeding them to [`ModelKeyState::step`] one by one.
+//! The order explains the responses if no step fails.
+//!
+//! A key's *version* is the log index of its last change, so versions rise but skip numbers. The model learns a version
+//! only when a response reports it, and otherwise keeps a lower bound. For example:
+//!
+//! | operation | response | state afterwards |
+//! |---|---|---|
+//! | put `a` | stored as version 5 | `a`, at `Known(5)` |
+//! | put `b` | none | `b`, at `Above(5)` |
+//! | get | `b` at version 9 | `b`, at `Known(9)` |
+//! | get | `a` at version 5 | impossible |
 
 use super::content::ValueFingerprint;
 use super::history::{Call, Operation, Reply};
 
-/// A key at one moment.
+/// What is known about a key at one point in an order of operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ModelKeyState {
-    /// Unknown, until a response reveals the state.
+    /// Nothing is known until a response reveals the state. A checker resumes from here after it has lost track of the
+    /// key.
     Any,
-    /// The key is absent; its last change had at least this version.
+    /// The key is absent, and its last change had at least this version.
     Absent(u64),
+    /// The key exists.
     Present {
+        /// The fingerprint of the value.
         value: ValueFingerprint,
+        /// What is known about the version.
         version: ModelKeyVersion,
     },
 }
 
-/// What is known of a version. Every change raises it, including a write without a response.
+/// What is known about a key's version. Every change raises the version, including a write without a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ModelKeyVersion {
     /// Exactly this version.
@@ -26,13 +43,15 @@ pub(super) enum ModelKeyVersion {
 }
 
 impl ModelKeyVersion {
+    /// Returns a number that the version has certainly reached.
     fn lower_bound(self) -> u64 {
         match self {
             Self::Known(version) | Self::Above(version) => version,
         }
     }
 
-    /// Whether the version can be `reported`; 0 means not reported.
+    /// Returns whether the version may equal `reported`. A `reported` of 0 means that no version was reported, and fits
+    /// any version.
     fn may_be(self, reported: u64) -> bool {
         match self {
             _ if reported == 0 => true,
@@ -41,17 +60,20 @@ impl ModelKeyVersion {
         }
     }
 
+    /// Returns what is known once a response has reported the version `reported`, where 0 means not reported.
     fn narrowed_to(self, reported: u64) -> Self {
         if reported == 0 { self } else { Self::Known(reported) }
     }
 }
 
 impl ModelKeyState {
-    /// The initial state of a key.
+    /// The state of a key at the start of a history: absent, and never changed.
     pub(super) const INITIAL: Self = Self::Absent(0);
 
-    /// The key's state after `operation`; `None` if this state contradicts the response. For an operation without a response,
-    /// `None` means that it would change nothing.
+    /// Returns the key's state after `operation`, or `None` if this state contradicts the operation's response.
+    ///
+    /// An operation without a response is assumed to take effect here. For such an operation, `None` means that it
+    /// would change nothing.
     pub(super) fn step(self, operation: &Operation) -> Option<Self> {
         match operation.reply() {
             None => self.step_without_response(operation.call),
@@ -73,7 +95,7 @@ impl ModelKeyState {
         }
     }
 
-    /// The highest version that the key is known to have reached.
+    /// Returns the highest version that the key is known to have reached.
     pub(super) fn least_version(self) -> u64 {
         match self {
             Self::Any => 0,
@@ -82,8 +104,10 @@ impl ModelKeyState {
         }
     }
 
-    /// This state with the lower bound of its version relaxed to 0. Every state that sorts between the result and `self` has the
-    /// same content, and allows every response that `self` allows.
+    /// Returns this state with the lower bound of its version relaxed to 0.
+    ///
+    /// Every state that sorts between the result and `self` has the same content, and allows every response that `self`
+    /// allows. The search uses this range to skip redundant states.
     pub(super) fn with_version_bound_zeroed(self) -> Self {
         match self {
             Self::Present { value, version: ModelKeyVersion::Above(_) } => {
@@ -94,17 +118,22 @@ impl ModelKeyState {
         }
     }
 
+    /// Returns the state after a write that was acknowledged as stored with the version `reported`, where 0 means not
+    /// reported. Returns `None` if that cannot have happened in this state.
     fn step_acknowledged_store(self, call: Call, reported: u64) -> Option<Self> {
         let before = match call {
             Call::Put(_) | Call::Append(_) => self,
             Call::Compare { version, .. } => self.narrowed_to_version(version)?,
             Call::Delete | Call::Get => return None,
         };
+
+        // A write must raise the version.
         let least = before.least_version();
         (reported == 0 || reported > least)
             .then(|| before.after_store(call, ModelKeyVersion::Above(least).narrowed_to(reported)))
     }
 
+    /// Returns the state after `call` takes effect with an unknown version, or `None` if it would change nothing.
     fn step_without_response(self, call: Call) -> Option<Self> {
         match call {
             Call::Put(_) | Call::Append(_) => {
@@ -119,7 +148,7 @@ impl ModelKeyState {
         }
     }
 
-    /// The state after a write that stores something.
+    /// Returns the state after `call` has stored its value at `version`.
     fn after_store(self, call: Call, version: ModelKeyVersion) -> Self {
         let value = match (call, self) {
             (Call::Put(value) | Call::Compare { value, .. }, _) => value,
@@ -131,6 +160,7 @@ impl ModelKeyState {
         Self::Present { value, version }
     }
 
+    /// Returns the state after a delete that found the key, or `None` if the key is absent.
     fn after_delete(self) -> Option<Self> {
         match self {
             Self::Any => Some(Self::Absent(0)),
@@ -139,7 +169,8 @@ impl ModelKeyState {
         }
     }
 
-    /// This state with its version narrowed to `reported`, if possible; 0: the key is absent.
+    /// Returns this state, refined by the knowledge that the key has the version `reported`. Here 0 means that the key
+    /// is absent. Returns `None` if the state contradicts that knowledge.
     fn narrowed_to_version(self, reported: u64) -> Option<Self> {
         match self {
             Self::Any if reported == 0 => Some(Self::Absent(0)),
@@ -150,7 +181,8 @@ impl ModelKeyState {
         }
     }
 
-    /// This state narrowed to the result of a get, if possible; version 0 means not reported.
+    /// Returns this state, refined by a get that read the value `found` at the version `reported`. Here 0 means that no
+    /// version was reported. Returns `None` if the state contradicts the get.
     fn narrowed_to_read(self, reported: u64, found: ValueFingerprint) -> Option<Self> {
         match self {
             Self::Any => {

@@ -1,25 +1,35 @@
 //! The real-time constraint on the order of operations.
+//!
+//! Linearizability requires that an operation that returned before another was invoked comes first. The order and
+//! witness checkers give each operation a numeric *position* in an order, such as a version or a log index. Instead of
+//! comparing all pairs of operations, they look up each operation's *floor*: the highest position among the operations
+//! that had returned before its invocation. A position below the floor is a violation.
 
-/// The lowest place in the order that an operation may have: the highest among operations that returned before its invocation.
+/// The highest position that had been returned, as a function of time.
 pub(super) struct RealTimeFloor {
-    /// (return time, highest place so far), sorted by time.
+    /// For each operation: its return time, and the highest position returned up to then. Sorted by time.
     steps: Vec<(u64, u64)>,
 }
 
 impl RealTimeFloor {
-    /// From (returned, place) of operations, in any order.
+    /// Builds the floor from the return time and the position of each operation, in any order.
     pub(super) fn new(mut steps: Vec<(u64, u64)>) -> Self {
         steps.sort_unstable();
+
+        // Replace each position by the running maximum.
         let mut highest = 0;
         for (_, position) in &mut steps {
             highest = highest.max(*position);
             *position = highest;
         }
+
         Self { steps }
     }
 
-    /// The floor for an operation invoked at `invoked_ns`; 0 if no operation had returned by then.
+    /// Returns the floor for an operation that was invoked at `invoked_ns`, or 0 if no operation had returned before
+    /// then.
     pub(super) fn for_invocation_at(&self, invoked_ns: u64) -> u64 {
+        // An operation that returns exactly at `invoked_ns` is concurrent, and does not count.
         let before = self.steps.partition_point(|(returned, _)| *returned < invoked_ns);
         before.checked_sub(1).and_then(|step| self.steps.get(step)).map_or(0, |(_, position)| *position)
     }

@@ -1,9 +1,16 @@
-//! The search checker looks for any order that respects real time and explains the responses. It works key by key, in windows of
-//! time. A window ends when only operations that never get a response are pending, or after [`SEARCH_WINDOW_RESPONSES_MAX`] operations. A
-//! window that runs out of budget is counted as unknown, and the search resumes after it from an unknown state.
+//! The search checker: looks for any order of a key's operations that respects real time and explains the responses.
 //!
-//! This checker does not trust log indexes, and assumes only that versions increase. It is meant for few concurrent clients per
-//! key: eight clients with occasional indeterminate writes stay within the budget.
+//! The checker walks through the invocations and returns of one key in the order of time. An operation is *pending*
+//! between the two. At each return, a [`LinearizationFrontier`] works out which states the key can be in. An
+//! *indeterminate* write, which never gets a response, stays pending until the responses prove that it took effect.
+//!
+//! The search can take exponential time, so the history is divided into *windows*, each with its own budget of steps. A
+//! window ends when the key is *quiet*, meaning that only indeterminate writes are pending, or after
+//! [`SEARCH_WINDOW_RESPONSES_MAX`] responses. A window that runs out of budget counts as undecided. The search then
+//! resumes from an unknown state once the key is quiet.
+//!
+//! This checker does not trust log indexes, and assumes only that versions increase. It is meant for few concurrent
+//! clients per key: eight clients with occasional indeterminate writes stay within the budget.
 
 use super::budget::CheckTally;
 use super::by_key::{AppendedValues, KeyHistory};
@@ -14,12 +21,18 @@ use super::model::ModelKeyState;
 
 /// The maximum number of responses in a window.
 const SEARCH_WINDOW_RESPONSES_MAX: u64 = 200;
-/// The maximum number of pending operations per key, including those that never get a response.
+
+/// The maximum number of pending operations for a key, including indeterminate writes. Each needs one bit of a 64-bit
+/// mask.
 const PENDING_OPERATIONS_MAX: usize = 64;
-/// Operations that a finding names at most.
+
+/// The maximum number of concurrent operations that the description of a violation names.
 const DESCRIBED_OPERATIONS_MAX: usize = 10;
 
-/// Checks one key, up to the first response that no order explains.
+/// Checks one key, up to the first response that no order explains. Each window counts as one check in the returned
+/// tally.
+///
+/// `possible_values` narrows the search for a key that is only appended to.
 pub(super) fn search_for_linearization(
     key_history: &KeyHistory<'_>,
     possible_values: Option<&AppendedValues>,
@@ -35,6 +48,7 @@ pub(super) fn search_for_linearization(
         responses: 0,
         windows: CheckTally::default(),
     };
+
     for (_, is_end, operation) in invocations_and_returns(key_history) {
         match is_end {
             false => search.on_invocation(operation),
@@ -42,15 +56,18 @@ pub(super) fn search_for_linearization(
             true => break,
         }
     }
+
     search.close_window();
     search.windows
 }
 
-/// Events as (time, is a return, operation). An operation that returns just as another is invoked is concurrent with it.
+/// Returns the invocations and returns of a key's operations, sorted by time. Each event has its time, whether it is a
+/// return, and its operation.
 fn invocations_and_returns<'a>(key_history: &KeyHistory<'a>) -> Vec<(u64, bool, &'a Operation)> {
     let mut events = Vec::with_capacity(key_history.operations.len() * 2);
     for operation in &key_history.operations {
         match operation.outcome {
+            // These operations neither change the key nor reveal anything about it.
             Outcome::Refused { .. } => {}
             Outcome::Unknown if operation.call == Call::Get => {}
             Outcome::Unknown => events.push((operation.invoked_ns, false, *operation)),
@@ -60,31 +77,39 @@ fn invocations_and_returns<'a>(key_history: &KeyHistory<'a>) -> Vec<(u64, bool, 
             }
         }
     }
+
+    // At equal times invocations come first, so that the two operations count as concurrent.
     events.sort_by_key(|(time, is_end, _)| (*time, *is_end));
     events
 }
 
+/// The state of the search through the history of one key.
 struct KeyLinearizabilityChecker<'a> {
     key_history: &'a KeyHistory<'a>,
+    /// The states that the key can be in after the responses so far.
     frontier: LinearizationFrontier<'a>,
+    /// The operations that have been invoked and have not returned. The frontier knows each by its bit.
     pending: Vec<PendingOperation>,
-    /// Bits not assigned to a pending operation.
+    /// The mask of the bits that no pending operation uses.
     free: u64,
-    /// This window ran out of budget: nothing is checked until only indeterminate operations are pending.
+    /// Whether this window has run out of budget. If so, nothing is checked until the key is quiet.
     is_out_of_budget: bool,
-    /// Too many operations are pending to track: the rest of the key's history is unknown.
+    /// Whether more operations were pending than can be tracked. If so, the rest of the key's history is undecided.
     has_too_many_pending: bool,
-    /// Responses so far in this window.
+    /// The number of responses in the current window.
     responses: u64,
+    /// The tally of the windows that have ended.
     windows: CheckTally,
 }
 
 impl KeyLinearizabilityChecker<'_> {
+    /// Makes `operation` pending, and gives it the lowest free bit.
     fn on_invocation(&mut self, operation: &Operation) {
         if self.pending.len() == PENDING_OPERATIONS_MAX {
             self.is_out_of_budget = true;
             self.has_too_many_pending = true;
         }
+
         if !self.has_too_many_pending {
             let bit = 1 << self.free.trailing_zeros();
             self.free &= !bit;
@@ -92,12 +117,16 @@ impl KeyLinearizabilityChecker<'_> {
         }
     }
 
-    /// `false`: no order explains the response.
+    /// Checks the response to `operation`, and ends the window if it is due. Returns `false` if no order explains the
+    /// response.
     fn on_return(&mut self, operation: &Operation, findings: &mut Violations) -> bool {
         self.responses += 1;
+
+        // An operation is missing here if it was invoked while too many were pending.
         let at = self.pending.iter().position(|pending| pending.operation == *operation);
         let Some(target) = at.map(|at| self.pending.swap_remove(at)) else { return true };
         self.free |= target.bit;
+
         if !self.is_out_of_budget {
             match self.frontier.check_response(target, &self.pending) {
                 ResponseCheck::Explained => self.retire_applied_unknown_writes(),
@@ -108,14 +137,17 @@ impl KeyLinearizabilityChecker<'_> {
                 ResponseCheck::OutOfBudget => self.is_out_of_budget = true,
             }
         }
+
         let is_quiet = self.pending.iter().all(|pending| pending.operation.reply().is_none());
         let is_full = self.responses >= SEARCH_WINDOW_RESPONSES_MAX && !self.is_out_of_budget;
         if (is_quiet || is_full) && !self.has_too_many_pending {
             self.close_window();
         }
+
         true
     }
 
+    /// Stops tracking the indeterminate writes that have certainly taken effect, and frees their bits.
     fn retire_applied_unknown_writes(&mut self) {
         let unknown = self.pending.iter().filter(|pending| pending.operation.reply().is_none());
         let done = self.frontier.retire_applied(unknown.fold(0, |bits, pending| bits | pending.bit));
@@ -125,10 +157,12 @@ impl KeyLinearizabilityChecker<'_> {
         }
     }
 
+    /// Counts the current window in the tally, and begins a new window with a full budget.
     fn close_window(&mut self) {
         if self.responses == 0 {
             return;
         }
+
         // A window that ran out of budget lasts until the key is quiet, and counts as all the windows that it spans.
         let covered = self.responses.div_ceil(SEARCH_WINDOW_RESPONSES_MAX);
         self.windows.checks += covered;
@@ -136,11 +170,13 @@ impl KeyLinearizabilityChecker<'_> {
             self.windows.unknown += covered;
             self.frontier.restart(ModelKeyState::Any);
         }
+
         self.responses = 0;
         self.is_out_of_budget = false;
         self.frontier.reset_budget();
     }
 
+    /// Describes a response that no order explains, with the operations that were concurrent with it.
     fn describe(&self, operation: &Operation) -> String {
         let beside: Vec<String> = self
             .pending
@@ -148,6 +184,7 @@ impl KeyLinearizabilityChecker<'_> {
             .take(DESCRIBED_OPERATIONS_MAX)
             .map(|pending| pending.operation.to_string())
             .collect();
+
         format!(
             "no order explains the response to {operation} on {}; concurrent: [{}]; the state was {:?}",
             self.key_history.name,

@@ -1,4 +1,8 @@
-//! The combined result of all checkers for one history, and the criterion for passing.
+//! Runs all linearizability checkers on a history, and combines their results into a verdict.
+//!
+//! A history passes on two conditions. It must be *clean*: no checker has found a violation. It must also be
+//! *conclusive*: the witness and search checkers have a budget of steps for each check, and nearly all checks must have
+//! finished within that budget.
 
 use std::fmt;
 use std::ops::AddAssign;
@@ -11,15 +15,15 @@ use super::{by_key, order, search, witness};
 /// What the checkers found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LinearizabilityVerdict {
-    /// Operations in the history.
+    /// The number of operations in the history.
     pub operations: u64,
-    /// Keys in it.
+    /// The number of keys in the history.
     pub keys: u64,
-    /// Findings of the checker that orders operations by their values.
+    /// The violations found by the checker that orders operations by their values.
     pub order: Violations,
-    /// Findings of the checker that orders operations by their reported log indexes.
+    /// The violations found by the checker that orders operations by their reported log indexes.
     pub witness: Violations,
-    /// Findings of the search over all orders.
+    /// The violations found by the search over all orders.
     pub search: Violations,
     /// How many checks each checker made.
     pub checks: LinearizabilityCheckCounts,
@@ -29,36 +33,42 @@ pub struct LinearizabilityVerdict {
 pub fn run_linearizability_checkers(history: &OperationHistory) -> LinearizabilityVerdict {
     let mut verdict =
         LinearizabilityVerdict { operations: history.len() as u64, ..LinearizabilityVerdict::default() };
+
+    // All keys share one log, so the log indexes are checked across keys.
     witness::check_index_order(history, &mut verdict.witness);
+
+    // Everything else is checked key by key: a history is linearizable if the history of each key is.
     for key_history in by_key::split_by_key(history) {
         verdict.keys += 1;
         verdict.checks.ordered += u64::from(order::check_key_order(&key_history, &mut verdict.order));
+
         let possible_values = key_history.appended_values();
         verdict.checks.answers +=
             witness::check_in_log_order(&key_history, possible_values.as_ref(), &mut verdict.witness);
         verdict.checks.windows +=
             search::search_for_linearization(&key_history, possible_values.as_ref(), &mut verdict.search);
     }
+
     verdict
 }
 
 impl LinearizabilityVerdict {
-    /// Whether there are no findings, and nearly every check finished within its budget.
+    /// Returns whether the history passes: no violation was found, and nearly every check finished within its budget.
     pub fn is_clean_and_conclusive(&self) -> bool {
         self.is_clean() && !self.checks.has_too_many_undecided()
     }
 
-    /// Whether there are no findings.
+    /// Returns whether no checker has found a violation.
     pub fn is_clean(&self) -> bool {
         self.violations_by_checker().iter().all(|(_, findings)| findings.is_clean())
     }
 
-    /// What each checker found, under its name.
+    /// Returns each checker's name, with the violations that it found.
     pub fn violations_by_checker(&self) -> [(&'static str, &Violations); 3] {
         [("order", &self.order), ("witness", &self.witness), ("search", &self.search)]
     }
 
-    /// Descriptions of each checker's first findings.
+    /// Returns the descriptions of each checker's first violations.
     pub fn violation_descriptions(&self) -> impl Iterator<Item = &str> {
         self.violations_by_checker()
             .into_iter()
@@ -84,6 +94,7 @@ impl fmt::Display for LinearizabilityVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { operations, keys, checks, .. } = self;
         let LinearizabilityCheckCounts { ordered, answers, windows } = checks;
+
         writeln!(f, "history     {operations} operations on {keys} keys")?;
         writeln!(
             f,
@@ -95,6 +106,7 @@ impl fmt::Display for LinearizabilityVerdict {
             "unknown     {} answers and {} windows ran out of budget",
             answers.unknown, windows.unknown
         )?;
+
         for (name, findings) in self.violations_by_checker() {
             for (kind, count) in findings.counts_by_kind_name() {
                 writeln!(f, "found       {count} {kind}, by {name}")?;
@@ -103,6 +115,7 @@ impl fmt::Display for LinearizabilityVerdict {
         for example in self.violation_descriptions() {
             writeln!(f, "  {example}")?;
         }
+
         f.write_str(match (self.is_clean(), checks.has_too_many_undecided()) {
             (true, false) => "nothing is wrong",
             (true, true) => "NOT PASSED: more than one check in a thousand of a kind is unknown",

@@ -1,5 +1,16 @@
-//! The witness checker uses the log index in each response. The indexes must agree with real time, and replaying a key's writes
-//! in index order must reproduce the responses. The other checkers do not trust the indexes.
+//! The witness checker: verifies the order of operations that the map itself has reported.
+//!
+//! A response carries a log index: the index of the write, or of the state that was read. These indexes are a *witness*
+//! of linearizability, because they claim one specific order. The other checkers do not trust them. This checker
+//! verifies the claim in two steps:
+//!
+//! 1. [`check_index_order`] checks that the indexes agree with real time, across all keys.
+//! 2. [`check_in_log_order`] replays the operations of one key in index order, and checks that the sequential model
+//!    reproduces every response.
+//!
+//! An *indeterminate* write is a write that was not refused but has no known index, usually because its response never
+//! came. It may have taken effect at any time after its invocation, or never. The replay therefore keeps a
+//! [`LinearizationFrontier`], the set of all states that the key can be in, instead of a single state.
 
 use super::budget::CheckTally;
 use super::by_key::{AppendedValues, KeyHistory};
@@ -9,16 +20,18 @@ use super::history::{Call, Operation, OperationHistory, Outcome, Reply};
 use super::model::{ModelKeyState, ModelKeyVersion};
 use super::real_time::RealTimeFloor;
 
-/// The maximum number of indeterminate writes (those without a response) tracked per key. Each takes one bit of a mask, as does
-/// the operation being checked.
+/// The maximum number of indeterminate writes that are tracked for a key at one time. Each takes one bit of a 64-bit
+/// mask, and the last bit is for the operation that is being checked.
 const UNKNOWN_OUTCOMES_MAX: u32 = 63;
 
-/// An operation invoked after another had returned must have a higher index; a read may have the same. No two writes share an
-/// index, and a key's version is the index of its last change.
+/// Checks that the log indexes of all responses agree with real time, with each other, and with the reported versions.
 pub(super) fn check_index_order(history: &OperationHistory, findings: &mut Violations) {
     let operations = history.operations();
+    // A write must have a higher index than every operation that returned before it was invoked. A read may have the
+    // same index.
     let steps = operations.iter().filter_map(|done| Some((done.returned_ns()?, done.log_index()?))).collect();
     let floor = RealTimeFloor::new(steps);
+
     let mut writes = Vec::new();
     for operation in operations {
         let Some(index) = operation.log_index() else { continue };
@@ -27,11 +40,14 @@ pub(super) fn check_index_order(history: &OperationHistory, findings: &mut Viola
             let kind = if operation.is_write() { ViolationKind::Reordered } else { ViolationKind::StaleRead };
             findings.note(kind, || format!("{operation} at index {index}, expected at least {least}"));
         }
+
         if operation.is_write() {
             writes.push((index, operation));
         }
         check_version_at_index(operation, index, findings);
     }
+
+    // No two writes may share an index.
     writes.sort_by_key(|(index, _)| *index);
     for pair in writes.windows(2) {
         if let [(index, one), (other, another)] = pair
@@ -42,6 +58,8 @@ pub(super) fn check_index_order(history: &OperationHistory, findings: &mut Viola
     }
 }
 
+/// Checks the version in a response against its log index. A key's version is the index of its last change, so a write
+/// must store at exactly `index`, and a read cannot see a version above `index`.
 fn check_version_at_index(operation: &Operation, index: u64, findings: &mut Violations) {
     match operation.reply() {
         Some(Reply::Stored { version }) if version != 0 && version != index => {
@@ -65,7 +83,10 @@ fn check_version_at_index(operation: &Operation, index: u64, findings: &mut Viol
     }
 }
 
-/// Replays one key in log order. Counts the responses that have an index.
+/// Replays the operations of one key in log order. Each response with a log index counts as one check in the returned
+/// tally.
+///
+/// `possible_values` narrows the replay of a key that is only appended to.
 pub(super) fn check_in_log_order(
     key_history: &KeyHistory<'_>,
     possible_values: Option<&AppendedValues>,
@@ -73,31 +94,40 @@ pub(super) fn check_in_log_order(
 ) -> CheckTally {
     let mut placed: Vec<(u64, &Operation)> =
         key_history.operations.iter().filter_map(|done| Some((done.log_index()?, *done))).collect();
-    // A read at index n sees the write at n.
+    // A read at index n sees the write at n, so the write sorts first.
     placed.sort_by_key(|(index, operation)| (*index, !operation.is_write()));
+
     let checks = placed.len() as u64;
     let mut replay = LogOrderReplay::new(key_history, possible_values);
     for (before, (index, operation)) in (0..).zip(placed) {
         if !replay.check_response(&with_version_at(operation, index), index, findings) {
+            // Too many writes are indeterminate. This response and all later ones stay unchecked.
             replay.unchecked_responses += checks - before;
             break;
         }
     }
+
     CheckTally { checks, unknown: replay.unchecked_responses }
 }
 
+/// The state of the replay of one key.
 struct LogOrderReplay<'a> {
     key_history: &'a KeyHistory<'a>,
+    /// The states that the key can be in after the responses so far.
     frontier: LinearizationFrontier<'a>,
-    /// Indeterminate writes not yet invoked, the earliest last.
+    /// The indeterminate writes whose invocation the replay has not reached yet. The earliest is last, to be popped
+    /// first.
     not_yet_invoked: Vec<Operation>,
-    /// Indeterminate writes that may have taken effect by now.
+    /// The indeterminate writes that may have taken effect by now.
     unknown: Vec<PendingOperation>,
+    /// The mask of the bits that no write in `unknown` uses.
     free: u64,
+    /// The number of responses that could be neither explained nor refuted.
     unchecked_responses: u64,
 }
 
 impl<'a> LogOrderReplay<'a> {
+    /// Starts a replay from an absent key.
     fn new(key_history: &'a KeyHistory<'a>, possible_values: Option<&'a AppendedValues>) -> Self {
         // A write whose response has no index counts as indeterminate.
         let unplaced = |operation: &Operation| {
@@ -108,20 +138,24 @@ impl<'a> LogOrderReplay<'a> {
         let mut not_yet_invoked: Vec<Operation> =
             key_history.operations.iter().filter_map(|write| unplaced(write)).collect();
         not_yet_invoked.sort_by_key(|operation| std::cmp::Reverse(operation.invoked_ns));
+
         let frontier = LinearizationFrontier::new(ModelKeyState::INITIAL, possible_values);
         let free = u64::MAX >> (u64::BITS - UNKNOWN_OUTCOMES_MAX);
         Self { key_history, frontier, not_yet_invoked, unknown: Vec::new(), free, unchecked_responses: 0 }
     }
 
-    /// `false`: the rest of the key cannot be checked, see [`track_unknown_writes`](Self::track_unknown_writes).
+    /// Checks the response to `operation`, which is the next in log order. Returns `false` if too many writes are
+    /// indeterminate, so that the rest of the key's history cannot be checked.
     fn check_response(&mut self, operation: &Operation, index: u64, findings: &mut Violations) -> bool {
         if !self.track_unknown_writes(operation.returned_ns().unwrap_or(u64::MAX)) {
             return false;
         }
+
         self.frontier.reset_budget();
         let target = PendingOperation { bit: 1 << UNKNOWN_OUTCOMES_MAX, operation: *operation };
         match self.frontier.check_response(target, &self.unknown) {
             ResponseCheck::Explained => {
+                // A write that has taken effect in every possible state needs no more tracking. Free its bit.
                 let bits = self.unknown.iter().fold(0, |bits, pending| bits | pending.bit);
                 let done = self.frontier.retire_applied(bits);
                 self.unknown.retain(|pending| pending.bit & done == 0);
@@ -138,27 +172,33 @@ impl<'a> LogOrderReplay<'a> {
                 self.reset_state_from_response(operation);
             }
         }
+
         true
     }
 
-    /// Adds the indeterminate writes invoked by `returned_ns`, which may have taken effect. `false`: too many to track.
+    /// Starts to track the indeterminate writes that were invoked by `returned_ns`, because they may have taken effect
+    /// by then. Returns `false` if there are too many to track.
     fn track_unknown_writes(&mut self, returned_ns: u64) -> bool {
         while let Some(next) = self.not_yet_invoked.pop_if(|next| next.invoked_ns <= returned_ns) {
+            // Take the lowest free bit.
             let bit = self.free & self.free.wrapping_neg();
             if bit == 0 {
                 return false;
             }
+
             self.free &= !bit;
             self.unknown.push(PendingOperation { bit, operation: next });
         }
         true
     }
 
-    /// Continues from the state that the response implies, even if it contradicts the previous state.
+    /// Continues from the state that the response to `operation` implies, even if that contradicts the previous state.
+    /// Otherwise one wrong response would make all later responses look wrong too.
     fn reset_state_from_response(&mut self, operation: &Operation) {
         self.frontier.restart(ModelKeyState::Any.step(operation).unwrap_or(ModelKeyState::Any));
     }
 
+    /// Describes a response that is impossible in `state`.
     fn describe(&self, index: u64, operation: &Operation, state: ModelKeyState) -> String {
         let name = &self.key_history.name;
         let reply = operation.reply();
@@ -167,7 +207,8 @@ impl<'a> LogOrderReplay<'a> {
     }
 }
 
-/// The operation, with the version that it stored set to its log index.
+/// Returns `operation` with the version that it stored set to `index`, in case the response did not report a version.
+/// Any other operation is returned unchanged.
 fn with_version_at(operation: &Operation, index: u64) -> Operation {
     match operation.outcome {
         Outcome::Done { returned_ns, index: reported, reply: Reply::Stored { .. } } => Operation {
@@ -178,7 +219,8 @@ fn with_version_at(operation: &Operation, index: u64) -> Operation {
     }
 }
 
-/// Classifies a response that no order explains.
+/// Returns the kind of violation for a response that no order explains. `state` is one of the states that the key could
+/// have been in.
 fn classify_violation(state: ModelKeyState, operation: &Operation) -> ViolationKind {
     match (operation.call, operation.reply(), state) {
         (Call::Put(_) | Call::Append(_), _, _) => ViolationKind::Reordered,

@@ -1,4 +1,8 @@
-//! Finds a NaN or an infinity in a value. JSON has neither, and `serde_json` silently writes `null` for them.
+//! Finds a NaN or an infinity in a value before a typed map stores the value as JSON.
+//!
+//! JSON has neither, and `serde_json` silently writes `null` for them, so the value would not be read back as it was
+//! written. [`FiniteFloatCheck`] is a serde serializer that walks through the whole value and looks only at its floats.
+//! Serde's traits have a method for every kind of data, so two macros generate the uninteresting ones.
 
 use serde::ser::{self, Error as _};
 use serde::{Serialize, Serializer};
@@ -8,9 +12,10 @@ use serde_json::Error;
 #[derive(Clone, Copy)]
 pub(super) struct FiniteFloatCheck;
 
+/// The result of checking a value: an error if it contains a float that is not finite.
 type Checked = Result<(), Error>;
 
-/// Methods that have nothing to check, and return `$result`.
+/// Defines serializer methods that ignore their arguments and return `Ok($result)`.
 macro_rules! accept {
     ($ok:ty = $result:expr; $($method:ident($($argument:ty),*))*) => {
         $(fn $method(self $(, _: $argument)*) -> Result<$ok, Error> {
@@ -19,7 +24,7 @@ macro_rules! accept {
     };
 }
 
-/// Compound types, all of whose parts are checked.
+/// Implements serde's traits for sequences, maps, structs and the like, by checking each part in turn.
 macro_rules! compound {
     ($($kind:ident { $($method:ident($($argument:ty),*))* })*) => {
         $(impl ser::$kind for FiniteFloatCheck {
@@ -88,6 +93,7 @@ impl Serializer for FiniteFloatCheck {
         value.serialize(self)
     }
 
+    // These values cannot contain a float.
     accept! {
         () = ();
         serialize_bool(bool) serialize_char(char) serialize_str(&str) serialize_bytes(&[u8])
@@ -97,6 +103,7 @@ impl Serializer for FiniteFloatCheck {
         serialize_unit_variant(&'static str, u32, &'static str)
     }
 
+    // These methods begin a compound value, whose parts then go to the traits that `compound!` implements.
     accept! {
         Self = FiniteFloatCheck;
         serialize_seq(Option<usize>) serialize_map(Option<usize>) serialize_tuple(usize)

@@ -1,17 +1,25 @@
-//! Typed keys, with an order-preserving byte encoding.
+//! The keys of typed maps, and their encoding as bytes.
+//!
+//! The map sorts keys by their bytes. For range queries to work, the encoding must sort in the same order as the typed
+//! keys. A key may be a tuple, so every part but the last must also show where it ends.
 //!
 //! | type                | bytes                                                                                   |
 //! |---------------------|-----------------------------------------------------------------------------------------|
-//! | integers            | big-endian, with the sign bit flipped                                                   |
+//! | integers            | big-endian, with the sign bit of a signed integer flipped                               |
+//! | `[u8; N]`           | unchanged                                                                               |
 //! | `String`, `Vec<u8>` | unchanged at the end of a key; elsewhere a zero becomes `00 FF`, and `00 00` ends them  |
 //! | tuples              | their parts, concatenated                                                               |
+//!
+//! For example, `("a", 258_u16)` is encoded as `61 00 00 01 02`. The terminator `00 00` sorts below every continuation
+//! of the string, so all keys that begin with `"a"` come before those that begin with `"ab"`.
 
 /// A type that can be the key of a [`TypedMap`](super::TypedMap). The encoded bytes sort in the same order as the keys.
 pub trait MapKey: Sized {
     /// Appends a self-delimiting encoding, which further key parts may follow.
     fn write(&self, out: &mut Vec<u8>);
 
-    /// Decodes the output of [`write`](Self::write) from the start of `bytes`, and advances `bytes` past it.
+    /// Decodes the output of [`write`](Self::write) from the start of `bytes`, and advances `bytes` past it. Returns
+    /// `None` if `bytes` does not begin with a valid encoding.
     fn read(bytes: &mut &[u8]) -> Option<Self>;
 
     /// Appends the encoding for the last part of a key, which needs no delimiter.
@@ -19,16 +27,19 @@ pub trait MapKey: Sized {
         self.write(out);
     }
 
-    /// Decodes all of `bytes` as the output of [`write_last`](Self::write_last).
+    /// Decodes all of `bytes` as the output of [`write_last`](Self::write_last). Returns `None` if `bytes` is not
+    /// exactly one valid encoding.
     fn read_last(mut bytes: &[u8]) -> Option<Self> {
         let key = Self::read(&mut bytes)?;
         bytes.is_empty().then_some(key)
     }
 }
 
-/// A key of several parts, whose pairs can be read by the first one: see [`TypedMap::within`](super::TypedMap::within).
+/// A key of several parts, whose pairs can be selected by the first part: see
+/// [`TypedMap::within`](super::TypedMap::within).
 ///
-/// Tuples are such keys. A type of your own can be one if its encoding is that of the tuple `(First, Rest)`.
+/// Tuples of two to four parts implement this trait. A type of your own may implement it if its encoding is that of the
+/// tuple `(First, Rest)`.
 pub trait TupleKey: MapKey {
     /// The first part.
     type First: MapKey;
@@ -51,6 +62,8 @@ impl<A: MapKey, B: MapKey, C: MapKey, D: MapKey> TupleKey for (A, B, C, D) {
     type Rest = (B, C, D);
 }
 
+/// Implements [`MapKey`] for integer types. The XOR with `MIN` flips the sign bit of a signed integer, so that negative
+/// numbers sort first. For an unsigned integer `MIN` is 0, and nothing changes.
 macro_rules! integers {
     ($($integer:ty)*) => {$(
         impl MapKey for $integer {
@@ -77,6 +90,7 @@ impl<const N: usize> MapKey for [u8; N] {
     }
 }
 
+/// Appends `bytes` in self-delimiting form: each zero becomes `00 FF`, and `00 00` marks the end.
 fn write_escaped_key_part(bytes: &[u8], out: &mut Vec<u8>) {
     for byte in bytes {
         out.push(*byte);
@@ -94,6 +108,7 @@ impl MapKey for Vec<u8> {
         let mut own = Self::new();
         loop {
             match *bytes.split_off_first()? {
+                // A zero begins either the terminator or an escaped zero.
                 0 => match bytes.split_off_first()? {
                     0 => return Some(own),
                     0xFF => own.push(0),
@@ -131,6 +146,8 @@ impl MapKey for String {
     }
 }
 
+/// Implements [`MapKey`] for a tuple. The arguments are the type parameter and the field index of each part but the
+/// last, followed by the field index of the last part.
 macro_rules! tuple {
     ($($part:ident $at:tt),*; $last:tt) => {
         impl<$($part: MapKey,)* Last: MapKey> MapKey for ($($part,)* Last) {

@@ -1,4 +1,8 @@
 //! Bulk loads of typed maps.
+//!
+//! A typed load encodes the caller's rows one by one, and feeds them to the client's untyped load. If that load stops
+//! early, its error lists the pairs that were not stored, so that the caller can resume. This module decodes those
+//! pairs back into the caller's types.
 
 use std::time::Duration;
 
@@ -9,9 +13,11 @@ use super::{MapKey, Result, TypedError, TypedMap, encode_value};
 use crate::errors::{BulkLoadStopCause, LoadError};
 use crate::results::Row;
 
-/// Why a row has no encoded pair.
+/// Why a row could not be encoded. The untyped load treats either case as an error of its iterator.
 enum LoadRowFailure<E, P> {
+    /// The caller's iterator yielded this error.
     Row(E),
+    /// The value of this pair cannot be stored as JSON. The pair is kept, to be handed back to the caller.
     Value(P, TypedError),
 }
 
@@ -37,7 +43,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         self.load_with_ttl(rows, None).await
     }
 
-    /// As [`load`](Self::load), and each key expires `ttl` after it is stored.
+    /// Stores rows as [`load`](Self::load) does, and makes each key expire `ttl` after it is stored.
     ///
     /// # Errors
     /// As [`load`](Self::load).
@@ -52,6 +58,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         self.load_with_ttl(rows, Some(ttl)).await
     }
 
+    /// Encodes and stores `rows`, each with the TTL `ttl` if there is one.
     async fn load_with_ttl<R>(
         &self,
         rows: impl IntoIterator<Item = R>,
@@ -67,14 +74,20 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
                 .map(|json| (key, json))
                 .map_err(|error| LoadRowFailure::Value(pair, error))
         });
+
         self.clerk.load_with_ttl(encoded, ttl).await.map_err(|failure| self.decode_load_error(failure))
     }
 
+    /// Converts the error of the untyped load into the caller's types.
     fn decode_load_error<E>(&self, failure: LoadError<LoadRowFailure<E, (K, V)>>) -> LoadError<E, (K, V)> {
         let LoadError { stored, unstored, in_doubt, cause, later } = failure;
-        // Each of these has been decoded once already, by `encode_value`.
+
+        // Decoding drops no pair, because `encode_value` has checked that each value can be read back.
         let mut unstored: Vec<_> =
             unstored.iter().flat_map(|(key, json)| self.decode_pair(key, json)).collect();
+
+        // To the caller, a value that cannot be encoded is not an error of the iterator. It is a pair that the map did
+        // not store.
         let mut cause_of = |unencoded| match unencoded {
             LoadRowFailure::Row(error) => BulkLoadStopCause::Row(error),
             LoadRowFailure::Value(pair, error) => {
@@ -82,14 +95,19 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
                 BulkLoadStopCause::Map(error.into())
             }
         };
+
         let cause = match cause {
             BulkLoadStopCause::Row(unencoded) => cause_of(unencoded),
             BulkLoadStopCause::Map(error) => BulkLoadStopCause::Map(error),
         };
+
+        // `later` is the failure of a row that was taken before the map failed. Only an error of the caller's iterator
+        // is reported there.
         let later = match later.map(cause_of) {
             Some(BulkLoadStopCause::Row(error)) => Some(error),
             Some(BulkLoadStopCause::Map(_)) | None => None,
         };
+
         LoadError { stored, unstored, in_doubt, cause, later }
     }
 }

@@ -1,4 +1,12 @@
-//! Typed maps: each is a key prefix in the replicated map, with order-preserving keys and JSON values.
+//! Typed maps: ordered maps from `K` to `V`, stored in the map of bytes.
+//!
+//! A [`TypedMap`] has a name, and owns the keys that begin with that name and a slash. The rest of each key is the
+//! typed key, in an encoding that preserves its order (see [`MapKey`]). Values are stored as JSON. For example, a map
+//! `tags` from `String` to `u32` stores the pair `("red", 7)` as the key `tags/red` with the value `7`.
+//!
+//! All of this happens in the client: each call encodes its arguments, makes the untyped call on a [`Clerk`], and
+//! decodes the result. The servers know nothing of types, so data that does not match them is noticed only when it is
+//! read.
 
 mod finite;
 mod key;
@@ -34,7 +42,8 @@ pub enum TypedError {
     /// The underlying untyped call failed.
     #[error(transparent)]
     Call(#[from] Error),
-    /// A stored value does not deserialize to the map's type, or a new value cannot be stored as JSON. Nothing was written.
+    /// A stored value does not deserialize to the map's type, or a new value cannot be stored as JSON. Nothing was
+    /// written.
     #[error("the value of `{}` does not fit this map's type as JSON", key.escape_ascii())]
     Value {
         /// The encoded key, including the map's name.
@@ -50,12 +59,14 @@ pub enum TypedError {
     },
 }
 
-/// A named map from `K` to `V`: see [`Clerk::typed`]. Cheap to clone. Each call works and fails like the same call of [`Clerk`],
-/// or fails with a [`TypedError`] that names the key whose data does not match the types.
+/// A named map from `K` to `V`: see [`Clerk::typed`]. Cheap to clone. Each call works and fails like the same call of
+/// [`Clerk`], or fails with a [`TypedError`] that names the key whose data does not match the types.
 #[derive(Debug)]
 pub struct TypedMap<K, V> {
+    /// The client that makes the untyped calls.
     clerk: Clerk,
-    /// The name and a slash, and then the key parts that [`within`](Self::within) has fixed.
+    /// The bytes with which every stored key begins: the name, a slash, and the key parts that [`within`](Self::within)
+    /// has fixed.
     prefix: Bytes,
     types: PhantomData<fn(K) -> V>,
 }
@@ -66,7 +77,7 @@ impl<K, V> Clone for TypedMap<K, V> {
     }
 }
 
-/// Lets the typed steps of a [`Transaction`](crate::Transaction) take this map and a blocking one alike.
+/// Lets the typed steps of a [`Transaction`](crate::Transaction) accept both async and blocking typed maps.
 impl<K, V> AsRef<Self> for TypedMap<K, V> {
     fn as_ref(&self) -> &Self {
         self
@@ -74,7 +85,7 @@ impl<K, V> AsRef<Self> for TypedMap<K, V> {
 }
 
 impl Clerk {
-    /// The typed map whose keys have `name` and a slash as their prefix. Needs the feature `json`.
+    /// Returns the typed map whose keys have `name` and a slash as their prefix. Needs the feature `json`.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -91,13 +102,14 @@ impl Clerk {
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
-    /// The value of `key`.
+    /// Returns the value of `key`, or `None` if the key is absent.
     pub async fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.key(key);
         decode_if_found(&key, self.clerk.get(&key).await?.as_ref())
     }
 
-    /// The value of `key` and its version.
+    /// Returns the value of `key` and its version, or `None` if the key is absent. The version is the log index of the
+    /// key's last change.
     pub async fn get_versioned(&self, key: &K) -> Result<Option<(V, u64)>> {
         let key = self.key(key);
         self.clerk
@@ -107,26 +119,27 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
             .transpose()
     }
 
-    /// The values of up to 1,024 keys at one point in time, in the order of `keys`.
+    /// Returns the values of up to 1,024 keys at one point in time, in the order of `keys`.
     pub async fn get_many(&self, keys: &[K]) -> Result<Vec<Option<V>>> {
         let keys = self.encode_keys(keys);
         decode_all_found(&keys, &self.clerk.get_many(&keys).await?.1)
     }
 
-    /// The value of `key`, and the time until it expires if it has a TTL.
+    /// Returns the value of `key` and the time until it expires, or `None` if the key is absent. The time is `None` if
+    /// the key has no TTL.
     pub async fn get_with_ttl(&self, key: &K) -> Result<Option<(V, Option<Duration>)>> {
         let key = self.key(key);
         let found = self.clerk.get_with_ttl([&key]).await?.pop().flatten();
         found.map(|WithTtl { found, left }| Ok((decode_value(&key, &found.value)?, left))).transpose()
     }
 
-    /// Stores `value`, and returns its version.
+    /// Stores `value` under `key`, and returns the key's new version.
     pub async fn put(&self, key: &K, value: &V) -> Result<u64> {
         let key = self.key(key);
         Ok(self.clerk.put(&key, encode_value(&key, value)?).await?)
     }
 
-    /// Stores `value` with a TTL, and returns its version.
+    /// Stores `value` under `key`, which expires after `ttl`. Returns the key's new version.
     #[doc(alias("put_with_ttl", "setex"))]
     pub async fn put_for(&self, key: &K, value: &V, ttl: Duration) -> Result<u64> {
         let key = self.key(key);
@@ -144,7 +157,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         Ok(self.clerk.touch(self.key(key), ttl).await?)
     }
 
-    /// The number of pairs in a range, as [`Clerk::count`].
+    /// Returns the number of pairs in a range, as [`Clerk::count`].
     pub fn count<R: RangeBounds<K>>(
         &self,
         range: R,
@@ -159,26 +172,32 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         Ok(self.clerk.delete(self.key(key)).await?)
     }
 
-    /// Removes all keys of a range, and returns their number. As [`Clerk::delete_all`], this is not atomic.
+    /// Removes all keys of a range, and returns their number. Like [`Clerk::delete_all`], this call is not atomic.
     pub async fn delete_all(&self, range: impl RangeBounds<K>) -> Result<u64> {
         Ok(self.clerk.delete_all(self.keys(range)).await?)
     }
 
-    /// The first `limit` pairs of a range, in ascending key order. They are read page by page, as by [`Clerk::pairs`].
+    /// Returns the first `limit` pairs of a range, in ascending key order. They are read page by page, as by
+    /// [`Clerk::pairs`].
     pub async fn range(&self, range: impl RangeBounds<K>, limit: usize) -> Result<Vec<(K, V)>> {
         self.pairs(range).limit(limit).into_vec().await
     }
 
-    /// The encoded `key`, for untyped calls and transactions on the client that created this map.
+    /// Returns the bytes under which `key` is stored, for untyped calls and transactions on the client that created
+    /// this map.
     pub fn key(&self, key: &K) -> Bytes {
         let mut bytes = self.prefix.to_vec();
         key.write_last(&mut bytes);
         bytes.into()
     }
 
-    /// As [`key`](Self::key), for a range.
+    /// Returns the stored keys that correspond to `range`, for untyped calls and transactions on the client that
+    /// created this map.
     pub fn keys(&self, range: impl RangeBounds<K>) -> Keys {
+        // `Keys::Range` includes its start and excludes its end. The lowest key above a given key is that key followed
+        // by a zero.
         let behind = |key| Bytes::from([&self.key(key)[..], &[0]].concat());
+
         let start = match range.start_bound() {
             Bound::Included(key) => self.key(key),
             Bound::Excluded(key) => behind(key),
@@ -189,16 +208,18 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
             Bound::Excluded(key) => Some(self.key(key)),
             Bound::Unbounded => Keys::Prefix(self.prefix.clone()).end_key(),
         };
+
         Keys::Range { start, end }
     }
 
-    /// The inverse of [`key`](Self::key), for a key that an untyped call has returned.
+    /// Decodes a stored key, such as an untyped call returns. This is the inverse of [`key`](Self::key).
     pub fn decode_key(&self, key: &[u8]) -> Result<K> {
         key.strip_prefix(&self.prefix[..])
             .and_then(K::read_last)
             .ok_or_else(|| TypedError::Key { key: Bytes::copy_from_slice(key) })
     }
 
+    /// Returns the client that makes this map's untyped calls.
     pub(crate) fn clerk(&self) -> &Clerk {
         &self.clerk
     }
@@ -207,16 +228,18 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         keys.iter().map(|key| self.key(key)).collect()
     }
 
+    /// Decodes a stored key, which includes this map's prefix, and its JSON value.
     fn decode_pair(&self, key: &[u8], value: &[u8]) -> Result<(K, V)> {
         Ok((self.decode_key(key)?, decode_value(key, value)?))
     }
 }
 
 impl<K: TupleKey, V> TypedMap<K, V> {
-    /// The pairs whose keys have `first` as their first part, as a map from the other parts. Sends no request.
+    /// Returns the pairs whose keys have `first` as their first part, as a map keyed by the other parts. Sends no
+    /// request.
     ///
-    /// The result has all calls of a typed map, and stores under the same keys as this one. Call `within` again to fix the second
-    /// part too. A part matches as a whole: the pairs within `"a"` do not include those of `"ab"`.
+    /// The result has all calls of a typed map, and stores under the same keys as this one. Call `within` again to fix
+    /// the second part too. A part matches as a whole: the pairs within `"a"` do not include those of `"ab"`.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
@@ -255,7 +278,7 @@ impl<K: MapKey> TypedMap<K, i64> {
         Ok(self.clerk.add(self.key(key), by).await?)
     }
 
-    /// As [`add`](Self::add). If this creates the key, the key expires after `ttl`.
+    /// Adds `by` to the value of `key`, and returns the sum. If that creates the key, the key expires after `ttl`.
     pub async fn add_for(&self, key: &K, by: i64, ttl: Duration) -> Result<i64> {
         Ok(self.clerk.add_for(self.key(key), by, ttl).await?)
     }
@@ -269,22 +292,28 @@ impl<V: Serialize + DeserializeOwned> TypedMap<String, V> {
     }
 }
 
-/// Refuses a value that could not be read back: JSON would store `null` for a NaN or an infinity.
+/// Encodes `value` as JSON, and refuses a value that could not be read back. `key` is only for the error.
 fn encode_value<V: Serialize + DeserializeOwned>(key: &Bytes, value: &V) -> Result<Vec<u8>> {
+    // JSON would store `null` for a NaN or an infinity.
     let json = value.serialize(finite::FiniteFloatCheck).and_then(|()| serde_json::to_vec(value));
     let json = json.map_err(|source| TypedError::Value { key: key.clone(), source })?;
+
+    // A value that serializes may still fail to deserialize.
     decode_value::<V>(key, &json).map(|_| json)
 }
 
+/// Decodes a JSON value. `key` is only for the error.
 fn decode_value<V: DeserializeOwned>(key: &[u8], json: &[u8]) -> Result<V> {
     serde_json::from_slice(json)
         .map_err(|source| TypedError::Value { key: Bytes::copy_from_slice(key), source })
 }
 
+/// Decodes the result of reading `key`, where `None` means that the key is absent.
 fn decode_if_found<V: DeserializeOwned>(key: &Bytes, found: Option<&Versioned>) -> Result<Option<V>> {
     found.map(|found| decode_value(key, &found.value)).transpose()
 }
 
+/// Decodes the results of reading several keys. `found` has one entry for each of `keys`, in the same order.
 fn decode_all_found<V: DeserializeOwned>(
     keys: &[Bytes],
     found: &[Option<Versioned>],

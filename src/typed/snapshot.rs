@@ -1,4 +1,8 @@
-//! Typed maps in read snapshots, and streams of their pairs.
+//! Range scans and read snapshots of typed maps.
+//!
+//! [`TypedPairs`] streams the pairs of a range. [`TypedSnapshot`] reads a typed map from a *read snapshot*, a past
+//! state of the whole map that a node holds for a client. Both wrap their untyped counterpart, together with the
+//! [`TypedMap`] that encodes the keys and decodes the results.
 
 use std::ops::{ControlFlow, RangeBounds};
 use std::pin::Pin;
@@ -20,7 +24,8 @@ pub struct TypedSnapshot<K, V> {
     snapshot: Snapshot,
 }
 
-/// As [`Pairs`], for a [`TypedMap`]. A pair that does not match the types yields its own error, and the stream continues.
+/// A stream of the pairs in a range of a [`TypedMap`], which wraps the untyped [`Pairs`]. A pair that does not match
+/// the types yields an error, and the stream continues.
 #[derive(Debug)]
 #[must_use = "nothing is read until the stream is polled"]
 pub struct TypedPairs<K, V> {
@@ -29,18 +34,20 @@ pub struct TypedPairs<K, V> {
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
-    /// As [`Clerk::pairs`](crate::Clerk::pairs).
+    /// Returns a stream of the pairs of a range in ascending key order. Like [`Clerk::pairs`](crate::Clerk::pairs), the
+    /// stream reads page by page, so it may see writes that happen meanwhile.
     pub fn pairs(&self, range: impl RangeBounds<K>) -> TypedPairs<K, V> {
         TypedPairs { map: self.clone(), pairs: self.clerk.pairs(self.keys(range)) }
     }
 
-    /// As [`pairs`](Self::pairs), in descending key order.
+    /// Returns a stream like that of [`pairs`](Self::pairs), in descending key order.
     #[doc(alias("rev", "reverse", "last", "pairs_back"))]
     pub fn range_back(&self, range: impl RangeBounds<K>) -> TypedPairs<K, V> {
         TypedPairs { map: self.clone(), pairs: self.clerk.range_back(self.keys(range)) }
     }
 
-    /// As [`Clerk::snapshot`](crate::Clerk::snapshot).
+    /// Opens a read snapshot, whose reads all see this map as it is now. See
+    /// [`Clerk::snapshot`](crate::Clerk::snapshot).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -57,48 +64,50 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         Ok(self.at(&self.clerk.snapshot().await?))
     }
 
-    /// This map in `snapshot`, to read several maps at one point in time. The snapshot must come from this map's client.
+    /// Returns a handle that reads this map from `snapshot`, so that several maps can be read at one point in time. The
+    /// snapshot must come from this map's client.
     pub fn at(&self, snapshot: &Snapshot) -> TypedSnapshot<K, V> {
         TypedSnapshot { map: self.clone(), snapshot: snapshot.within_prefix_of(&self.clerk) }
     }
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedSnapshot<K, V> {
-    /// As [`Snapshot::index`].
+    /// Returns the log index of the snapshot's state. See [`Snapshot::index`].
     pub fn index(&self) -> u64 {
         self.snapshot.index()
     }
 
-    /// As [`Snapshot::get`].
+    /// Returns the value that `key` had, or `None` if the key was absent. See [`Snapshot::get`].
     pub async fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.map.key(key);
         decode_if_found(&key, self.snapshot.get(&key).await?.as_ref())
     }
 
-    /// As [`Snapshot::get_many`].
+    /// Returns the values that up to 1,024 keys had, in the order of `keys`. See [`Snapshot::get_many`].
     pub async fn get_many(&self, keys: &[K]) -> Result<Vec<Option<V>>> {
         let keys = self.map.encode_keys(keys);
         decode_all_found(&keys, &self.snapshot.get_many(&keys).await?)
     }
 
-    /// As [`Snapshot::range`].
+    /// Returns a stream of the pairs of a range in ascending key order. See [`Snapshot::range`].
     pub fn range(&self, range: impl RangeBounds<K>) -> TypedPairs<K, V> {
         TypedPairs { map: self.map.clone(), pairs: self.snapshot.range(self.map.keys(range)) }
     }
 
-    /// As [`Snapshot::range_back`].
+    /// Returns a stream of the pairs of a range in descending key order. See [`Snapshot::range_back`].
     pub fn range_back(&self, range: impl RangeBounds<K>) -> TypedPairs<K, V> {
         TypedPairs { map: self.map.clone(), pairs: self.snapshot.range_back(self.map.keys(range)) }
     }
 
-    /// As [`Snapshot::count`].
+    /// Returns the number of pairs in a range. See [`Snapshot::count`].
     pub async fn count(&self, range: impl RangeBounds<K>) -> Result<u64> {
         Ok(self.snapshot.count(self.map.keys(range)).await?)
     }
 }
 
 impl<K: TupleKey, V> TypedSnapshot<K, V> {
-    /// As [`TypedMap::within`], at the same point in time.
+    /// Returns a handle to the pairs whose keys have `first` as their first part, at the same point in time. See
+    /// [`TypedMap::within`].
     #[must_use]
     pub fn within(&self, first: &K::First) -> TypedSnapshot<K::Rest, V> {
         TypedSnapshot { map: self.map.within(first), snapshot: self.snapshot.clone() }
@@ -106,17 +115,17 @@ impl<K: TupleKey, V> TypedSnapshot<K, V> {
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedPairs<K, V> {
-    /// As [`Pairs::limit`].
+    /// Makes the stream end after at most `pairs` pairs. See [`Pairs::limit`].
     pub fn limit(self, pairs: usize) -> Self {
         Self { pairs: self.pairs.limit(pairs), ..self }
     }
 
-    /// As [`Pairs::next`].
+    /// Returns the next pair, or `None` at the end of the range. See [`Pairs::next`].
     pub async fn next(&mut self) -> Option<Result<(K, V)>> {
         std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
-    /// As [`Pairs::visit`]. Each pair is decoded in place.
+    /// Passes each remaining pair to `visit`, decoding it without first copying its bytes. See [`Pairs::visit`].
     ///
     /// # Errors
     /// As [`next`](Self::next). A pair that does not match the types ends the visit.
@@ -125,7 +134,8 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedPairs<K, V> {
         pairs.try_visit(decode).await?.map_or(Ok(()), Err)
     }
 
-    /// The untyped pairs, and a closure that decodes them for `visit`. It breaks off at a pair that does not match the types.
+    /// Returns the untyped stream, and a visitor for it that decodes each pair and passes the result to `visit`. The
+    /// visitor breaks with an error at a pair that does not match the types.
     pub(crate) fn into_untyped_visit(
         self,
         mut visit: impl FnMut(K, V),
@@ -138,7 +148,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedPairs<K, V> {
         (pairs, decode)
     }
 
-    /// As [`Pairs::into_vec`].
+    /// Collects all remaining pairs, or returns the first error. See [`Pairs::into_vec`].
     pub async fn into_vec(mut self) -> Result<Vec<(K, V)>> {
         let mut pairs = Vec::new();
         while let Some(pair) = self.next().await {

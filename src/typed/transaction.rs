@@ -1,7 +1,10 @@
 //! The typed conditions and steps of a [`Transaction`].
 //!
-//! Each one is its untyped namesake with an encoded key and value. The key also gets the prefix of the typed map's own client at
-//! once, and the committing client adds none. Otherwise a step for one tenant's map could end up under another tenant's prefix.
+//! Each method encodes its key and value, and adds the untyped condition or step of the same name.
+//!
+//! A client may have a key prefix of its own (`Clerk::within`), which it normally adds to all keys of a transaction
+//! when it commits. Typed parts are an exception: their keys get the prefix of the typed map's client at once, and the
+//! committing client adds none. Otherwise a step for one tenant's map could end up under another tenant's prefix.
 
 use std::ops::{RangeBounds, RangeInclusive};
 use std::time::Duration;
@@ -12,8 +15,8 @@ use serde::de::DeserializeOwned;
 use super::{MapKey, Result, TypedMap, encode_value};
 use crate::{Condition, Transaction};
 
-/// Typed conditions and steps, which need the feature `json`. Each takes an async or a blocking typed map, and they mix with the
-/// untyped ones.
+/// Typed conditions and steps, which need the feature `json`. Each method takes an async or a blocking typed map. One
+/// transaction may have both typed and untyped parts.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
@@ -28,12 +31,13 @@ use crate::{Condition, Transaction};
 /// # Ok(()) }
 /// ```
 ///
-/// A typed part names the keys of its map, whatever [prefix](crate::Clerk::within) the committing client has. A transaction that
-/// was serialized forgets this: commit it with a client that has no prefix.
+/// A typed condition or step always refers to the keys of its map, whatever [prefix](crate::Clerk::within) the
+/// committing client has. A transaction that was serialized loses this protection, so commit it with a client that has
+/// no prefix.
 ///
 /// # Errors
-/// The methods that take a value fail with [`TypedError::Value`](super::TypedError::Value) if it cannot be stored as JSON. The
-/// transaction is then dropped, so its earlier steps cannot be committed without this one.
+/// The methods that take a value fail with [`TypedError::Value`](super::TypedError::Value) if it cannot be stored as
+/// JSON. The transaction is then dropped, so its earlier steps cannot be committed without this one.
 impl Transaction {
     /// Adds the condition that `key` does not exist.
     #[must_use]
@@ -69,8 +73,10 @@ impl Transaction {
         self.with_parts_in(map, Self::new().when(Condition::at(map.key(key), version)))
     }
 
-    /// Adds the condition that `key` holds the JSON of `value`, byte for byte. Equal values can have different JSON, as those of a
-    /// `HashMap` or of an earlier form of the type do: compare their [versions](Self::when_at) instead.
+    /// Adds the condition that `key` holds the JSON of `value`, byte for byte.
+    ///
+    /// Equal values can have different JSON, for example if they contain a `HashMap` or were written with an earlier
+    /// form of the type. Compare [versions](Self::when_at) in such cases.
     pub fn when_holds<K: MapKey, V: Serialize + DeserializeOwned>(
         self,
         map: &impl AsRef<TypedMap<K, V>>,
@@ -82,8 +88,8 @@ impl Transaction {
         Ok(self.with_parts_in(map, Self::new().when(Condition::holds(&key, encode_value(&key, value)?))))
     }
 
-    /// Adds the condition that the number of keys in `range` is within `pairs`, and that none has a version above `since`, as
-    /// [`Condition::Count`]. With `u64::MAX` as `since`, only the number matters.
+    /// Adds the condition that the number of keys in `range` is within `pairs`, and that none has a version above
+    /// `since`, as [`Condition::Count`]. With `u64::MAX` as `since`, only the number matters.
     #[must_use]
     pub fn when_count<K: MapKey, V: Serialize + DeserializeOwned>(
         self,
@@ -96,7 +102,7 @@ impl Transaction {
         self.with_parts_in(map, Self::new().when(Condition::Count { keys: map.keys(range), pairs, since }))
     }
 
-    /// As [`put`](Self::put), in a typed map.
+    /// Adds a step that stores `value` under `key` and clears the key's TTL, like [`put`](Self::put).
     pub fn put_in<K: MapKey, V: Serialize + DeserializeOwned>(
         self,
         map: &impl AsRef<TypedMap<K, V>>,
@@ -108,7 +114,7 @@ impl Transaction {
         Ok(self.with_parts_in(map, Self::new().put(&key, encode_value(&key, value)?)))
     }
 
-    /// As [`put_for`](Self::put_for), in a typed map.
+    /// Adds a step that stores `value` under `key`, which expires after `ttl`, like [`put_for`](Self::put_for).
     pub fn put_for_in<K: MapKey, V: Serialize + DeserializeOwned>(
         self,
         map: &impl AsRef<TypedMap<K, V>>,
@@ -121,7 +127,7 @@ impl Transaction {
         Ok(self.with_parts_in(map, Self::new().put_for(&key, encode_value(&key, value)?, ttl)))
     }
 
-    /// As [`replace`](Self::replace), in a typed map.
+    /// Adds a step that stores `value` under `key` and keeps the key's TTL, like [`replace`](Self::replace).
     pub fn replace_in<K: MapKey, V: Serialize + DeserializeOwned>(
         self,
         map: &impl AsRef<TypedMap<K, V>>,
@@ -133,7 +139,7 @@ impl Transaction {
         Ok(self.with_parts_in(map, Self::new().replace(&key, encode_value(&key, value)?)))
     }
 
-    /// As [`delete`](Self::delete), in a typed map.
+    /// Adds a step that removes `key`, like [`delete`](Self::delete).
     #[must_use]
     pub fn delete_in<K: MapKey, V: Serialize + DeserializeOwned>(
         self,
@@ -144,7 +150,7 @@ impl Transaction {
         self.with_parts_in(map, Self::new().delete(map.key(key)))
     }
 
-    /// As [`clear`](Self::clear), in a typed map.
+    /// Adds a step that removes all keys of a range, like [`clear`](Self::clear).
     #[must_use]
     pub fn clear_in<K: MapKey, V: Serialize + DeserializeOwned>(
         self,
@@ -155,7 +161,7 @@ impl Transaction {
         self.with_parts_in(map, Self::new().clear(map.keys(range)))
     }
 
-    /// As [`touch`](Self::touch), in a typed map.
+    /// Adds a step that sets `key` to expire after `ttl`, like [`touch`](Self::touch).
     #[must_use]
     pub fn touch_in<K: MapKey, V: Serialize + DeserializeOwned>(
         self,
@@ -167,7 +173,7 @@ impl Transaction {
         self.with_parts_in(map, Self::new().touch(map.key(key), ttl))
     }
 
-    /// As [`keep`](Self::keep), in a typed map.
+    /// Adds a step that removes the TTL of `key`, like [`keep`](Self::keep).
     #[must_use]
     pub fn keep_in<K: MapKey, V: Serialize + DeserializeOwned>(
         self,
@@ -178,14 +184,15 @@ impl Transaction {
         self.with_parts_in(map, Self::new().keep(map.key(key)))
     }
 
-    /// As [`add`](Self::add), in a typed map of counters.
+    /// Adds a step that adds `by` to the counter under `key`, like [`add`](Self::add).
     #[must_use]
     pub fn add_in<K: MapKey>(self, map: &impl AsRef<TypedMap<K, i64>>, key: &K, by: i64) -> Self {
         let map = map.as_ref();
         self.with_parts_in(map, Self::new().add(map.key(key), by))
     }
 
-    /// As [`add_for`](Self::add_for), in a typed map of counters.
+    /// Adds a step that adds `by` to the counter under `key`, like [`add_for`](Self::add_for). If the step creates the
+    /// key, the key expires after `ttl`.
     #[must_use]
     pub fn add_for_in<K: MapKey>(
         self,
@@ -198,7 +205,8 @@ impl Transaction {
         self.with_parts_in(map, Self::new().add_for(map.key(key), by, ttl))
     }
 
-    /// As [`push`](Self::push), in a typed map. See [`pushed_keys_in`](Self::pushed_keys_in).
+    /// Adds a step that stores `value` under a new key that sorts after all pushed keys, like [`push`](Self::push).
+    /// After the commit, [`pushed_keys_in`](Self::pushed_keys_in) returns the new key.
     pub fn push_in<V: Serialize + DeserializeOwned>(
         self,
         map: &impl AsRef<TypedMap<String, V>>,
@@ -208,7 +216,7 @@ impl Transaction {
         Ok(self.with_parts_in(map, Self::new().push(&map.prefix, encode_value(&map.prefix, value)?)))
     }
 
-    /// As [`push_for`](Self::push_for), in a typed map.
+    /// Adds a step that pushes `value` under a new key that expires after `ttl`, like [`push_for`](Self::push_for).
     pub fn push_for_in<V: Serialize + DeserializeOwned>(
         self,
         map: &impl AsRef<TypedMap<String, V>>,
@@ -219,15 +227,18 @@ impl Transaction {
         Ok(self.with_parts_in(map, Self::new().push_for(&map.prefix, encode_value(&map.prefix, value)?, ttl)))
     }
 
-    /// The keys that the typed push steps create in `map`, in their order, if the transaction is committed at `version`.
+    /// Returns the keys that the typed push steps create in `map` if the transaction is committed at `version`. The
+    /// keys are in the order of the steps.
     pub fn pushed_keys_in<V>(&self, map: &impl AsRef<TypedMap<String, V>>, version: u64) -> Vec<String> {
         let map = map.as_ref();
         let prefix = [map.clerk.key_prefix(), &map.prefix].concat();
+
+        // Keep only the keys under this map's prefix: the transaction may push to other maps too.
         let keys = self.pushed_keys(version);
         keys.iter().filter_map(|key| String::read_last(key.strip_prefix(&prefix[..])?)).collect()
     }
 
-    /// Appends `parts`, whose keys are those that the client of `map` uses.
+    /// Appends the conditions and steps of `parts`, with their keys under the prefix of the client of `map`.
     fn with_parts_in<K, V>(self, map: &TypedMap<K, V>, parts: Self) -> Self {
         self.with_absolute_parts(map.clerk.key_prefix(), parts)
     }

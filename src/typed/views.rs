@@ -1,4 +1,12 @@
 //! Typed maps in transactions and in mirrors.
+//!
+//! - A [`TypedAttempt`] reads and writes a typed map within an *attempt*, which is one run of the closure of an
+//!   optimistic transaction. Its writes are buffered until the commit.
+//! - A [`TypedMirror`] is a local copy of a typed map, which a watch keeps up to date. A [`TypedView`] is the state of
+//!   that copy at one log index.
+//!
+//! Each type wraps its untyped counterpart, together with the [`TypedMap`] that encodes the keys and decodes the
+//! results.
 
 use std::ops::RangeBounds;
 use std::pin::Pin;
@@ -15,7 +23,8 @@ use super::{
 use crate::results::{PushedKey, View};
 use crate::{Attempt, Condition, Error, Keys, Mirror, Update};
 
-/// A [`TypedMap`] as one [`Attempt`] reads and writes it.
+/// A [`TypedMap`] within one [`Attempt`] of a transaction. Writes are buffered until the commit, and fail at once if
+/// the value cannot be stored as JSON.
 #[derive(Debug)]
 pub struct TypedAttempt<K, V> {
     map: TypedMap<K, V>,
@@ -37,7 +46,9 @@ pub struct TypedView<K, V> {
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
-    /// As [`Clerk::transact`](crate::Clerk::transact).
+    /// Runs `body` as an optimistic transaction on this map, and returns its result once its writes are committed. If
+    /// something that `body` read has changed meanwhile, `body` runs again. See
+    /// [`Clerk::transact`](crate::Clerk::transact).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -55,95 +66,99 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         self.clerk.transact(|attempt| body(self.during(&attempt))).await
     }
 
-    /// This map within `attempt`, for a transaction over several maps. The attempt must come from this map's client.
+    /// Returns a handle that reads and writes this map within `attempt`, for a transaction over several maps. The
+    /// attempt must come from this map's client.
     pub fn during(&self, attempt: &Attempt) -> TypedAttempt<K, V> {
         TypedAttempt { map: self.clone(), attempt: attempt.within_prefix_of(&self.clerk) }
     }
 
-    /// As [`Clerk::mirror`](crate::Clerk::mirror), for the whole typed map.
+    /// Copies this whole typed map into the process, and keeps the copy up to date in the background. See
+    /// [`Clerk::mirror`](crate::Clerk::mirror).
     pub async fn mirror(&self) -> Result<TypedMirror<K, V>> {
         Ok(TypedMirror { map: self.clone(), mirror: self.clerk.mirror(Keys::prefix(&self.prefix)).await? })
     }
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
-    /// As [`Attempt::get`].
+    /// Returns the value of `key`, or `None` if the key is absent. See [`Attempt::get`].
     pub async fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.map.key(key);
         decode_if_found(&key, self.attempt.get(&key).await?.as_ref())
     }
 
-    /// As [`Attempt::get_many`].
+    /// Returns the values of several keys, in the order of `keys`. See [`Attempt::get_many`].
     pub async fn get_many(&self, keys: &[K]) -> Result<Vec<Option<V>>> {
         let keys = self.map.encode_keys(keys);
         decode_all_found(&keys, &self.attempt.get_many(&keys).await?)
     }
 
-    /// As [`Attempt::range`].
+    /// Returns all pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB. See [`Attempt::range`].
     pub async fn range(&self, range: impl RangeBounds<K>) -> Result<Vec<(K, V)>> {
         self.decode(self.attempt.range(self.map.keys(range)).await?)
     }
 
-    /// As [`Attempt::first`].
+    /// Returns the first `count` pairs of a range of any length. See [`Attempt::first`].
     pub async fn first(&self, range: impl RangeBounds<K>, count: usize) -> Result<Vec<(K, V)>> {
         self.decode(self.attempt.first(self.map.keys(range), count).await?)
     }
 
-    /// As [`Attempt::last`].
+    /// Returns the last `count` pairs of a range of any length, the highest key first. See [`Attempt::last`].
     pub async fn last(&self, range: impl RangeBounds<K>, count: usize) -> Result<Vec<(K, V)>> {
         self.decode(self.attempt.last(self.map.keys(range), count).await?)
     }
 
+    /// Decodes `pairs`, and fails at the first pair that does not match the types.
     fn decode(&self, pairs: Vec<crate::Pair>) -> Result<Vec<(K, V)>> {
         pairs.iter().map(|pair| self.map.decode_pair(&pair.key, &pair.value)).collect()
     }
 
-    /// As [`Attempt::put`].
+    /// Stores `value` under `key` at the commit, and clears the key's TTL. See [`Attempt::put`].
     pub fn put(&self, key: &K, value: &V) -> Result<()> {
         let key = self.map.key(key);
         encode_value(&key, value).map(|json| self.attempt.put(&key, json))
     }
 
-    /// As [`Attempt::put_for`].
+    /// Stores `value` under `key` at the commit. The key expires after `ttl`. See [`Attempt::put_for`].
     pub fn put_for(&self, key: &K, value: &V, ttl: Duration) -> Result<()> {
         let key = self.map.key(key);
         encode_value(&key, value).map(|json| self.attempt.put_for(&key, json, ttl))
     }
 
-    /// As [`Attempt::replace`].
+    /// Stores `value` under `key` at the commit, and keeps the key's TTL. See [`Attempt::replace`].
     pub fn replace(&self, key: &K, value: &V) -> Result<()> {
         let key = self.map.key(key);
         encode_value(&key, value).map(|json| self.attempt.replace(&key, json))
     }
 
-    /// As [`Attempt::touch`].
+    /// Sets `key`, if it exists, to expire `ttl` after the commit. See [`Attempt::touch`].
     pub fn touch(&self, key: &K, ttl: Duration) {
         self.attempt.touch(self.map.key(key), ttl);
     }
 
-    /// As [`Attempt::keep`].
+    /// Removes the TTL of `key` at the commit, so that the key never expires. See [`Attempt::keep`].
     pub fn keep(&self, key: &K) {
         self.attempt.keep(self.map.key(key));
     }
 
-    /// As [`Attempt::clear`].
+    /// Removes all keys of a range at the commit. See [`Attempt::clear`].
     pub fn clear(&self, range: impl RangeBounds<K>) {
         self.attempt.clear(self.map.keys(range));
     }
 
-    /// As [`Attempt::when`].
+    /// Makes the commit depend on `condition`. See [`Attempt::when`].
     pub fn when(&self, condition: Condition) {
         self.attempt.when(condition);
     }
 
-    /// As [`Attempt::delete`].
+    /// Removes `key` at the commit, if it exists. See [`Attempt::delete`].
     pub fn delete(&self, key: &K) {
         self.attempt.delete(self.map.key(key));
     }
 }
 
 impl<K: TupleKey, V> TypedAttempt<K, V> {
-    /// As [`TypedMap::within`], in the same attempt.
+    /// Returns a handle to the pairs whose keys have `first` as their first part, within the same attempt. See
+    /// [`TypedMap::within`].
     #[must_use]
     pub fn within(&self, first: &K::First) -> TypedAttempt<K::Rest, V> {
         TypedAttempt { map: self.map.within(first), attempt: self.attempt.clone() }
@@ -151,25 +166,27 @@ impl<K: TupleKey, V> TypedAttempt<K, V> {
 }
 
 impl<K: MapKey> TypedAttempt<K, i64> {
-    /// As [`Attempt::add`].
+    /// Adds `by` to the value of `key` at the commit, without reading the key. See [`Attempt::add`].
     pub fn add(&self, key: &K, by: i64) {
         self.attempt.add(self.map.key(key), by);
     }
 
-    /// As [`Attempt::add_for`].
+    /// Adds `by` to the value of `key` at the commit. If that creates the key, the key expires after `ttl`. See
+    /// [`Attempt::add_for`].
     pub fn add_for(&self, key: &K, by: i64, ttl: Duration) {
         self.attempt.add_for(self.map.key(key), by, ttl);
     }
 }
 
 impl<V: Serialize + DeserializeOwned> TypedAttempt<String, V> {
-    /// As [`Attempt::push`]. After the commit, [`TypedMap::decode_key`] reads the new key.
+    /// Stores `value` under a new key that sorts after all pushed keys. After the commit, [`TypedMap::decode_key`]
+    /// decodes the new key. See [`Attempt::push`].
     pub fn push(&self, value: &V) -> Result<PushedKey> {
         let prefix = &self.map.prefix;
         encode_value(prefix, value).map(|json| self.attempt.push(prefix, json))
     }
 
-    /// As [`push`](Self::push), and the new key expires after `ttl`.
+    /// Stores `value` as [`push`](Self::push) does, under a new key that expires after `ttl`.
     pub fn push_for(&self, value: &V, ttl: Duration) -> Result<PushedKey> {
         let prefix = &self.map.prefix;
         encode_value(prefix, value).map(|json| self.attempt.push_for(prefix, json, ttl))
@@ -177,61 +194,63 @@ impl<V: Serialize + DeserializeOwned> TypedAttempt<String, V> {
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMirror<K, V> {
-    /// As [`Mirror::view`], for several reads of one state.
+    /// Returns the local copy at one log index, for several reads of one state. See [`Mirror::view`].
     pub fn view(&self) -> TypedView<K, V> {
         TypedView { map: self.map.clone(), view: self.mirror.view() }
     }
 
-    /// The value of `key` in the local copy. Sends no request.
+    /// Returns the value of `key` in the local copy. Sends no request.
     pub fn get(&self, key: &K) -> Result<Option<V>> {
         self.map.clerk.check_usable()?;
         self.view().get(key)
     }
 
-    /// The pairs of a range, all at one log index. Sends no request.
+    /// Returns the pairs of a range, all at one log index. Sends no request.
     pub fn range(&self, range: impl RangeBounds<K>) -> Result<Vec<(K, V)>> {
         self.map.clerk.check_usable()?;
         self.view().range(range)
     }
 
-    /// As [`Mirror::changed`]. A pair that does not match the types yields its own error, and does not hide the other changes.
+    /// Waits for the changes since the previous call, or since the initial copy. A changed pair that does not match the
+    /// types is an error in the list, and does not hide the other changes. See [`Mirror::changed`].
     pub async fn changed(&mut self) -> Result<Vec<Result<TypedChange<K, V>>>, Error> {
         self.mirror.changed().await.map(|update| self.decode_update(update))
     }
 
+    /// Decodes the changes in an update of the untyped mirror.
     pub(crate) fn decode_update(&self, update: Update) -> Vec<Result<TypedChange<K, V>>> {
         self.map.decode_changes(&update.changes)
     }
 
-    /// As [`Mirror::reached`].
+    /// Waits until the copy includes everything up to the log index `index`. See [`Mirror::reached`].
     pub async fn reached(&self, index: u64) -> Result<(), Error> {
         self.mirror.reached(index).await
     }
 
-    /// As [`Mirror::age`].
+    /// Returns how long ago the copy was last confirmed to be current. See [`Mirror::age`].
     pub fn age(&self) -> Duration {
         self.mirror.age()
     }
 
-    /// The underlying untyped mirror.
+    /// Returns the underlying untyped mirror.
     pub fn bytes(&self) -> &Mirror {
         &self.mirror
     }
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedView<K, V> {
-    /// The log index of the view's state.
+    /// Returns the log index of the view's state.
     pub fn index(&self) -> u64 {
         self.view.index()
     }
 
-    /// The value of `key`.
+    /// Returns the value of `key`, or `None` if the key is absent.
     pub fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.map.key(key);
         decode_if_found(&key, self.view.get(&key))
     }
 
-    /// The pairs of a range in ascending key order.
+    /// Returns the pairs of a range in ascending key order.
     pub fn range(&self, range: impl RangeBounds<K>) -> Result<Vec<(K, V)>> {
         self.view
             .range(self.map.keys(range))
@@ -241,7 +260,8 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedView<K, V> {
 }
 
 impl<K: TupleKey, V> TypedView<K, V> {
-    /// As [`TypedMap::within`], at the same log index.
+    /// Returns a view of the pairs whose keys have `first` as their first part, at the same log index. See
+    /// [`TypedMap::within`].
     #[must_use]
     pub fn within(&self, first: &K::First) -> TypedView<K::Rest, V> {
         TypedView { map: self.map.within(first), view: self.view.clone() }

@@ -1,4 +1,8 @@
 //! Watches of typed maps, and the changes that watches and mirrors report.
+//!
+//! A [`TypedWatch`] wraps an untyped [`Watch`], and decodes each changed pair into a [`TypedChange`]. A mirror, which
+//! keeps a local copy of the map, reports its changes with the same type. Every change is decoded on its own, so one
+//! pair of the wrong type does not end the stream.
 
 use std::ops::RangeBounds;
 use std::pin::Pin;
@@ -30,7 +34,7 @@ pub enum TypedEvent<K, V> {
         /// The changes. A pair that does not match the types yields its own error, and does not hide the other changes.
         changes: Vec<Result<TypedChange<K, V>>>,
     },
-    /// Changes may have been missed, as after [`Event::Gap`]: read the range again.
+    /// Changes may have been missed, so read the range again. [`Event::Gap`] lists the causes.
     Gap {
         /// All changes up to this index were delivered.
         after: u64,
@@ -45,11 +49,12 @@ pub enum TypedEvent<K, V> {
 pub struct TypedChange<K, V> {
     /// The key.
     pub key: K,
-    /// The previous value, if there was one that matches the map's type. Always `None` from a watch, which keeps no copy.
+    /// The previous value, if there was one that matches the map's type. Always `None` from a watch, which keeps no
+    /// copy.
     pub before: Option<V>,
-    /// The new value; `None`: the key was removed.
+    /// The new value, or `None` if the key was removed.
     pub now: Option<V>,
-    /// The key was removed because its TTL ran out.
+    /// Whether the key was removed because its TTL ran out.
     pub expired: bool,
 }
 
@@ -66,14 +71,16 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         async move { Ok(TypedWatch { watch: map.clerk.watch(keys, after).await?, map }) }
     }
 
+    /// Decodes untyped changes of this map's keys, with a separate result for each change.
     pub(super) fn decode_changes(&self, changes: &[Change]) -> Vec<Result<TypedChange<K, V>>> {
         changes.iter().map(|change| self.decode_change(change)).collect()
     }
 
+    /// Decodes one change. Fails if the key or the new value does not match the types.
     fn decode_change(&self, Change { key, before, now, expired }: &Change) -> Result<TypedChange<K, V>> {
         Ok(TypedChange {
             key: self.decode_key(key)?,
-            // The write that replaces a value of another type must be reported as the valid change that it is.
+            // Ignore an old value of the wrong type: a write that replaces it is still a valid change.
             before: decode_if_found(key, before.as_ref()).ok().flatten(),
             now: decode_if_found(key, now.as_ref())?,
             expired: *expired,
@@ -82,11 +89,12 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedWatch<K, V> {
-    /// As [`Watch::next`].
+    /// Waits for the next event, without a time limit. See [`Watch::next`].
     pub async fn next(&mut self) -> Result<TypedEvent<K, V>, Error> {
         self.watch.next().await.map(|event| self.decode_event(event))
     }
 
+    /// Decodes an event of the untyped watch.
     pub(crate) fn decode_event(&self, event: Event) -> TypedEvent<K, V> {
         match event {
             Event::Changes { index, changes } => {
