@@ -47,16 +47,17 @@ impl AdminConnection {
 
         let mut handshakes = 1;
         let link = loop {
-            match connector.connect(server, timeout, ResponseForwarder(sender.clone())).await {
+            let failure = match connector.connect(server, timeout, ResponseForwarder(sender.clone())).await {
                 Ok(link) => break link,
-                Err(failure)
-                    if failure.cause == ConnectFailureKind::Refusal
-                        && handshakes < HANDSHAKE_ATTEMPTS_MAX =>
-                {
-                    handshakes += 1
-                }
-                Err(failure) => return Err(Error::Unreachable { server, why: failure.why }),
+                Err(failure) => failure,
+            };
+
+            let may_retry =
+                failure.cause == ConnectFailureKind::Refusal && handshakes < HANDSHAKE_ATTEMPTS_MAX;
+            if !may_retry {
+                return Err(Error::Unreachable { server, why: failure.why });
             }
+            handshakes += 1;
         };
 
         Ok(Self { server, timeout, link, _connector: connector, responses, last_request_id: 0 })
@@ -75,21 +76,23 @@ impl AdminConnection {
         let unreachable = |why: String| Error::Unreachable { server: self.server, why };
 
         self.last_request_id += 1;
-        if self.link.send(Request { id: self.last_request_id, body }) != SendOutcome::Sent {
+        let outcome = self.link.send(Request { id: self.last_request_id, body });
+        if outcome != SendOutcome::Sent {
             return Err(unreachable("connection closed".into()));
         }
 
-        let answer = tokio::time::timeout(self.timeout, self.responses.recv()).await;
-        let answer = answer.map_err(|_| Error::NoAnswer { deadline: self.timeout })?;
-        let response = answer.ok_or_else(|| unreachable("connection closed".into()))?;
+        let response = match tokio::time::timeout(self.timeout, self.responses.recv()).await {
+            Ok(Some(Ok(response))) => response,
+            Ok(Some(Err(undecodable))) => return Err(Error::Protocol(undecodable.to_string())),
+            Ok(None) => return Err(unreachable("connection closed".into())),
+            Err(_elapsed) => return Err(Error::NoAnswer { deadline: self.timeout }),
+        };
 
-        match response.map_err(|error| Error::Protocol(error.to_string()))? {
-            // A server responds with id 0 to a request that it cannot decode.
-            Response { id: 0, .. } => {
-                Err(Error::Unsupported(format!("{} is too old, upgrade it", self.server)))
-            }
-            response => response.body.map_err(Error::from),
+        // A server responds with id 0 to a request that it cannot decode.
+        if response.id == 0 {
+            return Err(Error::Unsupported(format!("{} is too old, upgrade it", self.server)));
         }
+        response.body.map_err(Error::from)
     }
 }
 

@@ -28,7 +28,6 @@ use crate::clerk::{Clerk, ConnectError, ConnectOptions};
 use crate::wire::addresses::{NodeAddresses, WRONG_ADDRESSES_GAUGE};
 use crate::wire::client::{RequestBody, ResponseBody};
 use crate::wire::cluster::{ClusterInitRequest, ClusterUuid};
-use crate::wire::members::Members;
 use crate::wire::members::{Address, MEMBERS_MAX};
 
 /// How long a node may take to respond to one request.
@@ -141,7 +140,7 @@ pub async fn init_with_progress(
         has_begun: false,
         waits_for: "not every node has answered".into(),
     };
-    let end = Instant::now().checked_add(timeout);
+    let deadline = Instant::now().checked_add(timeout);
     let steps = async {
         loop {
             if let Some(cluster_id) = run.poll_and_advance(members).await? {
@@ -153,13 +152,13 @@ pub async fn init_with_progress(
     };
 
     // A timeout too large to add to the clock means no timeout.
-    let ended = match end {
-        Some(end) => tokio::time::timeout_at(end, steps).await.ok(),
+    let ended = match deadline {
+        Some(deadline) => tokio::time::timeout_at(deadline, steps).await.ok(),
         None => Some(steps.await),
     };
 
     match ended {
-        Some(cluster_id) => cluster_id.map(|cluster_id| Initialized { cluster_id, created: run.created }),
+        Some(result) => result.map(|cluster_id| Initialized { cluster_id, created: run.created }),
         None if run.has_begun => Err(InitError::Unfinished { waits_for: run.waits_for }),
         None => Err(InitError::NotReady(run.waits_for)),
     }
@@ -171,14 +170,18 @@ pub(crate) fn check_member_list(members: &[(u64, Address)]) -> Result<(), String
         return Err(format!("{} members are listed: a cluster has 1 to {MEMBERS_MAX}", members.len()));
     }
 
-    for (at, (id, address)) in members.iter().enumerate() {
-        match members.iter().take(at).find(|(other, there)| other == id || there == address) {
-            _ if *id == 0 => return Err("node 0 is listed: node ids begin at 1".into()),
-            Some((other, _)) if other == id => return Err(format!("node {id} is listed twice")),
-            Some((other, _)) => {
+    for (position, (id, address)) in members.iter().enumerate() {
+        if *id == 0 {
+            return Err("node 0 is listed: node ids begin at 1".into());
+        }
+
+        for (other, other_address) in members.iter().take(position) {
+            if other == id {
+                return Err(format!("node {id} is listed twice"));
+            }
+            if other_address == address {
                 return Err(format!("nodes {other} and {id} have the same address {address}"));
             }
-            None => {}
         }
     }
 
@@ -202,7 +205,8 @@ impl ClusterInitRun<'_> {
         &mut self,
         members: &[(u64, Address)],
     ) -> Result<Option<ClusterUuid>, InitError> {
-        match init_plan::next_init_step(&request_cluster_infos(members, self.options).await?)? {
+        let nodes = request_cluster_infos(members, self.options).await?;
+        match init_plan::next_init_step(&nodes)? {
             InitStep::Bootstrap(init) => match check_node_addresses(&init, self.options).await? {
                 Some(why) => self.waits_for = why,
                 None => self.bootstrap(init).await?,
@@ -213,15 +217,9 @@ impl ClusterInitRun<'_> {
                     "waiting for cluster {cluster_id} to have a quorum (if a majority of its data directories is lost, see `raftmap::restore`)"
                 );
 
-                let clerk = Clerk::connect_pinned(&addresses, self.options, cluster_id)?
-                    .with_deadline(INIT_REQUEST_TIMEOUT);
-                let is_read = clerk.read_index().await.is_ok();
-
-                // During the joint consensus that promotes the others, the cluster still depends on its first member.
-                let depends_on_one =
-                    |found: Members| found.voters() == 1 && members.len() > 1 && self.created;
-                let serves = is_read && clerk.members().await.is_ok_and(|found| !depends_on_one(found));
-                return Ok(serves.then_some(cluster_id));
+                if self.is_serving(cluster_id, &addresses, members.len()).await? {
+                    return Ok(Some(cluster_id));
+                }
             }
             InitStep::AwaitCluster(what) => {
                 self.has_begun = true;
@@ -233,6 +231,25 @@ impl ClusterInitRun<'_> {
         Ok(None)
     }
 
+    /// Returns whether the cluster with this id serves at `addresses`. `listed` is the number of initial members.
+    async fn is_serving(
+        &self,
+        cluster_id: ClusterUuid,
+        addresses: &[Address],
+        listed: usize,
+    ) -> Result<bool, InitError> {
+        let clerk =
+            Clerk::connect_pinned(addresses, self.options, cluster_id)?.with_deadline(INIT_REQUEST_TIMEOUT);
+        if clerk.read_index().await.is_err() {
+            return Ok(false);
+        }
+
+        // During the joint consensus that promotes the others, a new cluster still depends on its first member.
+        let Ok(members) = clerk.members().await else { return Ok(false) };
+        let depends_on_first_member = members.voters() == 1 && listed > 1 && self.created;
+        Ok(!depends_on_first_member)
+    }
+
     /// Asks the member with the lowest id to bootstrap the cluster. Fails only if the client is not allowed to ask.
     /// After any other failure, the next poll shows what happened.
     async fn bootstrap(&mut self, init: ClusterInitRequest) -> Result<(), InitError> {
@@ -241,9 +258,8 @@ impl ClusterInitRun<'_> {
         self.has_begun = true;
         self.waits_for = format!("waiting for node {} to bootstrap", first.incarnation.id);
 
-        match resolve_and_request(&first.address, self.options, BOOTSTRAP_TIMEOUT, RequestBody::Init(init))
-            .await
-        {
+        let request = RequestBody::Init(init);
+        match resolve_and_request(&first.address, self.options, BOOTSTRAP_TIMEOUT, request).await {
             Some(Ok(_granted)) => self.created = true,
             Some(Err(error @ Error::NotAllowed)) => return Err(InitError::Refused(chain(&error))),
             // A concurrent call may have bootstrapped first: the next poll shows that.
@@ -265,25 +281,29 @@ async fn request_cluster_infos(
     for (id, address) in members.iter().cloned() {
         let options = options.clone();
         asking.spawn(async move {
-            (
-                id,
-                resolve_and_request(&address, &options, INIT_REQUEST_TIMEOUT, RequestBody::ClusterInfo).await,
-                address,
-            )
+            let answer =
+                resolve_and_request(&address, &options, INIT_REQUEST_TIMEOUT, RequestBody::ClusterInfo).await;
+            (id, address, answer)
         });
     }
 
-    let inspected = |(id, answer, address)| match answer {
-        Some(Ok(ResponseBody::ClusterInfo(info))) => Ok((id, (address, Ok(info)))),
-        Some(Ok(_) | Err(Error::Unsupported(_))) => {
-            Err(InitError::Refused(format!("node {id} at {address} runs a version before 0.3.0: upgrade it")))
-        }
-        Some(Err(Error::Unreachable { why, .. })) => Ok((id, (address, Err(why)))),
-        Some(Err(Error::NoAnswer { .. })) => Ok((id, (address, Err("is it up, and does UDP pass?".into())))),
-        Some(Err(error)) => Ok((id, (address, Err(chain(&error))))),
-        None => Ok((id, (address, Err("the name is not resolved".into())))),
-    };
-    asking.join_all().await.into_iter().map(inspected).collect()
+    let mut nodes = BTreeMap::new();
+    for (id, address, answer) in asking.join_all().await {
+        let info = match answer {
+            Some(Ok(ResponseBody::ClusterInfo(info))) => Ok(info),
+            Some(Ok(_) | Err(Error::Unsupported(_))) => {
+                return Err(InitError::Refused(format!(
+                    "node {id} at {address} runs a version before 0.3.0: upgrade it"
+                )));
+            }
+            Some(Err(Error::Unreachable { why, .. })) => Err(why),
+            Some(Err(Error::NoAnswer { .. })) => Err("is it up, and does UDP pass?".into()),
+            Some(Err(error)) => Err(chain(&error)),
+            None => Err("the name is not resolved".into()),
+        };
+        nodes.insert(id, (address, info));
+    }
+    Ok(nodes)
 }
 
 /// Checks the addresses that the members advertise and join at. Returns `None` if `init` may bootstrap, and otherwise a
@@ -296,10 +316,15 @@ async fn check_node_addresses(
     let mut reported = ReportedAddresses::new();
     for member in &init.members {
         let id = member.incarnation.id.0;
-        let Some(addresses) = request_addresses(&member.address, options).await else {
-            return Ok(Some(format!("node {id} does not answer at {}", member.address)));
-        };
-        reported.extend(addresses.map(|addresses| (id, addresses)));
+        match request_addresses(&member.address, options).await {
+            AddressReport::Reported(addresses) => {
+                reported.insert(id, *addresses);
+            }
+            AddressReport::TooOld => {}
+            AddressReport::NoAnswer => {
+                return Ok(Some(format!("node {id} does not answer at {}", member.address)));
+            }
+        }
     }
 
     // Find out who answers at those that are not in the member list.
@@ -316,32 +341,31 @@ async fn check_node_addresses(
         });
     }
 
-    init_addresses::check_reported_addresses(
-        init,
-        &reported,
-        &asking.join_all().await.into_iter().flatten().collect(),
-    )
+    let found: BTreeMap<_, _> = asking.join_all().await.into_iter().flatten().collect();
+    init_addresses::check_reported_addresses(init, &reported, &found)
 }
 
-/// Asks `node` for the addresses that it was configured with. Returns `None` if the node does not answer, and
-/// `Some(None)` if it is too old to report them.
-async fn request_addresses(node: &Address, options: &ConnectOptions) -> Option<Option<NodeAddresses>> {
+/// The result of asking a node for the addresses that it was configured with.
+enum AddressReport {
+    Reported(Box<NodeAddresses>),
+    /// The node runs a release that cannot report its addresses.
+    TooOld,
+    NoAnswer,
+}
+
+/// Asks `node` for the addresses that it was configured with.
+async fn request_addresses(node: &Address, options: &ConnectOptions) -> AddressReport {
     // An old node cannot decode the request for its addresses. Only nodes that can decode it have this metric.
-    let ResponseBody::Metrics(metrics) =
-        resolve_and_request(node, options, INIT_REQUEST_TIMEOUT, RequestBody::Metrics).await?.ok()?
-    else {
-        return None;
-    };
+    let answer = resolve_and_request(node, options, INIT_REQUEST_TIMEOUT, RequestBody::Metrics).await;
+    let Some(Ok(ResponseBody::Metrics(metrics))) = answer else { return AddressReport::NoAnswer };
     if !metrics.counters.contains_key(WRONG_ADDRESSES_GAUGE) {
-        return Some(None);
+        return AddressReport::TooOld;
     }
 
-    let ResponseBody::Addresses(addresses) =
-        resolve_and_request(node, options, INIT_REQUEST_TIMEOUT, RequestBody::Addresses).await?.ok()?
-    else {
-        return None;
-    };
-    Some(Some(*addresses))
+    match resolve_and_request(node, options, INIT_REQUEST_TIMEOUT, RequestBody::Addresses).await {
+        Some(Ok(ResponseBody::Addresses(addresses))) => AddressReport::Reported(addresses),
+        _ => AddressReport::NoAnswer,
+    }
 }
 
 /// Resolves `address`, and sends one request to the node there. Returns `None` if the name does not resolve, which may

@@ -54,7 +54,8 @@ pub fn check_reported_addresses(
         let Some(addresses) = reported.get(&member.incarnation.id.0) else { continue };
 
         waits_for = waits_for.or(check_advertised_address(init, member, addresses, found)?);
-        for (address, other) in addresses.join.iter().filter_map(|at| Some((at, found.get(at)?))) {
+        for address in &addresses.join {
+            let Some(other) = found.get(address) else { continue };
             waits_for = waits_for.or(check_unlisted_node(init, address, other)?);
         }
     }
@@ -74,23 +75,38 @@ fn check_advertised_address(
     let wrong =
         |fault| WrongAddress { node, address: advertised.clone(), is_advertised: true, fault }.to_string();
 
-    let listed =
-        member_listed_at(init, advertised).map(|there| (there.incarnation.id.0, there.incarnation.disk));
-    let is_remote = |other: &InitialMember| other.address.socket().is_some() && !other.address.is_loopback();
-    let fault = match listed.or(found.get(advertised).map(|info| (info.node, info.disk))) {
-        _ if advertised.is_loopback() && init.members.len() > 1 && init.members.iter().any(is_remote) => {
-            AddressFault::Loopback
-        }
-        Some((id, _)) if id != node => AddressFault::OtherNode(id),
-        Some((_, disk)) if disk != member.incarnation.disk => AddressFault::SameId,
-        Some(_) => return Ok(None),
+    let refusal = |fault| InitError::Refused(format!("{} with `NodeOptions::advertise`", wrong(fault)));
+
+    // Members on other machines cannot reach a loopback address.
+    if advertised.is_loopback() && init.members.len() > 1 && init.members.iter().any(is_on_network) {
+        return Err(refusal(AddressFault::Loopback));
+    }
+
+    // Find the node id and the data directory's id of whoever answers at the address.
+    let (id, disk) = if let Some(listed) = member_listed_at(init, advertised) {
+        (listed.incarnation.id.0, listed.incarnation.disk)
+    } else if let Some(info) = found.get(advertised) {
+        (info.node, info.disk)
+    } else if *is_confirmed && !advertised.is_loopback() {
         // The node has reached itself at the address. That suffices, because the members' names may not resolve where
         // `init` runs.
-        None if *is_confirmed && !advertised.is_loopback() => return Ok(None),
-        None => return Ok(Some(wrong(AddressFault::NoAnswer))),
+        return Ok(None);
+    } else {
+        return Ok(Some(wrong(AddressFault::NoAnswer)));
     };
 
-    Err(InitError::Refused(format!("{} with `NodeOptions::advertise`", wrong(fault))))
+    if id != node {
+        return Err(refusal(AddressFault::OtherNode(id)));
+    }
+    if disk != member.incarnation.disk {
+        return Err(refusal(AddressFault::SameId));
+    }
+    Ok(None)
+}
+
+/// Returns whether `member` is listed with an IP address other than loopback.
+fn is_on_network(member: &InitialMember) -> bool {
+    member.address.socket().is_some() && !member.address.is_loopback()
 }
 
 /// Checks the node `other`, which answered at a join address that is not in the member list. Returns a reason to wait
@@ -101,12 +117,14 @@ fn check_unlisted_node(
     other: &ClusterInfo,
 ) -> Result<Option<String>, InitError> {
     let id = other.node;
-    let is_listed = init.members.iter().any(|member| member.incarnation.disk == other.disk);
-    let is_lowest = init.members.iter().all(|member| id < member.incarnation.id.0);
 
+    // The address may be only another name for a listed node.
+    if init.members.iter().any(|member| member.incarnation.disk == other.disk) {
+        return Ok(None);
+    }
+
+    let is_lowest = init.members.iter().all(|member| id < member.incarnation.id.0);
     match other.state {
-        // The address is only another name for a listed node.
-        _ if is_listed => Ok(None),
         BootstrapState::AwaitsInit if is_lowest && !other.is_learner => Err(InitError::Refused(format!(
             "node {id} at {address} waits for init too, and is not listed, so another init could make a second cluster of it: \
              list it, or stop it"

@@ -31,62 +31,38 @@ pub enum InitStep {
     AwaitNodes(String),
 }
 
+/// The response of a listed node that has answered the poll.
+struct Answer<'a> {
+    /// The id that the list gives for the node.
+    id: u64,
+    /// The address that the list gives for the node.
+    address: &'a Address,
+    /// What the node at that address says about itself.
+    info: &'a ClusterInfo,
+}
+
 /// Returns the next step, given a fresh poll of every listed node by its listed id.
 ///
 /// # Errors
 /// Fails if the nodes cannot form one cluster in their present state.
 pub fn next_init_step(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, InitError> {
-    let answered =
-        || nodes.iter().filter_map(|(id, (address, info))| Some((*id, address, info.as_ref().ok()?)));
-
-    // Each address must lead to the node that it is listed for.
-    if let Some((id, address, info)) = answered().find(|(id, _, info)| info.node != *id) {
-        return Err(InitError::Refused(format!(
-            "node {} answers at {address}, which is listed for node {id}",
-            info.node
-        )));
+    let mut answers = Vec::new();
+    for (id, (address, response)) in nodes {
+        if let Ok(info) = response {
+            answers.push(Answer { id: *id, address, info });
+        }
     }
-
-    // All nodes that know a cluster id must agree on it.
-    let with_id = || answered().filter_map(|(id, address, info)| Some((id, address, info.cluster_id?)));
-    let first = with_id().next();
-    if let Some(((one, _, ours), (other, _, theirs))) =
-        first.zip(with_id().find(|(.., id)| first.is_some_and(|(.., first)| first != *id)))
-    {
-        return Err(InitError::Refused(format!(
-            "node {one} belongs to cluster {ours}, and node {other} to cluster {theirs}: one of them has the wrong data directory, or \
-             init was run with two different lists"
-        )));
-    }
+    check_node_ids(&answers)?;
+    let cluster_id = agreed_cluster_id(&answers)?;
 
     // If a cluster exists or is being created, wait for it.
-    let in_state = |state| answered().find(move |(.., info)| info.state == state).map(|(id, ..)| id);
-    if let Some(id) = in_state(BootstrapState::Initializing) {
-        return Ok(InitStep::AwaitCluster(format!(
-            "all initial members to join the cluster that node {id} bootstrapped, with their original data directories"
-        )));
-    }
-    if let Some((.., id)) = first {
-        return Ok(InitStep::AwaitRead(id, with_id().map(|(_, address, _)| address.clone()).collect()));
-    }
-    if let Some(id) = in_state(BootstrapState::HasLog) {
-        return Ok(InitStep::AwaitCluster(format!(
-            "the cluster of node {id} to elect a leader and commit its id"
-        )));
+    if let Some(step) = step_for_existing_cluster(&answers, cluster_id) {
+        return Ok(step);
     }
 
-    // No node has a log. Each must also be waiting for `init`, and want a vote.
-    if let Some(id) = in_state(BootstrapState::AwaitsPeers) {
-        return Err(InitError::Refused(format!(
-            "node {id} bootstraps by its own list of peers: start it with `NodeOptions::join`"
-        )));
-    }
-    if let Some((id, ..)) = answered().find(|(.., info)| info.is_learner) {
-        return Err(InitError::Refused(format!(
-            "node {id} was started with `NodeOptions::without_vote`, and init lists the voters: leave it out, it joins by itself"
-        )));
-    }
-    if let Some(id) = in_state(BootstrapState::AwaitsLeader) {
+    // No node that answered has a log. Each must also be waiting for `init`, and know of no cluster.
+    check_start_options(&answers)?;
+    if let Some(id) = first_in_state(&answers, BootstrapState::AwaitsLeader) {
         return Ok(InitStep::AwaitNodes(format!(
             "node {id} is empty, and has heard of a cluster: start that cluster's members; to bootstrap a new one instead, stop all \
              nodes and give each a new data directory"
@@ -94,16 +70,84 @@ pub fn next_init_step(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, 
     }
 
     // Every node must respond: an unreachable node may hold the only remaining log.
-    let member = |(id, (address, info)): (&u64, &InspectedNode)| match info {
-        Ok(info) => Ok(InitialMember {
-            incarnation: Incarnation { id: NodeId(*id), disk: info.disk },
-            address: address.clone(),
-        }),
-        Err(why) => Err(describe_missing_response(*id, address, why)),
-    };
-    let members = nodes.iter().map(member).collect::<Result<_, _>>();
-    Ok(members
-        .map_or_else(InitStep::AwaitNodes, |members| InitStep::Bootstrap(ClusterInitRequest { members })))
+    let mut members = Vec::new();
+    for (id, (address, response)) in nodes {
+        match response {
+            Ok(info) => {
+                let incarnation = Incarnation { id: NodeId(*id), disk: info.disk };
+                members.push(InitialMember { incarnation, address: address.clone() });
+            }
+            Err(why) => return Ok(InitStep::AwaitNodes(describe_missing_response(*id, address, why))),
+        }
+    }
+    Ok(InitStep::Bootstrap(ClusterInitRequest { members }))
+}
+
+/// Checks that each address leads to the node that it is listed for.
+fn check_node_ids(answers: &[Answer<'_>]) -> Result<(), InitError> {
+    for Answer { id, address, info } in answers {
+        if info.node != *id {
+            return Err(InitError::Refused(format!(
+                "node {} answers at {address}, which is listed for node {id}",
+                info.node
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the cluster id that the nodes report, or `None` if no node knows one. Fails if two nodes disagree.
+fn agreed_cluster_id(answers: &[Answer<'_>]) -> Result<Option<ClusterUuid>, InitError> {
+    let mut reports = answers.iter().filter_map(|answer| Some((answer.id, answer.info.cluster_id?)));
+    let Some((one, ours)) = reports.next() else { return Ok(None) };
+
+    if let Some((other, theirs)) = reports.find(|(_, theirs)| *theirs != ours) {
+        return Err(InitError::Refused(format!(
+            "node {one} belongs to cluster {ours}, and node {other} to cluster {theirs}: one of them has the wrong data directory, or \
+             init was run with two different lists"
+        )));
+    }
+    Ok(Some(ours))
+}
+
+/// Returns what to wait for if a cluster exists or is being created, and `None` if no node has a log. `cluster_id` is
+/// the id that the nodes report.
+fn step_for_existing_cluster(answers: &[Answer<'_>], cluster_id: Option<ClusterUuid>) -> Option<InitStep> {
+    if let Some(id) = first_in_state(answers, BootstrapState::Initializing) {
+        return Some(InitStep::AwaitCluster(format!(
+            "all initial members to join the cluster that node {id} bootstrapped, with their original data directories"
+        )));
+    }
+
+    if let Some(cluster_id) = cluster_id {
+        let members = answers.iter().filter(|answer| answer.info.cluster_id.is_some());
+        let addresses = members.map(|member| member.address.clone()).collect();
+        return Some(InitStep::AwaitRead(cluster_id, addresses));
+    }
+
+    let id = first_in_state(answers, BootstrapState::HasLog)?;
+    Some(InitStep::AwaitCluster(format!("the cluster of node {id} to elect a leader and commit its id")))
+}
+
+/// Checks that no node was started to bootstrap by itself, or to stay without a vote.
+fn check_start_options(answers: &[Answer<'_>]) -> Result<(), InitError> {
+    if let Some(id) = first_in_state(answers, BootstrapState::AwaitsPeers) {
+        return Err(InitError::Refused(format!(
+            "node {id} bootstraps by its own list of peers: start it with `NodeOptions::join`"
+        )));
+    }
+
+    if let Some(Answer { id, .. }) = answers.iter().find(|answer| answer.info.is_learner) {
+        return Err(InitError::Refused(format!(
+            "node {id} was started with `NodeOptions::without_vote`, and init lists the voters: leave it out, it joins by itself"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the id of the first node that is in `state`.
+fn first_in_state(answers: &[Answer<'_>], state: BootstrapState) -> Option<u64> {
+    answers.iter().find(|answer| answer.info.state == state).map(|answer| answer.id)
 }
 
 /// Describes why `init` waits for a node that has given no response, and what the operator should do. `why` is the

@@ -69,9 +69,10 @@ impl SourceCluster {
         };
 
         // From cluster version 2 on, the id is part of the configuration. Before that, the leader may report it.
-        let id = match members.cluster_version().has_dynamic_membership() {
-            true => Some(ClusterUuid::from_origin(&members.origin)),
-            false => clerk.reported_cluster_id().await?,
+        let id = if members.cluster_version().has_dynamic_membership() {
+            Some(ClusterUuid::from_origin(&members.origin))
+        } else {
+            clerk.reported_cluster_id().await?
         };
 
         let address = |id| members.get(id)?.address.as_ref()?.socket();
@@ -84,8 +85,11 @@ impl SourceCluster {
         if self.id.is_some() {
             // Add the leader as a last resort. At cluster version 1, a follower of release 0.2.0 or earlier cannot
             // report the id, and it may be the only listed server.
-            let leader = self.leader.filter(|leader| !servers.contains(leader));
-            servers.extend(leader);
+            if let Some(leader) = self.leader
+                && !servers.contains(&leader)
+            {
+                servers.push(leader);
+            }
         } else if servers.iter().any(|server| self.members.contains(server)) {
             // Without an id, only its address shows that a server is a member. If no address matches, as behind a
             // forwarded port, keep all servers.
@@ -131,10 +135,10 @@ pub(super) enum BackupMemberConnection {
 
 impl BackupMemberConnection {
     /// Sends one request, and waits for its response.
-    async fn ask(&mut self, ask: RequestBody) -> Result<ResponseBody, Error> {
+    async fn request(&mut self, body: RequestBody) -> Result<ResponseBody, Error> {
         match self {
-            Self::Remote(member) => member.request(ask).await,
-            Self::InProcess(node) => node.request(ask).await,
+            Self::Remote(member) => member.request(body).await,
+            Self::InProcess(node) => node.request(body).await,
         }
     }
 
@@ -167,9 +171,9 @@ pub(super) async fn hold_local_image(
     let held = BackupMemberConnection::InProcess(node).request_image(at_least, clerk.call_timeout()).await?;
 
     // The image must come from the cluster that the client has been using.
-    match cluster_id_in(&held.configuration).zip(clerk.cluster_id()) {
-        Some((own, used)) if own != used => Err(Error::ClusterChanged),
-        Some(_) | None => Ok(held),
+    match (cluster_id_in(&held.configuration), clerk.cluster_id()) {
+        (Some(of_image), Some(of_client)) if of_image != of_client => Err(Error::ClusterChanged),
+        _ => Ok(held),
     }
 }
 
@@ -186,7 +190,9 @@ pub(super) async fn hold_backup_image_remotely(clerk: &Clerk) -> Result<BackupIm
         servers.extend(lookup_host(name.as_str()).await.into_iter().flatten());
     }
 
-    Ok(hold_cluster_image(clerk, &servers, &|_| Ok(endpoint.clone()), clerk.call_timeout()).await?.0)
+    let (held, _cluster_id) =
+        hold_cluster_image(clerk, &servers, &|_| Ok(endpoint.clone()), clerk.call_timeout()).await?;
+    Ok(held)
 }
 
 /// Gets an image with all acknowledged writes of the cluster that `clerk` talks to. Also returns that cluster's id, if
@@ -207,11 +213,13 @@ pub(super) async fn hold_cluster_image(
             continue;
         }
 
-        match hold_member_image(&target, servers, endpoints, timeout, at_least).await {
-            // If the id has changed meanwhile, the members were compared with an outdated id. Start over.
-            Err(_) if SourceCluster::discover(clerk).await.is_ok_and(|now| now.id != target.id) => {}
-            held => return Ok((held?, target.id)),
+        let held = hold_member_image(&target, servers, endpoints, timeout, at_least).await;
+
+        // If the id has changed meanwhile, the members were compared with an outdated id. Start over.
+        if held.is_err() && SourceCluster::discover(clerk).await.is_ok_and(|now| now.id != target.id) {
+            continue;
         }
+        return Ok((held?, target.id));
     }
 
     Err(Error::Protocol("the cluster id keeps changing: name the servers of one cluster".into()))
@@ -228,20 +236,10 @@ async fn rank_servers_followers_first(
     let mut failed = None;
 
     for server in servers {
-        let status = async {
-            AdminConnection::connect(
-                *server,
-                endpoints(*server)?,
-                timeout.min(BACKUP_MEMBER_STATUS_TIMEOUT_MAX),
-            )
-            .await?
-            .request(RequestBody::Status)
-            .await
-        };
-
-        match status.await {
+        match request_status(*server, endpoints, timeout).await {
             Ok(ResponseBody::Status(status)) => {
-                found.push((status.role != "follower", Reverse(status.applied), *server))
+                let rank = (status.role != "follower", Reverse(status.applied));
+                found.push((rank, *server));
             }
             Ok(other) => failed = Some(unexpected_response(&other)),
             Err(error) => failed = Some(error),
@@ -252,8 +250,19 @@ async fn rank_servers_followers_first(
     found.sort();
     match failed {
         Some(error) if found.is_empty() => Err(error),
-        _ => Ok(found.into_iter().map(|(_, _, server)| server).collect()),
+        _ => Ok(found.into_iter().map(|(_rank, server)| server).collect()),
     }
+}
+
+/// Asks `server` for its status, over a new connection.
+async fn request_status(
+    server: SocketAddr,
+    endpoints: EndpointFactory<'_>,
+    timeout: Duration,
+) -> Result<ResponseBody, Error> {
+    let timeout = timeout.min(BACKUP_MEMBER_STATUS_TIMEOUT_MAX);
+    let mut connection = AdminConnection::connect(server, endpoints(server)?, timeout).await?;
+    connection.request(RequestBody::Status).await
 }
 
 /// Gets an image that covers the log up to `at_least` from the first member of `target` that provides one. Fails with
@@ -265,57 +274,70 @@ async fn hold_member_image(
     timeout: Duration,
     at_least: Index,
 ) -> Result<BackupImageHandle, Error> {
+    let ranked = rank_servers_followers_first(servers, endpoints, timeout).await?;
+
     let mut failed = Error::NoAnswer { deadline: timeout };
-    for server in target.order_servers(rank_servers_followers_first(servers, endpoints, timeout).await?) {
-        let begin = || async move { AdminConnection::connect(server, endpoints(server)?, timeout).await };
-        let foreign = || Error::Protocol(format!("{server} does not report the id of this cluster"));
-
-        let held = async {
-            let mut member = begin().await?;
-            let reported = match member.request(RequestBody::ClusterInfo).await {
-                Ok(ResponseBody::ClusterInfo(info)) => info.cluster_id,
-                Ok(other) => return Err(unexpected_response(&other)),
-                // Releases up to 0.2.0 may close the connection after a request that they cannot decode.
-                Err(Error::Unsupported(_)) => {
-                    member = begin().await?;
-                    None
-                }
-                Err(error) => return Err(error),
-            };
-
-            // Refuse a node of another cluster before asking for its image, because it may never reach `at_least`.
-            if target.id.zip(reported).is_some_and(|(ours, theirs)| ours != theirs) {
-                return Err(foreign());
-            }
-
-            let held = BackupMemberConnection::Remote(member).request_image(at_least, timeout).await?;
-            if target.is_origin_of_snapshot(&held.configuration, reported) {
-                Ok(held)
-            } else {
-                Err(foreign())
-            }
-        };
-
-        match held.await {
+    for server in target.order_servers(ranked) {
+        match hold_image_on_server(target, server, endpoints, timeout, at_least).await {
             Ok(held) => return Ok(held),
-            // This member may run an old version, or lag: try the next one.
+            // This member may run an old release, or lag. Try the next member.
             Err(error) => failed = error,
         }
     }
-
     Err(failed)
+}
+
+/// Gets an image that covers the log up to `at_least` from `server`. Fails if `server` is no member of `target`.
+async fn hold_image_on_server(
+    target: &SourceCluster,
+    server: SocketAddr,
+    endpoints: EndpointFactory<'_>,
+    timeout: Duration,
+    at_least: Index,
+) -> Result<BackupImageHandle, Error> {
+    let mut member = AdminConnection::connect(server, endpoints(server)?, timeout).await?;
+
+    let answer = member.request(RequestBody::ClusterInfo).await;
+    let reported = match answer {
+        Ok(ResponseBody::ClusterInfo(info)) => info.cluster_id,
+        Ok(other) => return Err(unexpected_response(&other)),
+        // Releases up to 0.2.0 may close the connection after a request that they cannot decode.
+        Err(Error::Unsupported(_)) => {
+            member = AdminConnection::connect(server, endpoints(server)?, timeout).await?;
+            None
+        }
+        Err(error) => return Err(error),
+    };
+
+    // Refuse a node of another cluster before asking for its image, because it may never reach `at_least`.
+    if let (Some(ours), Some(theirs)) = (target.id, reported)
+        && ours != theirs
+    {
+        return Err(other_cluster_error(server));
+    }
+
+    let held = BackupMemberConnection::Remote(member).request_image(at_least, timeout).await?;
+    if !target.is_origin_of_snapshot(&held.configuration, reported) {
+        return Err(other_cluster_error(server));
+    }
+    Ok(held)
+}
+
+/// Returns the error for a server that cannot show that it belongs to the cluster that is being backed up.
+fn other_cluster_error(server: SocketAddr) -> Error {
+    Error::Protocol(format!("{server} does not report the id of this cluster"))
 }
 
 /// Sends a request to `member`, and repeats it for up to `timeout` while the member is busy or lags.
 pub(super) async fn request_retrying_while_busy(
     member: &mut BackupMemberConnection,
-    ask: RequestBody,
+    body: RequestBody,
     timeout: Duration,
 ) -> Result<ResponseBody, Error> {
-    let end = DeadlineCountdown::start(timeout);
+    let deadline = DeadlineCountdown::start(timeout);
     loop {
-        match member.ask(ask.clone()).await {
-            Err(Error::Busy(_)) if !end.remaining().is_zero() => {
+        match member.request(body.clone()).await {
+            Err(Error::Busy(_)) if !deadline.remaining().is_zero() => {
                 tokio::time::sleep(BACKUP_MEMBER_BUSY_RETRY_DELAY).await
             }
             Err(Error::Busy(_)) => {

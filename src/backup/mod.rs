@@ -195,7 +195,8 @@ async fn create_from_servers(
 ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
     let output = PartialBackup::begin(file).await?;
     let (held, cluster_id) = hold_image_on_servers(servers, options, timeout).await?;
-    Ok((download_to_file(held, output, timeout, received, progress).await?, cluster_id))
+    let backup = download_to_file(held, output, timeout, received, progress).await?;
+    Ok((backup, cluster_id))
 }
 
 /// Takes a backup as [`create_with_id`] does, but into a file without a name in `dir`, and returns the open file. Not
@@ -210,7 +211,8 @@ pub async fn create_unnamed(
 ) -> Result<(VerifiedBackup, Option<ClusterUuid>), BackupError> {
     let progress = ProgressReporter::from_callback(progress);
     let (held, cluster_id) = hold_image_on_servers(servers, options, timeout).await?;
-    Ok((download_unnamed(held, dir, timeout, progress).await?, cluster_id))
+    let backup = download_unnamed(held, dir, timeout, progress).await?;
+    Ok((backup, cluster_id))
 }
 
 /// Connects to the cluster at `servers`, and has one of its members hold an image. Also returns the cluster's id, if it
@@ -331,8 +333,8 @@ impl Clerk {
     ) -> Result<VerifiedBackup, BackupError> {
         let progress = &ProgressReporter::from_callback(progress);
         let attempt = || async move {
-            download_unnamed(self.hold_backup_image().await?, dir, self.call_timeout(), progress.clone())
-                .await
+            let held = self.hold_backup_image().await?;
+            download_unnamed(held, dir, self.call_timeout(), progress.clone()).await
         };
         self.restart_with_each_host(attempt).await
     }
@@ -367,8 +369,8 @@ async fn download_to_file(
     let published = output.folder.join(file_name(id.position));
 
     // Verify what is on disk before it replaces an earlier backup.
-    let checked = published.clone();
-    let backup = run_blocking_io(move || VerifiedBackup::read(&checked, &progress)).await??.summary();
+    let to_verify = published.clone();
+    let backup = run_blocking_io(move || VerifiedBackup::read(&to_verify, &progress)).await??.summary();
     output.rename_to_target(&published)?;
 
     Ok(backup)
@@ -387,16 +389,16 @@ async fn download_image<F: Fs>(
     let mut writer = SnapshotFileWriter::with_roster(fs, dir, header, &configuration)?;
 
     let mut offset = 0;
-    let mut last = false;
-    while !last {
-        let answer =
-            request_retrying_while_busy(&mut member, RequestBody::Part { image, offset }, timeout).await?;
-        let ResponseBody::Part { bytes, last: is_last } = answer else {
+    let mut is_complete = false;
+    while !is_complete {
+        let request = RequestBody::Part { image, offset };
+        let answer = request_retrying_while_busy(&mut member, request, timeout).await?;
+        let ResponseBody::Part { bytes, last } = answer else {
             return Err(unexpected_response(&answer).into());
         };
 
         offset += bytes.len() as u64;
-        last = is_last;
+        is_complete = last;
 
         // The writer moves to a blocking thread for the write, and comes back with the result.
         writer = run_blocking_io(move || writer.write(&bytes).map(|()| writer)).await??;

@@ -18,6 +18,9 @@ use raftmap_storage::snapshot::parse_file_name;
 
 use super::{BackupError, run_blocking_io};
 
+/// The number of hexadecimal digits at the end of a temporary folder's name, which spell a random `u128`.
+const RANDOM_DIGITS: usize = 32;
+
 /// A backup that is being written. Dropping it removes the temporary folder.
 pub(super) struct PartialBackup {
     /// The target: the path that the finished backup gets.
@@ -40,8 +43,10 @@ impl PartialBackup {
     fn create(file: PathBuf) -> Result<Self, BackupError> {
         let failed = |path: &Path, source| BackupError::Io { path: path.to_path_buf(), source };
 
-        let name = if file.is_dir() { None } else { file.file_name() };
-        let mut name = name.ok_or_else(|| failed(&file, io::ErrorKind::IsADirectory.into()))?.to_os_string();
+        let mut name = match file.file_name() {
+            Some(name) if !file.is_dir() => name.to_os_string(),
+            _ => return Err(failed(&file, io::ErrorKind::IsADirectory.into())),
+        };
 
         // The final rename would replace a device, a pipe or a link to one with a plain file.
         if file == Path::new("-") || file.symlink_metadata().is_ok_and(|found| !found.is_file()) {
@@ -95,17 +100,24 @@ fn entry_names(dir: &Path) -> Vec<std::ffi::OsString> {
 /// whose lock is free.
 fn remove_abandoned_backup_folders(parent: &Path, prefix: &OsStr) {
     for entry in entry_names(parent) {
-        let folder = parent.join(&entry);
-        let is_random = |rest: &[u8]| rest.len() == 32 && rest.iter().all(u8::is_ascii_hexdigit);
+        if !is_partial_backup_name(&entry, prefix) {
+            continue;
+        }
 
         // Without a lock file, the folder may belong to a backup that has only just created it.
-        if entry.as_encoded_bytes().strip_prefix(prefix.as_encoded_bytes()).is_some_and(is_random)
-            && folder.join(LOCK).exists()
+        let folder = parent.join(&entry);
+        if folder.join(LOCK).exists()
             && let Ok(_lock) = OsFs.claim(&folder, DirectoryLockMode::Look)
         {
             remove_partial_backup_folder(&folder);
         }
     }
+}
+
+/// Returns whether `name` consists of `prefix` and a random number.
+fn is_partial_backup_name(name: &OsStr, prefix: &OsStr) -> bool {
+    let Some(digits) = name.as_encoded_bytes().strip_prefix(prefix.as_encoded_bytes()) else { return false };
+    digits.len() == RANDOM_DIGITS && digits.iter().all(u8::is_ascii_hexdigit)
 }
 
 /// Removes a folder that holds only a backup's temporary files. A folder with any other content is left alone.

@@ -75,28 +75,29 @@ impl VerifiedBackup {
         progress: &ProgressReporter,
     ) -> Result<Self, BackupError> {
         // First pass: check every chunk's checksum and decode every record, without keeping the pairs.
-        let mut restore = SnapshotDecoder::without_keeping_ttls();
-        let mut has_read = progress.byte_counter(Step::Reading, reader.content_len());
+        let mut decoder = SnapshotDecoder::without_keeping_ttls();
+        let mut report_read = progress.byte_counter(Step::Reading, reader.content_len());
         for chunk in reader.content() {
-            restore
-                .feed(&chunk.inspect(|chunk| has_read(chunk.len()))?)
-                .map_err(backup_content_error(file))?;
+            let chunk = chunk?;
+            report_read(chunk.len());
+            decoder.feed(&chunk).map_err(backup_content_error(file))?;
         }
-        let outline = restore.finish_without_pairs().map_err(backup_content_error(file))?;
+        let outline = decoder.finish_without_pairs().map_err(backup_content_error(file))?;
         let checked = Self { path: file.into(), reader, outline };
 
         // Second pass: check that every TTL belongs to a pair. The TTLs come after the pairs, so the first pass could
         // not match them.
-        let mut with_ttl = 0;
+        let mut pairs_with_ttl = 0;
         if checked.has_ttls() {
             let count = |_: TableRecord<'_>, ttl: Option<Duration>| {
-                with_ttl += u64::from(ttl.is_some());
+                pairs_with_ttl += u64::from(ttl.is_some());
                 Ok::<_, std::convert::Infallible>(())
             };
             checked.visit_pairs(progress, count)?.unwrap_or_else(|never| match never {});
         }
 
-        checked.outline.check_ttls(with_ttl).map_err(backup_content_error(file)).map(|()| checked)
+        checked.outline.check_ttls(pairs_with_ttl).map_err(backup_content_error(file))?;
+        Ok(checked)
     }
 
     /// Returns the reader of the backup's file.
@@ -131,9 +132,9 @@ impl VerifiedBackup {
         progress: &ProgressReporter,
         visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), E>,
     ) -> Result<Result<(), E>, BackupError> {
-        let has_read = progress.byte_counter(Step::Reading, self.reader.content_len());
+        let report_read = progress.byte_counter(Step::Reading, self.reader.content_len());
         let content_from = |offset| self.reader.content_from(offset).map(|chunk| Ok(chunk?));
-        self.outline.for_each_pair(content_from, backup_content_error(&self.path), has_read, visit)
+        self.outline.for_each_pair(content_from, backup_content_error(&self.path), report_read, visit)
     }
 }
 
@@ -166,11 +167,11 @@ impl Contents {
     pub fn open(file: &Path) -> Result<Self, BackupError> {
         let reader = source::open_backup(file, &ProgressReporter::default())?;
 
-        let mut restore = SnapshotDecoder::new();
+        let mut decoder = SnapshotDecoder::new();
         for chunk in reader.content() {
-            restore.feed(&chunk?).map_err(backup_content_error(file))?;
+            decoder.feed(&chunk?).map_err(backup_content_error(file))?;
         }
-        let map = restore.finish().map_err(backup_content_error(file))?;
+        let map = decoder.finish().map_err(backup_content_error(file))?;
 
         Ok(Self { backup: summarize_backup(&reader, map.len() as u64), map })
     }

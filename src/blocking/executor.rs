@@ -20,6 +20,10 @@ use raftmap_process::runtime::{IoDriver, Runtime};
 use raftmap_process::threads::with_signals_blocked;
 use tokio::runtime::{Builder, Handle};
 
+/// How long an idle thread of the executor's blocking pool stays. Opening a map and looking up a name start such
+/// threads, and an idle map should not keep them.
+const IDLE_THREAD_LIFETIME: Duration = Duration::from_secs(1);
+
 thread_local! {
     /// Whether this thread belongs to a [`TokioExecutor`]. The value has no destructor, so it can be read until the
     /// thread's very end.
@@ -53,11 +57,7 @@ impl TokioExecutor {
     /// Starts a runtime with one worker thread called `name`.
     fn start_thread(name: &str, driver: IoDriver) -> io::Result<Self> {
         let mut builder = Builder::new_multi_thread();
-        builder
-            .worker_threads(1)
-            .thread_name(name)
-            // Opening a map or looking up a name starts blocking threads. Let them end soon afterwards.
-            .thread_keep_alive(Duration::from_secs(1));
+        builder.worker_threads(1).thread_name(name).thread_keep_alive(IDLE_THREAD_LIFETIME);
 
         let runtime = Runtime::start(&mut builder, driver, || IS_CLIENT_THREAD.set(true))?;
         Ok(Self { runtime: Some(runtime), for_application: OnceLock::new() })
@@ -81,7 +81,11 @@ impl TokioExecutor {
         // An enclosing task's cooperative budget is never refilled while the task blocks, so the budget must not apply
         // to the future.
         let wait = || pollster::block_on(tokio::task::unconstrained(future));
-        let Some(runtime) = self.runtime.as_ref().filter(|_| has_tokio_context()) else { return wait() };
+
+        let Some(runtime) = &self.runtime else { return wait() };
+        if !has_tokio_context() {
+            return wait();
+        }
 
         let wait_in_context = || {
             let _context = runtime.handle().enter();
@@ -97,7 +101,10 @@ impl TokioExecutor {
 /// Returns whether tokio's thread-local context still exists. The context is destroyed while a thread exits, and from
 /// then on tokio's timers and `spawn` panic on that thread.
 fn has_tokio_context() -> bool {
-    !Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed())
+    match Handle::try_current() {
+        Ok(_) => true,
+        Err(error) => !error.is_thread_local_destroyed(),
+    }
 }
 
 /// Runs `work` on a thread that has tokio's context, and returns the result. That thread is the current thread, unless
@@ -114,15 +121,17 @@ pub(super) fn with_tokio_context<T: Send>(work: impl FnOnce() -> T + Send) -> T 
 /// Runs `work` once: on a new thread if this thread has lost tokio's context, and otherwise here. `work` also runs here
 /// if the new thread cannot be started.
 fn run_on_live_thread(work: &mut (dyn FnMut() + Send)) {
-    let has_run_elsewhere = !has_tokio_context()
-        && std::thread::scope(|scope| {
-            let work = &mut *work;
-            with_signals_blocked(|| {
-                std::thread::Builder::new().name("raftmap-exit".into()).spawn_scoped(scope, work)
-            })
-            .is_ok()
-        });
+    if has_tokio_context() {
+        work();
+        return;
+    }
 
+    // The scope waits for the new thread to finish.
+    let has_run_elsewhere = std::thread::scope(|scope| {
+        let work = &mut *work;
+        let builder = std::thread::Builder::new().name("raftmap-exit".into());
+        with_signals_blocked(|| builder.spawn_scoped(scope, work)).is_ok()
+    });
     if !has_run_elsewhere {
         work();
     }

@@ -66,10 +66,8 @@ impl Lease {
     /// # Errors
     /// As [`crate::Lease::try_lock`].
     pub fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>> {
-        Ok(self
-            .runtime
-            .wait_with_timers(self.inner.try_lock(name.as_ref()))?
-            .map(|lock| self.runtime.wrap_as_blocking(lock)))
+        let acquired = self.runtime.wait_with_timers(self.inner.try_lock(name.as_ref()))?;
+        Ok(acquired.map(|lock| self.runtime.wrap_as_blocking(lock)))
     }
 
     /// Acquires the lock `name`, or leaves its wait queue after `timeout` and returns `None`. A free lock is acquired
@@ -78,10 +76,8 @@ impl Lease {
     /// # Errors
     /// As [`crate::Lease::lock_timeout`].
     pub fn lock_timeout(&self, name: impl AsRef<[u8]>, timeout: Duration) -> Result<Option<Lock>> {
-        Ok(self
-            .runtime
-            .wait_with_timers(self.inner.lock_timeout(name.as_ref(), timeout))?
-            .map(|lock| self.runtime.wrap_as_blocking(lock)))
+        let acquired = self.runtime.wait_with_timers(self.inner.lock_timeout(name.as_ref(), timeout))?;
+        Ok(acquired.map(|lock| self.runtime.wrap_as_blocking(lock)))
     }
 
     /// Acquires one of the `permits` permits of the semaphore `name`, and waits without a time limit for a permit to be
@@ -110,10 +106,8 @@ impl Lease {
     /// # Errors
     /// As [`crate::Lease::claim`].
     pub fn claim(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Option<Lock>> {
-        Ok(self
-            .runtime
-            .wait_with_timers(self.inner.claim(key.as_ref(), value.as_ref()))?
-            .map(|lock| self.runtime.wrap_as_blocking(lock)))
+        let acquired = self.runtime.wait_with_timers(self.inner.claim(key.as_ref(), value.as_ref()))?;
+        Ok(acquired.map(|lock| self.runtime.wrap_as_blocking(lock)))
     }
 
     forward! { crate::Lease;
@@ -173,7 +167,8 @@ impl Registration {
     /// # Errors
     /// As [`results::Registration::end`].
     pub fn end(mut self) -> Result<()> {
-        self.inner.take().map_or(Ok(()), |inner| self.runtime.wait_with_timers(inner.end()))
+        let Some(inner) = self.inner.take() else { return Ok(()) };
+        self.runtime.wait_with_timers(inner.end())
     }
 }
 
@@ -185,9 +180,10 @@ impl BlockingWrapper<results::Registration> for Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
+        let Some(inner) = self.inner.take() else { return };
+
         // A drop cannot report an error. If the removal fails, the key expires after its TTL.
-        let _expires_otherwise =
-            self.inner.take().map(|inner| self.runtime.wait_with_timeout(DEFAULT_DEADLINE, inner.end()));
+        let _expires_otherwise = self.runtime.wait_with_timeout(DEFAULT_DEADLINE, inner.end());
     }
 }
 
@@ -222,6 +218,8 @@ impl Iterator for Election {
             return None;
         }
 
-        Some(self.runtime.wait_with_timers(self.inner.changed()).inspect_err(|_| self.has_failed = true))
+        let holder = self.runtime.wait_with_timers(self.inner.changed());
+        self.has_failed = holder.is_err();
+        Some(holder)
     }
 }

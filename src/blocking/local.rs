@@ -30,8 +30,8 @@ pub fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Map>, Star
         local_configs(nodes, dir.as_ref())?.into_iter().map(Map::start).collect::<Result<_, _>>()?;
 
     // Start all members before waiting for any: a member is ready only once a quorum runs.
-    maps.iter()
-        .filter_map(Map::node)
-        .try_for_each(|node| node.wait_ready(LOCAL_CLUSTER_READY_TIMEOUT).map_err(not_ready_error))?;
+    for node in maps.iter().filter_map(Map::node) {
+        node.wait_ready(LOCAL_CLUSTER_READY_TIMEOUT).map_err(not_ready_error)?;
+    }
     Ok(maps)
 }

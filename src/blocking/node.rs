@@ -44,7 +44,9 @@ impl Map {
     /// # Ok(()) }
     /// ```
     pub fn node(&self) -> Option<Node> {
-        Some(self.runtime.weak_handle().wrap_as_blocking(self.runtime.monitor()?))
+        let runtime = self.runtime.weak_handle();
+        let monitor = self.runtime.monitor()?;
+        Some(runtime.wrap_as_blocking(monitor))
     }
 
     /// Waits until the cluster serves. A member also waits until it has applied everything that was committed before
@@ -144,7 +146,8 @@ impl Node {
     /// # Errors
     /// As [`crate::Node::reload_identity`].
     pub fn reload_identity(&self) -> Result<bool, IdentityError> {
-        self.runtime.node().map_or(Ok(false), |node| self.runtime.wait_with_timers(node.reload_identity()))
+        let Ok(node) = self.runtime.node() else { return Ok(false) };
+        self.runtime.wait_with_timers(node.reload_identity())
     }
 
     /// Returns the async handle for health checks and metrics, for code that takes a [`Monitor`]. This type offers the

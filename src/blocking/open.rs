@@ -138,8 +138,8 @@ impl Map {
         node: Pin<&mut (dyn Future<Output = Result<Node, StartError>> + Send)>,
     ) -> Result<Self, StartError> {
         let open = async { node.await.map(|node| (node.clerk(), Some(node))) };
-        let runtime =
-            BlockingRuntime::start(pin!(open)).map_err(|source| StartError::Io { path, source })??;
+        let started = BlockingRuntime::start(pin!(open)).map_err(|source| StartError::Io { path, source })?;
+        let runtime = started?;
 
         Ok(runtime.wrap_as_blocking(runtime.clerk().clone()))
     }
@@ -152,7 +152,8 @@ impl Map {
     /// descriptors.
     pub fn connect(servers: &[Address], options: &ConnectOptions) -> Result<Self, ConnectError> {
         let connect = async { Clerk::connect_by_name(servers, options).map(|clerk| (clerk, None)) };
-        let runtime = BlockingRuntime::start(pin!(connect)).map_err(ConnectError::Runtime)??;
+        let started = BlockingRuntime::start(pin!(connect)).map_err(ConnectError::Runtime)?;
+        let runtime = started?;
 
         Ok(runtime.wrap_as_blocking(runtime.clerk().clone()))
     }

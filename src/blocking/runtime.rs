@@ -108,9 +108,8 @@ impl BlockingRuntime {
     ) -> io::Result<Result<Self, E>> {
         with_tokio_context(|| {
             let executor = Arc::new(TokioExecutor::start()?);
-            Ok(executor
-                .block_on_reentrant(open)
-                .map(|(clerk, node)| Self::new(clerk, node.map(Arc::new), executor)))
+            let opened = executor.block_on_reentrant(open);
+            Ok(opened.map(|(clerk, node)| Self::new(clerk, node.map(Arc::new), executor)))
         })
     }
 
@@ -125,8 +124,8 @@ impl BlockingRuntime {
             spare: OnceLock::new(),
         }));
 
-        let observer = Self { inner: inner.clone(), _open: None };
-        Self { inner, _open: Some(Arc::new(OpenGuard(observer))) }
+        let unguarded = Self { inner: inner.clone(), _open: None };
+        Self { inner, _open: Some(Arc::new(OpenGuard(unguarded))) }
     }
 
     /// Returns the async client, without a key prefix.
@@ -141,9 +140,12 @@ impl BlockingRuntime {
     pub(super) fn node(&self) -> Result<Arc<Node>> {
         self.clerk().check_usable()?;
 
-        let no_node =
-            || Error::Protocol("this call needs a map from `open` or `start`, not from `connect`".into());
-        self.inner.node.as_ref().ok_or_else(no_node)?.0.upgrade().ok_or(Error::Stopped)
+        let Some((node, _monitor)) = &self.inner.node else {
+            return Err(Error::Protocol(
+                "this call needs a map from `open` or `start`, not from `connect`".into(),
+            ));
+        };
+        node.upgrade().ok_or(Error::Stopped)
     }
 
     /// Returns the monitor of the embedded node, or `None` for a client of a cluster.
@@ -277,7 +279,8 @@ impl BlockingRuntimeInner {
             (NodeStopMode::AtOnce, Some(node)) => {
                 self.clerk.close();
                 node.stop_abruptly();
-                node.stopped().await.map_or(Ok(()), Err)
+                let fault = node.stopped().await;
+                fault.map_or(Ok(()), Err)
             }
             (NodeStopMode::AtOnce, None) => Ok(()),
         };

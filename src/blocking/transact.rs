@@ -66,13 +66,41 @@ impl Map {
 
 /// The content of the mailbox between the async body and the thread that runs the closure.
 #[expect(clippy::large_enum_variant, reason = "a call has only one")]
-enum TransactThreadMessage {
+enum Mail {
     /// The mailbox is empty.
-    Call,
+    Empty,
     /// The async body asks the thread to run the closure for this attempt.
     Run(crate::Attempt),
     /// The closure has run. `is_ok` is whether it returned `Ok`.
     Ran { is_ok: bool },
+}
+
+/// The place where the async body and the thread that runs the closure leave messages for each other.
+struct Mailbox(Mutex<Mail>);
+
+impl Mailbox {
+    /// Puts `next` into the mailbox, and returns what was there.
+    fn swap(&self, next: Mail) -> Mail {
+        let mut mail = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut *mail, next)
+    }
+
+    /// Returns the async body for one attempt. Its first poll posts `attempt`, and it ends once it finds the closure's
+    /// outcome. It needs no waker, because the thread polls again after each run of the closure.
+    fn async_body(&self, attempt: crate::Attempt) -> impl Future<Output = Result<(), TransactFailure>> {
+        let mut unposted = Some(attempt);
+        poll_fn(move |_| {
+            let outgoing = match unposted.take() {
+                Some(attempt) => Mail::Run(attempt),
+                None => Mail::Empty,
+            };
+            match self.swap(outgoing) {
+                Mail::Ran { is_ok: true } => Poll::Ready(Ok(())),
+                Mail::Ran { is_ok: false } => Poll::Ready(Err(TransactFailure::Body)),
+                Mail::Empty | Mail::Run(_) => Poll::Pending,
+            }
+        })
+    }
 }
 
 /// Why the async transaction failed.
@@ -97,11 +125,14 @@ impl BlockingRuntime {
         clerk: &Clerk,
         mut body: impl FnMut(crate::Attempt) -> Result<T, E>,
     ) -> Result<T, E> {
-        let mut last = None;
-        match (self.run_body_here(clerk, &mut |attempt| last.insert(body(attempt)).is_ok()), last) {
-            (Err(TransactFailure::Call(error)), _) => Err(error.into()),
-            (Ok(()) | Err(TransactFailure::Body), last) => {
-                last.unwrap_or_else(|| unreachable!("the body has run"))
+        // The closure's result stays here. The async call learns only whether it is `Ok`.
+        let mut last_result = None;
+        let ended = self.run_body_here(clerk, &mut |attempt| last_result.insert(body(attempt)).is_ok());
+
+        match ended {
+            Err(TransactFailure::Call(error)) => Err(error.into()),
+            Ok(()) | Err(TransactFailure::Body) => {
+                last_result.unwrap_or_else(|| unreachable!("the body has run"))
             }
         }
     }
@@ -114,38 +145,25 @@ impl BlockingRuntime {
         body: &mut dyn FnMut(crate::Attempt) -> bool,
     ) -> Result<(), TransactFailure> {
         let _running = self.keep_executor_alive();
-        let turn = Mutex::new(TransactThreadMessage::Call);
-        let swap = |next| std::mem::replace(&mut *turn.lock().unwrap_or_else(PoisonError::into_inner), next);
-
-        // The async body posts its attempt at the first poll, and ends once it finds the closure's outcome. It needs no
-        // waker, because the loop below polls again after each run of the closure.
-        let mut call = pin!(clerk.transact(|attempt| {
-            let mut attempt = Some(attempt);
-            poll_fn(move |_| {
-                match swap(attempt.take().map_or(TransactThreadMessage::Call, TransactThreadMessage::Run)) {
-                    TransactThreadMessage::Ran { is_ok } => {
-                        Poll::Ready(if is_ok { Ok(()) } else { Err(TransactFailure::Body) })
-                    }
-                    TransactThreadMessage::Call | TransactThreadMessage::Run(_) => Poll::Pending,
-                }
-            })
-        }));
+        let mailbox = Mailbox(Mutex::new(Mail::Empty));
+        let mut call = pin!(clerk.transact(|attempt| mailbox.async_body(attempt)));
 
         loop {
             clerk.check_usable()?;
 
             // Wait until the transaction ends (`None`) or asks for a run of the closure (`Some`).
-            let step =
-                poll_fn(|context| match (call.as_mut().poll(context), swap(TransactThreadMessage::Call)) {
+            let step = poll_fn(|context| {
+                let polled = call.as_mut().poll(context);
+                match (polled, mailbox.swap(Mail::Empty)) {
                     (Poll::Ready(ended), _) => Poll::Ready(ended.map(|()| None)),
-                    (Poll::Pending, TransactThreadMessage::Run(attempt)) => Poll::Ready(Ok(Some(attempt))),
-                    (Poll::Pending, TransactThreadMessage::Call | TransactThreadMessage::Ran { .. }) => {
-                        Poll::Pending
-                    }
-                });
+                    (Poll::Pending, Mail::Run(attempt)) => Poll::Ready(Ok(Some(attempt))),
+                    (Poll::Pending, Mail::Empty | Mail::Ran { .. }) => Poll::Pending,
+                }
+            });
             let Some(attempt) = self.call_with_timers(step)? else { return Ok(()) };
 
-            swap(TransactThreadMessage::Ran { is_ok: body(attempt) });
+            let is_ok = body(attempt);
+            mailbox.swap(Mail::Ran { is_ok });
         }
     }
 }

@@ -304,7 +304,11 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedPairs<K, V> {
     /// Fails with the first error that the iterator would yield. A pair that does not match the types ends the visit.
     pub fn visit(self, visit: impl FnMut(K, V)) -> Result<()> {
         let (inner, decode) = self.inner.into_untyped_visit(visit);
-        super::Pairs { inner, runtime: self.runtime }.try_visit(decode)?.map_or(Ok(()), Err)
+        let pairs = super::Pairs { inner, runtime: self.runtime };
+        match pairs.try_visit(decode)? {
+            Some(mismatch) => Err(mismatch),
+            None => Ok(()),
+        }
     }
 }
 

@@ -16,21 +16,18 @@ pub(super) struct KeyHistory<'a> {
     /// The key's operations, in recording order.
     pub(super) operations: Vec<&'a Operation>,
     /// The key's last get, and the bytes that it read. `None` if the history marks no final read for the key.
-    pub(super) last: Option<(&'a Operation, &'a FinalRead)>,
+    pub(super) final_read: Option<(&'a Operation, &'a FinalRead)>,
 }
 
 /// Returns the operations of each key, indexed by the key's id.
 pub(super) fn split_by_key(history: &OperationHistory) -> Vec<KeyHistory<'_>> {
-    let mut key_histories: Vec<KeyHistory<'_>> = history
-        .keys()
-        .map(|key| KeyHistory {
-            name: String::from_utf8_lossy(history.key_name(key)).into_owned(),
-            operations: Vec::new(),
-            last: history
-                .final_read(key)
-                .and_then(|last| Some((history.operations().get(last.position)?, last))),
-        })
-        .collect();
+    let mut key_histories = Vec::new();
+    for key in history.keys() {
+        let name = String::from_utf8_lossy(history.key_name(key)).into_owned();
+        let final_read =
+            history.final_read(key).and_then(|read| Some((history.operations().get(read.position)?, read)));
+        key_histories.push(KeyHistory { name, operations: Vec::new(), final_read });
+    }
 
     for operation in history.operations() {
         if let Some(key_history) = key_histories.get_mut(operation.key.0 as usize) {
@@ -57,14 +54,15 @@ impl KeyHistory<'_> {
             return None;
         }
 
-        let seen = self.operations.iter().filter_map(|operation| match operation.reply() {
-            Some(Reply::Found { value, .. }) => Some((value.length(), value)),
-            Some(Reply::Stored { .. } | Reply::Mismatch { .. } | Reply::Deleted { .. } | Reply::Absent)
-            | None => None,
-        });
+        let mut seen = BTreeMap::new();
+        for operation in &self.operations {
+            if let Some(Reply::Found { value, .. }) = operation.reply() {
+                seen.insert(value.length(), value);
+            }
+        }
 
-        let prefixes = self.last.map(|(_, last)| PrefixFingerprints::of(&last.value));
-        Some(AppendedValues { seen: seen.collect(), prefixes })
+        let prefixes = self.final_read.map(|(_, read)| PrefixFingerprints::of(&read.value));
+        Some(AppendedValues { seen, prefixes })
     }
 }
 
@@ -81,8 +79,12 @@ impl AppendedValues {
     /// Returns whether the log can have had `value`, which is so unless a read has revealed a different value of that
     /// length.
     pub(super) fn is_possible(&self, value: ValueFingerprint) -> bool {
-        let beginning = self.prefixes.as_ref().and_then(|prefixes| prefixes.prefix(value.length()));
-        let seen = self.seen.get(&value.length());
-        beginning.is_none_or(|beginning| beginning == value) && seen.is_none_or(|seen| *seen == value)
+        if let Some(prefixes) = &self.prefixes
+            && let Some(prefix) = prefixes.prefix(value.length())
+            && prefix != value
+        {
+            return false;
+        }
+        self.seen.get(&value.length()).is_none_or(|seen| *seen == value)
     }
 }

@@ -105,7 +105,9 @@ impl PrefixFingerprints {
 
     /// Returns the fingerprint of the `length` bytes at the offset `start`, or `None` if they reach beyond the value.
     pub fn substring(&self, start: u32, length: u32) -> Option<ValueFingerprint> {
-        self.prefix(start.checked_add(length)?)?.strip_prefix(self.prefix(start)?)
+        let up_to_end = self.prefix(start.checked_add(length)?)?;
+        let up_to_start = self.prefix(start)?;
+        up_to_end.strip_prefix(up_to_start)
     }
 }
 

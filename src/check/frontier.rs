@@ -41,6 +41,13 @@ pub(super) struct PendingOperation {
     pub(super) operation: Operation,
 }
 
+impl PendingOperation {
+    /// Returns whether the history has no response for this operation.
+    pub(super) fn is_indeterminate(&self) -> bool {
+        self.operation.reply().is_none()
+    }
+}
+
 /// The result of checking one response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ResponseCheck {
@@ -52,14 +59,23 @@ pub(super) enum ResponseCheck {
     OutOfBudget,
 }
 
-/// A set of configurations. The key is the mask of the applied determinate operations, and the state of the model. The
-/// value lists the masks of applied indeterminate operations with which that state can be reached. No mask in a list is
-/// a subset of another.
-type ReachableStates = BTreeMap<(u64, ModelKeyState), Vec<u64>>;
+/// A state of the key, with the pending operations that were applied to reach it.
+#[derive(Clone, Copy)]
+struct Configuration {
+    state: ModelKeyState,
+    /// The mask of the applied determinate operations.
+    determinate: u64,
+    /// The mask of the applied indeterminate operations.
+    indeterminate: u64,
+}
+
+/// A set of configurations, grouped so that redundant ones are easy to find. It maps `(determinate, state)` to the
+/// `indeterminate` masks of the configurations that have those two fields. No mask in a list is a subset of another.
+type ConfigurationSet = BTreeMap<(u64, ModelKeyState), Vec<u64>>;
 
 /// The configurations of one key that explain all responses so far.
 pub(super) struct LinearizationFrontier<'a> {
-    configurations: ReachableStates,
+    configurations: ConfigurationSet,
     /// For a key that is only appended to: the values that it can have had. Orders that give another value are
     /// discarded.
     possible_values: Option<&'a AppendedValues>,
@@ -91,11 +107,11 @@ impl<'a> LinearizationFrontier<'a> {
     /// Returns the mask of the indeterminate operations among `bits` that every configuration has applied. These
     /// operations have certainly taken effect, so the frontier forgets them and the caller may reuse their bits.
     pub(super) fn retire_applied(&mut self, bits: u64) -> u64 {
-        let done = self.configurations.values().flatten().fold(bits, |done, unknown| done & unknown);
-        for unknown in self.configurations.values_mut().flatten() {
-            *unknown &= !done;
+        let applied = self.configurations.values().flatten().fold(bits, |common, mask| common & mask);
+        for mask in self.configurations.values_mut().flatten() {
+            *mask &= !applied;
         }
-        done
+        applied
     }
 
     /// Checks the response to `target`, which may have taken effect after any of the `others` that are pending. If the
@@ -108,9 +124,9 @@ impl<'a> LinearizationFrontier<'a> {
         let mut search = LinearizationSearch {
             target,
             others,
-            alone: others.iter().all(|other| other.operation.reply().is_none()),
+            are_others_indeterminate: others.iter().all(PendingOperation::is_indeterminate),
             possible_values: self.possible_values,
-            longest: value_length_bound(&target.operation),
+            length_max: value_length_bound(&target.operation),
             seen: BTreeMap::new(),
             queue: VecDeque::new(),
             result: BTreeMap::new(),
@@ -118,17 +134,20 @@ impl<'a> LinearizationFrontier<'a> {
 
         // A configuration that has already applied the target has matched its response then. The search continues from
         // all other configurations.
-        for ((known, state), unknowns) in &self.configurations {
-            for unknown in unknowns {
-                if known & target.bit != 0 {
-                    insert_unless_subsumed(&mut search.result, (known & !target.bit, *state), *unknown);
+        for (&(determinate, state), masks) in &self.configurations {
+            for &indeterminate in masks {
+                let mut configuration = Configuration { state, determinate, indeterminate };
+                if determinate & target.bit != 0 {
+                    configuration.determinate &= !target.bit;
+                    insert_unless_redundant(&mut search.result, configuration);
                 } else {
-                    search.visit((*known, *state), *unknown);
+                    search.visit(configuration);
                 }
             }
         }
 
-        if !search.run_within_budget(&mut self.steps_left) {
+        let has_finished = search.run_within_budget(&mut self.steps_left);
+        if !has_finished {
             return ResponseCheck::OutOfBudget;
         }
         if search.result.is_empty() {
@@ -140,7 +159,7 @@ impl<'a> LinearizationFrontier<'a> {
     }
 
     /// Returns a set with one configuration: `state`, with no operation applied.
-    fn single_state(state: ModelKeyState) -> ReachableStates {
+    fn single_state(state: ModelKeyState) -> ConfigurationSet {
         BTreeMap::from([((0, state), vec![0])])
     }
 }
@@ -151,44 +170,49 @@ struct LinearizationSearch<'a> {
     /// The other pending operations, which may take effect before the target.
     others: &'a [PendingOperation],
     /// Whether all other pending operations are indeterminate.
-    alone: bool,
+    are_others_indeterminate: bool,
     /// For a key that is only appended to: the values that it can have had.
     possible_values: Option<&'a AppendedValues>,
     /// For a key that is only appended to: the length that the target read. Such a value never shrinks, so a longer
     /// value is a dead end.
-    longest: u32,
+    length_max: u32,
     /// The configurations that have been queued so far. The target is applied in none of them.
-    seen: ReachableStates,
+    seen: ConfigurationSet,
     /// The configurations that have yet to be expanded.
-    queue: VecDeque<((u64, ModelKeyState), u64)>,
+    queue: VecDeque<Configuration>,
     /// The configurations after the target has taken effect, which become the new frontier.
-    result: ReachableStates,
+    result: ConfigurationSet,
 }
 
 impl LinearizationSearch<'_> {
     /// Expands configurations until the queue is empty, and deducts the steps from `steps_left`. Returns `false` if the
     /// budget runs out first.
     fn run_within_budget(&mut self, steps_left: &mut u64) -> bool {
-        while let Some(((known, state), unknown)) = self.queue.pop_front() {
+        while let Some(current) = self.queue.pop_front() {
             // An expansion takes up to one step for the target, and one for each other operation.
             let Some(left) = steps_left.checked_sub(1 + self.others.len() as u64) else { return false };
             *steps_left = left;
 
             // Try the target now.
-            if let Some(next) = self.step(state, &self.target.operation) {
-                insert_unless_subsumed(&mut self.result, (known, next), unknown);
-                if self.can_skip_other_orders(state) {
+            if let Some(state) = self.step(current.state, &self.target.operation) {
+                insert_unless_redundant(&mut self.result, Configuration { state, ..current });
+                if self.can_skip_other_orders(current.state) {
                     continue;
                 }
             }
 
             // Try each operation that is not applied yet before the target.
-            for other in self.others.iter().filter(|other| (known | unknown) & other.bit == 0) {
-                let Some(next) = self.step(state, &other.operation) else { continue };
-                match other.operation.reply() {
-                    Some(_) => self.visit((known | other.bit, next), unknown),
-                    None => self.visit((known, next), unknown | other.bit),
+            let applied = current.determinate | current.indeterminate;
+            for other in self.others.iter().filter(|other| applied & other.bit == 0) {
+                let Some(state) = self.step(current.state, &other.operation) else { continue };
+
+                let mut next = Configuration { state, ..current };
+                if other.is_indeterminate() {
+                    next.indeterminate |= other.bit;
+                } else {
+                    next.determinate |= other.bit;
                 }
+                self.visit(next);
             }
         }
 
@@ -196,20 +220,24 @@ impl LinearizationSearch<'_> {
     }
 
     /// Queues a configuration for expansion, unless an earlier configuration makes it redundant.
-    fn visit(&mut self, at: (u64, ModelKeyState), unknown: u64) {
-        if insert_unless_subsumed(&mut self.seen, at, unknown) {
-            self.queue.push_back((at, unknown));
+    fn visit(&mut self, configuration: Configuration) {
+        let is_new = insert_unless_redundant(&mut self.seen, configuration);
+        if is_new {
+            self.queue.push_back(configuration);
         }
     }
 
     /// Returns the state after `operation`, or `None` if the operation is impossible in `state` or leads to a dead end.
     fn step(&self, state: ModelKeyState, operation: &Operation) -> Option<ModelKeyState> {
-        state.step(operation).filter(|next| match (next, self.possible_values) {
-            (ModelKeyState::Present { value, .. }, Some(possible_values)) => {
-                value.length() <= self.longest && possible_values.is_possible(*value)
-            }
-            (ModelKeyState::Any | ModelKeyState::Absent(_) | ModelKeyState::Present { .. }, _) => true,
-        })
+        let next = state.step(operation)?;
+
+        if let ModelKeyState::Present { value, .. } = next
+            && let Some(possible_values) = self.possible_values
+            && (value.length() > self.length_max || !possible_values.is_possible(value))
+        {
+            return None;
+        }
+        Some(next)
     }
 
     /// Returns whether the target, which is possible in `state`, need not also be tried after other operations.
@@ -218,11 +246,12 @@ impl LinearizationSearch<'_> {
             // The get saw exactly this version. A write before it would change the version, and another read may as
             // well come after it.
             (Call::Get, Some(Reply::Found { version: reported, .. })) => {
-                matches!(state, ModelKeyState::Present { version: ModelKeyVersion::Known(version), .. } if version == reported)
+                let ModelKeyState::Present { version, .. } = state else { return false };
+                version == ModelKeyVersion::Known(reported)
             }
             // The put would overwrite any write before it. That write matters only if another response depends on it,
             // and no other pending operation has a response.
-            (Call::Put(_), Some(Reply::Stored { version })) => self.alone && version != 0,
+            (Call::Put(_), Some(Reply::Stored { version })) => self.are_others_indeterminate && version != 0,
             (Call::Get | Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Delete, _) => false,
         }
     }
@@ -238,23 +267,25 @@ fn value_length_bound(target: &Operation) -> u32 {
 }
 
 /// Adds a configuration to `configurations`, unless it is redundant. Returns whether it was added.
-fn insert_unless_subsumed(
-    configurations: &mut ReachableStates,
-    at: (u64, ModelKeyState),
-    unknown: u64,
-) -> bool {
-    let (known, state) = at;
+fn insert_unless_redundant(configurations: &mut ConfigurationSet, new: Configuration) -> bool {
+    let key = (new.determinate, new.state);
+
     // The configuration is redundant if the same state, or a state that allows at least the same responses, is already
     // reached with a subset of its indeterminate operations.
-    let mut ways =
-        configurations.range((known, state.with_version_bound_zeroed())..=at).flat_map(|(_, ways)| ways);
-    if ways.any(|way| way & !unknown == 0) {
+    let most_permissive = (new.determinate, new.state.with_version_bound_zeroed());
+    let mut rivals = configurations.range(most_permissive..=key).flat_map(|(_, masks)| masks);
+    if rivals.any(|mask| is_subset(*mask, new.indeterminate)) {
         return false;
     }
 
     // In turn, it makes the supersets of its indeterminate operations redundant.
-    let ways = configurations.entry(at).or_default();
-    ways.retain(|way| unknown & !way != 0);
-    ways.push(unknown);
+    let masks = configurations.entry(key).or_default();
+    masks.retain(|mask| !is_subset(new.indeterminate, *mask));
+    masks.push(new.indeterminate);
     true
+}
+
+/// Returns whether every bit of `part` is also set in `whole`.
+fn is_subset(part: u64, whole: u64) -> bool {
+    part & !whole == 0
 }

@@ -247,15 +247,18 @@ impl OperationHistory {
     pub fn extend(&mut self, other: Self) {
         // The two histories have numbered their keys independently.
         let keys: Vec<KeyId> = other.names.iter().map(|name| self.intern_key(name)).collect();
-        let here = |key: KeyId| keys.get(key.0 as usize).copied().unwrap_or(key);
+        let translate = |key: KeyId| keys.get(key.0 as usize).copied().unwrap_or(key);
 
-        let behind = self.operations.len();
+        let offset = self.operations.len();
         self.operations.extend(
-            other.operations.into_iter().map(|operation| Operation { key: here(operation.key), ..operation }),
+            other
+                .operations
+                .into_iter()
+                .map(|operation| Operation { key: translate(operation.key), ..operation }),
         );
 
-        let shifted = |last: FinalRead| FinalRead { position: last.position + behind, ..last };
-        self.last.extend(other.last.into_iter().map(|(key, last)| (here(key), shifted(last))));
+        let shifted = |last: FinalRead| FinalRead { position: last.position + offset, ..last };
+        self.last.extend(other.last.into_iter().map(|(key, last)| (translate(key), shifted(last))));
     }
 }
 

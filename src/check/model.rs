@@ -53,8 +53,10 @@ impl ModelKeyVersion {
     /// Returns whether the version may equal `reported`. A `reported` of 0 means that no version was reported, and fits
     /// any version.
     fn may_be(self, reported: u64) -> bool {
+        if reported == 0 {
+            return true;
+        }
         match self {
-            _ if reported == 0 => true,
             Self::Known(version) => version == reported,
             Self::Above(version) => reported > version,
         }
@@ -129,8 +131,12 @@ impl ModelKeyState {
 
         // A write must raise the version.
         let least = before.least_version();
-        (reported == 0 || reported > least)
-            .then(|| before.after_store(call, ModelKeyVersion::Above(least).narrowed_to(reported)))
+        if reported != 0 && reported <= least {
+            return None;
+        }
+
+        let version = ModelKeyVersion::Above(least).narrowed_to(reported);
+        Some(before.after_store(call, version))
     }
 
     /// Returns the state after `call` takes effect with an unknown version, or `None` if it would change nothing.
@@ -175,9 +181,11 @@ impl ModelKeyState {
         match self {
             Self::Any if reported == 0 => Some(Self::Absent(0)),
             Self::Any => Some(Self::Any),
-            Self::Absent(_) => (reported == 0).then_some(self),
-            Self::Present { value, version } => (reported != 0 && version.may_be(reported))
-                .then(|| Self::Present { value, version: version.narrowed_to(reported) }),
+            Self::Absent(_) if reported == 0 => Some(self),
+            Self::Present { value, version } if reported != 0 && version.may_be(reported) => {
+                Some(Self::Present { value, version: version.narrowed_to(reported) })
+            }
+            Self::Absent(_) | Self::Present { .. } => None,
         }
     }
 
@@ -188,9 +196,10 @@ impl ModelKeyState {
             Self::Any => {
                 Some(Self::Present { value: found, version: ModelKeyVersion::Above(0).narrowed_to(reported) })
             }
-            Self::Absent(_) => None,
-            Self::Present { value, version } => (value == found && version.may_be(reported))
-                .then(|| Self::Present { value, version: version.narrowed_to(reported) }),
+            Self::Present { value, version } if value == found && version.may_be(reported) => {
+                Some(Self::Present { value, version: version.narrowed_to(reported) })
+            }
+            Self::Absent(_) | Self::Present { .. } => None,
         }
     }
 }

@@ -30,8 +30,11 @@ impl RealTimeFloor {
     /// then.
     pub(super) fn for_invocation_at(&self, invoked_ns: u64) -> u64 {
         // An operation that returns exactly at `invoked_ns` is concurrent, and does not count.
-        let before = self.steps.partition_point(|(returned, _)| *returned < invoked_ns);
-        before.checked_sub(1).and_then(|step| self.steps.get(step)).map_or(0, |(_, position)| *position)
+        let count_before = self.steps.partition_point(|(returned, _)| *returned < invoked_ns);
+        match self.steps[..count_before].last() {
+            Some((_, highest)) => *highest,
+            None => 0,
+        }
     }
 }
 

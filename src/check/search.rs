@@ -42,18 +42,22 @@ pub(super) fn search_for_linearization(
         key_history,
         frontier: LinearizationFrontier::new(ModelKeyState::INITIAL, possible_values),
         pending: Vec::new(),
-        free: u64::MAX,
+        free_bits: u64::MAX,
         is_out_of_budget: false,
         has_too_many_pending: false,
         responses: 0,
         windows: CheckTally::default(),
     };
 
-    for (_, is_end, operation) in invocations_and_returns(key_history) {
-        match is_end {
-            false => search.on_invocation(operation),
-            true if search.on_return(operation, findings) => {}
-            true => break,
+    for event in invocations_and_returns(key_history) {
+        match event.kind {
+            EventKind::Invocation => search.on_invocation(event.operation),
+            EventKind::Return => {
+                let may_continue = search.on_return(event.operation, findings);
+                if !may_continue {
+                    break;
+                }
+            }
         }
     }
 
@@ -61,25 +65,40 @@ pub(super) fn search_for_linearization(
     search.windows
 }
 
-/// Returns the invocations and returns of a key's operations, sorted by time. Each event has its time, whether it is a
-/// return, and its operation.
-fn invocations_and_returns<'a>(key_history: &KeyHistory<'a>) -> Vec<(u64, bool, &'a Operation)> {
+/// The invocation or the return of an operation.
+struct Event<'a> {
+    time_ns: u64,
+    kind: EventKind,
+    operation: &'a Operation,
+}
+
+/// Which end of its operation an [`Event`] is. Invocations sort before returns.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum EventKind {
+    Invocation,
+    Return,
+}
+
+/// Returns the invocations and returns of a key's operations, sorted by time.
+fn invocations_and_returns<'a>(key_history: &KeyHistory<'a>) -> Vec<Event<'a>> {
     let mut events = Vec::with_capacity(key_history.operations.len() * 2);
-    for operation in &key_history.operations {
+    for &operation in &key_history.operations {
+        let invocation = Event { time_ns: operation.invoked_ns, kind: EventKind::Invocation, operation };
         match operation.outcome {
             // These operations neither change the key nor reveal anything about it.
             Outcome::Refused { .. } => {}
             Outcome::Unknown if operation.call == Call::Get => {}
-            Outcome::Unknown => events.push((operation.invoked_ns, false, *operation)),
+            Outcome::Unknown => events.push(invocation),
             Outcome::Done { returned_ns, .. } => {
-                events.push((operation.invoked_ns, false, *operation));
-                events.push((returned_ns.max(operation.invoked_ns), true, *operation));
+                events.push(invocation);
+                let time_ns = returned_ns.max(operation.invoked_ns);
+                events.push(Event { time_ns, kind: EventKind::Return, operation });
             }
         }
     }
 
     // At equal times invocations come first, so that the two operations count as concurrent.
-    events.sort_by_key(|(time, is_end, _)| (*time, *is_end));
+    events.sort_by_key(|event| (event.time_ns, event.kind));
     events
 }
 
@@ -91,7 +110,7 @@ struct KeyLinearizabilityChecker<'a> {
     /// The operations that have been invoked and have not returned. The frontier knows each by its bit.
     pending: Vec<PendingOperation>,
     /// The mask of the bits that no pending operation uses.
-    free: u64,
+    free_bits: u64,
     /// Whether this window has run out of budget. If so, nothing is checked until the key is quiet.
     is_out_of_budget: bool,
     /// Whether more operations were pending than can be tracked. If so, the rest of the key's history is undecided.
@@ -111,8 +130,8 @@ impl KeyLinearizabilityChecker<'_> {
         }
 
         if !self.has_too_many_pending {
-            let bit = 1 << self.free.trailing_zeros();
-            self.free &= !bit;
+            let bit = 1 << self.free_bits.trailing_zeros();
+            self.free_bits &= !bit;
             self.pending.push(PendingOperation { bit, operation: *operation });
         }
     }
@@ -123,13 +142,15 @@ impl KeyLinearizabilityChecker<'_> {
         self.responses += 1;
 
         // An operation is missing here if it was invoked while too many were pending.
-        let at = self.pending.iter().position(|pending| pending.operation == *operation);
-        let Some(target) = at.map(|at| self.pending.swap_remove(at)) else { return true };
-        self.free |= target.bit;
+        let Some(position) = self.pending.iter().position(|pending| pending.operation == *operation) else {
+            return true;
+        };
+        let target = self.pending.swap_remove(position);
+        self.free_bits |= target.bit;
 
         if !self.is_out_of_budget {
             match self.frontier.check_response(target, &self.pending) {
-                ResponseCheck::Explained => self.retire_applied_unknown_writes(),
+                ResponseCheck::Explained => self.retire_applied_writes(),
                 ResponseCheck::Impossible => {
                     findings.note(ViolationKind::NoOrder, || self.describe(operation));
                     return false;
@@ -138,7 +159,7 @@ impl KeyLinearizabilityChecker<'_> {
             }
         }
 
-        let is_quiet = self.pending.iter().all(|pending| pending.operation.reply().is_none());
+        let is_quiet = self.pending.iter().all(PendingOperation::is_indeterminate);
         let is_full = self.responses >= SEARCH_WINDOW_RESPONSES_MAX && !self.is_out_of_budget;
         if (is_quiet || is_full) && !self.has_too_many_pending {
             self.close_window();
@@ -148,12 +169,14 @@ impl KeyLinearizabilityChecker<'_> {
     }
 
     /// Stops tracking the indeterminate writes that have certainly taken effect, and frees their bits.
-    fn retire_applied_unknown_writes(&mut self) {
-        let unknown = self.pending.iter().filter(|pending| pending.operation.reply().is_none());
-        let done = self.frontier.retire_applied(unknown.fold(0, |bits, pending| bits | pending.bit));
-        if done != 0 {
-            self.pending.retain(|pending| pending.bit & done == 0);
-            self.free |= done;
+    fn retire_applied_writes(&mut self) {
+        let indeterminate = self.pending.iter().filter(|pending| pending.is_indeterminate());
+        let candidates = indeterminate.fold(0, |bits, pending| bits | pending.bit);
+
+        let applied = self.frontier.retire_applied(candidates);
+        if applied != 0 {
+            self.pending.retain(|pending| pending.bit & applied == 0);
+            self.free_bits |= applied;
         }
     }
 
@@ -178,7 +201,7 @@ impl KeyLinearizabilityChecker<'_> {
 
     /// Describes a response that no order explains, with the operations that were concurrent with it.
     fn describe(&self, operation: &Operation) -> String {
-        let beside: Vec<String> = self
+        let concurrent: Vec<String> = self
             .pending
             .iter()
             .take(DESCRIBED_OPERATIONS_MAX)
@@ -188,7 +211,7 @@ impl KeyLinearizabilityChecker<'_> {
         format!(
             "no order explains the response to {operation} on {}; concurrent: [{}]; the state was {:?}",
             self.key_history.name,
-            beside.join(", "),
+            concurrent.join(", "),
             self.frontier.any_state()
         )
     }

@@ -40,7 +40,8 @@ pub fn run_linearizability_checkers(history: &OperationHistory) -> Linearizabili
     // Everything else is checked key by key: a history is linearizable if the history of each key is.
     for key_history in by_key::split_by_key(history) {
         verdict.keys += 1;
-        verdict.checks.ordered += u64::from(order::check_key_order(&key_history, &mut verdict.order));
+        let has_order = order::check_key_order(&key_history, &mut verdict.order);
+        verdict.checks.ordered += u64::from(has_order);
 
         let possible_values = key_history.appended_values();
         verdict.checks.answers +=

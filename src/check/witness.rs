@@ -22,7 +22,7 @@ use super::real_time::RealTimeFloor;
 
 /// The maximum number of indeterminate writes that are tracked for a key at one time. Each takes one bit of a 64-bit
 /// mask, and the last bit is for the operation that is being checked.
-const UNKNOWN_OUTCOMES_MAX: u32 = 63;
+const INDETERMINATE_WRITES_MAX: u32 = 63;
 
 /// Checks that the log indexes of all responses agree with real time, with each other, and with the reported versions.
 pub(super) fn check_index_order(history: &OperationHistory, findings: &mut Violations) {
@@ -99,10 +99,11 @@ pub(super) fn check_in_log_order(
 
     let checks = placed.len() as u64;
     let mut replay = LogOrderReplay::new(key_history, possible_values);
-    for (before, (index, operation)) in (0..).zip(placed) {
-        if !replay.check_response(&with_version_at(operation, index), index, findings) {
+    for (checked_count, (index, operation)) in (0..).zip(placed) {
+        let may_continue = replay.check_response(&with_version_at(operation, index), index, findings);
+        if !may_continue {
             // Too many writes are indeterminate. This response and all later ones stay unchecked.
-            replay.unchecked_responses += checks - before;
+            replay.unchecked_responses += checks - checked_count;
             break;
         }
     }
@@ -119,9 +120,9 @@ struct LogOrderReplay<'a> {
     /// first.
     not_yet_invoked: Vec<Operation>,
     /// The indeterminate writes that may have taken effect by now.
-    unknown: Vec<PendingOperation>,
-    /// The mask of the bits that no write in `unknown` uses.
-    free: u64,
+    indeterminate: Vec<PendingOperation>,
+    /// The mask of the bits that no write in `indeterminate` uses.
+    free_bits: u64,
     /// The number of responses that could be neither explained nor refuted.
     unchecked_responses: u64,
 }
@@ -129,37 +130,46 @@ struct LogOrderReplay<'a> {
 impl<'a> LogOrderReplay<'a> {
     /// Starts a replay from an absent key.
     fn new(key_history: &'a KeyHistory<'a>, possible_values: Option<&'a AppendedValues>) -> Self {
-        // A write whose response has no index counts as indeterminate.
-        let unplaced = |operation: &Operation| {
-            let may_be = !matches!(operation.outcome, Outcome::Refused { .. });
-            (may_be && operation.is_write() && operation.log_index().is_none())
-                .then_some(Operation { outcome: Outcome::Unknown, ..*operation })
-        };
-        let mut not_yet_invoked: Vec<Operation> =
-            key_history.operations.iter().filter_map(|write| unplaced(write)).collect();
+        // A write whose response has no index counts as indeterminate, so its response is dropped.
+        let mut not_yet_invoked = Vec::new();
+        for &operation in &key_history.operations {
+            let is_refused = matches!(operation.outcome, Outcome::Refused { .. });
+            if operation.is_write() && !is_refused && operation.log_index().is_none() {
+                not_yet_invoked.push(Operation { outcome: Outcome::Unknown, ..*operation });
+            }
+        }
         not_yet_invoked.sort_by_key(|operation| std::cmp::Reverse(operation.invoked_ns));
 
         let frontier = LinearizationFrontier::new(ModelKeyState::INITIAL, possible_values);
-        let free = u64::MAX >> (u64::BITS - UNKNOWN_OUTCOMES_MAX);
-        Self { key_history, frontier, not_yet_invoked, unknown: Vec::new(), free, unchecked_responses: 0 }
+        let free_bits = u64::MAX >> (u64::BITS - INDETERMINATE_WRITES_MAX);
+        Self {
+            key_history,
+            frontier,
+            not_yet_invoked,
+            indeterminate: Vec::new(),
+            free_bits,
+            unchecked_responses: 0,
+        }
     }
 
     /// Checks the response to `operation`, which is the next in log order. Returns `false` if too many writes are
     /// indeterminate, so that the rest of the key's history cannot be checked.
     fn check_response(&mut self, operation: &Operation, index: u64, findings: &mut Violations) -> bool {
-        if !self.track_unknown_writes(operation.returned_ns().unwrap_or(u64::MAX)) {
+        let returned_ns = operation.returned_ns().unwrap_or(u64::MAX);
+        let are_all_tracked = self.track_indeterminate_writes(returned_ns);
+        if !are_all_tracked {
             return false;
         }
 
         self.frontier.reset_budget();
-        let target = PendingOperation { bit: 1 << UNKNOWN_OUTCOMES_MAX, operation: *operation };
-        match self.frontier.check_response(target, &self.unknown) {
+        let target = PendingOperation { bit: 1 << INDETERMINATE_WRITES_MAX, operation: *operation };
+        match self.frontier.check_response(target, &self.indeterminate) {
             ResponseCheck::Explained => {
                 // A write that has taken effect in every possible state needs no more tracking. Free its bit.
-                let bits = self.unknown.iter().fold(0, |bits, pending| bits | pending.bit);
-                let done = self.frontier.retire_applied(bits);
-                self.unknown.retain(|pending| pending.bit & done == 0);
-                self.free |= done;
+                let bits = self.indeterminate.iter().fold(0, |bits, pending| bits | pending.bit);
+                let applied = self.frontier.retire_applied(bits);
+                self.indeterminate.retain(|pending| pending.bit & applied == 0);
+                self.free_bits |= applied;
             }
             ResponseCheck::Impossible => {
                 let state = self.frontier.any_state().unwrap_or(ModelKeyState::Any);
@@ -178,16 +188,16 @@ impl<'a> LogOrderReplay<'a> {
 
     /// Starts to track the indeterminate writes that were invoked by `returned_ns`, because they may have taken effect
     /// by then. Returns `false` if there are too many to track.
-    fn track_unknown_writes(&mut self, returned_ns: u64) -> bool {
+    fn track_indeterminate_writes(&mut self, returned_ns: u64) -> bool {
         while let Some(next) = self.not_yet_invoked.pop_if(|next| next.invoked_ns <= returned_ns) {
             // Take the lowest free bit.
-            let bit = self.free & self.free.wrapping_neg();
+            let bit = self.free_bits & self.free_bits.wrapping_neg();
             if bit == 0 {
                 return false;
             }
 
-            self.free &= !bit;
-            self.unknown.push(PendingOperation { bit, operation: next });
+            self.free_bits &= !bit;
+            self.indeterminate.push(PendingOperation { bit, operation: next });
         }
         true
     }

@@ -72,7 +72,7 @@ macro_rules! integers {
             }
 
             fn read(bytes: &mut &[u8]) -> Option<Self> {
-                MapKey::read(bytes).map(|own| Self::from_be_bytes(own) ^ Self::MIN)
+                MapKey::read(bytes).map(|encoded| Self::from_be_bytes(encoded) ^ Self::MIN)
             }
         }
     )*};
@@ -94,7 +94,9 @@ impl<const N: usize> MapKey for [u8; N] {
 fn write_escaped_key_part(bytes: &[u8], out: &mut Vec<u8>) {
     for byte in bytes {
         out.push(*byte);
-        out.extend((*byte == 0).then_some(0xFF));
+        if *byte == 0 {
+            out.push(0xFF);
+        }
     }
     out.extend([0, 0]);
 }
@@ -105,16 +107,16 @@ impl MapKey for Vec<u8> {
     }
 
     fn read(bytes: &mut &[u8]) -> Option<Self> {
-        let mut own = Self::new();
+        let mut decoded = Self::new();
         loop {
             match *bytes.split_off_first()? {
                 // A zero begins either the terminator or an escaped zero.
                 0 => match bytes.split_off_first()? {
-                    0 => return Some(own),
-                    0xFF => own.push(0),
+                    0 => return Some(decoded),
+                    0xFF => decoded.push(0),
                     _ => return None,
                 },
-                byte => own.push(byte),
+                byte => decoded.push(byte),
             }
         }
     }

@@ -70,9 +70,10 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         let encoded = rows.into_iter().map(|row| {
             let pair = row.into_pair().map_err(LoadRowFailure::Row)?;
             let key = self.key(&pair.0);
-            encode_value(&key, &pair.1)
-                .map(|json| (key, json))
-                .map_err(|error| LoadRowFailure::Value(pair, error))
+            match encode_value(&key, &pair.1) {
+                Ok(json) => Ok((key, json)),
+                Err(error) => Err(LoadRowFailure::Value(pair, error)),
+            }
         });
 
         self.clerk.load_with_ttl(encoded, ttl).await.map_err(|failure| self.decode_load_error(failure))
@@ -88,7 +89,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
 
         // To the caller, a value that cannot be encoded is not an error of the iterator. It is a pair that the map did
         // not store.
-        let mut cause_of = |unencoded| match unencoded {
+        let mut to_stop_cause = |row_failure| match row_failure {
             LoadRowFailure::Row(error) => BulkLoadStopCause::Row(error),
             LoadRowFailure::Value(pair, error) => {
                 unstored.push(pair);
@@ -97,13 +98,13 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         };
 
         let cause = match cause {
-            BulkLoadStopCause::Row(unencoded) => cause_of(unencoded),
+            BulkLoadStopCause::Row(row_failure) => to_stop_cause(row_failure),
             BulkLoadStopCause::Map(error) => BulkLoadStopCause::Map(error),
         };
 
         // `later` is the failure of a row that was taken before the map failed. Only an error of the caller's iterator
         // is reported there.
-        let later = match later.map(cause_of) {
+        let later = match later.map(to_stop_cause) {
             Some(BulkLoadStopCause::Row(error)) => Some(error),
             Some(BulkLoadStopCause::Map(_)) | None => None,
         };

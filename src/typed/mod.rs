@@ -112,17 +112,15 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     /// key's last change.
     pub async fn get_versioned(&self, key: &K) -> Result<Option<(V, u64)>> {
         let key = self.key(key);
-        self.clerk
-            .get(&key)
-            .await?
-            .map(|found| Ok((decode_value(&key, &found.value)?, found.version)))
-            .transpose()
+        let Some(found) = self.clerk.get(&key).await? else { return Ok(None) };
+        Ok(Some((decode_value(&key, &found.value)?, found.version)))
     }
 
     /// Returns the values of up to 1,024 keys at one point in time, in the order of `keys`.
     pub async fn get_many(&self, keys: &[K]) -> Result<Vec<Option<V>>> {
         let keys = self.encode_keys(keys);
-        decode_all_found(&keys, &self.clerk.get_many(&keys).await?.1)
+        let (_index, found) = self.clerk.get_many(&keys).await?;
+        decode_all_found(&keys, &found)
     }
 
     /// Returns the value of `key` and the time until it expires, or `None` if the key is absent. The time is `None` if
@@ -130,7 +128,8 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     pub async fn get_with_ttl(&self, key: &K) -> Result<Option<(V, Option<Duration>)>> {
         let key = self.key(key);
         let found = self.clerk.get_with_ttl([&key]).await?.pop().flatten();
-        found.map(|WithTtl { found, left }| Ok((decode_value(&key, &found.value)?, left))).transpose()
+        let Some(WithTtl { found, left }) = found else { return Ok(None) };
+        Ok(Some((decode_value(&key, &found.value)?, left)))
     }
 
     /// Stores `value` under `key`, and returns the key's new version.
@@ -196,15 +195,15 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     pub fn keys(&self, range: impl RangeBounds<K>) -> Keys {
         // `Keys::Range` includes its start and excludes its end. The lowest key above a given key is that key followed
         // by a zero.
-        let behind = |key| Bytes::from([&self.key(key)[..], &[0]].concat());
+        let successor = |key| Bytes::from([&self.key(key)[..], &[0]].concat());
 
         let start = match range.start_bound() {
             Bound::Included(key) => self.key(key),
-            Bound::Excluded(key) => behind(key),
+            Bound::Excluded(key) => successor(key),
             Bound::Unbounded => self.prefix.clone(),
         };
         let end = match range.end_bound() {
-            Bound::Included(key) => Some(behind(key)),
+            Bound::Included(key) => Some(successor(key)),
             Bound::Excluded(key) => Some(self.key(key)),
             Bound::Unbounded => Keys::Prefix(self.prefix.clone()).end_key(),
         };
@@ -288,7 +287,9 @@ impl<K: MapKey> TypedMap<K, i64> {
 impl<V: Serialize + DeserializeOwned> TypedMap<String, V> {
     /// Stores `value` under a new key that sorts after all keys that were pushed before, and returns that key.
     pub async fn push(&self, value: &V) -> Result<String> {
-        self.decode_key(&self.clerk.push(&self.prefix, encode_value(&self.prefix, value)?).await?)
+        let json = encode_value(&self.prefix, value)?;
+        let key = self.clerk.push(&self.prefix, json).await?;
+        self.decode_key(&key)
     }
 }
 
@@ -299,7 +300,8 @@ fn encode_value<V: Serialize + DeserializeOwned>(key: &Bytes, value: &V) -> Resu
     let json = json.map_err(|source| TypedError::Value { key: key.clone(), source })?;
 
     // A value that serializes may still fail to deserialize.
-    decode_value::<V>(key, &json).map(|_| json)
+    decode_value::<V>(key, &json)?;
+    Ok(json)
 }
 
 /// Decodes a JSON value. `key` is only for the error.

@@ -131,7 +131,10 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedPairs<K, V> {
     /// As [`next`](Self::next). A pair that does not match the types ends the visit.
     pub async fn visit(self, visit: impl FnMut(K, V)) -> Result<()> {
         let (pairs, decode) = self.into_untyped_visit(visit);
-        pairs.try_visit(decode).await?.map_or(Ok(()), Err)
+        match pairs.try_visit(decode).await? {
+            Some(mismatch) => Err(mismatch),
+            None => Ok(()),
+        }
     }
 
     /// Returns the untyped stream, and a visitor for it that decodes each pair and passes the result to `visit`. The
@@ -141,9 +144,12 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedPairs<K, V> {
         mut visit: impl FnMut(K, V),
     ) -> (Pairs, impl FnMut(PairRef<'_>) -> ControlFlow<TypedError>) {
         let Self { map, pairs } = self;
-        let decode = move |pair: PairRef<'_>| {
-            let visited = map.decode_pair(pair.key, pair.value).map(|(key, value)| visit(key, value));
-            visited.map_or_else(ControlFlow::Break, ControlFlow::Continue)
+        let decode = move |pair: PairRef<'_>| match map.decode_pair(pair.key, pair.value) {
+            Ok((key, value)) => {
+                visit(key, value);
+                ControlFlow::Continue(())
+            }
+            Err(mismatch) => ControlFlow::Break(mismatch),
         };
         (pairs, decode)
     }

@@ -115,19 +115,25 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
     /// Stores `value` under `key` at the commit, and clears the key's TTL. See [`Attempt::put`].
     pub fn put(&self, key: &K, value: &V) -> Result<()> {
         let key = self.map.key(key);
-        encode_value(&key, value).map(|json| self.attempt.put(&key, json))
+        let json = encode_value(&key, value)?;
+        self.attempt.put(&key, json);
+        Ok(())
     }
 
     /// Stores `value` under `key` at the commit. The key expires after `ttl`. See [`Attempt::put_for`].
     pub fn put_for(&self, key: &K, value: &V, ttl: Duration) -> Result<()> {
         let key = self.map.key(key);
-        encode_value(&key, value).map(|json| self.attempt.put_for(&key, json, ttl))
+        let json = encode_value(&key, value)?;
+        self.attempt.put_for(&key, json, ttl);
+        Ok(())
     }
 
     /// Stores `value` under `key` at the commit, and keeps the key's TTL. See [`Attempt::replace`].
     pub fn replace(&self, key: &K, value: &V) -> Result<()> {
         let key = self.map.key(key);
-        encode_value(&key, value).map(|json| self.attempt.replace(&key, json))
+        let json = encode_value(&key, value)?;
+        self.attempt.replace(&key, json);
+        Ok(())
     }
 
     /// Sets `key`, if it exists, to expire `ttl` after the commit. See [`Attempt::touch`].
@@ -183,13 +189,15 @@ impl<V: Serialize + DeserializeOwned> TypedAttempt<String, V> {
     /// decodes the new key. See [`Attempt::push`].
     pub fn push(&self, value: &V) -> Result<PushedKey> {
         let prefix = &self.map.prefix;
-        encode_value(prefix, value).map(|json| self.attempt.push(prefix, json))
+        let json = encode_value(prefix, value)?;
+        Ok(self.attempt.push(prefix, json))
     }
 
     /// Stores `value` as [`push`](Self::push) does, under a new key that expires after `ttl`.
     pub fn push_for(&self, value: &V, ttl: Duration) -> Result<PushedKey> {
         let prefix = &self.map.prefix;
-        encode_value(prefix, value).map(|json| self.attempt.push_for(prefix, json, ttl))
+        let json = encode_value(prefix, value)?;
+        Ok(self.attempt.push_for(prefix, json, ttl))
     }
 }
 
