@@ -27,9 +27,46 @@ pub(super) enum RespReply {
     Push(Vec<RespReply>),
 }
 
-/// An error reply. The text starts with its error code, such as `ERR`.
+/// A reply that reports a failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ErrorReply(pub(super) String);
+pub(super) struct ErrorReply {
+    /// What the client sees. The text starts with its error code, such as `ERR`.
+    pub(super) text: String,
+    pub(super) kind: FailureKind,
+}
+
+/// What kind of failure an [`ErrorReply`] reports. A connection needs the kind to recognize a timeout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FailureKind {
+    /// The cluster has not executed the command, and a retry may succeed.
+    TryAgain,
+    /// The cluster may have executed the write, or may still execute it.
+    UnknownOutcome,
+    /// Any other failure, such as an invalid command or an error that a script has raised.
+    Other,
+}
+
+impl ErrorReply {
+    /// Returns an error of the kind [`FailureKind::Other`]. `text` must start with an error code.
+    pub(super) fn new(text: impl Into<String>) -> Self {
+        Self { text: text.into(), kind: FailureKind::Other }
+    }
+
+    /// Returns the `TRYAGAIN` error for a command that was not executed, for the temporary reason `why`.
+    pub(super) fn try_again(why: impl Display) -> Self {
+        Self { text: format!("TRYAGAIN not done: {why}"), kind: FailureKind::TryAgain }
+    }
+
+    /// Returns the error for a command that may or may not have taken effect.
+    pub(super) fn unknown_outcome(why: &str) -> Self {
+        Self { text: format!("ERR unknown outcome: {why}"), kind: FailureKind::UnknownOutcome }
+    }
+
+    /// Returns whether the failure is of a kind that a timeout causes.
+    pub(super) fn may_be_timeout(&self) -> bool {
+        matches!(self.kind, FailureKind::TryAgain | FailureKind::UnknownOutcome)
+    }
+}
 
 pub(super) type CommandResult = Result<RespReply, ErrorReply>;
 
@@ -37,7 +74,7 @@ pub(super) const OK_REPLY: RespReply = RespReply::Status("OK");
 
 /// An error reply with the code `ERR`.
 pub(super) fn err_reply(message: impl Display) -> ErrorReply {
-    ErrorReply(format!("ERR {message}"))
+    ErrorReply::new(format!("ERR {message}"))
 }
 
 pub(super) fn syntax_error() -> ErrorReply {
@@ -66,7 +103,8 @@ impl RespReply {
         size_of::<Self>()
             + match self {
                 Self::Status(_) | Self::Integer(_) | Self::Nil | Self::NilArray => 0,
-                Self::ScriptStatus(message) | Self::Error(ErrorReply(message)) => message.len(),
+                Self::ScriptStatus(message) => message.len(),
+                Self::Error(error) => error.text.len(),
                 Self::Bulk(bytes) => bytes.len(),
                 Self::Array(items) | Self::Map(items) | Self::Push(items) => {
                     items.iter().map(Self::memory_bytes).sum()
@@ -79,7 +117,7 @@ impl RespReply {
         match (self, version) {
             (Self::Status(message), _) => line('+', message),
             (Self::ScriptStatus(message), _) => line('+', &message.replace(['\r', '\n'], " ")),
-            (Self::Error(ErrorReply(message)), _) => line('-', &message.replace(['\r', '\n'], " ")),
+            (Self::Error(error), _) => line('-', &error.text.replace(['\r', '\n'], " ")),
             (Self::Integer(number), _) => line(':', number),
             (Self::Nil | Self::NilArray, RespVersion::Three) => line('_', &""),
             (Self::Nil, RespVersion::Two) => line('$', &-1),

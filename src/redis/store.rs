@@ -137,26 +137,26 @@ impl RedisDatabaseStore {
 
 /// The failure of a command that removes keys in several transactions.
 pub(super) fn partial_delete_error(error: Error) -> ErrorReply {
-    err_reply(format!("some keys may be left: {}", ErrorReply::from(error).0))
+    let cause = ErrorReply::from(error);
+    ErrorReply { text: format!("ERR some keys may be left: {}", cause.text), kind: cause.kind }
 }
 
 impl From<Error> for ErrorReply {
     fn from(error: Error) -> Self {
-        let try_again = |error: &Error| Self(format!("TRYAGAIN not done: {error}"));
         match error {
             _ if error.is_in_doubt() => {
-                err_reply("unknown outcome: the write may have happened, or may still happen")
+                Self::unknown_outcome("the write may have happened, or may still happen")
             }
             Error::Undone(Aborted { why: AbortReason::NoNumber, .. }) => not_an_integer_error(),
             Error::Undone(Aborted { why: AbortReason::Overflow, .. }) => overflow_error(),
-            Error::QuotaExceeded { .. } => Self(format!("OOM {error}")),
+            Error::QuotaExceeded { .. } => Self::new(format!("OOM {error}")),
             // Only an operator can free the disk.
             Error::NoSpace => err_reply(error),
             // The client's next command reads again, so these pass too.
             Error::Released | Error::SnapshotExpired | Error::Unmet { .. } | Error::ClusterChanged => {
-                try_again(&error)
+                Self::try_again(error)
             }
-            _ if error.is_transient() => try_again(&error),
+            _ if error.is_transient() => Self::try_again(error),
             _ => err_reply(error),
         }
     }

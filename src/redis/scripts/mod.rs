@@ -117,7 +117,7 @@ impl Evaluator {
         let ([script, _], rest) = command.split_args()?;
         let keys = command.keys()?;
         let (sha, source) = if command.name.starts_with("EVALSHA") {
-            let unknown = || ErrorReply("NOSCRIPT No matching script. Please use EVAL.".into());
+            let unknown = || ErrorReply::new("NOSCRIPT No matching script. Please use EVAL.");
             let sha = upper_case_arg(script).to_ascii_lowercase();
             self.cache.find(&sha).map(|source| (sha, source)).ok_or_else(unknown)?
         } else {
@@ -134,7 +134,7 @@ impl Evaluator {
         let is_read_only =
             command.name.ends_with("_RO") || flags.split([' ', '=', ',']).any(|flag| flag == "no-writes");
         let call = ScriptCall { body, keys: &keys, args: &rest[keys.len()..], is_read_only };
-        sandbox.run(&call, draft).map_err(|ErrorReply(why)| ErrorReply(format!("{why} script: {sha}")))
+        sandbox.run(&call, draft).map_err(|error| ErrorReply::new(format!("{} script: {sha}", error.text)))
     }
 
     fn script_subcommand(&self, command: &RedisCommand) -> CommandResult {
@@ -155,7 +155,7 @@ impl Evaluator {
                 self.cache.clear();
                 Ok(OK_REPLY)
             }
-            ("KILL", []) => Err(ErrorReply("NOTBUSY No scripts in execution right now.".into())),
+            ("KILL", []) => Err(ErrorReply::new("NOTBUSY No scripts in execution right now.")),
             (verb, _) => Err(err_reply(format!(
                 "unknown subcommand or wrong arguments for '{verb}': raftmap knows SCRIPT LOAD, EXISTS, FLUSH, KILL"
             ))),

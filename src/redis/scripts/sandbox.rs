@@ -264,7 +264,7 @@ impl LuaInterpreter {
             (true, value) => Ok(reader.read_reply(&value, 0)?),
             (false, LuaValue::String(why)) => match reader.read_text(&why)? {
                 why if why.contains("not enough memory") => Err(out_of_memory_error()),
-                why => Err(ErrorReply(why)),
+                why => Err(ErrorReply::new(why)),
             },
             (false, _) => Err(err_reply("unknown error")),
         })

@@ -46,7 +46,7 @@ impl LuaValueReader<'_> {
             )));
         }
         if let LuaValue::String(text) = table.raw_get("err")? {
-            return Ok(RespReply::Error(ErrorReply(self.read_text(&text)?)));
+            return Ok(RespReply::Error(ErrorReply::new(self.read_text(&text)?)));
         }
         if let LuaValue::String(text) = table.raw_get("ok")? {
             return Ok(RespReply::ScriptStatus(self.read_text(&text)?));
@@ -89,7 +89,7 @@ pub(super) fn to_lua(lua: &Lua, reply: &RespReply) -> LuaResult<LuaValue> {
     match reply {
         RespReply::Status(text) => field("ok", text),
         RespReply::ScriptStatus(text) => field("ok", text),
-        RespReply::Error(ErrorReply(text)) => field("err", text),
+        RespReply::Error(error) => field("err", &error.text),
         RespReply::Integer(number) => Ok(LuaValue::Number(*number as f64)),
         RespReply::Bulk(bytes) => lua.create_string(bytes).map(LuaValue::String),
         RespReply::Nil | RespReply::NilArray => Ok(LuaValue::Boolean(false)),

@@ -23,7 +23,7 @@ impl RedisSession {
                 && user.iter().all(|user| user == "default")
         };
         if !args.split_last().is_some_and(is_right) {
-            return Err(ErrorReply("WRONGPASS invalid username-password pair or user is disabled.".into()));
+            return Err(ErrorReply::new("WRONGPASS invalid username-password pair or user is disabled."));
         }
         self.login_state = LoginState::Authenticated;
         Ok(OK_REPLY)
@@ -34,7 +34,7 @@ impl RedisSession {
             [] => (self.version, args),
             [version, rest @ ..] if version == "2" => (RespVersion::Two, rest),
             [version, rest @ ..] if version == "3" => (RespVersion::Three, rest),
-            _ => return Err(ErrorReply("NOPROTO unsupported protocol version".into())),
+            _ => return Err(ErrorReply::new("NOPROTO unsupported protocol version")),
         };
         while let [option, rest @ ..] = options {
             options = match (upper_case_arg(option).as_str(), rest) {
@@ -49,7 +49,7 @@ impl RedisSession {
             };
         }
         if !self.is_authenticated() {
-            return Err(ErrorReply("NOAUTH HELLO needs AUTH <user> <password> here".into()));
+            return Err(ErrorReply::new("NOAUTH HELLO needs AUTH <user> <password> here"));
         }
         self.version = version;
         Ok(server_info::hello_reply(version, self.id))

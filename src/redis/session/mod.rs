@@ -123,7 +123,7 @@ impl RedisSession {
         match (command.kind, &mut self.multi) {
             (RedisCommandKind::Quit | RedisCommandKind::Reset, _)
             | (RedisCommandKind::Auth | RedisCommandKind::Hello, None) => {}
-            _ if !is_authenticated => return Err(ErrorReply("NOAUTH Authentication required.".into())),
+            _ if !is_authenticated => return Err(ErrorReply::new("NOAUTH Authentication required.")),
             (
                 RedisCommandKind::Subscribe(_) | RedisCommandKind::Unsubscribe(_) | RedisCommandKind::Ping,
                 None,
@@ -273,8 +273,8 @@ impl RedisSession {
         if self.output.len()
             > if self.is_authenticated() { UNREAD_REPLY_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX }
         {
-            self.close_with_error(err_reply(
-                "unknown outcome: too many replies wait to be read, send less at once",
+            self.close_with_error(ErrorReply::unknown_outcome(
+                "too many replies wait to be read, send less at once",
             ));
         }
     }

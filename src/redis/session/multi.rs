@@ -96,15 +96,14 @@ impl RedisSession {
         if !exec.args.is_empty() {
             self.multi = Default::default();
             self.watched = Default::default();
-            return Err(ErrorReply(
-                "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command"
-                    .into(),
+            return Err(ErrorReply::new(
+                "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command",
             ));
         }
         let multi = self.multi.take().ok_or_else(|| err_reply("EXEC without MULTI"))?;
         let watched = std::mem::take(&mut self.watched);
         if multi.is_aborted {
-            return Err(ErrorReply("EXECABORT Transaction discarded because of previous errors.".into()));
+            return Err(ErrorReply::new("EXECABORT Transaction discarded because of previous errors."));
         }
         let Some(mut replies) =
             self.database_unless_refusing_pipeline()?.exec(&multi.commands, &watched, self.end).await?

@@ -118,8 +118,8 @@ impl RedisSession {
     }
 
     /// Starts refusing the rest of the pipeline if the failure is a timeout.
-    pub(super) fn refuse_pipeline_if_timeout(&mut self, ErrorReply(why): &ErrorReply) {
-        if self.is_too_late_to_commit() && (why.contains("TRYAGAIN") || why.contains("unknown outcome")) {
+    pub(super) fn refuse_pipeline_if_timeout(&mut self, error: &ErrorReply) {
+        if self.is_too_late_to_commit() && error.may_be_timeout() {
             self.late_until = Some(Instant::now() + PIPELINE_REFUSAL_TIME_MAX);
             self.server.health.request_check();
         }
@@ -137,9 +137,7 @@ impl RedisSession {
     /// The selected database, for a command that needs the cluster.
     pub(super) fn database_unless_refusing_pipeline(&self) -> Result<&RedisDatabaseStore, ErrorReply> {
         match self.is_refusing_pipeline() {
-            true => {
-                Err(ErrorReply("TRYAGAIN not done: an earlier command of this pipeline timed out".into()))
-            }
+            true => Err(ErrorReply::try_again("an earlier command of this pipeline timed out")),
             false => Ok(self.current_database()),
         }
     }
