@@ -1,24 +1,30 @@
-//! Since when each member has had no connection to this node. A leader knows only whom it has heard in its own term, and so nothing
-//! of a predecessor that died.
+//! Tracks how long each member has had no connection to this node.
+//!
+//! The status page shows how long an unreachable member has been silent. That figure normally comes from the leader.
+//! But a leader knows only whom it has heard in its own term, and so knows nothing about a previous leader that has
+//! died. This node's own observations fill that gap.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 use tokio::time::Instant;
 
+/// When a member was last seen connected to this node.
 #[derive(Clone, Copy, Debug)]
 struct MemberLastSeen {
     at: Instant,
-    /// False: the member has had no connection since `at`, when this node first looked for it.
+    /// Whether the member was connected at `at`. If not, it has never been seen connected, and `at` is when this node
+    /// first looked for it.
     was_connected: bool,
 }
 
-/// When each member of the current configuration was last seen.
+/// When each member of the current configuration was last seen, by node id.
 #[derive(Debug, Default)]
 pub(super) struct Absences(BTreeMap<u64, MemberLastSeen>);
 
 impl Absences {
-    /// Takes every member's id, and whether it is connected now.
+    /// Records which members are connected now. `members` has every member's id, and whether it is connected. A node
+    /// that is no longer listed is forgotten.
     pub(super) fn record_connections(&mut self, members: impl IntoIterator<Item = (u64, bool)>) {
         let seen = |(id, is_connected): (u64, bool)| {
             let earlier = if is_connected { None } else { self.0.get(&id).copied() };
@@ -27,7 +33,8 @@ impl Absences {
         self.0 = members.into_iter().map(seen).collect();
     }
 
-    /// Fills in `silent_s` of an unreachable node, unless the leader knows it. `silent_longer`: it is only a lower bound.
+    /// Adds `silent_s`, the seconds of silence, to the JSON object of an unreachable node, unless the leader has
+    /// already supplied it. Also sets `silent_longer`, which says whether the figure is only a lower bound.
     pub(super) fn add_to_json(&self, node: &mut Value) {
         let seen = node["id"].as_u64().and_then(|id| self.0.get(&id));
         if let Some(seen) = seen

@@ -1,7 +1,12 @@
-//! Accepts and serves connections, within bounds on their number, their memory and the processor time that they can take.
+//! Accepts and serves HTTP connections, within bounds on their number, their memory and the processor time that they
+//! can take.
 //!
-//! A probe opens a connection and sends one request. So at the limit a new connection evicts an old one, an idle one first, and
-//! only a connection's later requests wait in line.
+//! The listener has no authentication, yet no client may keep a health probe from being answered. A probe opens a
+//! connection and sends one request, so two rules favour exactly that:
+//!
+//! - At the limit on connections, a new connection is not refused. It evicts an old one, preferably an idle one.
+//! - The first request of a connection is answered at once. All later requests wait in one line, which limits their
+//!   rate.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -23,33 +28,43 @@ use tokio::time::sleep;
 
 use super::routes::HttpState;
 
+/// The most connections at once, if the limit on open files is high enough.
 const HTTP_CONNECTIONS_MAX: u64 = 128;
-/// Connections get at most this share of the file descriptors. The write-ahead log must never lack one.
+/// Connections get at most the limit on open files divided by this number, because the write-ahead log must never lack
+/// a descriptor.
 const OPEN_FILES_DIVISOR: u64 = 16;
-/// The listener pauses this long after every [`HTTP_ACCEPTS_BETWEEN_PAUSES`] connections.
+/// The pause after each batch of accepted connections. This limits their rate to 2,000 a second.
 const PAUSE_BETWEEN_ACCEPT_BATCHES: Duration = Duration::from_millis(4);
+/// The most connections that are accepted in one batch.
 const HTTP_ACCEPTS_BETWEEN_PAUSES: usize = 8;
-/// Between two requests that wait in line.
+/// The pause for each request that waits in line. This limits such requests to 1,000 a second.
 const PAUSE_BETWEEN_HTTP_REQUESTS: Duration = Duration::from_millis(1);
-/// For a request's head, and so also for an idle connection.
+/// How long a connection may take to send a request's head. This also closes an idle connection.
 const HTTP_HEADER_TIMEOUT: Duration = Duration::from_secs(20);
-/// A longer head, or one with more header fields, gets the status 431.
+/// The longest request head. A longer head gets the status 431.
 const HTTP_HEADER_BYTES_MAX: usize = 32 << 10;
+/// The most header fields in a request. A request with more gets the status 431.
 const HTTP_HEADER_FIELDS_MAX: usize = 100;
 
-/// What a connection is doing.
+/// What a connection is doing, shared between its task and the loop that may evict it.
 #[derive(Default)]
 struct ConnectionActivity {
+    /// Whether the connection has sent its first request.
     has_asked: AtomicBool,
+    /// Whether a response is being prepared. Otherwise the connection counts as idle, even while it waits in line.
     awaits_response: AtomicBool,
 }
 
+/// Accepts connections for ever, and serves each in a task of its own.
 pub(super) async fn accept_connections(socket: ParentOnly<TcpListener>, site: Arc<HttpState>) {
     let mut tasks = JoinSet::new();
     let queue = Arc::new(Mutex::new(()));
+    // The open connections, oldest first.
     let mut open = VecDeque::<(AbortHandle, Arc<ConnectionActivity>)>::new();
+
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let most = (files / OPEN_FILES_DIVISOR).clamp(2, HTTP_CONNECTIONS_MAX) as usize;
+
     loop {
         // The latest connections have had no turn to read their request yet.
         let young = HTTP_ACCEPTS_BETWEEN_PAUSES.min(most / 2);
@@ -68,17 +83,20 @@ pub(super) async fn accept_connections(socket: ParentOnly<TcpListener>, site: Ar
                     task.abort();
                 }
             }
+
             let activity = Arc::new(ConnectionActivity::default());
             open.push_back((
                 tasks.spawn(serve_connection(stream, site.clone(), queue.clone(), activity.clone())),
                 activity,
             ));
         }
+
         sleep(PAUSE_BETWEEN_ACCEPT_BATCHES).await;
         while tasks.try_join_next().is_some() {}
     }
 }
 
+/// Serves the requests of one connection. `queue` is the line in which all connections' later requests wait.
 async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     site: Arc<HttpState>,
@@ -88,16 +106,19 @@ async fn serve_connection(
     let site = &site;
     let queue = &queue;
     let activity = &activity;
+
     let service = service_fn(|request: hyper::Request<_>| async move {
         if activity.has_asked.swap(true, Relaxed) {
             let _turn = queue.lock().await;
             sleep(PAUSE_BETWEEN_HTTP_REQUESTS).await;
         }
+
         activity.awaits_response.store(true, Relaxed);
         let response = site.respond(request.method(), request.uri().path()).await;
         activity.awaits_response.store(false, Relaxed);
         Ok::<_, Infallible>(response)
     });
+
     let mut builder = http1::Builder::new();
     builder
         .timer(TokioTimer::new())

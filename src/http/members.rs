@@ -1,4 +1,7 @@
-//! The rows of the status: this node's own, and those that the other members report.
+//! Collects the status of the cluster's members, for `/status` and `/status/cluster`.
+//!
+//! Each member is described by a *row* ([`NodeStatusRow`]), as in the output of `raftmap status`. This node's row comes
+//! from its own monitor. The other members are asked for their reports over the network, all at once.
 
 use std::time::Duration;
 
@@ -10,9 +13,12 @@ use crate::cluster::{AddressFault, WrongAddress};
 use crate::status::NodeStatusRow;
 use crate::{Address, Error, Monitor, NodeReport, Result, admin, chain};
 
-/// For another member's report.
+/// How long to wait for a member's report from one IP address. A member gets twice this time in all, for resolving its
+/// name and trying its addresses.
 const MEMBER_REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
+/// Returns this node's row. The row shows the node's address in the cluster's configuration, or else the address that
+/// it listens on.
 pub(super) async fn own_status_row(monitor: &Monitor) -> Result<NodeStatusRow> {
     let report = monitor.report().await?;
     let listed = report.members.as_ref().and_then(|members| members.get(members.node)?.address.clone());
@@ -20,11 +26,14 @@ pub(super) async fn own_status_row(monitor: &Monitor) -> Result<NodeStatusRow> {
     Ok(NodeStatusRow::from_report(address.clone(), address, report))
 }
 
-/// This node's id, and a row for it and for each other member that it knows, ordered by id.
+/// Returns this node's id, and the rows of this node and of the other members that it knows, ordered by id. A member
+/// without an address has a row only if a wrong address is known for it.
 pub(super) async fn member_rows(monitor: &Monitor) -> Result<(u64, Vec<NodeStatusRow>)> {
     let own = own_status_row(monitor).await?;
     let mut others = JoinSet::new();
+
     let node = own.members.node;
+
     let mut rows = Vec::new();
     for member in own.members.members.iter().filter(|member| member.id != node) {
         let (id, monitor, Some(address)) = (member.id, monitor.clone(), member.address.clone()) else {
@@ -58,9 +67,11 @@ pub(super) async fn member_rows(monitor: &Monitor) -> Result<(u64, Vec<NodeStatu
     Ok((node, rows.into_iter().map(|(_, row)| row).collect()))
 }
 
-/// The report from the first of a name's addresses that gives one.
+/// Resolves `name`, and returns the report from the first of its addresses that answers. The error describes the last
+/// failure.
 async fn request_report(monitor: &Monitor, name: &Address) -> Result<NodeReport, String> {
     let endpoint = monitor.endpoint.as_ref().ok_or("a private map has no network")?;
+
     let mut why = format!("{name} cannot be resolved");
     for address in lookup_host(name.as_str()).await.into_iter().flatten() {
         match admin::report_via_endpoint(endpoint.clone(), address, MEMBER_REPORT_TIMEOUT).await {

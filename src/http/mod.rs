@@ -22,7 +22,7 @@
 //!
 //! | item | limit |
 //! |---|---|
-//! | connections | 128, or a sixteenth of the open-file limit if that is less: 64 under `ulimit -n 1024`. A further one closes the oldest, an idle one first |
+//! | connections | 128, or a sixteenth of the open-file limit if that is less: 64 under `ulimit -n 1024`. A further connection closes the oldest idle one, or else the oldest |
 //! | new connections | 2,000 a second; others wait |
 //! | requests after a connection's first | 1,000 a second in all; others wait. So a client that polls in a loop does not delay a probe, which opens a new connection |
 //! | a request's head | 32 KiB and 100 fields, or else status 431. It must arrive within 20 s |
@@ -49,7 +49,9 @@ use crate::Monitor;
 #[derive(Debug)]
 pub struct Listener {
     address: SocketAddr,
+    /// The state from which the connections answer requests.
     site: Arc<HttpState>,
+    /// The tasks that accept connections and sample the node's counters. Dropping the set aborts them.
     _tasks: JoinSet<()>,
 }
 
@@ -60,37 +62,42 @@ pub struct Listener {
 pub async fn listen(address: SocketAddr) -> io::Result<Listener> {
     let socket = ParentOnly::open_async(TcpListener::bind(address)).await?;
     let address = socket.local_addr()?;
+
     let site = Arc::new(HttpState::default());
     let mut tasks = JoinSet::new();
     tasks.spawn(connections::accept_connections(socket, site.clone()));
     tasks.spawn(site.clone().sample_periodically());
+
     Ok(Listener { address, site, _tasks: tasks })
 }
 
 impl Listener {
-    /// The address that was bound.
+    /// Returns the address that was bound.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Reports on this node from now on. `None`: the node is loading, as during a restart within the process.
+    /// Makes the listener report on the node of `monitor` from now on. `None` means that the node is loading, as during
+    /// a restart within the process.
     pub fn show(&self, monitor: Option<Monitor>) {
         *lock(&self.site.monitor) = monitor;
     }
 
-    /// Appends the application's own metrics, in the Prometheus text format, to `/metrics`. Replaces an earlier function.
+    /// Appends the application's own metrics to `/metrics`. `text` must return them in the Prometheus text format. A
+    /// second call replaces the function of the first.
     pub fn append_metrics(&self, text: impl Fn() -> String + Send + Sync + 'static) {
         *lock(&self.site.more_metrics) = Some(Arc::new(text));
     }
 
-    /// Passes all that the node responds through `rewording`, by which the command names its flags in place of Rust's options.
+    /// Passes every response that comes from the node through `rewording`. The `raftmap` command uses this so that
+    /// advice names its own flags instead of the library's options.
     #[doc(hidden)]
     pub fn reword_with(&self, rewording: Rewording) {
         *lock(&self.site.rewording) = Some(rewording);
     }
 }
 
-/// Ignores poisoning: each change under these locks is a single step.
+/// Locks a mutex, and ignores poisoning. That is safe because each change under these locks is a single step.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

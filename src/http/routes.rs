@@ -1,4 +1,8 @@
-//! What each path responds. However many clients ask, the node is asked a few times a second at most.
+//! Produces the response for each path of the HTTP listener.
+//!
+//! The status page's files and `/livez` are answered at once. The other paths ([`NodeRoute`]) must ask the node,
+//! through its [`Monitor`]. Their responses are cached for a moment, and concurrent requests share one query. However
+//! many clients ask, the node is thus asked only a few times a second.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -18,20 +22,22 @@ use super::members::{member_rows, own_status_row};
 use crate::status;
 use crate::{Error, Monitor, Result, chain, printable};
 
-/// How long a response is reused.
+/// How long a response from the node is reused.
 const HTTP_RESPONSE_CACHE_TIME: Duration = Duration::from_millis(250);
-/// For the node's part of a response.
+/// How long the node may take to answer a query, before the response says that it is unavailable.
 const NODE_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The metric that has the verdict of `/readyz`, up to its value.
+/// The text of the metric `raftmap_ready` up to its value, which is the verdict of `/readyz`.
 const READINESS_METRIC_TEXT_PREFIX: &str =
     "# HELP raftmap_ready 1 if this node is ready.\n# TYPE raftmap_ready gauge\nraftmap_ready";
 
 const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 const JSON_CONTENT_TYPE: &str = "application/json";
+/// Lets the status page load its own script and style and query this listener, but reach no other server.
 const CONTENT_SECURITY_POLICY_VALUE: &str =
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:";
 
+/// A response, without the headers that all responses share.
 #[derive(Clone, Debug)]
 struct HttpReply(StatusCode, &'static str, Bytes);
 
@@ -40,6 +46,7 @@ impl HttpReply {
         Self(StatusCode::OK, kind, body.into())
     }
 
+    /// Returns a response of one line of plain text, with control characters escaped.
     fn text_line(code: StatusCode, text: impl fmt::Display) -> Self {
         Self(code, TEXT_CONTENT_TYPE, format!("{}\n", printable::escape_controls(&text.to_string())).into())
     }
@@ -52,30 +59,42 @@ impl HttpReply {
 /// The paths whose responses come from the node.
 #[derive(Clone, Copy)]
 enum NodeRoute {
+    /// `/readyz`.
     Readiness,
+    /// `/metrics`.
     Metrics,
+    /// `/status`.
     Status,
+    /// `/status/cluster`.
     Cluster,
 }
 
+/// The latest response to a route and the time at which it was made, or `None` before the first request.
 type CachedResponse = tokio::sync::Mutex<Option<(Instant, HttpReply)>>;
+/// A function that returns the application's own metrics.
 type MoreMetrics = Arc<dyn Fn() -> String + Send + Sync>;
+/// A function that rewrites the advice in a response, so that it names the program's options instead of the library's.
 pub(super) type Rewording = fn(&str) -> Cow<'_, str>;
 
+/// The state that all connections of one listener share.
 #[derive(Default)]
 pub(super) struct HttpState {
-    /// `None` while the node loads.
+    /// The access to the node, or `None` while the node loads.
     pub(super) monitor: Mutex<Option<Monitor>>,
     pub(super) more_metrics: Mutex<Option<MoreMetrics>>,
-    /// Turns the library's advice into that of the program. `None`: it is shown as it is.
+    /// Applied to every response from the node. With `None`, responses are sent as they are.
     pub(super) rewording: Mutex<Option<Rewording>>,
+    /// Recent samples of the node's counters, for the plots of the status page.
     history: Mutex<CounterSampleHistory>,
+    /// When each member was last connected to this node.
     absences: Mutex<Absences>,
-    /// The latest response to each [`NodeRoute`]. Requests wait here while one of them asks the node.
+    /// The latest response to each [`NodeRoute`], indexed by the variant. While one request asks the node, the other
+    /// requests for that route wait for this lock.
     latest: [Arc<CachedResponse>; 4],
 }
 
 impl HttpState {
+    /// Returns the response to a request.
     pub(super) async fn respond(self: &Arc<Self>, method: &Method, path: &str) -> Response<Full<Bytes>> {
         let HttpReply(code, kind, body) = match path {
             _ if method != Method::GET && method != Method::HEAD => {
@@ -97,6 +116,7 @@ impl HttpState {
                 "no such path: try /, /livez, /readyz, /metrics or /status",
             ),
         };
+
         let mut response = Response::new(Full::new(body));
         *response.status_mut() = code;
         let headers = [
@@ -114,15 +134,19 @@ impl HttpState {
         lock(&self.monitor).clone()
     }
 
+    /// Returns the response for a route that needs the node: from the cache if that is fresh, or else from a new query.
     async fn cached_reply(self: &Arc<Self>, query: NodeRoute) -> HttpReply {
         let Some(monitor) = self.monitor() else {
             return HttpReply::unavailable("the node is loading its data directory");
         };
+
         let mut latest = self.latest[query as usize].clone().lock_owned().await;
         if let Some((_, reply)) = latest.as_ref().filter(|(at, _)| at.elapsed() < HTTP_RESPONSE_CACHE_TIME) {
             return reply.clone();
         }
-        // In a task of its own: if it ended with this connection, the next request would start over.
+
+        // Query in a task of its own, which holds the lock. If the query ended with this connection, a client that
+        // disconnects early would make the next request start over.
         let site = self.clone();
         let refreshed = tokio::spawn(async move {
             let reply = match timeout(NODE_QUERY_TIMEOUT, site.query_node(query, &monitor)).await {
@@ -136,6 +160,7 @@ impl HttpState {
         refreshed.await.unwrap_or_else(HttpReply::unavailable)
     }
 
+    /// Applies the program's rewording, if there is one, to the body of a response.
     fn reword(&self, reply: HttpReply) -> HttpReply {
         let HttpReply(code, kind, body) = &reply;
         match (*lock(&self.rewording), std::str::from_utf8(body)) {
@@ -172,6 +197,7 @@ impl HttpState {
                 let (rows, verdict) = tokio::try_join!(member_rows(monitor), monitor.readiness())?;
                 let mut object = status::status_json(&rows.1);
                 (object["node"], object["history"]) = (rows.0.into(), lock(&self.history).to_json());
+
                 let nodes = object["nodes"].as_array_mut().into_iter().flatten();
                 for node in nodes {
                     lock(&self.absences).add_to_json(node);
@@ -183,6 +209,7 @@ impl HttpState {
         Ok(HttpReply::ok(JSON_CONTENT_TYPE, format!("{}\n", printable::escape_controls(&object.to_string()))))
     }
 
+    /// Samples the node's counters and connections for ever, whether or not anyone has the status page open.
     pub(super) async fn sample_periodically(self: Arc<Self>) {
         loop {
             sleep(history::COUNTER_SAMPLE_INTERVAL).await;

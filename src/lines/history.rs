@@ -1,8 +1,21 @@
-//! A history: one operation per line, with the fields `client`, `operation`, `key`, `value`, `invoked_ns`,
-//! `returned_ns`, `result` and `index`. `raftmap check --help` describes them.
+//! Reads and writes histories: the operations that clients have performed, which the linearizability checker examines.
 //!
-//! Bytes that are not UTF-8 are written as base64, under a field name with the suffix `_base64`. A recorder that must not lose an
-//! operation writes its line twice, before sending and once the outcome is known; `client` and `invoked_ns` pair the two.
+//! Each line is one operation, with the fields `client`, `operation`, `key`, `value`, `invoked_ns`, `returned_ns`,
+//! `result` and `index`. `raftmap check --help` describes them. Bytes that are not UTF-8 are written as base64, under a
+//! field name with the suffix `_base64`.
+//!
+//! A recorder that must not lose an operation, even if it crashes, writes two lines for it. The *invocation line* is
+//! written before the request is sent, and has no result. The second line follows once the outcome is known:
+//!
+//! ```text
+//! {"client":3,"operation":"put","key":"k","value":"x","invoked_ns":10}
+//! {"client":3,"operation":"put","key":"k","value":"x","invoked_ns":10,"returned_ns":20,"result":{"version":7}}
+//! ```
+//!
+//! The reader merges the two by `client` and `invoked_ns`. Without a second line, the outcome stays unknown.
+//!
+//! To save memory, an operation holds only a fingerprint of its value. The exception is each key's *final read*, its
+//! newest get, whose full value shows the checker the order of all appends.
 
 use std::collections::BTreeMap;
 use std::io::BufRead;
@@ -16,12 +29,13 @@ use crate::check::{Call, KeyId, Operation, OperationHistory, Outcome, Reply, Val
 /// The maximum number of operations read from one file, at about 100 bytes of memory each.
 const HISTORY_OPERATIONS_MAX: usize = 20_000_000;
 
-/// An operation's line, without the newline. `value` is the value to write, or the value that a get read.
+/// Returns an operation's line, without the newline. `value` is the value to write, or the value that a get has read.
 pub fn operation_to_json_line(operation: &Operation, key: &[u8], value: Option<&[u8]>) -> String {
     let mut object = Map::new();
     object.insert("client".into(), operation.client.into());
     object.insert("operation".into(), call_name(operation.call).into());
     insert_bytes_field(&mut object, "key", key);
+
     match operation.call {
         Call::Put(_) | Call::Append(_) => insert_bytes_field(&mut object, "value", value.unwrap_or_default()),
         Call::Compare { version, .. } => {
@@ -29,6 +43,7 @@ pub fn operation_to_json_line(operation: &Operation, key: &[u8], value: Option<&
         }
         Call::Delete | Call::Get => drop(object.insert("value".into(), Value::Null)),
     }
+
     object.insert("invoked_ns".into(), operation.invoked_ns.into());
     object.insert("returned_ns".into(), json!(operation.returned_ns()));
     object.insert("result".into(), outcome_json(operation.outcome, value.unwrap_or_default()));
@@ -46,6 +61,7 @@ fn call_name(call: Call) -> &'static str {
     }
 }
 
+/// Returns an object with a version and a value, as the argument of a compare and the result of a get have them.
 fn versioned_json(version: u64, value: &[u8]) -> Value {
     let mut object = Map::new();
     object.insert("version".into(), version.into());
@@ -53,6 +69,7 @@ fn versioned_json(version: u64, value: &[u8]) -> Value {
     object.into()
 }
 
+/// Returns the field `result`, which is null if the outcome is unknown. `value` is what a get has read.
 fn outcome_json(outcome: Outcome, value: &[u8]) -> Value {
     match outcome {
         Outcome::Unknown => Value::Null,
@@ -67,7 +84,7 @@ fn outcome_json(outcome: Outcome, value: &[u8]) -> Value {
     }
 }
 
-/// Reads a history. The newest get of each key is recorded as its last get.
+/// Reads a whole history. The newest get of each key is recorded as that key's final read.
 ///
 /// # Errors
 /// The first invalid line, and what is wrong with it.
@@ -77,11 +94,13 @@ pub fn read_history(input: impl BufRead) -> Result<OperationHistory, LineError> 
     Ok(whole)
 }
 
-/// Reads a history that is too large for memory in parts. `part` maps a key to its part. Once more than `open` parts are open,
-/// the lowest is closed and passed to `done`; the rest follow at the end.
+/// Reads a history that is too large for memory, and passes it to `done` in parts.
+///
+/// `part` maps a key to the number of its part. At most `open` parts are kept in memory: when a further part begins,
+/// the part with the lowest number is closed and passed to `done`. The remaining parts follow at the end of the input.
 ///
 /// # Errors
-/// As [`read_history`], and for an operation in a part that is already closed.
+/// The errors of [`read_history`]. It is also an error if an operation belongs to a part that is already closed.
 pub fn read_partitioned_history(
     mut input: impl BufRead,
     part: impl Fn(&[u8]) -> u64,
@@ -91,6 +110,7 @@ pub fn read_partitioned_history(
     let mut readers = BTreeMap::<u64, HistoryParser>::new();
     let mut over = 0;
     let mut bytes = Vec::new();
+
     for line in 1.. {
         let error = |reason: String| LineError { line, reason };
         if !next_line(&mut input, &mut bytes).map_err(error)? {
@@ -99,14 +119,17 @@ pub fn read_partitioned_history(
         if bytes.trim_ascii().is_empty() {
             continue;
         }
+
         let raw: UnvalidatedHistoryLine = serde_json::from_slice(strip_byte_order_mark(line, &bytes))
             .map_err(|cause| error(describe_json_error(&cause, &bytes)))?;
         let key = decode_bytes_field("key", raw.key.as_deref(), raw.key_base64.as_deref()).map_err(error)?;
+
         let part = part(&key);
         if part < over {
             return Err(error(format!("belongs to part {part}, which is already closed")));
         }
         readers.entry(part).or_default().add_line(line, &raw, &key).map_err(error)?;
+
         if readers.len() > open
             && let Some((first, reader)) = readers.pop_first()
         {
@@ -114,12 +137,14 @@ pub fn read_partitioned_history(
             done(reader.finish());
         }
     }
+
     for reader in readers.into_values() {
         done(reader.finish());
     }
     Ok(())
 }
 
+/// Describes why the line `bytes` is not valid JSON. An unfinished last line gets advice of its own.
 fn describe_json_error(cause: &serde_json::Error, bytes: &[u8]) -> String {
     if cause.is_eof() && !bytes.ends_with(b"\n") {
         return "is cut off, as if its writer had stopped: remove it to check the other lines".into();
@@ -143,25 +168,28 @@ struct UnvalidatedHistoryLine {
     index: Option<u64>,
 }
 
-/// How recent a get's result is: (log index, version, invocation time).
+/// How recent a get's result is. Gets are compared by log index, then by the version found, then by invocation time.
 type Recency = (u64, u64, u64);
 
+/// Builds one history, or one part of a history, from its lines.
 #[derive(Default)]
 struct HistoryParser {
     history: OperationHistory,
     /// For each key: the recency, position and value of its newest get.
     newest: BTreeMap<KeyId, (Recency, usize, Vec<u8>)>,
-    /// Operations without an outcome so far, by client and invocation time.
+    /// The position in the history of each operation that has no outcome so far, by client and invocation time.
     open: BTreeMap<(u32, u64), usize>,
 }
 
 impl HistoryParser {
+    /// Validates the line with the number `line`, and adds its operation. `key` is the line's decoded key.
     fn add_line(&mut self, line: usize, raw: &UnvalidatedHistoryLine, key: &[u8]) -> Result<(), String> {
         if self.history.len() >= HISTORY_OPERATIONS_MAX {
             return Err(format!(
                 "is beyond the {HISTORY_OPERATIONS_MAX} operations that can be checked at once"
             ));
         }
+
         let number = u32::try_from(line).map_err(|_| "has too high a number".to_owned())?;
         let (outcome, seen) = parse_outcome(raw)?;
         let operation = Operation {
@@ -173,6 +201,7 @@ impl HistoryParser {
             outcome,
         };
         check_result_matches_operation(&operation)?;
+
         let position = self.record_operation(operation);
         if operation.call == Call::Get && operation.reply().is_some() {
             self.track_newest_get(position, operation, seen);
@@ -180,7 +209,8 @@ impl HistoryParser {
         Ok(())
     }
 
-    /// Records the operation and returns its position, which is that of its invocation line if it had one.
+    /// Adds an operation to the history, or completes the entry that its invocation line has made. Returns the
+    /// operation's position in the history.
     fn record_operation(&mut self, operation: Operation) -> usize {
         let name = (operation.client, operation.invoked_ns);
         let is_its_begin = |position: &usize| {
@@ -201,6 +231,7 @@ impl HistoryParser {
         begun
     }
 
+    /// Remembers a completed get if it is the newest of its key. `seen` is the value that it read.
     fn track_newest_get(&mut self, position: usize, operation: Operation, seen: Vec<u8>) {
         let version = if let Some(Reply::Found { version, .. }) = operation.reply() { version } else { 0 };
         let age = (operation.log_index().unwrap_or(0), version, operation.invoked_ns);
@@ -209,6 +240,7 @@ impl HistoryParser {
         }
     }
 
+    /// Marks the final read of each key, and returns the history.
     fn finish(mut self) -> OperationHistory {
         for (_, position, value) in self.newest.into_values() {
             self.history.set_final_read(position, value);
@@ -217,12 +249,14 @@ impl HistoryParser {
     }
 }
 
+/// Returns what the line's client has asked for.
 fn parse_call(raw: &UnvalidatedHistoryLine) -> Result<Call, String> {
     let value = || {
         let text = raw.value.as_ref().and_then(Value::as_str);
         decode_bytes_field("value", text, raw.value_base64.as_deref())
             .map(|bytes| ValueFingerprint::of(&bytes))
     };
+
     match raw.operation.as_str() {
         "put" => Ok(Call::Put(value()?)),
         "append" => Ok(Call::Append(value()?)),
@@ -248,12 +282,13 @@ fn parse_version_field(object: &Map<String, Value>) -> Result<u64, String> {
         .ok_or_else(|| "has no `version` where one is required".into())
 }
 
+/// Returns the bytes of an object's field `value` or `value_base64`.
 fn parse_history_value_field(object: &Map<String, Value>) -> Result<Vec<u8>, String> {
     let text = |name| object.get(name).and_then(Value::as_str);
     decode_bytes_field("value", text("value"), text("value_base64"))
 }
 
-/// The outcome, and the bytes that a get read.
+/// Returns the line's outcome, and the value that a get has read. That value is empty for any other outcome.
 fn parse_outcome(raw: &UnvalidatedHistoryLine) -> Result<(Outcome, Vec<u8>), String> {
     let (result, returned_ns) = match (&raw.result, raw.returned_ns) {
         (None, None) => return Ok((Outcome::Unknown, Vec::new())),
@@ -263,14 +298,18 @@ fn parse_outcome(raw: &UnvalidatedHistoryLine) -> Result<(Outcome, Vec<u8>), Str
             return Err("has one of `returned_ns` and `result` and not the other".into());
         }
     };
+
     if result == "refused" {
         return Ok((Outcome::Refused { returned_ns }, Vec::new()));
     }
+
     let object = result.as_object().ok_or_else(|| format!("`{result}` is not a result"))?;
     let (reply, seen) = parse_reply(&raw.operation, object)?;
     Ok((Outcome::Done { returned_ns, index: raw.index.unwrap_or(0), reply }, seen))
 }
 
+/// Parses the `result` of a completed operation, whose fields show the kind of reply. Also returns the value that a get
+/// has read, or else an empty value.
 fn parse_reply(operation: &str, object: &Map<String, Value>) -> Result<(Reply, Vec<u8>), String> {
     let nothing = |reply| Ok((reply, Vec::new()));
     if let Some(current) = object.get("mismatch").and_then(Value::as_u64) {
@@ -279,6 +318,8 @@ fn parse_reply(operation: &str, object: &Map<String, Value>) -> Result<(Reply, V
     if let Some(existed) = object.get("existed").and_then(Value::as_bool) {
         return nothing(Reply::Deleted { existed });
     }
+
+    // The remaining replies all have a version.
     let version = parse_version_field(object)?;
     if operation != "get" {
         return nothing(Reply::Stored { version });

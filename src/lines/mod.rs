@@ -1,6 +1,14 @@
-//! JSON Lines files: one object per line, tolerating the variations that editors and other systems introduce.
+//! Reads and writes the JSON Lines files of the `raftmap` command, which have one JSON object per line.
 //!
-//! Bytes that are not UTF-8 are written as base64, under a field name with the suffix `_base64`.
+//! There are three formats:
+//!
+//! - `pairs`: an export of a map's keys and values.
+//! - `parts`: the conditions and steps of one transaction.
+//! - `history`: the operations that clients have performed, for the linearizability checker.
+//!
+//! This module has what they share. The readers tolerate what editors and other systems introduce: a byte order mark,
+//! CRLF and empty lines. Keys and values are arbitrary bytes, but JSON strings are Unicode. Bytes that are not UTF-8
+//! are therefore written as base64, under a field name with the suffix `_base64`.
 
 mod history;
 pub mod pairs;
@@ -15,10 +23,10 @@ use serde_json::{Map, Value};
 
 pub use self::history::{operation_to_json_line, read_history, read_partitioned_history};
 
-/// The maximum line length: the largest value with every byte escaped as six, plus a margin.
+/// The longest line. It holds the largest value, 1 MiB, even if each byte is escaped as `\u00XX`, plus a margin.
 const LINE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Inserts `bytes` into a JSON object, under `name` or `name_base64`.
+/// Inserts `bytes` into a JSON object: as text under `name` if they are UTF-8, or else as base64 under `name_base64`.
 pub fn insert_bytes_field(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), Value::from(text)),
@@ -26,10 +34,12 @@ pub fn insert_bytes_field(object: &mut Map<String, Value>, name: &str, bytes: &[
     };
 }
 
-/// Why a file is refused.
+/// Why a file is refused, and at which line.
 #[derive(Debug)]
 pub struct LineError {
+    /// The line number, from 1.
     line: usize,
+    /// What is wrong, worded to follow the line number, as in "has no `key`".
     reason: String,
 }
 
@@ -39,23 +49,26 @@ impl fmt::Display for LineError {
     }
 }
 
-/// Reads one line into `bytes`; `false` at the end of the input.
+/// Replaces `bytes` with the next line, including its line break. Returns `false` at the end of the input.
 fn next_line(input: &mut impl BufRead, bytes: &mut Vec<u8>) -> Result<bool, String> {
     bytes.clear();
     let mut limited = std::io::Read::take(input, LINE_BYTES_MAX as u64 + 1);
     limited.read_until(b'\n', bytes).map_err(|error| format!("cannot be read: {error}"))?;
+
     if bytes.len() > LINE_BYTES_MAX {
         return Err(format!("is longer than {LINE_BYTES_MAX} bytes"));
     }
     Ok(!bytes.is_empty())
 }
 
-/// Strips the byte order mark that some editors put at the start of a file.
+/// Strips the byte order mark that some editors put at the start of a file. Only line number 1 can have it.
 fn strip_byte_order_mark(line: usize, bytes: &[u8]) -> &[u8] {
     let marked = if line == 1 { bytes.strip_prefix("\u{feff}".as_bytes()) } else { None };
     marked.unwrap_or(bytes)
 }
 
+/// Returns the bytes of the field `name`. A line must give exactly one of the field's two forms: `text` is the value of
+/// `name`, and `base64` the value of `name_base64`.
 fn decode_bytes_field(name: &str, text: Option<&str>, base64: Option<&str>) -> Result<Vec<u8>, String> {
     match (text, base64) {
         (Some(text), None) => Ok(text.into()),

@@ -1,5 +1,17 @@
-//! The export format: one pair per line, with `key`, `value`, `version` and the remaining TTL as `for_ms`, then a trailer line
-//! with the number of pairs. A file without the trailer is truncated.
+//! The format of `raftmap export` and `raftmap import`: a map's pairs, one per line.
+//!
+//! ```text
+//! {"key":"color","value":"green","version":7}
+//! {"key":"code","value":"4711","version":9,"for_ms":60000}
+//! {"pairs":2,"index":9}
+//! ```
+//!
+//! `version` is the log index of the key's last change, and `for_ms` its remaining TTL. The last line is the *trailer*.
+//! It has the number of pairs, and the log index at which they were read. A file without a trailer is truncated.
+//! Several exports may be concatenated, and each trailer then counts the pairs since the previous one.
+//!
+//! [`ExportReader`] reads this format. It also accepts lines with *foreign* pairs, which were exported by etcd or
+//! Consul.
 
 use std::io::BufRead;
 use std::num::NonZeroU64;
@@ -19,24 +31,26 @@ const EXAMPLE_PAIR_LINE: &str = r#"a line has one pair: {"key":"color","value":"
 const EXPORT_LINE_FIELDS: [&str; 8] =
     ["key", "key_base64", "value", "value_base64", "version", "for_ms", "pairs", "index"];
 
-/// A pair as an object.
+/// Returns the JSON object of one pair. A TTL is written as at least 1 ms, because the format does not allow 0.
 pub fn pair_to_json(key: &[u8], value: &[u8], version: u64, ttl: Option<Duration>) -> Value {
     let mut object = Map::new();
     insert_bytes_field(&mut object, "key", key);
     insert_bytes_field(&mut object, "value", value);
     object.insert("version".into(), version.into());
+
     if let Some(ttl) = ttl {
         object.insert("for_ms".into(), u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1).into());
     }
+
     object.into()
 }
 
-/// The trailer for `pairs` pairs, which were read at the applied index `index` or later.
+/// Returns the trailer for `pairs` pairs, which were read at the applied index `index` or later.
 pub fn export_trailer_json(pairs: u64, index: u64) -> Value {
     json!({ "pairs": pairs, "index": index })
 }
 
-/// A line of a file of pairs.
+/// A pair that was read from a file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ImportedPair {
     /// The line number, from 1.
@@ -45,18 +59,22 @@ pub struct ImportedPair {
     pub key: Vec<u8>,
     /// The value.
     pub value: Vec<u8>,
-    /// What is left of its TTL.
+    /// The remaining TTL, or `None` if the key does not expire.
     pub ttl: Option<Duration>,
-    /// Its version in the cluster that it was exported from; 0 if it has none.
+    /// The key's version in the cluster that it was exported from, or 0 if the file gives none.
     pub version: u64,
 }
 
-/// Whether a file that starts with `head` is meant to be in this format: its first line has a key or a value, or is a trailer. A
-/// pair spread over several lines also counts, so that it is refused rather than imported as one pair per field.
+/// Returns whether a file that starts with the bytes `head` is meant to be in this format: its first line has a key or
+/// a value, or is a trailer.
+///
+/// A pair that is spread over several lines also counts. The reader then refuses the file, which would otherwise be
+/// taken for a single JSON object, and imported as one pair per field.
 pub fn starts_like_export(head: &[u8]) -> bool {
     let head = String::from_utf8_lossy(strip_byte_order_mark(1, head));
     let Some(members) = head.trim_start().strip_prefix('{') else { return false };
     let line = members.lines().next().unwrap_or_default();
+
     let Ok(object) = serde_json::from_str::<Map<String, Value>>(&format!("{{{line}")) else {
         let first = members.trim_start().strip_prefix('"').and_then(|rest| rest.split_once('"'));
         let is_one_line = !line.trim().is_empty();
@@ -77,8 +95,9 @@ pub fn starts_like_export(head: &[u8]) -> bool {
             && object.keys().all(|name| EXPORT_LINE_FIELDS.contains(&name.as_str()))
 }
 
-/// A pair as etcd or Consul export it. Their values are base64, and so are etcd's keys. The capitalized names are
-/// those of Consul's HTTP API.
+/// A pair as etcd or Consul export it. Both encode values as base64, and etcd also encodes keys.
+///
+/// The capitalized names are those of Consul's HTTP API. The fields that begin with `_` are accepted and ignored.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ForeignPair {
@@ -86,9 +105,12 @@ pub struct ForeignPair {
     key: String,
     #[serde(alias = "Value")]
     value: Option<String>,
+    /// Consul's number for an application's own use. Its presence marks the pair as Consul's.
     #[serde(alias = "Flags")]
     flags: Option<u64>,
+    /// etcd's revision of the key. Only its presence matters, which marks the pair as etcd's.
     mod_revision: Option<IgnoredAny>,
+    /// The id of the key's lease in etcd, as a number or a text. 0 means no lease.
     lease: Option<Value>,
     #[serde(alias = "Namespace")]
     namespace: Option<String>,
@@ -103,7 +125,8 @@ pub struct ForeignPair {
 }
 
 impl ForeignPair {
-    /// The key and value. A lease or flags are dropped if `lossy` is set, and refused otherwise.
+    /// Returns the decoded key and value. raftmap cannot store etcd's lease or Consul's flags: they are dropped if
+    /// `lossy` is set, and make the pair an error otherwise.
     ///
     /// # Errors
     /// A message that says what is wrong with the pair.
@@ -111,6 +134,7 @@ impl ForeignPair {
         let decode = |name, text: &str| {
             STANDARD.decode(text).map_err(|error| format!("`{name}` is not base64: {error}"))
         };
+
         let key = match (self.mod_revision, self.flags) {
             (Some(_), None) => decode("key", &self.key)?,
             (None, Some(_)) => self.key.into(),
@@ -120,6 +144,7 @@ impl ForeignPair {
                     .into());
             }
         };
+
         if !lossy && self.lease.is_some_and(|lease| lease != 0 && lease != "0") {
             return Err(
                 "has an etcd lease, whose TTL is not in the export; --lossy stores it without a TTL".into()
@@ -130,22 +155,25 @@ impl ForeignPair {
                 "has Consul flags, which raftmap does not support; --lossy stores it without them".into()
             );
         }
+
         Ok((key, decode("value", self.value.as_deref().unwrap_or_default())?))
     }
 }
 
-/// Decodes the pairs of one export of etcd or Consul, and checks what no single pair shows.
+/// Decodes the pairs of one export of etcd or Consul, and checks the properties that concern several pairs.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct ForeignExportDecoder {
-    /// Consul's partition and namespace of the first pair.
+    /// Consul's partition and namespace of the first pair, as `partition/namespace`. Keys of different scopes could
+    /// collide in one map.
     scope: Option<String>,
-    /// `None` before the first pair.
+    /// Whether all pairs so far are etcd's and lack a value. `None` before the first pair.
     has_only_keys: Option<bool>,
-    /// The program that the export is known to be for. Without it, each pair must show that by its fields.
+    /// The program that the export is known to come from. If `None`, each pair must show that by its fields.
     source: Option<ForeignSource>,
 }
 
+/// A program whose exports can be imported.
 #[derive(Clone, Copy, Debug)]
 enum ForeignSource {
     Etcd,
@@ -163,10 +191,11 @@ impl ForeignExportDecoder {
         Self { source: Some(ForeignSource::Consul), ..Self::default() }
     }
 
-    /// The next key and value, as [`ForeignPair::decode_key_and_value`] gives them.
+    /// Returns the key and the value of the export's next pair, as [`ForeignPair::decode_key_and_value`] does.
     ///
     /// # Errors
-    /// Those of [`ForeignPair::decode_key_and_value`]. Unless `lossy` is set, also a pair from another Consul namespace than the first.
+    /// The errors of [`ForeignPair::decode_key_and_value`]. Unless `lossy` is set, it is also an error if the pair is
+    /// from another Consul partition or namespace than the first pair.
     pub fn decode_next_pair(
         &mut self,
         mut pair: ForeignPair,
@@ -191,35 +220,40 @@ impl ForeignExportDecoder {
                  --lossy merges them"
             ));
         }
+
         *self.has_only_keys.get_or_insert(true) &= pair.mod_revision.is_some() && pair.value.is_none();
         pair.decode_key_and_value(lossy)
     }
 
-    /// Whether there were pairs, all of etcd and without a value. That is what `etcdctl get --keys-only` prints, and also how
-    /// etcd exports values that are all empty.
+    /// Returns whether there were pairs, and all of them were etcd's and lacked a value. That is what
+    /// `etcdctl get --keys-only` prints, but also how etcd exports values that are all empty.
     pub fn is_keys_only_export(&self) -> bool {
         self.has_only_keys == Some(true)
     }
 }
 
-/// Reads pairs, a line at a time.
+/// An iterator over the pairs of an export, which reads one line at a time. After the last pair,
+/// [`Self::has_read_trailer`] tells whether the file was complete.
 pub struct ExportReader<R> {
     input: R,
+    /// The current line.
     bytes: Vec<u8>,
+    /// The number of the current line, from 1.
     line: usize,
-    /// Pairs since the last trailer.
+    /// The number of pairs since the last trailer.
     counted: u64,
+    /// Whether a trailer has been read, and no pair after it.
     whole: bool,
-    /// Lines may have been removed, so the trailer's count is not checked.
+    /// Whether lines may have been removed on purpose, so that the trailer's count is not checked.
     partial: bool,
-    /// See [`ForeignPair::decode_key_and_value`].
+    /// Whether a foreign pair's lease or flags are dropped instead of refused.
     lossy: bool,
     foreign: ForeignExportDecoder,
-    /// The highest `index` of any trailer.
+    /// The highest `index` of any trailer so far.
     index: u64,
 }
 
-/// A line's JSON fields, before validation.
+/// A line's JSON fields, before validation. A line with the field `pairs` is a trailer.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct UnvalidatedExportLine {
@@ -234,7 +268,7 @@ struct UnvalidatedExportLine {
 }
 
 impl<R: BufRead> ExportReader<R> {
-    /// Begins at the first line.
+    /// Returns a reader that begins at the first line of `input`.
     pub fn new(input: R) -> Self {
         Self {
             input,
@@ -249,38 +283,42 @@ impl<R: BufRead> ExportReader<R> {
         }
     }
 
-    /// Accepts the pairs even if a trailer gives a different count.
+    /// If `partial` is set, accepts the pairs even if a trailer gives a different count.
     #[must_use]
     pub fn allow_count_mismatch(self, partial: bool) -> Self {
         Self { partial, ..self }
     }
 
-    /// Accepts etcd and Consul lines, dropping their leases and flags.
+    /// If `lossy` is set, accepts pairs of etcd and Consul that have leases or flags, and drops those.
     #[must_use]
     pub fn allow_dropping_metadata(self, lossy: bool) -> Self {
         Self { lossy, ..self }
     }
 
-    /// How many lines were read.
+    /// Returns the number of lines that were read.
     pub fn lines_read(&self) -> usize {
         self.line
     }
 
-    /// Whether the last line read was a trailer, which marks the file as complete.
+    /// Returns whether a trailer has followed the last pair, which marks the file as complete.
     pub fn has_read_trailer(&self) -> bool {
         self.whole
     }
 
-    /// The log index that the exporting cluster had reached, as the trailers so far give it; 0 if none does.
+    /// Returns the log index that the exporting cluster had reached, according to the trailers so far, or 0 if no
+    /// trailer has given an index.
     pub fn log_index_from_trailers(&self) -> u64 {
         self.index
     }
 
-    /// See [`ForeignExportDecoder::is_keys_only_export`]; lines in raftmap's own format do not count.
+    /// Returns [`ForeignExportDecoder::is_keys_only_export`] for the foreign pairs so far. Lines in raftmap's own
+    /// format do not count.
     pub fn is_keys_only_export(&self) -> bool {
         self.foreign.is_keys_only_export()
     }
 
+    /// Returns the next pair, or `None` at the end of the input. Trailers are checked and skipped. An error concerns
+    /// the line `self.line`.
     fn read(&mut self) -> Result<Option<ImportedPair>, String> {
         while next_line(&mut self.input, &mut self.bytes).inspect_err(|_| self.line += 1)? {
             self.line += 1;
@@ -292,8 +330,10 @@ impl<R: BufRead> ExportReader<R> {
                 return Err("is a backup: `raftmap export --from` converts it to JSON lines".into());
             }
             std::str::from_utf8(text).map_err(|_| "is not UTF-8: save the file with that encoding")?;
+
             let raw: UnvalidatedExportLine = match serde_json::from_slice(text) {
                 Ok(raw) => raw,
+                // A line that is not in raftmap's format may be etcd's or Consul's.
                 Err(error) => {
                     let foreign = serde_json::from_slice::<ForeignPair>(text).ok();
                     let foreign =
@@ -304,6 +344,7 @@ impl<R: BufRead> ExportReader<R> {
                     return Ok(Some(self.count_and_build_pair(key, value, None)));
                 }
             };
+
             if let Some(declared) = raw.pairs {
                 if raw.key.is_some() || raw.key_base64.is_some() {
                     return Err("has both a key and `pairs`: the count has a line of its own".into());
@@ -312,6 +353,7 @@ impl<R: BufRead> ExportReader<R> {
                 self.index = self.index.max(raw.index.and_then(|index| index.as_u64()).unwrap_or(0));
                 continue;
             }
+
             let key = decode_bytes_field("key", raw.key.as_deref(), raw.key_base64.as_deref())?;
             let value = decode_bytes_field("value", raw.value.as_deref(), raw.value_base64.as_deref())?;
             let version = raw.version.and_then(|version| version.as_u64()).unwrap_or(0);
@@ -320,6 +362,7 @@ impl<R: BufRead> ExportReader<R> {
         Ok(None)
     }
 
+    /// Counts a pair towards the next trailer, and returns it without a version.
     fn count_and_build_pair(
         &mut self,
         key: Vec<u8>,
@@ -328,6 +371,7 @@ impl<R: BufRead> ExportReader<R> {
     ) -> ImportedPair {
         self.counted += 1;
         self.whole = false;
+
         ImportedPair {
             line: self.line,
             key,
@@ -337,21 +381,25 @@ impl<R: BufRead> ExportReader<R> {
         }
     }
 
+    /// Checks a trailer's count, `declared`, against the pairs since the previous trailer, and marks the file as
+    /// complete.
     fn check_trailer_pair_count(&mut self, declared: &Value) -> Result<(), String> {
         let counted = std::mem::take(&mut self.counted);
-        // Spreadsheets and scripts write 3 as 3.0, or as a text.
+
+        // Spreadsheets and scripts may have rewritten 3 as 3.0, or as a text.
         let number = declared.as_str().map_or_else(|| declared.to_string(), str::to_owned);
         if !self.partial && number.strip_suffix(".0").unwrap_or(&number) != counted.to_string() {
             return Err(format!(
                 "the count in this line is {declared} pairs, but {counted} precede it: the file was cut or edited, see --partial"
             ));
         }
+
         self.whole = true;
         Ok(())
     }
 }
 
-/// Omits serde's line number, because the caller reports the line.
+/// Describes a malformed line. This leaves out serde's line number, because the caller reports the line of the file.
 fn describe_json_error(error: &serde_json::Error) -> String {
     let message = error.to_string();
     let reason = message.split(" at line ").next().unwrap_or_default();

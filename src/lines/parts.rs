@@ -1,4 +1,14 @@
-//! The conditions and steps of a transaction, one per line.
+//! Reads a transaction from a JSON Lines file, for `raftmap transact`.
+//!
+//! Each line is one *clause*: a condition, which has the field `when`, or a step, which has the field `do`. The steps
+//! are applied only if all conditions hold. This file changes a key if it is still at version 7:
+//!
+//! ```text
+//! {"when":"at","key":"color","version":7}
+//! {"do":"put","key":"color","value":"green","for_ms":60000}
+//! ```
+//!
+//! A key's *version* is the log index of its last change, and `for_ms` is a TTL in milliseconds.
 
 use std::io::BufRead;
 use std::num::NonZeroU64;
@@ -14,32 +24,33 @@ const EXAMPLE_TRANSACTION_LINE: &str = r#"a line has one part: {"do":"put","key"
 /// The maximum total size of a transaction's keys and values in any cluster: the longest key plus the longest value.
 pub const TRANSACTION_INPUT_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 
-/// A condition or a step, with its argument.
+/// A condition or a step, with its argument. The key that it applies to is in [`ClauseLine`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Clause {
-    /// The key has this version.
+    /// Condition: the key has this version. Version 0 means that the key is absent.
     At(u64),
-    /// The key exists.
+    /// Condition: the key exists.
     Present,
-    /// The key has this value.
+    /// Condition: the key has this value.
     Holds(Vec<u8>),
-    /// Store a value.
+    /// Step: store this value.
     Put(Vec<u8>),
-    /// Append to a value.
+    /// Step: append these bytes to the key's value.
     Append(Vec<u8>),
-    /// Remove the key.
+    /// Step: remove the key.
     Delete,
-    /// Add to a number.
+    /// Step: add this amount to the key's number.
     Add(i64),
-    /// Store a value under a new key that begins with this one.
+    /// Step: store this value under a new key, which begins with the line's key.
     Insert(Vec<u8>),
-    /// Remove all keys that begin with this one.
+    /// Step: remove all keys that begin with the line's key.
     Clear,
-    /// Set the key's TTL.
+    /// Step: set the key's TTL.
     Touch,
 }
 
 impl Clause {
+    /// Returns the value that the clause carries, which is empty for a clause without one.
     fn value(&self) -> &[u8] {
         match self {
             Self::Holds(value) | Self::Put(value) | Self::Append(value) | Self::Insert(value) => value,
@@ -48,21 +59,21 @@ impl Clause {
     }
 }
 
-/// A line of a transaction.
+/// A validated line of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClauseLine {
     /// The line number, from 1.
     pub line: usize,
-    /// Its key.
+    /// The key, or for `Insert` and `Clear` the prefix of keys.
     pub key: Vec<u8>,
     /// The condition or step for the key.
     pub part: Clause,
-    /// The key's TTL.
+    /// The TTL that the step gives to the key, if the line has `for_ms`.
     pub ttl: Option<Duration>,
 }
 
 impl ClauseLine {
-    /// Whether it is a condition, and no step.
+    /// Returns whether the line is a condition, as opposed to a step.
     pub fn is_condition(&self) -> bool {
         use Clause::{At, Holds, Present};
         matches!(self.part, At(_) | Present | Holds(_))
@@ -80,15 +91,19 @@ struct UnvalidatedTransactionLine {
     key_base64: Option<String>,
     value: Option<String>,
     value_base64: Option<String>,
+    /// For `at`: the version that the key must have.
     version: Option<u64>,
+    /// For `add`: the amount to add.
     by: Option<i64>,
     for_ms: Option<NonZeroU64>,
-    /// For `clear`: the whole map, instead of a key.
+    /// For `clear`: clear the whole map. Such a line has no key.
     #[serde(default)]
     all: bool,
 }
 
 impl UnvalidatedTransactionLine {
+    /// Returns the line's clause. Fails if a field that the clause needs is missing, or if a field does not apply to
+    /// it.
     fn parse_condition_or_step(&self) -> Result<Clause, String> {
         let value = || decode_bytes_field("value", self.value.as_deref(), self.value_base64.as_deref());
         let part = match (self.when.as_deref(), self.step.as_deref()) {
@@ -121,6 +136,7 @@ impl UnvalidatedTransactionLine {
         let has_value = self.value.is_some() || self.value_base64.is_some();
         let takes_ttl = matches!(part, Clause::Put(_) | Clause::Add(_) | Clause::Insert(_) | Clause::Touch);
         let takes_version = self.when.as_deref() == Some("at");
+
         for (name, has, takes) in [
             ("value", has_value, takes_value),
             ("version", self.version.is_some(), takes_version),
@@ -151,17 +167,20 @@ pub fn read_transaction_lines(
     let mut length = 0;
     let mut conditions = 0;
     let mut steps = 0;
+
     loop {
         number += 1;
         let wrong = |reason| LineError { line: number, reason };
         if !next_line(&mut input, &mut bytes).map_err(wrong)? {
             return Ok(lines);
         }
+
         let text = strip_byte_order_mark(number, &bytes);
         if text.trim_ascii().is_empty() {
             continue;
         }
         let line = parse_transaction_line(number, text).map_err(wrong)?;
+
         let count = if line.is_condition() { &mut conditions } else { &mut steps };
         *count += 1;
         if *count > each_max {
@@ -169,34 +188,42 @@ pub fn read_transaction_lines(
                 "is one too many: a transaction has {each_max} conditions and {each_max} steps at most"
             )));
         }
+
         length += line.key.len() + line.part.value().len();
         if length > TRANSACTION_INPUT_BYTES_MAX {
             return Err(wrong(format!(
                 "is too much: the keys and values of a transaction have {TRANSACTION_INPUT_BYTES_MAX} bytes at most"
             )));
         }
+
         lines.push(line);
     }
 }
 
+/// Parses and validates the line with the number `line`.
 fn parse_transaction_line(line: usize, text: &[u8]) -> Result<ClauseLine, String> {
+    // Leave out serde's position, which would always name line 1.
     let malformed = |error: serde_json::Error| {
         let message = error.to_string();
         format!("{}; {EXAMPLE_TRANSACTION_LINE}", message.split(" at line ").next().unwrap_or_default())
     };
     let raw: UnvalidatedTransactionLine = serde_json::from_slice(text).map_err(malformed)?;
+
     let key = if raw.all {
         Vec::new()
     } else {
         decode_bytes_field("key", raw.key.as_deref(), raw.key_base64.as_deref())?
     };
     let part = raw.parse_condition_or_step()?;
+
+    // Only a prefix may be empty. Clearing the empty prefix must be spelled out, because it removes every key.
     if key.is_empty() && part == Clause::Clear && !raw.all {
         return Err(r#"has an empty key, which would clear the whole map: if that is meant, write {"do":"clear","all":true}"#.into());
     }
     if key.is_empty() && !matches!(part, Clause::Insert(_) | Clause::Clear) {
         return Err("has an empty key".into());
     }
+
     Ok(ClauseLine { line, key, part, ttl: raw.for_ms.map(|ms| Duration::from_millis(ms.get())) })
 }
 

@@ -1,8 +1,11 @@
-//! `PUBLISH`. Messages travel through the log, so that subscribers on every member get them, in one order.
+//! `PUBLISH`, and the count of subscribers that it replies with.
 //!
-//! A transaction stores its messages as the value of one key, [`PUBSUB_MESSAGES_KEY`] in database 0, which subscribers watch. The value is a
-//! sequence of RESP arrays, each with a channel and a payload. The key has a short TTL. Redis clients do not see it in lists
-//! of keys, and cannot store a message in it except by `PUBLISH`.
+//! Messages travel through the Raft log, so that the subscribers on every member get them, and in the same order. A
+//! transaction stores its messages as the value of one key, [`PUBSUB_MESSAGES_KEY`] in database 0. Subscribers watch
+//! that key (see [`events`](super::events)). The value is a sequence of RESP arrays, each with a channel and a payload.
+//!
+//! The key has a short TTL. Redis clients do not see it in lists of keys, and cannot store a message in it except by
+//! `PUBLISH`.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,20 +19,21 @@ use super::glob::Glob;
 use super::reply::{CommandResult, RespReply, RespVersion, err_reply};
 use super::resp::RespParser;
 
+/// The key that carries published messages, without the prefix of database 0.
 pub(super) const PUBSUB_MESSAGES_KEY: &[u8] = b"__raftmap__:published";
-/// Watches read the history of changes, so delivery does not depend on this TTL.
+/// The TTL of [`PUBSUB_MESSAGES_KEY`]. Watches read the history of changes, so delivery does not depend on this TTL.
 pub(super) const PUBSUB_MESSAGES_TTL: Duration = Duration::from_secs(1);
-/// The longest channel name: that of the longest pattern.
+/// The longest channel name, which equals the longest pattern.
 const CHANNEL_NAME_BYTES_MAX: usize = 1_024;
 
-/// Whether a subscription names a channel or a pattern.
+/// The kind of a *topic*, which is what a client subscribes to: one channel, or a pattern of channels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TopicKind {
     Channel,
     Pattern,
 }
 
-/// The number of one listener's subscribers to each channel and pattern.
+/// The number of subscribers to each topic on one listener. A topic without subscribers has no entry.
 #[derive(Debug, Default)]
 pub(super) struct SubscriberCounts(Mutex<BTreeMap<(TopicKind, Bytes), usize>>);
 
@@ -49,7 +53,8 @@ impl SubscriberCounts {
         self.lock_counts().is_empty()
     }
 
-    /// The subscribers to `channel`. Each match is charged to the draft beforehand, because nothing can interrupt it.
+    /// Returns the number of subscriptions that match `channel`. Fails if the matching would take the draft, the
+    /// transaction that is being prepared, over its limit on bytes.
     fn count_subscribers_of_channel(
         &self,
         channel: &Bytes,
@@ -57,12 +62,17 @@ impl SubscriberCounts {
     ) -> crate::Result<usize> {
         let counts = self.lock_counts();
         let mut sum = counts.get(&(TopicKind::Channel, channel.clone())).copied().unwrap_or(0);
+
+        // Patterns sort after channels, so this range holds all patterns.
         for ((_, name), count) in counts.range((TopicKind::Pattern, Bytes::new())..) {
             let Ok(glob) = Glob::new(name) else { continue };
+
+            // Nothing can interrupt a match, so charge its worst case beforehand.
             let rest = channel.strip_prefix(glob.literal_prefix()).unwrap_or_default();
             draft.charge_bytes(1 + rest.len() * (name.len() - glob.literal_prefix().len()))?;
             sum += if glob.matches(channel) { *count } else { 0 };
         }
+
         Ok(sum)
     }
 
@@ -71,12 +81,13 @@ impl SubscriberCounts {
     }
 }
 
-/// Whether the name belongs to the keyspace events of some database.
+/// Returns whether the channel or pattern `name` belongs to the keyspace events of some database.
 pub(super) fn is_keyspace_channel(name: &[u8]) -> bool {
     name.starts_with(b"__keyspace@") || name.starts_with(b"__keyevent@")
 }
 
-/// Replies with the number of subscribers on this member, as Redis Cluster does.
+/// `PUBLISH channel payload`: adds a message to the draft. Replies with the number of subscribers on this member only,
+/// as Redis Cluster does.
 pub(super) fn publish(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([channel, payload], _) = command.split_args()?;
     if channel.len() > CHANNEL_NAME_BYTES_MAX {
@@ -85,6 +96,7 @@ pub(super) fn publish(draft: &mut TransactionDraft, command: &RedisCommand) -> C
     if is_keyspace_channel(channel) {
         return Err(err_reply("only the server publishes on the channels of keyspace events"));
     }
+
     let mut message = BytesMut::new();
     RespReply::Array(vec![RespReply::Bulk(channel.clone()), RespReply::Bulk(payload.clone())])
         .encode(RespVersion::Two, &mut message);
@@ -94,7 +106,8 @@ pub(super) fn publish(draft: &mut TransactionDraft, command: &RedisCommand) -> C
     ))
 }
 
-/// The channels and payloads in a value of [`PUBSUB_MESSAGES_KEY`]. Any client can write that key, so the first malformed message ends them.
+/// Returns the channel and the payload of each message in a value of [`PUBSUB_MESSAGES_KEY`]. Any client of the map can
+/// write that key, so the value may be malformed. Decoding stops at the first malformed message.
 pub(super) fn decode_pubsub_messages(value: &[u8]) -> impl Iterator<Item = [Bytes; 2]> {
     let mut parser = RespParser::default();
     let mut input = BytesMut::from(value);

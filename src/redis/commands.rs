@@ -1,4 +1,9 @@
-//! The command table: each command's arity, keys and handler. A command on keys has a row here and a function in `handlers::strings`.
+//! The command table: the name, the arity, the keys and the handler of every supported Redis command.
+//!
+//! [`RedisCommand::parse`] looks a client's words up in the table, and the session then dispatches on the command's
+//! [`RedisCommandKind`]. A command on specific keys runs on a *draft* ([`TransactionDraft`]), which holds the keys that
+//! were read and collects the writes of a transaction. Adding such a command takes a row here and a function in
+//! `handlers::strings`.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -14,15 +19,16 @@ use super::handlers::{command_info, float, server_info, strings};
 use super::reply::{CommandResult, ErrorReply, err_reply};
 use super::resp::{ARG_OVERHEAD_BYTES, parse_integer_arg, upper_case_arg};
 
-/// Applies a command to a draft. The command's arity has been checked.
+/// Executes a command on a draft. The command's arity has already been checked.
 pub(super) type DraftHandler = fn(&mut TransactionDraft, &RedisCommand) -> CommandResult;
 
-/// Selects a command's handler.
+/// How a command is executed. The first three variants carry the handler. The others are named after their commands,
+/// and are dispatched by the session.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RedisCommandKind {
-    /// Reads specific keys.
+    /// Reads specific keys, and writes none.
     Read(DraftHandler),
-    /// May write specific keys, or publish.
+    /// May write specific keys, or publish a message.
     Write(DraftHandler),
     /// Needs neither the cluster nor the connection's state.
     Local(fn(&RedisCommand) -> CommandResult),
@@ -32,6 +38,7 @@ pub(super) enum RedisCommandKind {
     Dbsize,
     Keys,
     Scan,
+    /// `FLUSHDB` and `FLUSHALL`.
     Flush,
     Watch,
     Unwatch,
@@ -53,7 +60,7 @@ pub(super) enum RedisCommandKind {
     Quit,
 }
 
-/// Which arguments are keys.
+/// Which arguments of a command are keys. This serves `COMMAND`, and the keys that a script declares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeyArgPositions {
     None,
@@ -66,14 +73,15 @@ pub(super) enum KeyArgPositions {
     Counted,
 }
 
-/// A command's name, the number of its arguments, its keys and its handler.
+/// A row of the command table: the name, the permitted numbers of arguments after the name, the keys and the handler.
 pub(super) type CommandSpec = (&'static str, RangeInclusive<usize>, KeyArgPositions, RedisCommandKind);
 
 /// A known command with a valid number of arguments.
 #[derive(Clone, Debug)]
 pub(super) struct RedisCommand {
-    /// In upper case.
+    /// The name in upper case.
     pub(super) name: &'static str,
+    /// The arguments, without the name.
     pub(super) args: Vec<Bytes>,
     pub(super) kind: RedisCommandKind,
     keys: KeyArgPositions,
@@ -81,6 +89,7 @@ pub(super) struct RedisCommand {
 
 const UNLIMITED_ARG_COUNT: usize = usize::MAX;
 
+/// Every supported command.
 pub(super) static COMMAND_TABLE: &[CommandSpec] = &[
     ("GET", 1..=1, KeyArgPositions::First, Read(strings::get)),
     ("MGET", 1..=UNLIMITED_ARG_COUNT, KeyArgPositions::All, Read(strings::mget)),
@@ -193,7 +202,7 @@ pub(super) static COMMAND_TABLE: &[CommandSpec] = &[
     ("WATCH", 1..=UNLIMITED_ARG_COUNT, KeyArgPositions::All, RedisCommandKind::Watch),
     ("UNWATCH", 0..=0, KeyArgPositions::None, RedisCommandKind::Unwatch),
     ("MULTI", 0..=0, KeyArgPositions::None, RedisCommandKind::Multi),
-    // With arguments it is refused by its handler, which also ends the transaction.
+    // `EXEC` takes no arguments. Its handler checks that, because the error must also discard the transaction.
     ("EXEC", 0..=UNLIMITED_ARG_COUNT, KeyArgPositions::None, RedisCommandKind::Exec),
     ("DISCARD", 0..=0, KeyArgPositions::None, RedisCommandKind::Discard),
     (
@@ -227,7 +236,7 @@ pub(super) static COMMAND_TABLE: &[CommandSpec] = &[
     ("QUIT", 0..=UNLIMITED_ARG_COUNT, KeyArgPositions::None, RedisCommandKind::Quit),
 ];
 
-/// The row of an upper-case name.
+/// Returns the table's row for a name in upper case.
 pub(super) fn find_command(name: &str) -> Option<&'static CommandSpec> {
     static BY_NAME: LazyLock<HashMap<&str, &CommandSpec>> =
         LazyLock::new(|| COMMAND_TABLE.iter().map(|row| (row.0, row)).collect());
@@ -235,7 +244,7 @@ pub(super) fn find_command(name: &str) -> Option<&'static CommandSpec> {
 }
 
 impl RedisCommandKind {
-    /// Whether the command is evaluated on a draft, and so can share a transaction with others.
+    /// Returns whether the command is evaluated on a draft, and so can share a transaction with other commands.
     pub(super) fn runs_in_transaction_draft(self) -> bool {
         matches!(self, Read(_) | Write(_) | Self::Eval)
     }
@@ -246,6 +255,7 @@ impl RedisCommandKind {
 }
 
 impl RedisCommand {
+    /// Looks up the command that the first word names, in any case, and checks the number of arguments.
     pub(super) fn parse(args: Vec<Bytes>) -> Result<Self, ErrorReply> {
         let mut args = args.into_iter();
         let arg = args.next().unwrap_or_default();
@@ -253,21 +263,22 @@ impl RedisCommand {
         let known =
             Some(&arg).filter(|arg| arg.len() <= 16).and_then(|arg| find_command(str::from_utf8(arg).ok()?));
         let (name, arity, keys, kind) = known.map_or_else(|| find_command_ignoring_case(&arg), Ok)?;
+
         let command = Self { name, args: args.collect(), kind: *kind, keys: *keys };
         if arity.contains(&command.args.len()) { Ok(command) } else { Err(command.wrong_arity_error()) }
     }
 
-    /// The same command with other arguments.
+    /// Returns the same command with other arguments, whose number is not checked.
     pub(super) fn with_args(&self, args: &[Bytes]) -> Self {
         Self { args: args.to_vec(), ..*self }
     }
 
-    /// The first arguments, and the rest.
+    /// Returns the first `N` arguments and the remaining ones, or an arity error if there are fewer than `N`.
     pub(super) fn split_args<const N: usize>(&self) -> Result<(&[Bytes; N], &[Bytes]), ErrorReply> {
         self.args.split_first_chunk().ok_or_else(|| self.wrong_arity_error())
     }
 
-    /// The arguments that are keys.
+    /// Returns the arguments that are keys. Fails if a script's number of keys is invalid.
     pub(super) fn keys(&self) -> Result<Vec<Bytes>, ErrorReply> {
         let args = self.args.iter().cloned();
         Ok(match self.keys {
@@ -290,15 +301,18 @@ impl RedisCommand {
         err_reply(format!("wrong number of arguments for '{}' command", self.name.to_lowercase()))
     }
 
-    /// The command's approximate memory usage in bytes.
+    /// Returns the command's approximate memory usage in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.args.iter().map(|arg| ARG_OVERHEAD_BYTES + arg.len()).sum::<usize>()
     }
 }
 
+/// Returns the table's row for a name in any case, or the error for an unknown command.
 fn find_command_ignoring_case(arg: &[u8]) -> Result<&'static CommandSpec, ErrorReply> {
     let name = upper_case_arg(arg);
-    // Blocks cross-protocol attacks: a web page can make a browser send commands to loopback after an HTTP request's headers.
+
+    // A web page can make a browser send an HTTP request to loopback, with Redis commands in its body. Treating the
+    // request's first lines as `QUIT` closes the connection before those commands run.
     let name = if name == "POST" || name == "HOST:" { "QUIT" } else { &name };
     find_command(name).ok_or_else(|| unknown_command_error(name))
 }

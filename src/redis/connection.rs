@@ -1,5 +1,9 @@
-//! One connection's I/O loop. Commands run in order, and replies are buffered while the client is still sending, because many
-//! clients read nothing until they have sent their whole pipeline.
+//! The I/O loop of one Redis connection.
+//!
+//! The loop moves bytes between the socket and a [`RedisSession`], which executes commands in order and appends their
+//! replies to its `output` buffer. Many clients read nothing until they have sent their whole pipeline. The loop
+//! therefore keeps reading and executing while replies wait in that buffer; otherwise both sides could block in a
+//! write.
 
 use std::future::poll_fn;
 use std::io;
@@ -16,23 +20,28 @@ use super::connection_limit::ConnectionPermit;
 use super::resp::RespParser;
 use super::session::RedisSession;
 
+/// The free capacity that the input buffer has before each read from the socket.
 const SOCKET_READ_BYTES: usize = 16 << 10;
-/// An output buffer of up to this size is used again.
+/// The largest output buffer, in bytes, that is kept for reuse once it has been sent.
 const OUTPUT_BUFFER_CAPACITY_KEPT: usize = 1 << 10;
-/// How long a client has to read one batch of replies before the next batch is produced.
+/// How long the execution of further commands pauses while replies are unsent, so that the client can read them.
 const UNSENT_REPLIES_DELAY: Duration = Duration::from_millis(50);
-/// How long replies are held back while the rest of a pipeline is refused.
+/// How long replies are held back at most while the rest of a pipeline is refused after a timeout.
 const REFUSED_PIPELINE_REPLY_DELAY_MAX: Duration = Duration::from_millis(100);
 /// How long a closing connection waits for the client to read its last replies.
 const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a closed connection discards what the client still sends.
+/// How long a closed connection keeps reading and discarding what the client still sends.
 const LINGER_AFTER_CLOSE: Duration = Duration::from_secs(2);
 
+/// A client's socket, with or without TLS.
 pub(super) trait ClientStream: AsyncRead + AsyncWrite + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Send> ClientStream for S {}
 
-/// Once `cut_off` returns, the connection ends between two commands, without an error that a client could take for a reply.
+/// Serves one client until the connection ends.
+///
+/// `cut_off` completes when this member has lost its quorum. The connection then ends between two commands, and without
+/// an error message, which the client could mistake for the reply to a command.
 pub(super) async fn serve_redis_session(
     stream: Pin<Box<dyn ClientStream>>,
     mut session: RedisSession,
@@ -43,20 +52,25 @@ pub(super) async fn serve_redis_session(
     let (mut reader, mut writer) = tokio::io::split(stream);
     let mut parser = RespParser::default();
     let mut input = BytesMut::new();
+
+    // Whether replies remain to be written or flushed.
     let mut unsent = false;
     let mut login_ends = Instant::now() + LOGIN_TIMEOUT;
+    // Whether commands may remain that can be executed without reading more input.
     let mut has_more = false;
+
     while session.is_open() {
         input.reserve(SOCKET_READ_BYTES);
         unsent |= !session.output.is_empty();
         let is_authenticated = session.is_authenticated();
         let is_subscribed = !session.subscriptions.is_empty();
+
         if is_authenticated && !permit.try_count_as_authenticated() {
             session.output.extend_from_slice(b"-ERR max number of clients reached\r\n");
             break;
         }
 
-        // A timer is made only where its branch is enabled.
+        // Each timer is wrapped in an async block, so that it is created only if its branch is enabled.
         let pause = if unsent { UNSENT_REPLIES_DELAY } else { Duration::ZERO };
         tokio::select! {
             biased;
@@ -75,16 +89,20 @@ pub(super) async fn serve_redis_session(
             },
             event = session.subscriptions.next_published(), if is_subscribed => session.push_published(event),
         }
+
         if is_authenticated && !session.is_authenticated() {
             // `RESET` logs the client out, and the login timeout then applies again.
             login_ends = Instant::now() + LOGIN_TIMEOUT;
         }
     }
+
+    // Send the last replies, unless the client takes too long to read them.
     let close = async {
         writer.write_all(&session.output).await?;
         writer.shutdown().await
     };
     timeout(CONNECTION_CLOSE_TIMEOUT, close).await??;
+
     if !input.is_empty() {
         // Closing a socket with unread input resets it, and a client that is still sending would never see the reason.
         let _ended = timeout(LINGER_AFTER_CLOSE, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await;
@@ -92,8 +110,10 @@ pub(super) async fn serve_redis_session(
     Ok(())
 }
 
-/// Executes the commands in `input`, and returns whether more may remain. After a timeout it goes on with the input that has
-/// already arrived, which belongs to the same pipeline.
+/// Executes the commands in `input`, and returns whether more commands may remain.
+///
+/// After a command has timed out, the session refuses the rest of that command's pipeline. This function decides where
+/// the pipeline ends: all input that has already arrived belongs to it.
 async fn execute_input(
     session: &mut RedisSession,
     parser: &mut RespParser,
@@ -104,23 +124,28 @@ async fn execute_input(
     if !session.is_refusing_pipeline() {
         return Ok(has_more);
     }
-    // No reply leaves meanwhile, so what arrives is not yet the client's reaction to the timeout.
+
+    // No reply is sent during this loop, so whatever arrives cannot be the client's reaction to the timeout.
     let flush_at = Instant::now() + REFUSED_PIPELINE_REPLY_DELAY_MAX;
     while session.is_open() && session.is_refusing_pipeline() {
         if Instant::now() > flush_at {
             return Ok(true);
         }
+
         input.reserve(SOCKET_READ_BYTES);
+        // Take only the input that has already arrived. If there is none, the pipeline has ended.
         if !has_more && timeout(Duration::ZERO, reader.read_buf(input)).await.unwrap_or(Ok(0))? == 0 {
             session.stop_refusing_pipeline();
             break;
         }
         has_more = session.execute_input(parser, input).await;
     }
+
     Ok(has_more)
 }
 
-/// Writes all of `output`. Cancel safe.
+/// Writes and flushes all of `output`. Written bytes are removed from `output`, so the caller may stop polling at any
+/// time and resume later.
 fn poll_write_all(
     context: &mut Context<'_>,
     writer: &mut (impl AsyncWrite + Unpin),
@@ -132,9 +157,11 @@ fn poll_write_all(
             written => output.advance(written),
         }
     }
-    // Frees the buffer if a large reply has grown it.
+
+    // Free the buffer if a large reply has grown it.
     if output.try_reclaim(OUTPUT_BUFFER_CAPACITY_KEPT + 1) {
         *output = BytesMut::new();
     }
+
     Pin::new(writer).poll_flush(context)
 }

@@ -1,8 +1,11 @@
-//! Connection limits and eviction.
+//! Limits the number of Redis connections, and evicts those that do not log in.
 //!
-//! Each connection takes a file descriptor, and the node's write-ahead log needs some too, so connections stay below the
-//! process's limit minus a reserve. At that bound the oldest unauthenticated connection is closed. Unauthenticated connections
-//! therefore cannot starve the log or lock out a client that has the password.
+//! Each connection takes a file descriptor, and the node's write-ahead log needs descriptors too. The number of
+//! connections therefore stays below the process's limit on open files, minus a reserve for the node. At that bound, a
+//! new connection closes the oldest unauthenticated one. Unauthenticated connections thus can neither starve the log
+//! nor lock out a client that has the password.
+//!
+//! In this module, a *client* is a connection that has authenticated, or that needs no password.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -12,37 +15,42 @@ use std::time::{Duration, Instant};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::Notify;
 
-/// The most authenticated clients.
+/// The most clients at once, if the limit on open files is high enough.
 const AUTHENTICATED_REDIS_CLIENTS_MAX: usize = 1_024;
-/// Half of the file descriptors, within this range, are reserved for the node: its log, its tables and their merges, and its HTTP
-/// listener. Of a high limit, a quarter is.
+/// The bounds on the descriptors that are reserved for the node: for its log, its tables and their merges, and its HTTP
+/// listener. The reserve is half of the limit on open files, clamped to this range, or a quarter of the limit if that
+/// is more.
 const RESERVED_FILE_DESCRIPTORS: RangeInclusive<u64> = 64..=256;
-/// The minimum interval between warnings.
+/// The minimum interval between two warnings about a limit.
 const CONNECTION_LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The connections of one listener.
+/// Counts and limits the connections of one listener.
 pub(super) struct ConnectionLimiter {
     /// The most concurrent connections, authenticated or not.
     pub(super) connections_max: usize,
-    /// Below `connections_max`, so that a new connection can always be told why it is refused.
+    /// The most clients. This is less than `connections_max`, so that a further connection can always be accepted and
+    /// told why it is refused.
     clients_max: usize,
     taken: Mutex<ConnectionCounts>,
 }
 
 #[derive(Default)]
 struct ConnectionCounts {
+    /// The number of connections that have authenticated.
     clients: usize,
-    /// Connections that have not logged in, oldest first.
+    /// The eviction signal of each connection that has not logged in, by connection id, and so oldest first.
     unauthenticated: BTreeMap<i64, Arc<Notify>>,
+    /// When the latest warning was logged.
     warned: Option<Instant>,
 }
 
-/// One connection's slot, released on drop.
+/// One connection's place within the limits, which is released on drop.
 pub(super) struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
     id: i64,
+    /// Whether the connection is counted in `clients`.
     is_client: bool,
-    /// Notified when the connection must make room.
+    /// Notified when the connection must close to make way for a new one.
     pub(super) evicted: Arc<Notify>,
 }
 
@@ -60,17 +68,19 @@ impl ConnectionLimiter {
                 "the limit of {files} open files leaves room for {clients_max} Redis clients: raise `ulimit -n`"
             );
         }
+
         Self { connections_max, clients_max, taken: Mutex::default() }
     }
 
-    /// Takes a slot for a newly accepted connection. Ids must increase.
+    /// Registers a newly accepted connection as unauthenticated. Ids must increase, because they give the order of
+    /// eviction.
     pub(super) fn admit(self: &Arc<Self>, id: i64) -> ConnectionPermit {
         let evicted = Arc::new(Notify::new());
         self.lock_counts().unauthenticated.insert(id, evicted.clone());
         ConnectionPermit { limiter: self.clone(), id, is_client: false, evicted }
     }
 
-    /// Closes the oldest connection that has not logged in.
+    /// Tells the oldest connection that has not logged in to close.
     pub(super) fn evict_oldest_unauthenticated(&self) {
         let mut taken = self.lock_counts();
         if let Some((_, evicted)) = taken.unauthenticated.pop_first() {
@@ -87,6 +97,7 @@ impl ConnectionLimiter {
 }
 
 impl ConnectionCounts {
+    /// Logs a warning, unless another was logged within the warning interval.
     fn log_throttled_warning(&mut self, what: &str) {
         if self.warned.is_none_or(|at| at.elapsed() >= CONNECTION_LIMIT_WARNING_INTERVAL) {
             self.warned = Some(Instant::now());
@@ -96,16 +107,18 @@ impl ConnectionCounts {
 }
 
 impl ConnectionPermit {
-    /// Counts the connection as an authenticated client. Returns `false` if the client limit is reached.
+    /// Counts the connection as a client, if it is not counted yet. Returns `false` if the limit on clients is reached.
     pub(super) fn try_count_as_authenticated(&mut self) -> bool {
         if self.is_client {
             return true;
         }
+
         let mut taken = self.limiter.lock_counts();
         if taken.clients >= self.limiter.clients_max {
             taken.log_throttled_warning("the limit of Redis clients is reached: new ones are refused");
             return false;
         }
+
         taken.unauthenticated.remove(&self.id);
         taken.clients += 1;
         self.is_client = true;

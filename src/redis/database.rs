@@ -1,4 +1,8 @@
-//! Redis's numbered databases. Each is the keys under one prefix of the map, and no key belongs to two of them.
+//! Redis's numbered databases, among which a client chooses with `SELECT`.
+//!
+//! The map has a single key space, so a database consists of the keys under one prefix. With the prefixes `a/` and
+//! `b/`, the key `x` of database 1 is stored as `b/x`. No prefix may begin with another, so no key belongs to two
+//! databases.
 
 use std::sync::Arc;
 
@@ -7,24 +11,32 @@ use bytes::Bytes;
 use super::ListenError;
 use super::channels::{self, SubscriberCounts};
 
+/// The most databases, which is also Redis's default number.
 const REDIS_DATABASES_MAX: usize = 16;
+/// The longest prefix of a database.
 const DATABASE_PREFIX_BYTES_MAX: usize = 256;
 
+/// One numbered database.
 #[derive(Debug)]
 pub(super) struct RedisDatabase {
+    /// The number that `SELECT` takes.
     pub(super) number: usize,
+    /// What precedes each of the database's keys in the map. Empty if the database has all keys.
     pub(super) prefix: Bytes,
-    /// The key of published messages, with its prefix. It is the same for all databases, as channels are.
+    /// The full key, in database 0, through which `PUBLISH` passes its messages. All databases share this key, because
+    /// channels belong to no database.
     pub(super) messages: Bytes,
+    /// The listener's subscribers, which are also the same for all databases.
     pub(super) subscriber_counts: Arc<SubscriberCounts>,
 }
 
 impl RedisDatabase {
-    /// One database for each prefix. Without prefixes, database 0 has all keys.
+    /// Returns one database for each prefix. Without prefixes, there is only database 0, which has all keys.
     pub(super) fn from_prefixes(prefixes: &[String]) -> Result<Vec<Self>, ListenError> {
         check_database_prefixes(prefixes).map_err(|why| ListenError::Prefixes { why })?;
         let whole = [String::new()];
         let prefixes = if prefixes.is_empty() { &whole } else { prefixes };
+
         let subscriber_counts = Arc::default();
         let messages = Bytes::from([prefixes[0].as_bytes(), channels::PUBSUB_MESSAGES_KEY].concat());
         let database = |(number, prefix): (usize, &String)| Self {
@@ -36,23 +48,28 @@ impl RedisDatabase {
         Ok(prefixes.iter().enumerate().map(database).collect())
     }
 
+    /// Returns the key under which the map stores this database's `key`.
     pub(super) fn full_key(&self, key: &[u8]) -> Vec<u8> {
         [&self.prefix, key].concat()
     }
 }
 
+/// Checks the number and the lengths of the prefixes, and that no two overlap. The error states the broken rule.
 fn check_database_prefixes(prefixes: &[String]) -> Result<(), String> {
     if prefixes.len() > REDIS_DATABASES_MAX {
         return Err(format!("there are {}, and {REDIS_DATABASES_MAX} at most", prefixes.len()));
     }
+
     for (at, one) in prefixes.iter().enumerate() {
         if !(1..=DATABASE_PREFIX_BYTES_MAX).contains(&one.len()) {
             return Err(format!("a prefix has 1 to {DATABASE_PREFIX_BYTES_MAX} bytes"));
         }
+
         let overlaps = |other: &&String| one.starts_with(*other) || other.starts_with(one);
         if let Some(other) = prefixes[..at].iter().find(overlaps) {
             return Err(format!("{other:?} and {one:?} would share keys: neither may begin with the other"));
         }
     }
+
     Ok(())
 }

@@ -1,7 +1,18 @@
-//! Evaluates commands against keys that were read at one point in time. The result is a transaction conditional on those reads.
+//! The draft of a transaction, on which Redis commands are evaluated without any I/O.
 //!
-//! Commands do not declare their keys: a command runs, the draft records the keys that were not read yet, and it runs again with
-//! them.
+//! A draft holds the values of some keys, which were read at one point in time, and collects the writes of the
+//! commands. It then becomes a transaction that commits only if none of those keys has changed.
+//! [`rounds`](super::rounds) does the reading and the committing.
+//!
+//! A draft finds out which keys a command needs by running it. For example, `APPEND k x` takes these steps:
+//!
+//! 1. The command runs on an empty draft. `k` has not been read, so it appears absent, and the draft records it in
+//!    `missing_keys`. The results of this run are discarded.
+//! 2. The caller reads `k`, finds the value `a` at version 7, and makes a new draft with it.
+//! 3. The command runs again, misses no key, and writes `ax`.
+//! 4. [`TransactionDraft::into_transaction`] returns "if `k` is at version 7, store `ax`".
+//!
+//! A key's *version* is the log index of its last change. Keys in a draft lack the prefix of their database.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,41 +30,50 @@ use crate::{Condition, Error, Transaction, WithTtl};
 /// The most bytes that the commands of one draft may read and write in total.
 const DRAFT_BYTES_MAX: usize = 16 << 20;
 
-/// [`TransactionDraft::evaluate`], or a function that also runs scripts.
+/// A function that evaluates one command on a draft: either [`TransactionDraft::evaluate`], or a function that can also
+/// run scripts.
 pub(super) type EvaluateFn<'a> =
     dyn FnMut(&mut TransactionDraft, &RedisCommand) -> crate::Result<RespReply> + 'a;
 
-/// The TTL of a written value. `Unchanged` keeps the key's current TTL.
+/// The TTL that a write gives to its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewTtl {
+    /// The key does not expire.
     Forever,
+    /// The key expires after this time.
     For(Duration),
+    /// The key keeps its current TTL, if it has one.
     Unchanged,
 }
 
-/// The keys read so far, and the pending writes.
+/// The keys that were read for a transaction, and the writes that its commands have made so far.
 #[derive(Debug)]
 pub(super) struct TransactionDraft {
     pub(super) database: Arc<RedisDatabase>,
+    /// The keys that were read from the map. `None` means that the key was absent.
     read: Arc<BTreeMap<Bytes, Option<WithTtl>>>,
     /// `None`: removed.
     written: BTreeMap<Bytes, Option<(Bytes, NewTtl)>>,
-    /// Encoded messages.
+    /// The encoded messages of `PUBLISH`, in order.
     published: Vec<Bytes>,
-    /// Keys that were accessed but not read yet. While there are any, the draft's results are invalid.
+    /// The keys that commands have accessed, but that were not read. While there are any, the draft's writes and the
+    /// commands' replies are invalid.
     pub(super) missing_keys: BTreeSet<Bytes>,
+    /// The bytes that the current client's commands have read, written or matched, which [`DRAFT_BYTES_MAX`] limits.
     handled: usize,
 }
 
-/// A draft's pending writes at one moment.
+/// The state of a draft's writes at one moment, to which a failed script returns.
 #[derive(Clone)]
 pub(super) struct Savepoint {
     written: BTreeMap<Bytes, Option<(Bytes, NewTtl)>>,
+    /// The number of messages that had been published.
     published: usize,
     handled: usize,
 }
 
 impl TransactionDraft {
+    /// Returns a draft without writes. `read` has the keys that were read, with `None` for an absent key.
     pub(super) fn new(database: Arc<RedisDatabase>, read: BTreeMap<Bytes, Option<WithTtl>>) -> Self {
         Self {
             database,
@@ -65,7 +85,8 @@ impl TransactionDraft {
         }
     }
 
-    /// A copy for the commands of another client, which have their own limit.
+    /// Returns a copy of the draft for the commands of another client. Those commands see all writes so far, but start
+    /// without missing keys and with their own limit on bytes.
     pub(super) fn fork_for_next_client(&self) -> Self {
         let written = self.written.clone();
         let database = self.database.clone();
@@ -74,16 +95,18 @@ impl TransactionDraft {
         Self { database, read, written, published, missing_keys: BTreeSet::new(), handled: 0 }
     }
 
-    /// Evaluates a command that is not a script.
+    /// Evaluates a command that is not a script. The command's own error is returned as a reply. `Err` means that the
+    /// draft is over its limit on bytes, which fails the whole transaction.
     pub(super) fn evaluate(&mut self, command: &RedisCommand) -> crate::Result<RespReply> {
         let outcome = match command.kind {
             RedisCommandKind::Read(run) | RedisCommandKind::Write(run) => run(self, command),
             RedisCommandKind::Local(run) => run(command),
             RedisCommandKind::Ping => server_info::ping(command),
-            // The session answers a transaction's other commands, after the commit.
+            // A `MULTI` may also hold commands such as `INFO`. The session replaces this reply after the commit.
             _ => Ok(OK_REPLY),
         };
-        // The replies of `COMMAND` are large, and come from no key.
+
+        // A local command reads no key, so nothing has counted its reply yet. The replies of `COMMAND` are large.
         let unread = if let (RedisCommandKind::Local(_), Ok(reply)) = (command.kind, &outcome) {
             reply.memory_bytes()
         } else {
@@ -92,7 +115,7 @@ impl TransactionDraft {
         self.charge_bytes(unread).map(|()| outcome.into())
     }
 
-    /// Counts `bytes` as handled. Fails if the draft is over its limit.
+    /// Counts `bytes` against the draft's limit. Fails if the draft is over that limit, even if `bytes` is 0.
     pub(super) fn charge_bytes(&mut self, bytes: usize) -> crate::Result<()> {
         self.handled += bytes;
         match self.handled {
@@ -103,6 +126,8 @@ impl TransactionDraft {
         }
     }
 
+    /// Returns what was read for `key`, regardless of the draft's writes. A key that was not read appears absent, and
+    /// is recorded as missing.
     fn look_up(&mut self, key: &Bytes) -> Option<&WithTtl> {
         let found = self.read.get(key);
         if found.is_none() {
@@ -111,11 +136,12 @@ impl TransactionDraft {
         found?.as_ref()
     }
 
-    /// The version that was read; 0: absent.
+    /// Returns the version that `key` had when it was read, or 0 if the key was absent.
     pub(super) fn version(&mut self, key: &Bytes) -> u64 {
         self.look_up(key).map_or(0, |stored| stored.found.version)
     }
 
+    /// Returns the value of `key` after the draft's writes, or `None` if the key is absent.
     pub(super) fn get(&mut self, key: &Bytes) -> Option<Bytes> {
         let value = match self.written.get(key) {
             Some(written) => written.as_ref()?.0.clone(),
@@ -125,7 +151,7 @@ impl TransactionDraft {
         Some(value)
     }
 
-    /// A key's remaining TTL, or `None` if the key has no TTL or is absent.
+    /// Returns a key's remaining TTL, or `None` if the key has no TTL or is absent.
     pub(super) fn remaining_ttl(&mut self, key: &Bytes) -> Option<Duration> {
         match self.written.get(key) {
             Some(None | Some((_, NewTtl::Forever))) => None,
@@ -137,23 +163,26 @@ impl TransactionDraft {
         }
     }
 
+    /// Writes a value. A TTL of zero removes the key instead.
     pub(super) fn set(&mut self, key: &Bytes, value: Bytes, ttl: NewTtl) {
         let ttl = match (ttl, self.written.get(key)) {
             (NewTtl::For(Duration::ZERO), _) => return drop(self.remove(key)),
             (NewTtl::Unchanged, Some(before)) => before.as_ref().map_or(NewTtl::Forever, |(_, ttl)| *ttl),
             (ttl, _) => ttl,
         };
+
         self.handled += value.len();
         self.written.insert(key.clone(), Some((value, ttl)));
     }
 
-    /// Returns the previous value.
+    /// Removes a key, and returns its previous value. Removing an absent key writes nothing.
     pub(super) fn remove(&mut self, key: &Bytes) -> Option<Bytes> {
         let value = self.get(key)?;
         self.written.insert(key.clone(), None);
         Some(value)
     }
 
+    /// Adds an encoded message to those that the transaction publishes.
     pub(super) fn publish(&mut self, message: Bytes) {
         self.handled += message.len();
         self.published.push(message);
@@ -163,33 +192,38 @@ impl TransactionDraft {
         Savepoint { written: self.written.clone(), published: self.published.len(), handled: self.handled }
     }
 
+    /// Undoes the writes and messages since the savepoint. The bytes that they handled still count against the limit.
     pub(super) fn roll_back(&mut self, to: Savepoint) {
         self.written = to.written;
         self.published.truncate(to.published);
     }
 
-    /// Rolls back work that will be repeated, and so must not count against the limit twice.
+    /// Rolls back work that will be repeated, and takes its bytes off the count so that they are not charged twice.
     pub(super) fn rewind(&mut self, to: &Savepoint) {
         self.roll_back(to.clone());
         self.handled = to.handled;
     }
 
+    /// Returns whether the draft stores or removes `key`.
     pub(super) fn has_written(&self, key: &Bytes) -> bool {
         self.written.contains_key(key)
     }
 
-    /// Whether this removes a key that `earlier` stores, or stores one that it removes. One commit would hide that from watches.
+    /// Returns whether this draft removes a key that the `earlier` draft stores, or stores a key that `earlier`
+    /// removes. If both shared a commit, watches would never see the earlier write.
     pub(super) fn reverts_existence_in(&self, earlier: &Self) -> bool {
         let mut written = earlier.written.iter();
         written
             .any(|(key, before)| self.written.get(key).is_some_and(|now| now.is_some() != before.is_some()))
     }
 
+    /// Returns whether the draft changes a key or publishes a message.
     pub(super) fn has_writes(&self) -> bool {
         !self.written.is_empty() || !self.published.is_empty()
     }
 
-    /// The transaction's keys include the database's prefix.
+    /// Returns the transaction that makes the draft's writes if no key that was read has changed. Its keys include the
+    /// database's prefix, and its conditions are in ascending order of key.
     pub(super) fn into_transaction(self) -> crate::Result<Transaction> {
         if self.written.contains_key(&Bytes::new()) {
             return Err(Error::TooLarge("a key cannot be empty".into()));
@@ -209,6 +243,8 @@ impl TransactionDraft {
             Some((value, NewTtl::For(ttl))) => all.put_for(key, value, ttl),
             Some((value, NewTtl::Unchanged)) => all.replace(key, value),
         });
+
+        // All messages together become the value of the key that subscribers watch.
         Ok(match self.published.is_empty() {
             true => all,
             false => all.put_for(&database.messages, self.published.concat(), channels::PUBSUB_MESSAGES_TTL),

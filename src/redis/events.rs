@@ -1,7 +1,14 @@
-//! One connection's subscriptions. Keyspace events are a watch of database 0, and messages a watch of the key that carries them.
+//! The subscriptions of one Redis connection, and the messages that they deliver.
 //!
-//! A watch lags behind the log, so a subscription begins and ends at a log index that a quorum has confirmed: it gets nothing up
-//! to the first, and everything up to the second before its end is confirmed.
+//! A client subscribes to *topics*: channels, or patterns of channels. Their messages come from two [`Watch`]es, which
+//! are streams of the map's changes in log order:
+//!
+//! - *Keyspace events*, Redis's notifications of changed keys, come from a watch of all of database 0.
+//! - The messages of `PUBLISH` come from a watch of the key that carries them (see [`channels`]).
+//!
+//! A watch lags behind the log, yet a subscriber must get exactly what was published while it was subscribed. So a
+//! subscription begins and ends at log indexes that a quorum has confirmed. It gets nothing up to the first index. It
+//! gets everything up to the second index before the client's `UNSUBSCRIBE` is confirmed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,36 +20,46 @@ use super::glob::Glob;
 use super::reply::{ErrorReply, RespReply, err_reply};
 use crate::{Change, Clerk, Event, Keys, Watch};
 
+/// Followed by a key, this names the channel whose messages are the events of that key.
 const KEYSPACE_CHANNEL_PREFIX: &[u8] = b"__keyspace@0__:";
+/// Followed by an event, such as `del`, this names the channel whose messages are the affected keys.
 const KEYEVENT_CHANNEL_PREFIX: &[u8] = b"__keyevent@0__:";
 /// The most channels and patterns per connection.
 const SUBSCRIBED_TOPICS_MAX: usize = 1_024;
 
 /// The subscriptions of one connection.
 pub(super) struct PubSubSubscriptions {
+    /// The subscriptions, by the kind and the name of their topic.
     topics: BTreeMap<(TopicKind, Bytes), PubSubSubscription>,
+    /// The counts of the whole listener, in which each entry of `topics` is counted once.
     subscriber_counts: Arc<SubscriberCounts>,
-    /// Pinned to the cluster whose log the indexes belong to, while there are subscriptions.
+    /// A clerk that is pinned to one cluster, because the log indexes of different clusters cannot be compared. `None`
+    /// while there are no subscriptions.
     clerk: Option<Clerk>,
-    /// Each watch starts with the first subscription that needs it, and ends with the last subscription of all.
+    /// The watch for keyspace events. It starts with the first subscription that needs it, and ends when the connection
+    /// has no subscriptions left.
     events: Option<Watch>,
+    /// The watch for published messages, which starts and ends by the same rule as `events`.
     messages: Option<Watch>,
 }
 
+/// A subscription to one topic.
 struct PubSubSubscription {
+    /// The topic's name as a pattern. A subscription to a channel does not use it for matching.
     pattern: Glob,
-    /// Only entries after this log index are delivered.
+    /// Only the log entries after this index are delivered.
     after: u64,
 }
 
-/// What one log entry has published.
+/// The messages that one log entry has caused.
 pub(super) struct PublishedMessages {
+    /// The entry's log index.
     pub(super) index: u64,
-    /// Channels and payloads.
+    /// The channel and the payload of each message.
     pub(super) messages: Vec<[Bytes; 2]>,
 }
 
-/// A watch has a gap, or has ended.
+/// The error that messages may have been lost, because a watch has a gap or has ended.
 pub(super) struct MissedMessages;
 
 impl PubSubSubscriptions {
@@ -54,7 +71,7 @@ impl PubSubSubscriptions {
         self.topics.is_empty()
     }
 
-    /// `clerk` is that of database 0.
+    /// Subscribes to each of `names`, and returns a confirmation for each. `clerk` must be the clerk of database 0.
     pub(super) async fn subscribe(
         &mut self,
         clerk: &Clerk,
@@ -68,8 +85,11 @@ impl PubSubSubscriptions {
             .iter()
             .map(|name| validate_subscription_pattern(topic, name))
             .collect::<Result<Vec<_>, _>>()?;
+
         let clerk = self.clerk.clone().unwrap_or_else(|| clerk.with_one_cluster());
-        // A new watch begins at such an index by itself.
+
+        // A running watch may still hold older changes, so a further subscription needs an index to begin at. The first
+        // subscription needs none, because a new watch begins at a confirmed index by itself.
         let after = if self.is_empty() { None } else { Some(clerk.read_index().await?) };
         let mut events = None;
         if self.events.is_none()
@@ -92,13 +112,14 @@ impl PubSubSubscriptions {
         Ok(names.iter().zip(patterns).map(add).collect())
     }
 
-    /// A log index that covers all that was published so far. `None` without subscriptions.
+    /// Returns a log index that covers everything published so far, or `None` if there are no subscriptions.
     pub(super) async fn last_published_index(&self) -> crate::Result<Option<u64>> {
         let Some(clerk) = &self.clerk else { return Ok(None) };
         clerk.read_index().await.map(Some)
     }
 
-    /// With no names, removes all subscriptions of this kind. What they have not been given yet is lost.
+    /// Ends the subscriptions to `names`, or all subscriptions of this kind if `names` is empty. Returns the
+    /// confirmations. Messages that have not been delivered yet are lost, so the caller delivers them first.
     pub(super) fn unsubscribe(&mut self, topic: TopicKind, mut names: Vec<Bytes>) -> Vec<RespReply> {
         if names.is_empty() {
             names.extend(self.topics.keys().filter(|(kind, _)| *kind == topic).map(|(_, name)| name.clone()));
@@ -120,6 +141,7 @@ impl PubSubSubscriptions {
         names.into_iter().map(remove).collect()
     }
 
+    /// Returns the confirmation of a `subscribe` or `unsubscribe`, with the number of subscriptions that remain.
     fn subscription_change_reply(&self, topic: TopicKind, verb: &str, name: Option<Bytes>) -> RespReply {
         let verb = if topic == TopicKind::Pattern { format!("p{verb}") } else { verb.into() };
         RespReply::Push(vec![
@@ -129,7 +151,8 @@ impl PubSubSubscriptions {
         ])
     }
 
-    /// The next log entry that has published anything. Never returns without subscriptions.
+    /// Waits for the next change that either watch reports, and returns its messages. Without subscriptions, this waits
+    /// for ever.
     pub(super) async fn next_published(&mut self) -> Result<PublishedMessages, MissedMessages> {
         tokio::select! {
             event = next_event_if_watching(&mut self.events) => messages_of_event(event, keyspace_events),
@@ -137,7 +160,8 @@ impl PubSubSubscriptions {
         }
     }
 
-    /// As [`next_published`](Self::next_published), up to a log index.
+    /// Returns the next messages up to the log index `index`, or `None` once both watches have delivered everything up
+    /// to that index.
     pub(super) async fn next_published_until(
         &mut self,
         index: u64,
@@ -154,7 +178,8 @@ impl PubSubSubscriptions {
         Ok(None)
     }
 
-    /// One push for each subscription that matches the channel, and that began before the entry at `index`.
+    /// Returns what to send to the client for one message of the log entry at `index`: a push for each subscription
+    /// that matches the channel, and that began before that entry.
     pub(super) fn pushes_for(&self, index: u64, [channel, payload]: &[Bytes; 2]) -> Vec<RespReply> {
         let push = |((topic, own), PubSubSubscription { pattern, .. }): (
             &(TopicKind, Bytes),
@@ -180,14 +205,16 @@ impl Drop for PubSubSubscriptions {
     }
 }
 
+/// Waits for the watch's next event, or for ever if there is no watch.
 async fn next_event_if_watching(watch: &mut Option<Watch>) -> crate::Result<Event> {
     let Some(watch) = watch else { return std::future::pending().await };
     watch.next().await
 }
 
-/// The channels and payloads that one watch finds in a change.
+/// A function that returns the channel and the payload of each message that a change stands for.
 type DecodeFn = fn(&Change) -> Vec<[Bytes; 2]>;
 
+/// Decodes a watch's event into messages.
 fn messages_of_event(
     event: crate::Result<Event>,
     decode: DecodeFn,
@@ -200,16 +227,19 @@ fn messages_of_event(
     }
 }
 
+/// Returns the messages of `PUBLISH` in a change. The watch covers a prefix, so other keys are ignored.
 fn published_messages(change: &Change) -> Vec<[Bytes; 2]> {
     let stored = change.now.iter().filter(|_| change.key == channels::PUBSUB_MESSAGES_KEY);
     stored.flat_map(|now| channels::decode_pubsub_messages(&now.value)).collect()
 }
 
-/// Two for each change, except of the key that carries messages.
+/// Returns the two keyspace events of a change: one on the key's channel, and one on the event's channel. The key that
+/// carries published messages causes no events.
 fn keyspace_events(change: &Change) -> Vec<[Bytes; 2]> {
     if change.key == channels::PUBSUB_MESSAGES_KEY {
         return Vec::new();
     }
+
     let event = Bytes::from(match change.now {
         Some(_) => "set",
         None if change.expired => "expired",
@@ -220,6 +250,7 @@ fn keyspace_events(change: &Change) -> Vec<[Bytes; 2]> {
         .into()
 }
 
+/// Returns whether a topic can match the channel of a keyspace event. `pattern` is `name` as a glob.
 fn may_match_keyspace_events(topic: TopicKind, name: &[u8], pattern: &Glob) -> bool {
     let fits = |family: &[u8]| {
         name.starts_with(family)
@@ -228,7 +259,8 @@ fn may_match_keyspace_events(topic: TopicKind, name: &[u8], pattern: &Glob) -> b
     fits(KEYSPACE_CHANNEL_PREFIX) || fits(KEYEVENT_CHANNEL_PREFIX)
 }
 
-/// Rejects a channel or pattern that can never receive a message.
+/// Returns a topic's name as a glob. Rejects a name that is too long, or that asks for keyspace events which are never
+/// sent, such as those of another database.
 fn validate_subscription_pattern(topic: TopicKind, name: &Bytes) -> Result<Glob, ErrorReply> {
     let pattern = Glob::new(name)?;
     match !channels::is_keyspace_channel(name) || may_match_keyspace_events(topic, name, &pattern) {

@@ -1,12 +1,23 @@
-//! Patterns of keys and channels: `*`, `?`, `[a-c]`, `[^a]` and `\`, over bytes.
+//! Redis's glob patterns, which select keys in `KEYS` and `SCAN`, channels in `PSUBSCRIBE`, and settings in
+//! `CONFIG GET`.
+//!
+//! Patterns match bytes, not characters:
+//!
+//! | element | matches |
+//! |---|---|
+//! | `*` | any bytes, or none |
+//! | `?` | any one byte |
+//! | `[a-c]`, `[^a]` | one byte that is in the class, or is not |
+//! | `\x` | the byte `x`, even if it is special |
 
 use bytes::Bytes;
 
 use super::reply::{ErrorReply, err_reply};
 
-/// The longest pattern. Matching takes up to pattern length times key length steps.
+/// The longest pattern. This bounds the time of a match, which is up to the pattern's length times the text's length.
 const GLOB_PATTERN_BYTES_MAX: usize = 1_024;
 
+/// A glob pattern of a permitted length. Any bytes are a valid pattern.
 #[derive(Debug)]
 pub(super) struct Glob(Bytes);
 
@@ -18,27 +29,34 @@ impl Glob {
         }
     }
 
-    /// The literal prefix of every match.
+    /// Returns the bytes before the pattern's first special character. Every match begins with these bytes.
     pub(super) fn literal_prefix(&self) -> &[u8] {
         self.0.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default()
     }
 
+    /// Returns whether the pattern matches all of `text`.
     pub(super) fn matches(&self, mut text: &[u8]) -> bool {
         // Backtrack only to the latest star, letting it consume one more byte.
         let mut pattern = &self.0[..];
+
+        // The latest star: the pattern after it, and the text after what it has consumed so far. Only this star is ever
+        // retried, because it can consume whatever an earlier star could.
         let mut star = None;
+
         loop {
             if let [b'*', rest @ ..] = pattern {
                 pattern = rest;
                 star = Some((rest, text));
                 continue;
             }
+
             let [byte, behind @ ..] = text else { return pattern.is_empty() };
             match (match_glob_byte(pattern, *byte), star) {
                 (Some(rest), _) => {
                     pattern = rest;
                     text = behind;
                 }
+                // After a mismatch, let the star consume one more byte, and try again from there.
                 (None, Some((rest, [_, again @ ..]))) => {
                     pattern = rest;
                     text = again;
@@ -65,9 +83,12 @@ fn match_glob_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     fits.then_some(rest)
 }
 
+/// Matches `byte` against a class. `pattern` starts after the opening `[` or `[^`. Returns whether the class lists the
+/// byte, and the pattern after the closing `]`. An unclosed class ends with the pattern.
 fn match_glob_class(mut pattern: &[u8], byte: u8) -> (bool, &[u8]) {
     let mut is_among = false;
     loop {
+        // Each member is a range, whose bounds may come in either order. A single byte is both bounds.
         let (one, other, rest) = match pattern {
             [b']', rest @ ..] | rest @ [] => return (is_among, rest),
             [b'\\', own, rest @ ..] => (own, own, rest),

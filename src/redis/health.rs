@@ -1,5 +1,10 @@
-//! Whether this member can reach a quorum, for `PING`, `INFO`, `ROLE` and `SENTINEL`, and for closing the connections of a member
-//! that is cut off: a Sentinel client looks for another master only when its connection ends.
+//! Finds out whether this member can reach a quorum.
+//!
+//! The answer has two uses. `PING`, `INFO`, `ROLE` and `SENTINEL` report it to clients. And a member that is *cut off*,
+//! which means that two checks in a row have found no quorum, closes its connections, because a Sentinel client looks
+//! for another master only when its connection ends.
+//!
+//! A check is a ReadIndex request, which succeeds only if a quorum confirms the leader.
 
 use std::convert::Infallible;
 use std::sync::{Mutex, PoisonError};
@@ -11,17 +16,20 @@ use tokio::time::{Instant, timeout};
 use super::channels::SubscriberCounts;
 use crate::{Clerk, Error};
 
-/// How long a confirmation is reused, so that most `PING`s need no round of heartbeats.
+/// How long a successful check is reused, so that most `PING`s need no round of heartbeats.
 const QUORUM_CONFIRMATION_CACHE_TIME: Duration = Duration::from_millis(250);
-/// The time between checks while there are subscribers, who send nothing that could time out.
+/// The time between checks while there are subscribers. Subscribers send no commands whose timeouts would show that the
+/// quorum is lost.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// What one listener knows about its member's contact with a quorum.
 pub(super) struct QuorumHealth {
     clerk: Clerk,
     /// When the latest successful check began.
     confirmed: Mutex<Option<Instant>>,
+    /// Wakes [`Self::monitor_quorum`].
     check_requested: Notify,
-    /// When the latest checks began that found this member cut off.
+    /// When the latest pair of checks began that found this member cut off. Every connection watches this value.
     cut_off: watch::Sender<Option<Instant>>,
 }
 
@@ -35,7 +43,8 @@ impl QuorumHealth {
         }
     }
 
-    /// Succeeds if a quorum has just confirmed a leader. Waits for an election until `end`.
+    /// Succeeds if a quorum has recently confirmed a leader, or confirms one now. If there is no leader, waits for an
+    /// election until `end`.
     pub(super) async fn confirm_quorum(&self, end: Instant) -> crate::Result<()> {
         let confirmed = || self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
@@ -46,12 +55,13 @@ impl QuorumHealth {
         Ok(())
     }
 
-    /// Has [`monitor_quorum`](Self::monitor_quorum) check the quorum.
+    /// Asks [`monitor_quorum`](Self::monitor_quorum) to check the quorum now.
     pub(super) fn request_check(&self) {
         self.check_requested.notify_one();
     }
 
-    /// Checks the quorum when it is in doubt, and regularly while there are subscribers. Each check may take `deadline`.
+    /// Checks the quorum on request, and regularly while there are subscribers. Tells the connections when this member
+    /// is cut off. Each check may take up to `deadline`.
     pub(super) async fn monitor_quorum(
         &self,
         subscriber_counts: &SubscriberCounts,
@@ -62,8 +72,9 @@ impl QuorumHealth {
                 true => self.check_requested.notified().await,
                 false => drop(timeout(QUORUM_CHECK_INTERVAL, self.check_requested.notified()).await),
             }
+
             let begun = Instant::now();
-            // Twice, because one check also fails if this process has stalled.
+            // Check twice, because a single check also fails if this process was stalled during it.
             if self.finds_no_quorum(deadline).await && self.finds_no_quorum(deadline).await {
                 tracing::debug!("no quorum is reachable: the Redis connections are closed");
                 self.cut_off.send_replace(Some(begun));
@@ -71,13 +82,15 @@ impl QuorumHealth {
         }
     }
 
-    /// Overload is no reason to close connections.
+    /// Checks the quorum once, and returns whether the check failed. `Busy` does not count as a failure, because
+    /// overload is no reason to close connections.
     async fn finds_no_quorum(&self, deadline: Duration) -> bool {
         !matches!(self.confirm_quorum(Instant::now() + deadline).await, Ok(()) | Err(Error::Busy(_)))
     }
 
-    /// Returns once checks that began after `opened` have found this member cut off. A newer connection is left time to ask
-    /// `SENTINEL`, or to learn from a reply what is wrong.
+    /// Waits until checks that began after `opened`, the time at which a connection was opened, have found this member
+    /// cut off. Earlier checks do not count, so a new connection has time to ask `SENTINEL`, or to learn from a reply
+    /// what is wrong.
     pub(super) async fn wait_until_quorum_lost(&self, opened: Instant) {
         drop(self.cut_off.subscribe().wait_for(|begun| *begun >= Some(opened)).await);
     }

@@ -16,15 +16,16 @@
 //!
 //! # Limits
 //!
-//! The manual's page of limits has those that most clients meet. These are the others:
+//! The manual's page of limits lists the limits that most clients meet. The remaining limits are:
 //!
 //! | item | limit |
 //! |---|---|
-//! | connections per node | 2,048, or less under a low open-file limit, of which the node keeps a quarter, and of up to 512 half, but at least 64; the oldest unauthenticated one is then closed |
-//! | authenticated connections | 1,024, or seven eighths of the above |
+//! | connections per node | 2,048, or fewer under a low limit on open files. The node keeps half of that limit for itself (64 to 256 descriptors), or a quarter if that is more |
+//! | a connection beyond that number | closes the oldest unauthenticated connection |
+//! | authenticated connections | 1,024, or seven eighths of the connections per node if that is less |
 //! | an inline command | 64 KiB |
 //! | keys that `DEL`, `UNLINK` and `EXISTS` take outside `MULTI` and scripts | any number |
-//! | keys that a command or `MULTI` writes, and messages that it publishes | one transaction; below cluster version 5, 512 keys if it also reads them |
+//! | keys that a command or `MULTI` writes, and messages that it publishes | what fits into one transaction. Below cluster version 5, whose transactions are larger, 512 keys if it also reads them |
 //! | data that a command, `MULTI` or script handles in all | 16 MiB. `PUBLISH` counts its pattern matching: `news.sport` against the pattern `news.*t` costs 5 × 2 bytes, their lengths after `news.` |
 //! | unread replies | 32 MiB; the client is then disconnected |
 //! | pattern; channel name | 1,024 bytes |
@@ -36,20 +37,24 @@
 //!
 //! # Failover
 //!
-//! A Sentinel client looks for another master only when its connection ends. So after a command has timed out, and every second
-//! while there are subscribers, the member checks for a quorum. If it finds none for 3 s, it closes all connections that are
-//! older than that, each between two commands. Clients leave a member that is cut off after about 5 s. A `SUBSCRIBE` that times
-//! out also closes its connection, because libraries subscribe again after a lost connection, but not after an error.
+//! A Sentinel client looks for another master only when its connection ends, so a member that is cut off must close its
+//! connections. The member checks for a quorum after a command has timed out, and every second while there are
+//! subscribers. If it finds no quorum for 3 s, it closes all connections that were opened before those 3 s, each
+//! between two commands. Clients thus leave a member that is cut off after about 5 s.
+//!
+//! A `SUBSCRIBE` that times out also closes its connection, because client libraries subscribe again after a lost
+//! connection, but not after an error.
 //!
 //! # Smaller differences from Redis
 //!
-//! - **A `MULTI` is one log entry,** and so are up to 256 adjacent commands of a pipeline that use keys or publish, or 32 with
-//!   scripts. Events and watches report only each key's final result.
-//! - **`PUBLISH` is a write,** and reaches the subscribers of all members. Its reply counts only those of the receiving member.
-//!   Messages pass through the key `__raftmap__:published` of database 0, which other clients of the map see for a second.
+//! - **A `MULTI` is one log entry.** Up to 256 adjacent commands of a pipeline that use keys or publish also share one
+//!   entry; a script joins only among the first 32. Events and watches report only each key's final result.
+//! - **`PUBLISH` is a write,** and reaches the subscribers of all members. Its reply counts only the subscribers of the
+//!   receiving member. Messages pass through the key `__raftmap__:published` of database 0, which other clients of the
+//!   map see for a second.
 //! - **A subscriber gets exactly the messages and events between its `SUBSCRIBE` and `UNSUBSCRIBE` or `RESET`, or is
-//!   disconnected.** That holds at every member and across changes of leader, so these commands need a quorum. Beside many
-//!   writes, the end of a subscription can take 5 s.
+//!   disconnected.** That holds at every member and across changes of leader, so these commands need a quorum. Under
+//!   many concurrent writes, ending a subscription can take 5 s.
 //! - `INCRBYFLOAT` adds exactly, to 17 decimals. `INFO` counts keys only if the section `keyspace` is named. Keys cannot be
 //!   empty.
 //!
@@ -59,9 +64,9 @@
 //! the first run, which is discarded; the member then reads `limit`, and runs the script again. A renewal of a TTL by a Rust
 //! client does not count as a change of a key.
 //!
-//! The scripts and commands that wait for a common key at a member run one after another, and share a read and a commit. Their
-//! writes get one version, and watches and keyspace events show the last value. A removal never shares a commit with another
-//! client's write of that key.
+//! Scripts and commands that wait for a common key at a member run one after another, and share a read and a commit.
+//! Their writes get one version, and watches and keyspace events show only the last value. The removal of a key never
+//! shares a commit with another client's write of that key.
 //!
 //! A script can use these names:
 //!
@@ -74,9 +79,9 @@
 //! | `cjson` | `encode`, `decode`, `null`, `new`, and the functions for settings |
 //! | functions | `assert`, `error`, `pcall`, `xpcall`, `pairs`, `ipairs`, `next`, `select`, `unpack`, `type`, `tonumber`, `tostring`, and those for raw access and metatables |
 //!
-//! A script is stopped at its limits on instructions, processor time and memory. `pcall` cannot catch the first two. No limit
-//! depends on the machine's load. The work of library functions counts as instructions; processor time bounds what cannot be
-//! counted, such as `..` and `<` on very long strings.
+//! A script is stopped at its limits on instructions, processor time and memory. `pcall` can catch only the error of
+//! the memory limit. No limit depends on the machine's load. The work of library functions counts as instructions. The
+//! limit on processor time bounds the work that cannot be counted, such as `..` and `<` on very long strings.
 //!
 //! - `SCRIPT` inside `MULTI` takes effect before the transaction, even if `EXEC` aborts.
 //! - A script cannot return a table with a field that marks a RESP3 type, such as `map`, `set` or `double`.
@@ -108,24 +113,30 @@
 //!
 //! Settings such as `cjson.encode_sparse_array(true)` last until the script ends, whereas Redis keeps them for later scripts.
 
-// | file               | purpose                                                   |
-// |--------------------|-----------------------------------------------------------|
-// | `options`          | the listener's options and access control                 |
-// | `resp`             | command parsing                                           |
-// | `reply`            | replies and their encoding                                |
-// | `connection`       | one connection's I/O loop                                 |
-// | `connection_limit` | connection limits                                         |
-// | `session`          | per-connection state: login, pipelines, `WATCH`, `MULTI`  |
-// | `commands`         | the command table                                         |
-// | `handlers`         | the commands on keys, and those that describe the server  |
-// | `scripts`          | Lua scripts                                               |
-// | `draft`            | evaluates commands against keys that were read            |
-// | `store`            | reads those keys, and commits the draft                   |
-// | `database`         | the prefixes of numbered databases                        |
-// | `channels`         | `PUBLISH`                                                 |
-// | `events`           | subscriptions to messages and keyspace events             |
-// | `health`           | whether a quorum is reachable, and when clients must go   |
-// | `glob`             | key and channel patterns                                  |
+// The listener is an ordinary client of the map: it translates Redis commands into calls of a `Clerk`. A command passes
+// through these modules:
+//
+// 1. `connection` reads bytes from the socket, and `resp` splits them into the words of a command.
+// 2. `commands` looks the command up in the command table.
+// 3. `session` keeps the connection's state (login, pipelines, `WATCH`, `MULTI`), and dispatches the command.
+// 4. `store` executes a simple command, such as `GET`, as one call of the `Clerk`. Any other command on keys goes to
+//    `rounds`, which reads the keys, runs a function of `handlers` on a `draft` of a transaction, and commits the
+//    draft.
+// 5. `reply` encodes the result.
+//
+// The other modules are:
+//
+// | module             | purpose                                                      |
+// |--------------------|--------------------------------------------------------------|
+// | `options`          | the listener's options and access control                    |
+// | `connection_limit` | the limits on the number of connections                      |
+// | `queues`           | groups the waiting commands by their keys                    |
+// | `scripts`          | Lua scripts; `no_scripts` replaces it without that feature   |
+// | `database`         | the prefixes of numbered databases                           |
+// | `channels`         | `PUBLISH`                                                    |
+// | `events`           | subscriptions to messages and keyspace events                |
+// | `health`           | whether a quorum is reachable, and when to close connections |
+// | `glob`             | key and channel patterns                                     |
 
 #![cfg_attr(
     not(feature = "redis-scripts"),
@@ -186,10 +197,10 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff after a failed `accept`, for example when file descriptors run out.
 const BACKOFF_AFTER_FAILED_ACCEPT: Duration = Duration::from_millis(100);
 
-/// A longer time for a command counts as this one, which an `Instant` can hold.
+/// The upper bound on `Options::deadline`. Adding a much longer time to an `Instant` could overflow.
 const COMMAND_DEADLINE_MAX: Duration = Duration::from_secs(365 * 86_400);
 
-/// Serves clients until it is dropped.
+/// A running Redis listener, which serves clients until it is dropped.
 #[derive(Debug)]
 #[must_use = "dropping it closes all connections"]
 pub struct Listener {
@@ -197,13 +208,15 @@ pub struct Listener {
     task: JoinHandle<()>,
 }
 
-/// What all connections share.
+/// The state that all connections of one listener share.
 struct RedisServerState {
+    /// The TLS configuration and the password.
     access: Credentials,
-    /// One for each database; never empty.
+    /// The store of each database, indexed by the database's number. Database 0 always exists.
     stores: Vec<RedisDatabaseStore>,
     cursors: ScanCursors,
     health: QuorumHealth,
+    /// The address that `SENTINEL` gives to clients, if the options name one.
     advertised: Option<HostAndPort>,
 }
 
@@ -224,10 +237,14 @@ pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, Listen
         health: QuorumHealth::new(clerk),
         advertised: options.advertise.as_ref().and_then(HostAndPort::from_address),
     };
+
     let unbound = |source| ListenError::Bind { address: options.address, source };
     let socket = ParentOnly::open_async(TcpListener::bind(options.address)).await.map_err(unbound)?;
     let address = socket.local_addr().map_err(unbound)?;
+
     let server = Arc::new(server);
+
+    // One task accepts connections and monitors the quorum. It owns the connections' tasks, so they end with it.
     let deadline = options.deadline;
     let task = tokio::spawn(async move {
         tokio::select! {
@@ -239,7 +256,7 @@ pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, Listen
 }
 
 impl Listener {
-    /// The bound address.
+    /// Returns the address that was bound.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -251,14 +268,20 @@ impl Drop for Listener {
     }
 }
 
+/// Accepts connections for ever, and serves each in a task of its own.
 async fn accept_connections(socket: ParentOnly<TcpListener>, server: Arc<RedisServerState>) {
     let mut connections = JoinSet::new();
     let limiter = Arc::new(ConnectionLimiter::new());
+
     for id in 1.. {
         let accepted = ParentOnly::open_async(async { Ok(socket.accept().await?.0) }).await;
+
+        // Reap the finished tasks, so that `connections` holds only open connections.
         while connections.try_join_next().is_some() {}
+
         match accepted {
             Ok(stream) => {
+                // At the limit, close an unauthenticated connection, and wait until a descriptor is free.
                 if connections.len() >= limiter.connections_max {
                     limiter.evict_oldest_unauthenticated();
                     connections.join_next().await;
@@ -273,6 +296,7 @@ async fn accept_connections(socket: ParentOnly<TcpListener>, server: Arc<RedisSe
     }
 }
 
+/// Performs the TLS handshake, if TLS is configured, and serves the client until the connection ends or is evicted.
 async fn serve_connection(
     stream: ParentOnly<TcpStream>,
     server: Arc<RedisServerState>,
@@ -281,6 +305,7 @@ async fn serve_connection(
 ) {
     let evicted = permit.evicted.clone();
     let opened = tokio::time::Instant::now();
+
     let served = async {
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;
@@ -289,10 +314,12 @@ async fn serve_connection(
             Some(tls) => Box::pin(tokio::time::timeout(LOGIN_TIMEOUT, tls.accept(stream)).await??),
             None => Box::pin(stream),
         };
+
         let cut_off = server.health.wait_until_quorum_lost(opened);
         connection::serve_redis_session(stream, RedisSession::new(server.clone(), id, own), permit, cut_off)
             .await
     };
+
     let ended = tokio::select! {
         ended = served => ended,
         () = evicted.notified() => Err(io::Error::other("evicted before AUTH, because the connection limit was reached")),

@@ -1,4 +1,5 @@
-//! Takes the place of `scripts` in a build without the feature `redis-scripts`.
+//! Replaces the module `scripts` in a build without the feature `redis-scripts`, so that its callers need no
+//! conditional compilation.
 
 use std::sync::Arc;
 
@@ -7,13 +8,16 @@ use tokio::time::Instant;
 use super::Options;
 use super::draft::EvaluateFn;
 
+/// A script engine that cannot exist: the type has no values.
 pub(super) enum LuaScriptEngine {}
 
 impl LuaScriptEngine {
+    /// Always returns `None`, which means that scripts are turned off.
     pub(super) fn new(_: &Options) -> Option<Self> {
         None
     }
 
+    /// Can never be called, because there is no engine to call it on.
     pub(super) async fn with_interpreter<T>(
         self: Arc<Self>,
         _: Instant,

@@ -1,4 +1,7 @@
-//! The listener's options, and the TLS files and the password that they name.
+//! The options of the Redis listener, and the loading of the TLS files and the password that they name.
+//!
+//! The protocol gives a client access to every key of the listener, so an address that other machines can reach is
+//! refused unless it is protected. The password is kept only as hashes.
 
 use std::io::{self, BufRead, Read};
 use std::net::SocketAddr;
@@ -19,23 +22,28 @@ use crate::Address;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// A TCP address.
+    /// The TCP address to listen on.
     pub address: SocketAddr,
     /// A directory with `cert.pem` and `key.pem`. If it also has a `ca.pem`, clients need a certificate from that CA (mTLS).
     pub tls: Option<PathBuf>,
     /// A file whose first line is the password of the user `default`. It may be a pipe.
     pub password_file: Option<PathBuf>,
-    /// What a pipe at this path has given: it gives nothing a second time.
+    /// The path and the password of a pipe that has been read. A pipe can be read only once, but both `validate` and
+    /// `listen` need the password.
     pub(super) piped_password: Arc<OnceLock<(PathBuf, PasswordHashes)>>,
-    /// The key prefix of each database, from database 0: up to 16, none of which begins with another. Clients neither see nor
-    /// flush other keys. Empty by default: database 0 is the only one, and has all keys.
+    /// The key prefix of each database, starting with database 0. There may be up to 16 prefixes, and none may begin
+    /// with another. Clients can neither see nor flush keys outside these prefixes.
+    ///
+    /// The list is empty by default: database 0 is then the only database, and has all keys.
     pub prefixes: Vec<String>,
-    /// The address that `SENTINEL` gives to clients. By default, the one at which their connection arrived.
+    /// The address that `SENTINEL` gives to clients. By default, each client gets the address at which its connection
+    /// arrived.
     pub advertise: Option<Address>,
     /// Whether clients may run Lua scripts. True by default.
     #[cfg(feature = "redis-scripts")]
     pub scripts: bool,
-    /// For tests on busy machines: the time for a command. Its scripts get a third of that as processor time.
+    /// The time within which a command must be answered, which tests on busy machines raise. The scripts of a command
+    /// get a third of this time as processor time.
     #[doc(hidden)]
     pub deadline: Duration,
 }
@@ -68,7 +76,7 @@ pub enum ListenError {
     #[error("invalid prefixes for the Redis databases: {why}")]
     #[non_exhaustive]
     Prefixes {
-        /// The rule that they break.
+        /// The rule that the prefixes break.
         why: String,
     },
     /// The address cannot be bound. Choose another one, or stop the process that uses it.
@@ -81,14 +89,17 @@ pub enum ListenError {
     },
 }
 
+/// The listener's access control, as loaded from the files that the options name.
 pub(super) struct Credentials {
+    /// `None` if connections are not encrypted.
     pub(super) tls: Option<TcpTls>,
-    /// Hashes of the password as written in its file, and with whitespace trimmed. Hashes are compared in constant time.
+    /// The hashes of the two accepted forms of the password: as written in its file, and with whitespace trimmed.
+    /// Hashes are compared in constant time. `None` if no password is required.
     pub(super) password: Option<[blake3::Hash; 2]>,
 }
 
 impl Options {
-    /// Options without TLS or a password: any client that reaches `address` has full access.
+    /// Returns options without TLS or a password: any client that reaches `address` has full access.
     pub fn new(address: SocketAddr) -> Self {
         Self {
             address,
@@ -106,11 +117,12 @@ impl Options {
     /// Checks the options and reads their files, without binding the address.
     ///
     /// # Errors
-    /// As [`listen`](super::listen).
+    /// The errors of [`listen`](super::listen), except that of binding.
     pub fn validate(&self) -> Result<(), ListenError> {
         RedisDatabase::from_prefixes(&self.prefixes).and(self.load_access_control()).map(drop)
     }
 
+    /// Loads the TLS files and the password, and checks that an address outside loopback is protected.
     pub(super) fn load_access_control(&self) -> Result<Credentials, ListenError> {
         let tls = self.tls.as_deref().map(TcpTls::load).transpose()?;
         let read = |path: &Path| self.read_password(path).map_err(|source| password_error(path, source));
@@ -122,10 +134,12 @@ impl Options {
         }
     }
 
+    /// Returns the hashes of the password at `path`. A pipe is read only once, and its password is remembered.
     fn read_password(&self, path: &Path) -> io::Result<[blake3::Hash; 2]> {
         if let Some((_, hashes)) = self.piped_password.get().filter(|(pipe, _)| pipe == path) {
             return Ok(hashes.0);
         }
+
         let hashes = read_password_hashes(path)?;
         if !path.is_file() {
             let _keeps_the_first = self.piped_password.set((path.into(), PasswordHashes(hashes)));
@@ -134,18 +148,20 @@ impl Options {
     }
 }
 
-/// Returns the error for a password file. It names only a file that exists: any other name may be the password itself.
+/// Returns the error for a password file that cannot be read. The error names the path only if it exists, because the
+/// user may have given the password itself in place of a path.
 fn password_error(path: &Path, source: io::Error) -> ListenError {
     if path.symlink_metadata().is_ok() {
         return ListenError::Password { path: path.into(), source };
     }
+
     let why = format!(
         "{source}; give the path of a file, not the password; the name is not shown, in case it is one"
     );
     ListenError::Password { path: "the password file".into(), source: io::Error::new(source.kind(), why) }
 }
 
-/// Never printed: a hash lets a password be guessed.
+/// The hashes of a password, with a `Debug` that hides them: a hash would let the password be guessed offline.
 pub(super) struct PasswordHashes([blake3::Hash; 2]);
 
 impl std::fmt::Debug for PasswordHashes {
@@ -154,11 +170,14 @@ impl std::fmt::Debug for PasswordHashes {
     }
 }
 
+/// Reads the password from the first line of a file. Returns its hash as written, and with whitespace trimmed.
 fn read_password_hashes(path: &Path) -> io::Result<[blake3::Hash; 2]> {
     let mut text = String::new();
     io::BufReader::new(ParentOnly::adopt(std::fs::File::open(path)?).take(4_096)).read_line(&mut text)?;
+
+    // Some editors put a byte order mark at the start of a file.
     match text.trim_start_matches('\u{feff}').lines().next() {
-        // The first line of a PEM file is the same for everyone.
+        // The first line of a PEM file is the same in all such files, and so is no secret.
         Some(line) if line.starts_with("-----BEGIN ") && line.trim_end().ends_with("-----") => Err(
             io::Error::other("it holds a key or a certificate; name a file whose first line is the password"),
         ),

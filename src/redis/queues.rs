@@ -1,26 +1,42 @@
-//! Which waiting commands share their rounds: those that have a key in common.
+//! Groups waiting items into queues, so that items with a key in common are in the same queue.
+//!
+//! The items are the jobs of [`rounds`](super::rounds). One task serves each queue: it takes all waiting items as a
+//! batch, executes them, and comes back for the next batch. Jobs on the same key thus run one after another instead of
+//! conflicting, while jobs on other keys run concurrently.
+//!
+//! A queue *claims* the keys of its items, from their arrival until their batch has finished. For example:
+//!
+//! 1. An item with the keys `a` and `total` starts a queue, which claims both keys. The queue's task takes the item.
+//! 2. An item with the keys `b` and `total` finds `total` claimed, and waits in the same queue, which claims `b` too.
+//! 3. The task finishes the first item and takes the second. This releases `a`, but `total` stays claimed.
+//! 4. The task finds no further item. The queue releases its keys, and ends.
+//!
+//! An item whose keys are claimed by different queues joins only one of them. It may then conflict with the other
+//! queue, which costs a retry but is safe.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-/// Names a queue while a task works it off.
+/// Identifies a queue to the task that serves it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct KeyQueueId(u64);
 
 struct KeyQueue<T> {
+    /// The items that the queue's task has not taken yet, oldest first.
     waiting: Vec<T>,
-    /// The keys that it has claimed for the waiting items, and for those that were taken last.
+    /// One entry for each claim of a key: first those of the running batch, then those of the items that came later.
     claimed: Vec<Bytes>,
-    /// How many of `claimed` are of the items that were taken last.
+    /// How many entries at the start of `claimed` belong to the running batch.
     taken: usize,
 }
 
-/// Queues of items, and for each of the items' keys the queue that a new item joins.
+/// The queues that exist now, and the keys that they have claimed.
 pub(super) struct KeyQueues<T> {
     queues: BTreeMap<KeyQueueId, KeyQueue<T>>,
-    /// With the number of times that the queue has claimed the key.
+    /// For each claimed key, the queue that has claimed it and the number of that queue's claims.
     by_key: BTreeMap<Bytes, (KeyQueueId, usize)>,
+    /// A number that no queue has had as its id.
     next: u64,
 }
 
@@ -31,7 +47,8 @@ impl<T> Default for KeyQueues<T> {
 }
 
 impl<T> KeyQueues<T> {
-    /// Adds an item to a queue that has one of its keys. Returns the id of a new queue, which needs a task.
+    /// Adds an item to the queue that has claimed one of its keys, or else to a new queue. Returns the queue's id only
+    /// if the queue is new: the caller must then start a task for it.
     pub(super) fn push(&mut self, item: T, keys: Vec<Bytes>) -> Option<KeyQueueId> {
         let found = keys.iter().find_map(|key| Some(self.by_key.get(key)?.0));
         let id = found.unwrap_or(KeyQueueId(self.next));
@@ -39,6 +56,8 @@ impl<T> KeyQueues<T> {
         let queue =
             self.queues.entry(id).or_insert(KeyQueue { waiting: Vec::new(), claimed: Vec::new(), taken: 0 });
         queue.waiting.push(item);
+
+        // Claim each key, unless another queue has claimed it already.
         for key in keys {
             let (owner, claims) = self.by_key.entry(key.clone()).or_insert((id, 0));
             if *owner == id {
@@ -49,7 +68,8 @@ impl<T> KeyQueues<T> {
         found.is_none().then_some(id)
     }
 
-    /// Takes the waiting items that are `wanted` now, beside those that were taken last.
+    /// Takes the waiting items that `wanted` selects, so that they join the running batch. Their keys stay claimed
+    /// until a later batch has finished, or the queue ends.
     pub(super) fn take_waiting_items_matching(
         &mut self,
         id: KeyQueueId,
@@ -61,9 +81,12 @@ impl<T> KeyQueues<T> {
             .unwrap_or_default()
     }
 
-    /// The waiting items, now that those taken before are finished. `None`: the queue has ended.
+    /// Finishes the running batch, and takes all waiting items as the next batch. Returns `None` if no item waits,
+    /// which ends the queue.
     pub(super) fn take_next_batch(&mut self, id: KeyQueueId) -> Option<Vec<T>> {
         let queue = self.queues.get_mut(&id)?;
+
+        // Release the claims of the finished batch, or all claims if the queue is about to end.
         let finished = if queue.waiting.is_empty() { queue.claimed.len() } else { queue.taken };
         for key in queue.claimed.drain(..finished) {
             match self.by_key.get_mut(&key) {
@@ -71,6 +94,7 @@ impl<T> KeyQueues<T> {
                 Some(_) | None => _ = self.by_key.remove(&key),
             }
         }
+
         queue.taken = queue.claimed.len();
         let items = std::mem::take(&mut queue.waiting);
         if items.is_empty() {

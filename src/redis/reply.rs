@@ -1,4 +1,8 @@
-//! Replies, and their encoding in RESP2 and RESP3.
+//! The replies to Redis commands, and their encoding in RESP, the Redis protocol.
+//!
+//! A command returns a [`RespReply`] without regard to the protocol's version. The connection encodes the reply in
+//! RESP2, or in RESP3 if the client has asked for that with `HELLO`. RESP2 lacks maps and pushes, so they become arrays
+//! there.
 
 use std::fmt::{Display, Write};
 
@@ -11,19 +15,25 @@ pub(super) enum RespVersion {
     Three = 3,
 }
 
+/// A reply to a command, or a message that is pushed to a subscriber.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RespReply {
+    /// A simple string, such as `OK`.
     Status(&'static str),
-    /// A status that a script has made.
+    /// A simple string that a script has made, and which may therefore contain line breaks.
     ScriptStatus(String),
     Error(ErrorReply),
     Integer(i64),
+    /// A string of arbitrary bytes.
     Bulk(Bytes),
+    /// An absent string.
     Nil,
+    /// An absent array, such as the reply to an aborted `EXEC`. It differs from `Nil` only in RESP2.
     NilArray,
     Array(Vec<RespReply>),
-    /// Alternating names and values.
+    /// A map, given as alternating names and values.
     Map(Vec<RespReply>),
+    /// A message for a subscriber, or the confirmation of a change to its subscriptions.
     Push(Vec<RespReply>),
 }
 
@@ -72,7 +82,7 @@ pub(super) type CommandResult = Result<RespReply, ErrorReply>;
 
 pub(super) const OK_REPLY: RespReply = RespReply::Status("OK");
 
-/// An error reply with the code `ERR`.
+/// Returns an error reply with the generic code `ERR`.
 pub(super) fn err_reply(message: impl Display) -> ErrorReply {
     ErrorReply::new(format!("ERR {message}"))
 }
@@ -94,11 +104,12 @@ impl RespReply {
         value.map_or(Self::Nil, Self::Bulk)
     }
 
+    /// Returns an integer reply. A count that does not fit becomes `i64::MAX`, and a `bool` becomes 0 or 1.
     pub(super) fn saturating_integer(count: impl TryInto<i64>) -> Self {
         Self::Integer(count.try_into().unwrap_or(i64::MAX))
     }
 
-    /// The reply's approximate memory usage in bytes.
+    /// Returns the reply's approximate memory usage in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         size_of::<Self>()
             + match self {
@@ -112,7 +123,10 @@ impl RespReply {
             }
     }
 
+    /// Appends the reply's encoding to `out`.
     pub(super) fn encode(&self, version: RespVersion, out: &mut BytesMut) {
+        // Every reply begins with a line whose first character gives its type. A line break within a status or an error
+        // would end that line early, and so becomes a space.
         let mut line = |kind: char, message: &dyn Display| _ = write!(out, "{kind}{message}\r\n");
         match (self, version) {
             (Self::Status(message), _) => line('+', message),
@@ -131,6 +145,8 @@ impl RespReply {
                 out.put_slice(b"\r\n");
             }
         }
+
+        // The items of a collection follow the line that counts them.
         if let Self::Array(items) | Self::Map(items) | Self::Push(items) = self {
             for item in items.iter() {
                 item.encode(version, out);

@@ -1,10 +1,20 @@
-//! Command parsing for RESP2 and RESP3. No memory is allocated for a declared length before its bytes arrive.
+//! Parses the commands that Redis clients send, which have the same form in RESP2 and RESP3.
+//!
+//! A command is a list of *words*: its name, and then its arguments. It arrives in one of two forms:
+//!
+//! ```text
+//! *2\r\n$3\r\nGET\r\n$5\r\ncolor\r\n    an array: the number of words, then each word after its length
+//! GET "color"\r\n                       an inline command, as a person types it
+//! ```
+//!
+//! The input is untrusted, so no memory is allocated for a declared length before its bytes arrive.
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::reply::{ErrorReply, not_an_integer_error};
 
-/// The overhead charged for each word (command name or argument), in addition to its length.
+/// The bytes that each word counts for, in addition to its length, so that a limit on bytes also bounds the number of
+/// empty words.
 pub const ARG_OVERHEAD_BYTES: usize = 32;
 /// The longest line: an inline command, or a length header.
 const RESP_LINE_BYTES_MAX: usize = 64 << 10;
@@ -20,14 +30,20 @@ const COMMAND_TOO_LONG_ERROR: RespProtocolError =
 /// An incremental command parser. Input may arrive in arbitrary fragments.
 #[derive(Debug, Default)]
 pub struct RespParser {
+    /// The words of the current command that have been parsed so far.
     args: Vec<Bytes>,
     /// The number of words still missing from the current command.
     missing: usize,
+    /// The size of the current command: the overhead of all its declared words, plus the lengths of those in `args`.
     bytes: usize,
 }
 
 impl RespParser {
-    /// Removes the next command from `input` if it is complete: one or more words, of at most `bytes_max` bytes in total.
+    /// Removes the next command from `input`, and returns its words, of which there is at least one. The words may have
+    /// `bytes_max` bytes in total.
+    ///
+    /// Returns `None` if the command is not complete yet. The parser keeps the words that it has consumed, and the next
+    /// call continues with them.
     ///
     /// # Errors
     /// See [`RespProtocolError`].
@@ -37,6 +53,8 @@ impl RespParser {
         bytes_max: usize,
     ) -> Result<Option<Vec<Bytes>>, RespProtocolError> {
         let line_max = RESP_LINE_BYTES_MAX.min(bytes_max);
+
+        // Each iteration consumes one line. An empty command is skipped.
         while self.missing > 0 || self.args.is_empty() {
             let Some(end) = input.iter().take(line_max).position(|byte| *byte == b'\n') else {
                 return if input.len() < line_max {
@@ -47,6 +65,7 @@ impl RespParser {
             };
             let line = input[..end].strip_suffix(b"\r").unwrap_or(&input[..end]);
             let mut taken = end + 1;
+
             match (self.missing, line) {
                 (0, [b'*', count @ ..]) => {
                     let count = parse_canonical_integer(count)
@@ -88,6 +107,7 @@ fn split_inline_command(mut line: &[u8]) -> Option<Vec<Bytes>> {
     let mut args = Vec::new();
     loop {
         line = line.trim_ascii_start();
+
         let arg;
         (arg, line) = match line {
             [] => return Some(args),
@@ -98,7 +118,9 @@ fn split_inline_command(mut line: &[u8]) -> Option<Vec<Bytes>> {
     }
 }
 
-/// A word that does not begin with a quote. It may end with a quoted part; any other quote in it stands for itself.
+/// Reads a word that does not begin with a quote. Returns the word and the rest of the line.
+///
+/// The word may end with a quoted part, as in `key="a b"`. Any other quote in the word is an ordinary byte.
 fn read_unquoted_arg(line: &[u8]) -> (Vec<u8>, &[u8]) {
     let end = line.iter().position(u8::is_ascii_whitespace).unwrap_or(line.len());
     if let Some(at) = line[..end].iter().position(|byte| b"\"'".contains(byte))
@@ -106,12 +128,18 @@ fn read_unquoted_arg(line: &[u8]) -> (Vec<u8>, &[u8]) {
     {
         return ([&line[..at], &tail].concat(), rest);
     }
+
     (line[..end].to_vec(), &line[end..])
 }
 
+/// Reads a quoted word from `line`, which starts after the opening `quote`. Returns the word and the rest of the line,
+/// or `None` if the quote is not closed at the end of a word.
+///
+/// Double quotes allow escapes such as `\n` and `\x41`. Within single quotes, only the quote itself can be escaped.
 fn read_quoted_arg(quote: u8, mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let mut arg = Vec::new();
     let digit = |byte: &u8| char::from(*byte).to_digit(16);
+
     loop {
         let byte;
         (byte, line) = match (quote, line) {
@@ -134,17 +162,19 @@ fn read_quoted_arg(quote: u8, mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     }
 }
 
-/// Parses a decimal integer in canonical form: no plus sign, no leading zero.
+/// Parses a decimal integer in the canonical form that Redis demands: without a plus sign or a leading zero.
 pub(super) fn parse_canonical_integer(digits: &[u8]) -> Option<i64> {
     let is_plain = matches!(digits, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     if is_plain { str::from_utf8(digits).ok()?.parse().ok() } else { None }
 }
 
+/// Parses a command's argument as a canonical integer, or returns Redis's error for it.
 pub(super) fn parse_integer_arg(arg: &[u8]) -> Result<i64, ErrorReply> {
     parse_canonical_integer(arg).ok_or_else(not_an_integer_error)
 }
 
-/// The first 64 bytes of a client's word in upper case, for comparing or quoting.
+/// Returns the first 64 bytes of a client's word in upper case, to compare it with a keyword or to quote it in an
+/// error.
 pub(super) fn upper_case_arg(arg: &[u8]) -> String {
     String::from_utf8_lossy(arg.get(..64).unwrap_or(arg)).to_ascii_uppercase()
 }

@@ -1,5 +1,29 @@
-//! Commands that read keys and write by what they find. Those that wait for a common key share a *round*: one read, one draft and one
-//! commit. After a conflict with another member or client, a key's rounds take turns at the leader.
+//! Executes Redis commands that read keys and then write, depending on what they find.
+//!
+//! Such commands run optimistically: the listener reads the keys, computes the writes, and commits them on the
+//! condition that the keys have not changed. If many clients did that on one key at once, all but one would conflict.
+//! So the commands that wait for a common key are evaluated one after another, and share a read and a commit.
+//!
+//! # Terms
+//!
+//! - A *job* is one client's commands that must be atomic: a single command, a `MULTI`, or a part of a pipeline.
+//! - A *draft* ([`TransactionDraft`]) holds the keys that were read, and collects the writes. If a command uses a key
+//!   that was not read, the draft records that key as *missing*, and the command must be evaluated again.
+//! - A *round* is one attempt to execute some jobs: read their keys, evaluate the jobs on one draft, and commit it.
+//! - A *conflict* is a commit that fails because another member or client has changed one of the keys.
+//! - A *turn* ([`Turn`]) is a short time in which the leader holds back all other writes to some keys.
+//! - A key is *hot* for a while after a conflict. Rounds on a hot key begin by waiting for a turn.
+//!
+//! # Example
+//!
+//! Three clients send `APPEND k x` at nearly the same time.
+//!
+//! 1. [`CommandBatcher::execute`] evaluates each job on an empty draft, which shows that the job needs `k`.
+//! 2. The first job starts a queue for `k` (see [`KeyQueues`]), whose task runs a round with that job.
+//! 3. The other two jobs arrive during that round, and wait in the queue.
+//! 4. The second round reads `k` once, evaluates both jobs in order, and commits both appends in one transaction.
+//! 5. If another member has written `k` since that read, the commit conflicts, and `k` becomes hot. The round is
+//!    repeated within a turn.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,37 +41,43 @@ use super::queues::{KeyQueueId, KeyQueues};
 use super::reply::RespReply;
 use crate::{Clerk, Error, Result, Transacted, Turn};
 
-/// A commit is not started with less time left, because a definite failure is more useful than an unknown outcome.
+/// The least time before a job's deadline in which a commit is still started. A commit that times out has an unknown
+/// outcome, which is less useful to the client than a definite failure.
 pub(super) const TIME_LEFT_TO_COMMIT_MIN: Duration = Duration::from_millis(300);
-/// A round takes in no further command once it has this many commands or keys.
+/// The most jobs in one round.
 const ROUND_COMMANDS_MAX: usize = 256;
-/// Nor does a round that has evaluated for this long.
+/// How long a round evaluates jobs before it leaves the remaining jobs for the next round.
 const ROUND_TIME_MAX: Duration = Duration::from_millis(50);
-/// For this long after a conflict, a key's rounds begin with a turn.
+/// How long a key stays hot after a conflict.
 const HOT_KEY_DURATION: Duration = Duration::from_secs(1);
 /// The most keys that are remembered as hot.
 const HOT_KEYS_MAX: usize = 1_024;
-/// The most reads of one round. A script may find out from one value which key it needs next.
+/// The most times that one round reads. A round may need several reads, because a script can compute the name of a key
+/// from a value that it has read.
 const READ_PASSES_MAX: usize = 3;
 
-/// The replies of commands that were executed atomically. `None`: a watched key has changed, and nothing was applied.
+/// The reply to each command of a job, or `None` if a watched key has changed and nothing was applied.
 pub(super) type Replies = Option<Vec<RespReply>>;
 
-/// Commands that are executed atomically: a single one, a `MULTI`, or a part of a pipeline.
+/// The commands of a job, and the conditions under which they may run. This part of a job is shared with the thread
+/// that evaluates scripts.
 struct AtomicCommands {
     commands: Vec<RedisCommand>,
-    /// The versions that keys must have.
+    /// The versions that keys had at the client's `WATCH`, and must still have.
     watched: BTreeMap<Bytes, u64>,
-    /// The client's count of cluster changes, if the commands must run in that cluster.
+    /// Identifies the cluster in which the commands must run, or is `None` if any cluster will do. The number counts
+    /// how often the clerk has changed cluster, as it does after a restore.
     cluster: Option<u64>,
 }
 
-/// Work that waits for its result.
+/// A job that waits for its result.
 struct QueuedCommands {
     work: Arc<AtomicCommands>,
-    /// The keys that it is known to read.
+    /// The keys that the job is known to read. The set grows as evaluations find missing keys.
     keys: BTreeSet<Bytes>,
+    /// The time by which the client must have its reply.
     end: Instant,
+    /// Receives the job's result.
     done: oneshot::Sender<Result<Replies>>,
 }
 
@@ -57,17 +87,18 @@ enum AttemptOutcome {
     Done(Vec<Option<Result<Replies>>>),
     /// Nothing was applied: this key has changed, this long after the read began.
     Conflict(Option<Bytes>, Duration),
-    /// Nothing was applied: a job has too little time left.
+    /// Nothing was applied, because at least one job has too little time left.
     Late,
 }
 
-/// The rounds of one database.
+/// Runs the rounds of one database, for all connections.
 pub(super) struct CommandBatcher {
-    /// Without the database's prefix, because a transaction may also publish.
+    /// A clerk without the database's prefix, because a transaction may also publish, which writes a key of database 0.
     root: Clerk,
     database: Arc<RedisDatabase>,
+    /// `None` if scripts are turned off.
     scripts: Option<Arc<LuaScriptEngine>>,
-    /// The jobs that wait for the next round.
+    /// The jobs that wait for a round, grouped by their keys.
     waiting: Mutex<KeyQueues<QueuedCommands>>,
     /// Until when each key is hot, and the length of its turns.
     hot: Mutex<BTreeMap<Bytes, (Instant, Duration)>>,
@@ -86,7 +117,11 @@ impl CommandBatcher {
         self.scripts.is_some()
     }
 
-    /// Executes the commands atomically. They fail if the clerk is `bound` to a cluster that it has left.
+    /// Executes `commands` atomically as one job, provided that the `watched` keys still have their versions. The
+    /// client must have its reply by `end`.
+    ///
+    /// If `bound` is given, the job runs only in the cluster that this clerk is pinned to, and otherwise fails with
+    /// [`Error::ClusterChanged`].
     pub(super) async fn execute(
         self: &Arc<Self>,
         bound: Option<&Clerk>,
@@ -107,7 +142,9 @@ impl CommandBatcher {
         });
         let mut jobs = vec![QueuedCommands { work, keys, end, done }];
         let clerk = bound.cloned().unwrap_or_else(|| self.root.with_one_cluster());
-        // Only scripts declare keys. A round that reads none finds out which ones are needed, or needs none.
+
+        // Only scripts declare their keys. For other commands, a round that reads nothing finds out which keys they
+        // need. If they need none, as with `MSET`, that round also commits them.
         if jobs.iter().all(|job| job.keys.is_empty()) {
             let AttemptOutcome::Done(mut results) = self.attempt_batch(&clerk, &mut jobs, None, None).await?
             else {
@@ -117,6 +154,8 @@ impl CommandBatcher {
                 return result;
             }
         }
+
+        // A job that only reads cannot conflict, and so needs no queue.
         match jobs.iter().any(may_write) {
             true => {
                 for job in jobs {
@@ -125,13 +164,16 @@ impl CommandBatcher {
             }
             false => self.attempt_batches_until_done(&clerk, jobs.into(), None).await,
         }
+
         result.await.unwrap_or(Err(Error::RuntimeEnded))
     }
 
-    /// The rounds run in a task of their own, so that they outlast the connection that began them.
+    /// Adds a job to the queue of its keys. A new queue gets a task of its own, because the queue's rounds serve other
+    /// connections too, and must outlast the connection that began them.
     fn enqueue(self: &Arc<Self>, job: QueuedCommands) {
         let keys = job.keys.iter().cloned().collect();
         let Some(queue) = lock(&self.waiting).push(job, keys) else { return };
+
         let rounds = self.clone();
         tokio::spawn(async move {
             let next = || lock(&rounds.waiting).take_next_batch(queue);
@@ -143,13 +185,15 @@ impl CommandBatcher {
         });
     }
 
-    /// The length of the turn with which these jobs begin, if one of their keys is hot.
+    /// Returns the length of the turn to ask for if a job that may write needs a hot key, or else `None`.
     fn hot_key_reservation_time(&self, jobs: &VecDeque<QueuedCommands>) -> Option<Duration> {
         let (hot, now) = (lock(&self.hot), Instant::now());
+
         let mut keys = jobs.iter().filter(|job| may_write(job)).flat_map(|job| &job.keys);
         keys.find_map(|key| hot.get(key).filter(|(until, _)| now < *until)).map(|(_, length)| *length)
     }
 
+    /// Makes `key` hot, with turns of the given length, unless too many keys are hot already.
     fn mark_key_hot(&self, key: Bytes, length: Duration) {
         let (mut hot, now) = (lock(&self.hot), Instant::now());
         hot.retain(|_, (until, _)| now < *until);
@@ -158,7 +202,8 @@ impl CommandBatcher {
         }
     }
 
-    /// Runs rounds until each of the jobs has its result.
+    /// Runs rounds until each of `jobs` has been sent its result. `clerk` is pinned to one cluster. `queue` is the
+    /// queue that the jobs came from, if any.
     async fn attempt_batches_until_done(
         &self,
         clerk: &Clerk,
@@ -174,16 +219,20 @@ impl CommandBatcher {
         }
         let mut turn = self.hot_key_reservation_time(&jobs);
         let mut most = ROUND_COMMANDS_MAX;
+
         while !jobs.is_empty() {
             let count = fitting_job_count(&jobs).min(most);
             let mut taken: Vec<QueuedCommands> = jobs.drain(..count).collect();
-            // Jobs that are left over go before new ones.
+
+            // New jobs may join only if they overtake no older job, and rounds have their full size.
             let open_to = if jobs.is_empty() && most >= ROUND_COMMANDS_MAX { queue } else { None };
+
             let results = match self.attempt_batch(clerk, &mut taken, turn, open_to).await {
                 Ok(AttemptOutcome::Done(results)) => {
                     most += 1;
                     results
                 }
+                // Repeat all jobs, within a turn that is longer than the last one.
                 Ok(AttemptOutcome::Conflict(key, took)) => {
                     let length = Turn::length_after_conflict(turn.unwrap_or_default(), took);
                     if let Some(key) = key {
@@ -197,11 +246,13 @@ impl CommandBatcher {
                     .map(|job| is_too_late_to_commit(job).then(|| Err(too_late_error())))
                     .collect(),
                 Err(error) if taken.len() == 1 => vec![Some(Err(error))],
-                // `Unknown` cannot be cloned, and both give the same reply.
+                // The commit may have been applied, so every job's outcome is unknown. `Error::Unknown` cannot be
+                // cloned, but `SessionExpired` gives the client the same reply.
                 Err(error) if error.is_in_doubt() => {
                     taken.iter().map(|_| Some(Err(Error::SessionExpired))).collect()
                 }
-                // Nothing was applied. The error may concern only one of them, or their size together.
+                // Nothing was applied. The error may concern only one of the jobs, or their size together, so try
+                // again with fewer. After a timeout, the number of jobs is not the cause.
                 Err(_) => {
                     most = if taken.iter().any(is_too_late_to_commit) { most } else { taken.len() / 2 };
                     taken
@@ -223,8 +274,10 @@ impl CommandBatcher {
         }
     }
 
-    /// Reads the jobs' keys, within a turn of this length if one is given, evaluates the jobs in order, and commits.
-    /// The jobs that reach the queue `open_to` before the turn begins are added, if they need no other keys.
+    /// Runs one round: reads the jobs' keys, evaluates the jobs in order, and commits their writes.
+    ///
+    /// If `turn` is given, the round first waits for a turn. Jobs that arrive in the queue `open_to` during that
+    /// wait are added to `jobs`, provided that they need no other keys.
     async fn attempt_batch(
         &self,
         clerk: &Clerk,
@@ -232,6 +285,7 @@ impl CommandBatcher {
         turn: Option<Duration>,
         open_to: Option<KeyQueueId>,
     ) -> Result<AttemptOutcome> {
+        // The round must meet the earliest deadline of its jobs.
         let Some(end) = jobs.iter().map(|job| job.end).min() else {
             return Ok(AttemptOutcome::Done(Vec::new()));
         };
@@ -260,6 +314,8 @@ impl CommandBatcher {
                     .take_waiting_items_matching(queue, |job| is_covered(job) && room.next().is_some()),
             );
         }
+
+        // A turn normally comes with the values of its keys, which saves the first read.
         let begun = Instant::now();
         let mut granted = turn.as_mut().and_then(|turn| turn.found.take());
         let needs_lua =
@@ -324,10 +380,12 @@ impl CommandBatcher {
 /// The result of some work, or else the keys that it must read before it is evaluated again.
 type Evaluated = Result<Result<Replies>, BTreeSet<Bytes>>;
 
-/// Evaluates the first works in order, as many as there is time for. Only those with replies leave anything in the draft.
+/// Evaluates jobs in order, each on top of the writes of those before it. Stops early after a failure, or when the
+/// round's time is up. Returns the draft, and an entry for each of the first jobs.
 ///
-/// With `looks_ahead`, a work that lacks keys is taken to write what it would without them. The draft and all results are then
-/// void, but the later works show which keys they will need.
+/// Normally, only a job that gets its replies leaves its writes in the draft. `looks_ahead` is set if another read can
+/// follow. A job with missing keys then also leaves its writes, as a guess at what it will write. That makes the draft
+/// and all results void, but lets the later jobs show which keys they will need.
 fn evaluate_in_order(
     mut draft: TransactionDraft,
     works: &[Arc<AtomicCommands>],
@@ -336,11 +394,14 @@ fn evaluate_in_order(
 ) -> (TransactionDraft, Vec<Evaluated>) {
     let mut evaluated = Vec::new();
     let begun = Instant::now();
+
     for work in works {
+        // Work on a copy, so that a job without replies leaves no writes behind.
         let mut own = draft.fork_for_next_client();
         let is_changed =
             |(key, version): &(&Bytes, &u64)| own.version(key) != **version || own.has_written(key);
         let changed = work.watched.iter().filter(is_changed).count();
+
         let replies: Result<Vec<RespReply>> =
             work.commands.iter().map(|command| run(&mut own, command)).collect();
         let has_failed = replies.is_err();
@@ -360,19 +421,22 @@ fn evaluate_in_order(
                 Ok(Ok(Some(replies)))
             }
         });
+
         if has_failed || begun.elapsed() > ROUND_TIME_MAX {
             break;
         }
     }
+
     (draft, evaluated)
 }
 
-/// In ascending order, as the conditions of their draft are.
+/// Returns the keys of all jobs, without duplicates and in ascending order. The draft's conditions have the same order,
+/// so the index of an unmet condition is an index into this list.
 fn sorted_keys_of(jobs: &[QueuedCommands]) -> Vec<Bytes> {
     jobs.iter().flat_map(|job| &job.keys).cloned().collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// How many of the first jobs share a round: at least one.
+/// Returns how many of the first jobs fit into one round, which is at least one.
 fn fitting_job_count(jobs: &VecDeque<QueuedCommands>) -> usize {
     let mut keys = BTreeSet::new();
     let fits = |job: &&QueuedCommands| {
@@ -382,6 +446,7 @@ fn fitting_job_count(jobs: &VecDeque<QueuedCommands>) -> usize {
     jobs.iter().take(ROUND_COMMANDS_MAX).take_while(fits).count().max(1)
 }
 
+/// Returns whether the job has a command that can write. Every script counts as such a command.
 fn may_write(job: &QueuedCommands) -> bool {
     job.work
         .commands

@@ -1,4 +1,10 @@
-//! Executes commands on the map: as one call of the client where there is one, and otherwise in a [round](super::rounds).
+//! Executes Redis commands on the keys of one database.
+//!
+//! A simple command, such as `GET` or `INCR`, is a single call of the `Clerk`, the map's client. Any other command on
+//! keys runs in a [round](super::rounds), which reads the keys, evaluates the command, and commits its writes if the
+//! keys have not changed meanwhile. This module also turns the errors of the `Clerk` into Redis error replies.
+//!
+//! Throughout, `end` is the time by which the client must have its reply.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,28 +21,30 @@ use super::rounds::CommandBatcher;
 use super::{LuaScriptEngine, channels};
 use crate::{AbortReason, Aborted, Clerk, Error, Reads};
 
-/// Clients resend a command, even `INCR`, after two seconds or more, so the reply must come sooner.
+/// The time within which a command is answered. Client libraries resend a command, even `INCR`, after two seconds or
+/// more, so the reply must come sooner.
 pub(super) const DEFAULT_COMMAND_DEADLINE: Duration = Duration::from_millis(1_500);
-/// The most keys that one read returns.
+/// The most keys that one read of the map returns.
 const KEYS_PER_READ_MAX: usize = 1_024;
 
-/// What `WATCH` has read.
+/// The keys that a connection has watched with `WATCH`.
 #[derive(Default)]
 pub(super) struct WatchedKeys {
-    /// The versions that the keys had; 0: absent.
+    /// The version that each key had when it was first watched, or 0 if it was absent.
     pub(super) versions: BTreeMap<Bytes, u64>,
-    /// Pinned to the cluster that the versions came from: in another cluster, equal versions do not imply equal values.
+    /// A clerk that is pinned to the cluster that the versions came from. After a restore, the cluster is a different
+    /// one, in which equal versions do not imply equal values. `None` before the first `WATCH`.
     pub(super) clerk: Option<Clerk>,
 }
 
-/// The keys of one database.
+/// Access to the keys of one database, shared by all connections.
 pub(super) struct RedisDatabaseStore {
-    /// Within the database's prefix.
+    /// A clerk that adds the database's prefix to each key.
     pub(super) clerk: Clerk,
-    /// Without that prefix, because a transaction may also publish.
+    /// A clerk without that prefix, because a transaction may also publish, which writes a key of database 0.
     pub(super) root: Clerk,
     pub(super) database: Arc<RedisDatabase>,
-    /// The time for a command: [`DEFAULT_COMMAND_DEADLINE`], outside tests.
+    /// The time allowed for a command. This is [`DEFAULT_COMMAND_DEADLINE`] outside tests.
     pub(super) deadline: Duration,
     rounds: Arc<CommandBatcher>,
 }
@@ -58,9 +66,11 @@ impl RedisDatabaseStore {
         self.rounds.runs_scripts()
     }
 
-    /// Executes one command. A command that maps to a single `Clerk` call needs no prior read and no retry.
+    /// Executes one command. A command that maps to a single `Clerk` call needs no prior read, and cannot conflict.
     pub(super) async fn execute_one(&self, command: &RedisCommand, end: Instant) -> CommandResult {
         let clerk = self.clerk.with_deadline(end - Instant::now());
+
+        // A write to an empty key, or a `SET` of the reserved key, goes to a round, which refuses it.
         Ok(match (command.name, &command.args[..]) {
             ("GET", [key]) => RespReply::bulk_or_nil(clerk.get(key).await?.map(|found| found.value)),
             ("SET", [key, value]) if !key.is_empty() && key != channels::PUBSUB_MESSAGES_KEY => {
@@ -75,6 +85,8 @@ impl RedisDatabaseStore {
         })
     }
 
+    /// Executes one command in a round. If `bound` is given, the command runs only in the cluster that this clerk is
+    /// pinned to.
     async fn execute_via_batcher(
         &self,
         bound: Option<&Clerk>,
@@ -86,11 +98,17 @@ impl RedisDatabaseStore {
         Ok(replies.and_then(|mut replies| replies.pop()).unwrap_or(RespReply::Nil))
     }
 
-    /// Executes a command that counts its keys: atomically if one transaction holds them, and otherwise in pieces that do.
+    /// Executes `DEL`, `UNLINK` or `EXISTS`, which take any number of keys and reply with a count.
+    ///
+    /// The command is atomic if its keys fit into one transaction. Otherwise it runs in pieces, each with its own
+    /// deadline, and their counts are added.
     async fn execute_in_chunks(&self, command: &RedisCommand, mut end: Instant) -> CommandResult {
         let bound = self.root.with_one_cluster();
+
+        // The pieces are a stack, whose top holds the first keys.
         let mut pieces = Vec::from_iter(command.args.chunks(KEYS_PER_READ_MAX).rev());
         let mut sum = 0;
+
         while let Some(keys) = pieces.pop() {
             match self.execute_via_batcher(Some(&bound), &command.with_args(keys), end).await {
                 Ok(RespReply::Integer(count)) => {
@@ -98,10 +116,11 @@ impl RedisDatabaseStore {
                     end = Instant::now() + self.deadline;
                 }
                 Ok(other) => return Ok(other),
+                // Try again with two halves.
                 Err(Error::TooLarge(_)) if keys.len() > 1 => {
                     pieces.extend(keys.chunks(keys.len().div_ceil(2)).rev())
                 }
-                // A key outside the limits does not exist.
+                // This single key is outside the limits, so it cannot exist and counts as 0.
                 Err(Error::TooLarge(_)) => {}
                 Err(error) if sum > 0 && matches!(command.kind, RedisCommandKind::Write(_)) => {
                     return Err(partial_delete_error(error));
@@ -109,10 +128,11 @@ impl RedisDatabaseStore {
                 Err(error) => return Err(error.into()),
             }
         }
+
         Ok(RespReply::Integer(sum))
     }
 
-    /// Executes adjacent commands of a pipeline with one commit.
+    /// Executes adjacent commands of a pipeline with one commit, and returns a reply for each.
     pub(super) async fn execute_batch(
         &self,
         commands: &[RedisCommand],
@@ -121,7 +141,8 @@ impl RedisDatabaseStore {
         Ok(self.rounds.execute(None, commands, &BTreeMap::new(), end).await?.unwrap_or_default())
     }
 
-    /// Executes the commands atomically. Returns `None`, with nothing applied, if a watched key has changed.
+    /// Executes the commands of a `MULTI` atomically. Returns `None`, with nothing applied, if a watched key has
+    /// changed or was watched in another cluster.
     pub(super) async fn exec(
         &self,
         commands: &[RedisCommand],
@@ -135,7 +156,7 @@ impl RedisDatabaseStore {
     }
 }
 
-/// The failure of a command that removes keys in several transactions.
+/// Returns the reply for a command that removes keys in several transactions, and has failed part of the way.
 pub(super) fn partial_delete_error(error: Error) -> ErrorReply {
     let cause = ErrorReply::from(error);
     ErrorReply { text: format!("ERR some keys may be left: {}", cause.text), kind: cause.kind }
@@ -150,9 +171,9 @@ impl From<Error> for ErrorReply {
             Error::Undone(Aborted { why: AbortReason::NoNumber, .. }) => not_an_integer_error(),
             Error::Undone(Aborted { why: AbortReason::Overflow, .. }) => overflow_error(),
             Error::QuotaExceeded { .. } => Self::new(format!("OOM {error}")),
-            // Only an operator can free the disk.
+            // This is no `TRYAGAIN`, because only an operator can free the disk.
             Error::NoSpace => err_reply(error),
-            // The client's next command reads again, so these pass too.
+            // These errors are temporary for a Redis client, because its next command reads the keys afresh.
             Error::Released | Error::SnapshotExpired | Error::Unmet { .. } | Error::ClusterChanged => {
                 Self::try_again(error)
             }

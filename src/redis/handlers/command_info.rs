@@ -1,4 +1,6 @@
-//! `COMMAND`: the command table, as Redis describes its own.
+//! `COMMAND`, by which clients ask which commands exist and which of their arguments are keys.
+//!
+//! The replies describe the rows of [`COMMAND_TABLE`] in the format that Redis uses for its own commands.
 
 use bytes::Bytes;
 
@@ -8,6 +10,7 @@ use crate::redis::commands::{
 use crate::redis::reply::{CommandResult, RespReply, err_reply};
 use crate::redis::resp::upper_case_arg;
 
+/// Executes `COMMAND` and its subcommands. Without a subcommand, it describes all commands.
 pub(in crate::redis) fn command_introspection(command: &RedisCommand) -> CommandResult {
     let verb = command.args.first().map_or("INFO".into(), |verb| upper_case_arg(verb));
     Ok(match (verb.as_str(), command.args.get(1..).unwrap_or_default()) {
@@ -35,21 +38,26 @@ pub(in crate::redis) fn command_introspection(command: &RedisCommand) -> Command
     })
 }
 
+/// `COMMAND GETKEYS`: replies with the keys of the command `args`, whose first word is `name`.
 fn getkeys(name: &[u8], args: &[Bytes]) -> CommandResult {
     let (_, _, keys, _) =
         find_command(&upper_case_arg(name)).ok_or_else(|| err_reply("Invalid command specified"))?;
     if *keys == KeyArgPositions::None {
         return Err(err_reply("The command has no key arguments"));
     }
+
     let command = RedisCommand::parse(args.to_vec())
         .map_err(|_| err_reply("Invalid number of arguments specified for command"))?;
     Ok(RespReply::Array(command.keys()?.into_iter().map(RespReply::Bulk).collect()))
 }
 
-/// Name, arity, flags, first key, last key and step. ACL categories, tips, key specifications and subcommands are empty.
+/// Describes a command as Redis does: name, arity, flags, first key, last key and the step between keys. Four empty
+/// lists follow, for ACL categories, tips, key specifications and subcommands.
 fn describe_command((name, arity, keys, kind): &CommandSpec) -> RespReply {
+    // Redis counts the name as an argument. A negative arity means "at least this many".
     let least = *arity.start() as i64 + 1;
     let arity = if arity.start() == arity.end() { least } else { -least };
+
     let flag = match (kind, keys) {
         (_, KeyArgPositions::Counted) => Some("movablekeys"),
         (
@@ -69,6 +77,7 @@ fn describe_command((name, arity, keys, kind): &CommandSpec) -> RespReply {
         KeyArgPositions::All => [1, -1, 1],
         KeyArgPositions::Pairs => [1, -1, 2],
     };
+
     let flags = RespReply::Array(flag.into_iter().map(RespReply::Status).collect());
     let head = [RespReply::bulk_string(name.to_lowercase()), RespReply::Integer(arity), flags];
     let empty = std::iter::repeat_n(RespReply::Array(Vec::new()), 4);

@@ -1,5 +1,7 @@
-//! TTLs, expiry times and `TIME`. This is the only place in raftmap that uses the calendar time: this node's clock converts
-//! between a client's absolute expiry time and a TTL.
+//! Converts between the expiry times of Redis commands and the map's TTLs, and implements `TIME`.
+//!
+//! The map knows only TTLs, which are durations, but a client may give or ask for an absolute time. This node's
+//! calendar clock converts between the two. No other part of the listener reads that clock.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -7,16 +9,21 @@ use crate::redis::commands::RedisCommand;
 use crate::redis::reply::{CommandResult, ErrorReply, RespReply, err_reply};
 use crate::redis::resp::parse_integer_arg;
 
-/// Named after the options of `SET`: seconds or milliseconds, relative to now or to the Unix epoch.
+/// The form in which a command gives or returns an expiry time. The variants are named after the options of `SET`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::redis) enum ExpiryForm {
+    /// Seconds from now.
     Ex,
+    /// Milliseconds from now.
     Px,
+    /// Seconds since the Unix epoch.
     ExAt,
+    /// Milliseconds since the Unix epoch.
     PxAt,
 }
 
 impl ExpiryForm {
+    /// Returns the form that an option in upper case names, or `None` for any other option.
     pub(in crate::redis) fn from_option_name(option: &str) -> Option<Self> {
         let all = [("EX", Self::Ex), ("PX", Self::Px), ("EXAT", Self::ExAt), ("PXAT", Self::PxAt)];
         all.into_iter().find(|(name, _)| *name == option).map(|(_, unit)| unit)
@@ -29,7 +36,8 @@ impl ExpiryForm {
         }
     }
 
-    /// The duration until `time`, or zero if it has passed.
+    /// Parses an expiry time in this form. Returns the duration until that time, or zero if the time has passed.
+    /// `command` is needed only for the error message.
     pub(in crate::redis) fn parse_ttl(
         self,
         time: &[u8],
@@ -40,6 +48,8 @@ impl ExpiryForm {
             Self::Ex | Self::Px => now,
             Self::ExAt | Self::PxAt => 0,
         };
+
+        // Compute the expiry in milliseconds since the epoch. As in Redis, an overflow is an error.
         let end = parse_integer_arg(time)?
             .checked_mul(self.millis_per_unit().into())
             .and_then(|time| time.checked_add(from));
@@ -47,7 +57,8 @@ impl ExpiryForm {
         Ok(Duration::from_millis(u64::try_from(left).unwrap_or(0)))
     }
 
-    /// The inverse of `parse_ttl`, rounded to the unit.
+    /// Expresses the remaining TTL `left` in this form, rounded to the nearest unit. This is the inverse of
+    /// `parse_ttl`.
     pub(in crate::redis) fn ttl_in_unit(self, left: Duration) -> u128 {
         let time = match self {
             Self::Ex | Self::Px => left,
@@ -57,7 +68,7 @@ impl ExpiryForm {
         (time.as_millis() + unit / 2) / unit
     }
 
-    /// Like `parse_ttl`, but rejects a `time` that is not positive.
+    /// Parses an expiry time as `parse_ttl` does, but rejects a number that is zero or negative.
     pub(in crate::redis) fn parse_positive_ttl(
         self,
         time: &[u8],
@@ -71,6 +82,7 @@ impl ExpiryForm {
     }
 }
 
+/// `TIME`: replies with this node's Unix time, as seconds and microseconds.
 pub(in crate::redis) fn time(_: &RedisCommand) -> CommandResult {
     let now = unix_time();
     let parts = [now.as_secs(), now.subsec_micros().into()];

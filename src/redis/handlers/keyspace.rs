@@ -1,4 +1,8 @@
-//! Commands over all keys. They read page by page, not at one point in time.
+//! The commands that work on all keys of a database: `DBSIZE`, `SCAN`, `KEYS`, `FLUSHDB` and `FLUSHALL`.
+//!
+//! These commands go through the keys page by page, and so do not see one point in time. Each function takes a clerk
+//! that is confined to the database's prefix. Counts and lists leave out the internal key through which `PUBLISH`
+//! passes its messages.
 
 use super::cursors::ScanCursors;
 use crate::redis::channels;
@@ -12,12 +16,14 @@ use crate::{Clerk, Keys, Page, Scan};
 /// The most keys that `KEYS` returns.
 const KEYS_COMMAND_RESULTS_MAX: usize = 10_000;
 
-/// The number of keys, without that of published messages.
+/// Returns the number of keys, not counting the key of published messages.
 pub(in crate::redis) async fn count_keys(clerk: &Clerk) -> crate::Result<u64> {
     let (all, hidden) = tokio::try_join!(clerk.len(), clerk.get(channels::PUBSUB_MESSAGES_KEY))?;
     Ok(all.saturating_sub(hidden.is_some().into()))
 }
 
+/// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`: replies with the next cursor and one page of keys. The
+/// cursor 0 begins a scan, and in a reply means that the scan is complete.
 pub(in crate::redis) async fn scan(
     clerk: &Clerk,
     cursors: &ScanCursors,
@@ -27,6 +33,7 @@ pub(in crate::redis) async fn scan(
     let after = (cursor != "0")
         .then(|| cursors.resume_key(cursor).ok_or_else(|| err_reply("invalid cursor")))
         .transpose()?;
+
     let (options, []) = options.as_chunks() else { return Err(syntax_error()) };
     let mut pattern = Glob::new(&"*".into())?;
     let mut limit = 10;
@@ -41,6 +48,8 @@ pub(in crate::redis) async fn scan(
             _ => return Err(syntax_error()),
         }
     }
+
+    // Only keys with the pattern's literal prefix can match. All values are strings, so other types have no keys.
     let scan = Scan { keys: Keys::prefix(pattern.literal_prefix()), after, limit };
     let page = if wants_strings { clerk.scan(scan.clone()).await? } else { Page::default() };
     let next = scan.next(&page).and_then(|next| next.after).map_or(0, |after| cursors.new_cursor(after));
@@ -50,9 +59,12 @@ pub(in crate::redis) async fn scan(
     ]))
 }
 
+/// `KEYS pattern`: replies with all matching keys, unless there are too many.
 pub(in crate::redis) async fn keys(clerk: &Clerk, command: &RedisCommand) -> CommandResult {
     let ([pattern], _) = command.split_args()?;
     let pattern = Glob::new(pattern)?;
+
+    // The clerk is pinned, so that all pages come from one cluster even if it is restored meanwhile.
     let clerk = clerk.with_one_cluster();
     let mut next = Some(Scan::prefix(pattern.literal_prefix()));
     let mut found = Vec::new();
@@ -64,9 +76,11 @@ pub(in crate::redis) async fn keys(clerk: &Clerk, command: &RedisCommand) -> Com
             return Err(err_reply(format!("more than {KEYS_COMMAND_RESULTS_MAX} keys match: use SCAN")));
         }
     }
+
     Ok(RespReply::Array(found))
 }
 
+/// Returns the keys of a page that match `pattern`.
 fn matching_keys(page: Page, pattern: &Glob) -> impl Iterator<Item = RespReply> {
     page.pairs
         .into_iter()
@@ -75,10 +89,12 @@ fn matching_keys(page: Page, pattern: &Glob) -> impl Iterator<Item = RespReply> 
         .map(RespReply::Bulk)
 }
 
+/// Removes all keys of one database. `SYNC` and `ASYNC` are accepted, and make no difference.
 pub(in crate::redis) async fn flush_database(clerk: &Clerk, command: &RedisCommand) -> CommandResult {
     if command.args.iter().any(|option| !["SYNC", "ASYNC"].contains(&upper_case_arg(option).as_str())) {
         return Err(syntax_error());
     }
+
     clerk.delete_all(Keys::all()).await.map_err(partial_delete_error)?;
     Ok(OK_REPLY)
 }

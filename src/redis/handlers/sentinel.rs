@@ -1,5 +1,8 @@
-//! `SENTINEL`, so that a client finds another member when its own has died. Every member serves every command, so each one is a
-//! sentinel that names itself as the master, for as long as it reaches a quorum.
+//! `SENTINEL`, by which a client finds another member when its own has died.
+//!
+//! A Sentinel client has a list of sentinels. It asks one after another for the address of the master, and then
+//! connects to that address. In raftmap every member serves every command. So each member acts as a sentinel that names
+//! itself as the master, for as long as it reaches a quorum.
 
 use std::net::SocketAddr;
 
@@ -8,7 +11,7 @@ use crate::redis::commands::RedisCommand;
 use crate::redis::reply::{CommandResult, ErrorReply, RespReply, err_reply};
 use crate::redis::resp::upper_case_arg;
 
-/// The name of the one master.
+/// The name under which clients must ask for the master.
 const SENTINEL_MASTER_NAME: &str = "raftmap";
 
 /// The host and port at which a client reaches this listener.
@@ -19,6 +22,7 @@ pub(in crate::redis) struct HostAndPort {
 }
 
 impl HostAndPort {
+    /// Splits a configured `host:port`, and removes the brackets of an IPv6 host. Returns `None` without a valid port.
     pub(in crate::redis) fn from_address(address: &Address) -> Option<Self> {
         let (host, port) = address.as_str().rsplit_once(':')?;
         Some(Self { host: host.trim_matches(['[', ']']).into(), port: port.parse().ok()? })
@@ -31,6 +35,7 @@ impl From<SocketAddr> for HostAndPort {
     }
 }
 
+/// Executes a `SENTINEL` subcommand. `own` is this listener's address, and `quorum` the result of a check for a quorum.
 /// Without a quorum, each reply is the one that makes clients ask their next sentinel.
 pub(in crate::redis) fn sentinel(
     command: &RedisCommand,
@@ -61,6 +66,7 @@ pub(in crate::redis) fn sentinel(
     }
 }
 
+/// Describes this listener as the master. Unless `is_up` is set, the flags say that the master is down.
 fn describe_sentinel_master(own: &HostAndPort, is_up: bool) -> RespReply {
     let fields = [
         ("name", SENTINEL_MASTER_NAME),
@@ -73,6 +79,7 @@ fn describe_sentinel_master(own: &HostAndPort, is_up: bool) -> RespReply {
         ("num-other-sentinels", "0"),
         ("quorum", "1"),
     ];
+
     RespReply::Map(
         fields
             .iter()

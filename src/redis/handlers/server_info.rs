@@ -1,4 +1,7 @@
-//! Server information that clients request when they connect.
+//! The commands that describe the server: `PING`, `CONFIG GET`, `INFO`, `ROLE`, and the reply to `HELLO`.
+//!
+//! Client libraries send these commands when they connect, and adapt to the replies. The listener therefore describes
+//! itself as a standalone Redis master whose behaviour is closest to its own.
 
 use super::keyspace;
 use crate::redis::commands::RedisCommand;
@@ -10,11 +13,13 @@ use crate::redis::store::RedisDatabaseStore;
 /// The Redis version reported to clients, which choose their commands by it. The tests compare replies with this version.
 const REPORTED_REDIS_VERSION: &str = "7.0.0";
 
+/// Replies with the command's argument, or with `PONG` if there is none. This serves both `PING` and `ECHO`.
 pub(in crate::redis) fn ping(command: &RedisCommand) -> CommandResult {
     Ok(command.args.first().cloned().map_or(RespReply::Status("PONG"), RespReply::Bulk))
 }
 
-/// `CONFIG GET` reports the settings of a Redis server with equivalent behaviour.
+/// `CONFIG GET pattern...`: reports the settings of a Redis server with equivalent behaviour. `databases` is the
+/// listener's number of databases.
 pub(in crate::redis) fn config(command: &RedisCommand, databases: usize) -> CommandResult {
     let ([verb], patterns) = command.split_args()?;
     if upper_case_arg(verb) != "GET" {
@@ -29,6 +34,7 @@ pub(in crate::redis) fn config(command: &RedisCommand, databases: usize) -> Comm
         ("notify-keyspace-events", "g$xKE"),
         ("save", ""),
     ];
+
     let globs = patterns.iter().map(|pattern| Glob::new(&pattern.to_ascii_lowercase().into()));
     let globs = globs.collect::<Result<Vec<_>, _>>()?;
     let asked = settings.iter().filter(|(name, _)| globs.iter().any(|glob| glob.matches(name.as_bytes())));
@@ -43,7 +49,8 @@ pub(in crate::redis) fn config(command: &RedisCommand, databases: usize) -> Comm
     Ok(RespReply::Map(asked.flat_map(pair).collect()))
 }
 
-/// Without a quorum, the member describes itself as Redis does a replica that has lost its master.
+/// `INFO [section...]`: describes the server. Without a quorum, the member describes itself as a Redis replica that has
+/// lost its master.
 pub(in crate::redis) async fn info(
     command: &RedisCommand,
     stores: &[RedisDatabaseStore],
@@ -51,6 +58,7 @@ pub(in crate::redis) async fn info(
 ) -> CommandResult {
     let asked: Vec<String> = command.args.iter().map(|name| upper_case_arg(name)).collect();
     let names = |name: &str| asked.iter().any(|asked| [name, "ALL", "EVERYTHING"].contains(&asked.as_str()));
+
     let own = env!("CARGO_PKG_VERSION");
     let server =
         format!("redis_version:{REPORTED_REDIS_VERSION}\r\nredis_mode:standalone\r\nraftmap_version:{own}");
@@ -64,7 +72,9 @@ pub(in crate::redis) async fn info(
     let wanted =
         usual.iter().filter(|(name, _)| asked.is_empty() || names("DEFAULT") || names(&name.to_uppercase()));
     let mut sections: Vec<String> = wanted.map(|(name, lines)| format!("# {name}\r\n{lines}\r\n")).collect();
-    // Not by default: clients send `INFO` when they connect, and counting the keys under a prefix reads them all.
+
+    // This section is sent only on request. Clients send `INFO` whenever they connect, and counting the keys under a
+    // prefix reads all of them.
     if names("KEYSPACE") && has_quorum {
         let mut section = String::from("# Keyspace\r\n");
         for store in stores {
@@ -74,9 +84,11 @@ pub(in crate::redis) async fn info(
         }
         sections.push(section);
     }
+
     Ok(RespReply::bulk_string(sections.join("\r\n")))
 }
 
+/// Returns the reply to `ROLE`: a master at replication offset 0, without replicas.
 pub(in crate::redis) fn role_reply() -> RespReply {
     RespReply::Array(vec![
         RespReply::bulk_string("master"),
@@ -85,6 +97,7 @@ pub(in crate::redis) fn role_reply() -> RespReply {
     ])
 }
 
+/// Returns the reply to `HELLO`, for the connection with the number `id`.
 pub(in crate::redis) fn hello_reply(version: RespVersion, id: i64) -> RespReply {
     let fields = [
         ("server", RespReply::bulk_string("raftmap")),
@@ -95,6 +108,7 @@ pub(in crate::redis) fn hello_reply(version: RespVersion, id: i64) -> RespReply 
         ("role", RespReply::bulk_string("master")),
         ("modules", RespReply::Array(Vec::new())),
     ];
+
     RespReply::Map(
         fields.into_iter().flat_map(|(name, value)| [RespReply::bulk_string(name), value]).collect(),
     )

@@ -1,7 +1,14 @@
-//! The commands on keys. A command that returns an error has changed nothing.
+//! The Redis commands on specific keys, such as `GET`, `SET`, `RENAME` and `EXPIRE`.
 //!
-//! Changing a TTL rewrites the value, so that the key gets a new version: `WATCH` and concurrent drafts detect changes by
-//! version.
+//! A handler does no I/O. It works on a [`TransactionDraft`], which holds the keys that were read and collects the
+//! writes of a transaction. A key that has not been read yet appears absent; the caller then reads that key, and runs
+//! the handler again. Replies and error messages are those of Redis.
+//!
+//! All handlers follow two rules:
+//!
+//! - A handler that returns an error has changed nothing.
+//! - A change of a TTL rewrites the value, so that the key gets a new version. `WATCH` and concurrent transactions
+//!   detect changes by version, and would otherwise miss it.
 
 use bytes::Bytes;
 
@@ -14,36 +21,46 @@ use crate::redis::resp::{parse_integer_arg, upper_case_arg};
 /// The largest value that any cluster allows.
 const STRING_VALUE_BYTES_MAX: usize = 1 << 20;
 
+/// `GET key`: replies with the value, or with nil.
 pub(in crate::redis) fn get(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], _) = command.split_args()?;
     Ok(RespReply::bulk_or_nil(draft.get(key)))
 }
 
+/// `MGET key...`: replies with the value of each key, or with nil for an absent key.
 pub(in crate::redis) fn mget(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     Ok(RespReply::Array(command.args.iter().map(|key| RespReply::bulk_or_nil(draft.get(key))).collect()))
 }
 
+/// `STRLEN key`: replies with the value's length, which is 0 for an absent key.
 pub(in crate::redis) fn strlen(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], _) = command.split_args()?;
     Ok(RespReply::saturating_integer(draft.get(key).unwrap_or_default().len()))
 }
 
+/// `GETRANGE key first last`: replies with a part of the value. Both offsets are inclusive, and a negative offset
+/// counts from the end.
 pub(in crate::redis) fn getrange(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key, first, last], _) = command.split_args()?;
     let first = parse_integer_arg(first)?;
     let last = parse_integer_arg(last)?;
     let value = draft.get(key).unwrap_or_default();
+
     let length = value.len() as i64;
     let offset = |at: i64| (if at < 0 { length + at } else { at }).clamp(0, length) as usize;
     let range = offset(first)..(offset(last) + 1).min(value.len());
+
+    // Two negative offsets in the wrong order select nothing, even if both were clamped to the first byte.
     let is_empty = range.is_empty() || last < first && first < 0;
     Ok(RespReply::Bulk(if is_empty { Bytes::new() } else { value.slice(range) }))
 }
 
+/// `EXISTS key...`: replies with the number of keys that exist. A repeated key counts each time.
 pub(in crate::redis) fn exists(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     Ok(RespReply::saturating_integer(command.args.iter().filter_map(|key| draft.get(key)).count()))
 }
 
+/// `TYPE key`: replies with `string`, or with `none` for an absent key.
 pub(in crate::redis) fn type_of_key(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], _) = command.split_args()?;
     Ok(RespReply::Status(draft.get(key).map_or("none", |_| "string")))
@@ -59,6 +76,7 @@ enum ValueCondition<'a> {
 }
 
 impl ValueCondition<'_> {
+    /// Returns whether the condition holds for a key with the value `found`, which is `None` for an absent key.
     fn is_met(self, found: Option<Bytes>) -> bool {
         match self {
             Self::Absent => found.is_none(),
@@ -69,13 +87,17 @@ impl ValueCondition<'_> {
     }
 }
 
-/// Accepts only one of several mutually exclusive options. The same option may be repeated.
+/// Records `option` as the choice among mutually exclusive options. Fails if a different option was chosen before. The
+/// same option may be repeated.
 fn set_exclusive_option<T: PartialEq + Copy>(chosen: &mut Option<T>, option: T) -> Result<(), ErrorReply> {
     if *chosen.get_or_insert(option) == option { Ok(()) } else { Err(syntax_error()) }
 }
 
+/// `SET key value [NX | XX | IFEQ value | IFNE value] [GET] [KEEPTTL | expiry]`: stores a value if the condition holds.
+/// Replies with `OK`, or with nil if the condition fails. With `GET`, replies with the old value in both cases.
 pub(in crate::redis) fn set(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key, value], options) = command.split_args()?;
+
     let mut options = options.iter();
     let mut only = None;
     let mut returns_old = false;
@@ -99,19 +121,24 @@ pub(in crate::redis) fn set(draft: &mut TransactionDraft, command: &RedisCommand
             }
         }
     }
+
     let ttl = match unit {
         None => NewTtl::Forever,
         Some(None) => NewTtl::Unchanged,
         Some(Some(unit)) => NewTtl::For(unit.parse_positive_ttl(time, command)?),
     };
+
+    // The key is read only for `GET` or a condition, so that a plain write cannot conflict.
     let old_reply = returns_old.then(|| RespReply::bulk_or_nil(draft.get(key)));
     if only.is_some_and(|only| !only.is_met(draft.get(key))) {
         return Ok(old_reply.unwrap_or(RespReply::Nil));
     }
+
     draft.set(key, value.clone(), ttl);
     Ok(old_reply.unwrap_or(OK_REPLY))
 }
 
+/// `SETEX key time value` and `PSETEX`: stores a value with a TTL.
 pub(in crate::redis) fn setex(
     draft: &mut TransactionDraft,
     command: &RedisCommand,
@@ -122,6 +149,7 @@ pub(in crate::redis) fn setex(
     Ok(OK_REPLY)
 }
 
+/// `MSET key value...`: stores the values, and removes the keys' TTLs.
 pub(in crate::redis) fn mset(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     for [key, value] in key_value_args(command)?.iter() {
         draft.set(key, value.clone(), NewTtl::Forever);
@@ -129,6 +157,7 @@ pub(in crate::redis) fn mset(draft: &mut TransactionDraft, command: &RedisComman
     Ok(OK_REPLY)
 }
 
+/// `MSETNX key value...` and `SETNX`: stores the values if none of the keys exists. Replies with 1 if it did, or 0.
 pub(in crate::redis) fn msetnx(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let are_absent = key_value_args(command)?.iter().all(|[key, _]| draft.get(key).is_none());
     match key_value_args(command)? {
@@ -140,22 +169,27 @@ pub(in crate::redis) fn msetnx(draft: &mut TransactionDraft, command: &RedisComm
     Ok(RespReply::saturating_integer(are_absent))
 }
 
+/// Returns the arguments as pairs of a key and a value. Fails if their number is odd.
 fn key_value_args(command: &RedisCommand) -> Result<&[[Bytes; 2]], ErrorReply> {
     if let (pairs, []) = command.args.as_chunks() { Ok(pairs) } else { Err(command.wrong_arity_error()) }
 }
 
+/// `GETSET key value`: stores a value, and replies with the old value.
 pub(in crate::redis) fn getset(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let before = get(draft, command);
     mset(draft, command).and(before)
 }
 
+/// `GETDEL key`: removes a key, and replies with its value.
 pub(in crate::redis) fn getdel(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], _) = command.split_args()?;
     Ok(RespReply::bulk_or_nil(draft.remove(key)))
 }
 
+/// `GETEX key [PERSIST | expiry]`: replies with the value, and removes or sets the TTL if an option says so.
 pub(in crate::redis) fn getex(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], options) = command.split_args()?;
+
     let mut options = options.iter();
     let mut unit = None;
     let mut time = &[][..];
@@ -171,26 +205,33 @@ pub(in crate::redis) fn getex(draft: &mut TransactionDraft, command: &RedisComma
             }
         }
     }
+
     let ttl = match unit {
         None => return get(draft, command),
         Some(None) => return persist(draft, command).and(get(draft, command)),
         Some(Some(unit)) => unit.parse_positive_ttl(time, command),
     };
+
+    // An absent key replies with nil even if the time is invalid.
     let Some(value) = draft.get(key) else { return Ok(RespReply::Nil) };
     draft.set(key, value.clone(), NewTtl::For(ttl?));
     Ok(RespReply::Bulk(value))
 }
 
+/// `APPEND key tail`: appends to the value, and replies with the new length.
 pub(in crate::redis) fn append(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key, tail], _) = command.split_args()?;
     let head = draft.get(key).unwrap_or_default();
     overwrite_range(draft, key, &head, head.len(), tail)
 }
 
+/// `SETRANGE key offset part`: overwrites a part of the value, and replies with the new length. An empty part changes
+/// nothing, and does not create the key.
 pub(in crate::redis) fn setrange(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key, offset, part], _) = command.split_args()?;
     let offset =
         usize::try_from(parse_integer_arg(offset)?).map_err(|_| err_reply("offset is out of range"))?;
+
     let old = draft.get(key).unwrap_or_default();
     if part.is_empty() {
         Ok(RespReply::saturating_integer(old.len()))
@@ -199,6 +240,8 @@ pub(in crate::redis) fn setrange(draft: &mut TransactionDraft, command: &RedisCo
     }
 }
 
+/// Stores the value `old` with `part` written over it at `offset`, and replies with the new length. A gap before
+/// `offset` is filled with zeros.
 fn overwrite_range(
     draft: &mut TransactionDraft,
     key: &Bytes,
@@ -210,15 +253,17 @@ fn overwrite_range(
     if end > STRING_VALUE_BYTES_MAX {
         return Err(err_reply("string exceeds maximum allowed size (1 MiB)"));
     }
+
     let mut value = old.to_vec();
     let length = old.len().max(end);
     value.resize(length, 0);
     value[offset..end].copy_from_slice(part);
+
     draft.set(key, value.into(), NewTtl::Unchanged);
     Ok(RespReply::saturating_integer(length))
 }
 
-/// The signed amount that `INCR`, `DECR`, `INCRBY` or `DECRBY` adds.
+/// Returns the signed amount that `INCR`, `DECR`, `INCRBY` or `DECRBY` adds.
 pub(in crate::redis) fn parse_increment(command: &RedisCommand) -> Result<i64, ErrorReply> {
     let by = command.args.get(1).map_or(Ok(1), |by| parse_integer_arg(by))?;
     let by = if command.name.starts_with("DECR") { by.checked_neg() } else { Some(by) };
@@ -229,6 +274,8 @@ pub(in crate::redis) fn overflow_error() -> ErrorReply {
     err_reply("increment or decrement would overflow")
 }
 
+/// `INCR`, `DECR`, `INCRBY` and `DECRBY`: adds to the key's integer, and replies with the sum. An absent key counts
+/// as 0.
 pub(in crate::redis) fn incrby(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], _) = command.split_args()?;
     let by = parse_increment(command)?;
@@ -241,10 +288,12 @@ pub(in crate::redis) fn incrby(draft: &mut TransactionDraft, command: &RedisComm
     Ok(RespReply::Integer(sum))
 }
 
+/// `DEL key...` and `UNLINK`: removes the keys, and replies with the number that existed.
 pub(in crate::redis) fn del(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     Ok(RespReply::saturating_integer(command.args.iter().filter_map(|key| draft.remove(key)).count()))
 }
 
+/// `DELEX key [IFEQ value | IFNE value]`: removes a key if the condition holds.
 pub(in crate::redis) fn delex(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     match command.split_args()? {
         ([key], []) => remove_if(draft, key, ValueCondition::Present),
@@ -258,18 +307,22 @@ pub(in crate::redis) fn delex(draft: &mut TransactionDraft, command: &RedisComma
     }
 }
 
+/// `DELIFEQ key value`: removes a key if it has this value.
 pub(in crate::redis) fn delifeq(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key, value], _) = command.split_args()?;
     remove_if(draft, key, ValueCondition::Equal(value))
 }
 
+/// Removes `key` if it exists and meets the condition. Replies with 1 if the key was removed, or 0.
 fn remove_if(draft: &mut TransactionDraft, key: &Bytes, only: ValueCondition<'_>) -> CommandResult {
     Ok(RespReply::saturating_integer(only.is_met(draft.get(key)) && draft.remove(key).is_some()))
 }
 
+/// `RENAME from to`: moves a value and its TTL to another key, whose old value is lost.
 pub(in crate::redis) fn rename(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([from, to], _) = command.split_args()?;
     let value = draft.get(from).ok_or_else(|| err_reply("no such key"))?;
+
     if from != to {
         let ttl = draft.remaining_ttl(from).map_or(NewTtl::Forever, NewTtl::For);
         draft.remove(from);
@@ -278,14 +331,18 @@ pub(in crate::redis) fn rename(draft: &mut TransactionDraft, command: &RedisComm
     Ok(OK_REPLY)
 }
 
+/// `RENAMENX from to`: renames a key unless the new name is taken. Replies with 1 if it did, or 0.
 pub(in crate::redis) fn renamenx(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([from, to], _) = command.split_args()?;
     let is_taken = draft.get(from).and(draft.get(to)).is_some();
     if is_taken { Ok(RespReply::Integer(0)) } else { rename(draft, command).map(|_| RespReply::Integer(1)) }
 }
 
+/// `COPY from to [DB number] [REPLACE]`: copies a value and its TTL within one database. An existing key is overwritten
+/// only with `REPLACE`. Replies with 1 if the value was copied, or 0.
 pub(in crate::redis) fn copy(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([from, to], options) = command.split_args()?;
+
     let mut options = options.iter();
     let mut replaces = false;
     while let Some(option) = options.next() {
@@ -297,30 +354,40 @@ pub(in crate::redis) fn copy(draft: &mut TransactionDraft, command: &RedisComman
             _ => return Err(syntax_error()),
         }
     }
+
     if from == to {
         return Err(err_reply("source and destination objects are the same"));
     }
+
     let is_free = replaces || draft.get(to).is_none();
     let value = match draft.get(from) {
         Some(value) if is_free => value,
         _ => return Ok(RespReply::Integer(0)),
     };
+
     let ttl = draft.remaining_ttl(from).map_or(NewTtl::Forever, NewTtl::For);
     draft.set(to, value, ttl);
     Ok(RespReply::Integer(1))
 }
 
+/// `EXPIRE key time [NX | XX | GT | LT]` and its variants: sets a key's TTL. A time in the past removes the key.
+/// Replies with 1, or with 0 if the key is absent or an option forbids the change.
+///
+/// `NX` requires that the key has no TTL, and `XX` that it has one. `GT` requires that the new TTL is longer than the
+/// old one, and `LT` that it is shorter. A key without a TTL counts as having an infinite one.
 pub(in crate::redis) fn expire(
     draft: &mut TransactionDraft,
     command: &RedisCommand,
     unit: ExpiryForm,
 ) -> CommandResult {
     const EXPIRE_OPTION_NAMES: [&str; 4] = ["NX", "XX", "GT", "LT"];
+
     let ([key, time], options) = command.split_args()?;
     let options: Vec<String> = options.iter().map(|option| upper_case_arg(option)).collect();
     if let Some(other) = options.iter().find(|option| !EXPIRE_OPTION_NAMES.contains(&option.as_str())) {
         return Err(err_reply(format!("Unsupported option {other}")));
     }
+
     let [if_none, if_any, if_longer, if_shorter] =
         EXPIRE_OPTION_NAMES.map(|known| options.iter().any(|option| option == known));
     if if_none && (if_any || if_longer || if_shorter) {
@@ -329,6 +396,7 @@ pub(in crate::redis) fn expire(
     if if_longer && if_shorter {
         return Err(err_reply("GT and LT options at the same time are not compatible"));
     }
+
     let ttl = unit.parse_ttl(time, command)?;
     let stays = match draft.remaining_ttl(key) {
         None => if_any || if_longer,
@@ -338,17 +406,22 @@ pub(in crate::redis) fn expire(
         Some(value) if !stays => value,
         _ => return Ok(RespReply::Integer(0)),
     };
+
     draft.set(key, value, NewTtl::For(ttl));
     Ok(RespReply::Integer(1))
 }
 
+/// `PERSIST key`: removes a key's TTL. Replies with 1, or with 0 if the key is absent or has no TTL.
 pub(in crate::redis) fn persist(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], _) = command.split_args()?;
     let Some(value) = draft.remaining_ttl(key).and(draft.get(key)) else { return Ok(RespReply::Integer(0)) };
+
     draft.set(key, value, NewTtl::Forever);
     Ok(RespReply::Integer(1))
 }
 
+/// `TTL key` and its variants: replies with the expiry in the form `unit`, with -1 for a key without a TTL, or with -2
+/// for an absent key.
 pub(in crate::redis) fn ttl(
     draft: &mut TransactionDraft,
     command: &RedisCommand,

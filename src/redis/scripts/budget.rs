@@ -1,7 +1,14 @@
-//! The work that scripts may do. A budget that has run out stays so, whatever errors the script catches.
+//! Limits the work that Lua scripts may do.
 //!
-//! Work is counted in steps, so that a busy machine stops no script that an idle one would finish. One instruction of Lua can
-//! also copy or compare megabytes, and the interpreter does not tell. The thread's processor time bounds that.
+//! Work is counted in *steps*: an instruction of Lua's virtual machine, or a comparable amount of work in a library
+//! function. Unlike elapsed time, this count does not depend on the machine's load, so a busy machine stops no script
+//! that an idle one would finish.
+//!
+//! Steps alone are not enough, because a single instruction can copy or compare megabytes without the interpreter
+//! reporting it. A second limit, on the thread's processor time, bounds such work.
+//!
+//! Once a run has been stopped, every further attempt to spend steps fails too. So a script cannot go on by catching
+//! the error.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,11 +16,11 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Instructions of Lua's virtual machine, and steps of the library functions, in one run of a script.
+/// The most steps in one run of a script.
 const SCRIPT_STEPS_MAX: u64 = 10_000_000;
-/// The bytes that a library function copies or scans in one step.
+/// How many bytes a library function may copy or scan for the cost of one step.
 pub(super) const BYTES_PER_SCRIPT_STEP: u64 = 32;
-/// The steps between two looks at the clock.
+/// The number of steps between two checks of the processor time.
 pub(super) const SCRIPT_STEPS_PER_CLOCK_CHECK: u32 = 128;
 
 /// Why a script was stopped.
@@ -25,44 +32,56 @@ pub(super) enum ScriptBudgetExceeded {
     Time,
     #[error("the script read, wrote or returned too much")]
     Size,
-    /// No client sees this: the script starts again.
+    /// The script needs more memory than the reusable Lua state allows. No client sees this error, because the script
+    /// starts again in a new state.
     #[error("the script needs a Lua state of its own")]
     Outgrown,
 }
 
-/// Belongs to the thread that made it. It is `Sync` because `mlua` requires that if any crate turns on its feature `send`.
+/// The steps and the processor time that the scripts on one thread have left.
+///
+/// Only the thread that made a budget uses it. The atomic and the locks merely make it `Sync`, which `mlua` requires if
+/// any crate turns on its feature `send`.
 #[derive(Default)]
 pub(super) struct ScriptBudget {
-    /// Above `SCRIPT_STEPS_MAX` once the run is stopped, for whatever reason.
+    /// The steps that the current run has spent. This is above `SCRIPT_STEPS_MAX` once the run is stopped, for whatever
+    /// reason.
     used: AtomicU64,
+    /// Why the current run was stopped, if it was.
     stopped: Mutex<Option<ScriptBudgetExceeded>>,
-    /// `None` until time is granted.
+    /// When the granted time runs out. `None` until time is granted.
     deadline: Mutex<Option<Deadline>>,
 }
 
+/// The end of a grant of processor time.
 struct Deadline {
-    /// The thread's processor time at which all scripts end.
+    /// The thread's total processor time at which the grant runs out.
     end: Duration,
-    /// `end` cannot be reached sooner. Until then the processor time is not read, which takes a system call.
+    /// The earliest moment at which the thread can reach `end`. Reading the processor time takes a system call, which
+    /// is skipped until this moment.
     earliest: Instant,
 }
 
 impl ScriptBudget {
-    /// `time` is for all runs together, until the next grant.
+    /// Grants `time` of processor time, which all runs share until the next grant.
     pub(super) fn grant_time(&self, time: Duration) {
         let earliest = Instant::now() + time;
         *lock(&self.deadline) = Some(Deadline { end: thread_cpu_time() + time, earliest });
     }
 
-    /// Begins the steps of another run.
+    /// Restores the full number of steps, for the start of another run.
     pub(super) fn reset_steps(&self) {
         self.used.store(0, Ordering::Relaxed);
         *lock(&self.stopped) = None;
     }
 
+    /// Charges `steps` to the current run. Fails if the run is out of steps or time, or was stopped before. With 0
+    /// steps, this only reports whether the run was stopped.
     pub(super) fn spend_steps(&self, steps: u64) -> Result<(), ScriptBudgetExceeded> {
+        // The cap keeps the sum from overflowing.
         let steps = steps.min(SCRIPT_STEPS_MAX + 1);
         let used = self.used.fetch_add(steps, Ordering::Relaxed) + steps;
+
         if used > SCRIPT_STEPS_MAX {
             Err(self.record_first_stop_reason(ScriptBudgetExceeded::Steps))
         } else if used % u64::from(SCRIPT_STEPS_PER_CLOCK_CHECK) < steps && self.is_out_of_time() {
@@ -72,6 +91,7 @@ impl ScriptBudget {
         }
     }
 
+    /// Returns whether the granted processor time is used up, or none was ever granted.
     pub(super) fn is_out_of_time(&self) -> bool {
         let now = Instant::now();
         let mut deadline = lock(&self.deadline);
@@ -79,12 +99,14 @@ impl ScriptBudget {
         if now < deadline.earliest {
             return false;
         }
+
+        // Processor time cannot pass faster than real time, so the next look can wait for as long as is left.
         let left = deadline.end.saturating_sub(thread_cpu_time());
         deadline.earliest = now + left;
         left.is_zero()
     }
 
-    /// Returns the first reason that was given.
+    /// Stops the current run. Returns the reason for the stop, which is `why` unless the run was stopped before.
     pub(super) fn record_first_stop_reason(&self, why: ScriptBudgetExceeded) -> ScriptBudgetExceeded {
         self.used.store(SCRIPT_STEPS_MAX + 1, Ordering::Relaxed);
         *lock(&self.stopped).get_or_insert(why)
@@ -95,7 +117,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// How long this thread has run.
+/// Returns the processor time that the calling thread has used since its start.
 fn thread_cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }

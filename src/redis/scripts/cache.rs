@@ -1,12 +1,16 @@
-//! The scripts that one listener knows by their SHA-1. A client that gets `NOSCRIPT` sends its script again.
+//! The sources of the scripts that one listener knows, by their SHA-1.
+//!
+//! `EVAL` and `SCRIPT LOAD` add a script, and `EVALSHA` looks it up. The cache is neither replicated nor stored, and
+//! may evict any script: a client that gets the error `NOSCRIPT` sends its script again.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-/// Beyond this many scripts or `SCRIPT_CACHE_BYTES_MAX`, the least recently used one is evicted.
+/// The most scripts in the cache. Beyond this number, the least recently used script is evicted.
 const CACHED_SCRIPTS_MAX: usize = 1_024;
+/// The most bytes of source in the cache, beyond which scripts are evicted in the same way.
 const SCRIPT_CACHE_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Default)]
@@ -16,10 +20,12 @@ pub(super) struct ScriptCache(Mutex<CachedScripts>);
 struct CachedScripts {
     /// Each source, and the value of `uses` at its latest use.
     scripts: BTreeMap<String, (Bytes, u64)>,
+    /// Counts all uses of the cache, and so serves as a clock for finding the least recently used script.
     uses: u64,
 }
 
 impl ScriptCache {
+    /// Returns the source of the script with this SHA-1, and marks the script as recently used.
     pub(super) fn find(&self, sha: &str) -> Option<Bytes> {
         let CachedScripts { scripts, uses } = &mut *self.lock_scripts();
         let (source, used) = scripts.get_mut(sha)?;
@@ -28,10 +34,12 @@ impl ScriptCache {
         Some(source.clone())
     }
 
+    /// Adds a script, and evicts others until the cache is within its limits.
     pub(super) fn add(&self, sha: String, source: Bytes) {
         let CachedScripts { scripts, uses } = &mut *self.lock_scripts();
         *uses += 1;
         scripts.insert(sha, (source, *uses));
+
         while scripts.len() > CACHED_SCRIPTS_MAX
             || scripts.values().map(|(source, _)| source.len()).sum::<usize>() > SCRIPT_CACHE_BYTES_MAX
         {
@@ -49,7 +57,7 @@ impl ScriptCache {
     }
 }
 
-/// In lower-case hexadecimal.
+/// Returns the SHA-1 of `bytes` in lower-case hexadecimal.
 pub(super) fn sha1(bytes: &[u8]) -> String {
     sha1_smol::Sha1::from(bytes).digest().to_string()
 }

@@ -1,15 +1,22 @@
-//! `EVAL`, `EVALSHA` and `SCRIPT`. A script is one more command on a draft: it runs at the listener, and only its writes reach
-//! the log, as a transaction that is conditional on its reads. After a conflict it runs again.
+//! Lua scripts: `EVAL`, `EVALSHA` and `SCRIPT`.
+//!
+//! A script runs only at the listener that has received it, and never reaches the log. Like any other command on keys,
+//! it is evaluated on a *draft* ([`TransactionDraft`]), which holds the keys that were read and collects the writes.
+//! The draft is then committed as a transaction, on the condition that those keys have not changed. A script runs again
+//! after a conflict, and also if it has used a key that was not read yet.
+//!
+//! [`LuaScriptEngine::with_interpreter`] is the entry point. It moves the evaluation to a thread for scripts, so that a
+//! slow script cannot block the runtime.
 //!
 //! | file          | purpose                                                       |
 //! |---------------|---------------------------------------------------------------|
-//! | `cache`       | the scripts that `EVALSHA` finds                              |
-//! | `threads`     | where scripts run                                             |
-//! | `sandbox`     | keeps a Lua state, in which no script sees another's traces   |
+//! | `cache`       | the scripts that `EVALSHA` can find                           |
+//! | `threads`     | the threads on which scripts run                              |
+//! | `sandbox`     | a reusable Lua state that isolates scripts from each other    |
 //! | `prelude.lua` | the globals that a script sees                                |
-//! | `budget`      | the limits on their work                                      |
+//! | `budget`      | the limits on a script's instructions and processor time      |
 //! | `json`        | the library `cjson`                                           |
-//! | `pattern`     | Lua's string patterns, within that budget                     |
+//! | `pattern`     | Lua's string patterns, charged to the budget                  |
 //! | `random`      | the generator behind `math.random`                            |
 //! | `values`      | conversions between Lua values and commands or replies        |
 
@@ -43,22 +50,23 @@ use crate::Error;
 /// The longest script. Compilation cannot be interrupted, and its time can grow with the square of the length.
 const SCRIPT_SOURCE_BYTES_MAX: usize = 64 << 10;
 
-/// The scripts of one listener.
+/// Runs and caches the scripts of one listener.
 pub(super) struct LuaScriptEngine {
     threads: ScriptThreads,
     evaluator: Arc<Evaluator>,
 }
 
-/// What a job needs. A job that held the engine would keep its own queue alive.
+/// The part of the engine that a job on a script thread needs. A job must not hold the whole engine: the engine owns
+/// the queue that holds the job, so neither would ever be dropped.
 struct Evaluator {
     cache: ScriptCache,
-    /// The processor time for one evaluation of all scripts of a transaction: 500 ms, a third of a command's. A test with a
-    /// longer deadline gets up to 2 s.
+    /// The processor time that all scripts of a transaction get together, for one evaluation. This is a third of a
+    /// command's deadline, and so 500 ms. A test with a longer deadline gets up to 2 s.
     time_max: Duration,
 }
 
 impl LuaScriptEngine {
-    /// `None` if scripts are turned off.
+    /// Returns an engine, or `None` if the options turn scripts off.
     pub(super) fn new(options: &Options) -> Option<Self> {
         let time_max = (options.deadline / 3).min(Duration::from_secs(2));
         options.scripts.then(|| Self {
@@ -67,7 +75,8 @@ impl LuaScriptEngine {
         })
     }
 
-    /// Runs `work` off the runtime's worker threads, and gives it a function that evaluates any command on a draft.
+    /// Runs `work` on a thread for scripts, and returns its result. `work` is given a function that evaluates any
+    /// command on a draft, including scripts. Fails if there is no result by `end`.
     pub(super) async fn with_interpreter<T: Send + 'static>(
         self: Arc<Self>,
         end: Instant,
@@ -78,6 +87,7 @@ impl LuaScriptEngine {
             sandbox.grant_time(evaluator.time_max);
             work(&mut |draft, command| evaluator.evaluate_command(draft, command, sandbox))
         });
+
         match timeout_at(end, evaluated).await {
             Ok(Some(result)) => Ok(result),
             Ok(None) => Err(Error::Protocol("the script's interpreter failed".into())),
@@ -87,7 +97,9 @@ impl LuaScriptEngine {
 }
 
 impl Evaluator {
-    /// A limit on time or size fails the whole transaction, because its commands share those limits.
+    /// Evaluates one command on a draft. The command's own error is returned as a reply. `Err` means that the limit on
+    /// processor time or on bytes is reached, which fails the whole transaction, because its commands share those
+    /// limits.
     fn evaluate_command(
         &self,
         draft: &mut TransactionDraft,
@@ -99,15 +111,19 @@ impl Evaluator {
             RedisCommandKind::Script => self.script_subcommand(command),
             _ => return draft.evaluate(command),
         };
+
         if sandbox.is_out_of_time() {
             return Err(Error::TooLarge(format!(
                 "a script was stopped after {:?} of processor time, and changed nothing",
                 self.time_max
             )));
         }
+
+        // Charging nothing still fails if the script has taken the draft over its limit.
         draft.charge_bytes(0).map(|()| outcome.into())
     }
 
+    /// Executes `EVAL script count key... arg...`, or one of its variants.
     fn eval(
         &self,
         draft: &mut TransactionDraft,
@@ -116,6 +132,7 @@ impl Evaluator {
     ) -> CommandResult {
         let ([script, _], rest) = command.split_args()?;
         let keys = command.keys()?;
+
         let (sha, source) = if command.name.starts_with("EVALSHA") {
             let unknown = || ErrorReply::new("NOSCRIPT No matching script. Please use EVAL.");
             let sha = upper_case_arg(script).to_ascii_lowercase();
@@ -123,20 +140,25 @@ impl Evaluator {
         } else {
             (self.compile_and_cache(script)?, script.clone())
         };
-        // The declared keys are read first. Any other key that the script uses costs it one more run.
+
+        // Touch the declared keys, so that the draft records all that were not read yet. If there are any, the caller
+        // discards this reply, reads them, and calls again. An undeclared key costs the script one more run.
         for key in keys.iter().filter(|key| !key.is_empty()) {
             _ = draft.version(key);
         }
         if keys.iter().any(|key| draft.missing_keys.contains(key)) {
             return Ok(RespReply::Nil);
         }
+
         let (flags, body) = split_shebang(&source)?;
         let is_read_only =
             command.name.ends_with("_RO") || flags.split([' ', '=', ',']).any(|flag| flag == "no-writes");
+
         let call = ScriptCall { body, keys: &keys, args: &rest[keys.len()..], is_read_only };
         sandbox.run(&call, draft).map_err(|error| ErrorReply::new(format!("{} script: {sha}", error.text)))
     }
 
+    /// Executes `SCRIPT LOAD`, `EXISTS`, `FLUSH` or `KILL`. `KILL` never finds a script to stop.
     fn script_subcommand(&self, command: &RedisCommand) -> CommandResult {
         let ([verb], args) = command.split_args()?;
         match (upper_case_arg(verb).as_str(), args) {
@@ -167,6 +189,7 @@ impl Evaluator {
         if source.len() > SCRIPT_SOURCE_BYTES_MAX {
             return Err(err_reply("a script has 64 KiB at most"));
         }
+
         let sha = sha1(source);
         if self.cache.find(&sha).is_none() {
             sandbox::check_lua_compiles(split_shebang(source)?.1)?;
@@ -176,10 +199,12 @@ impl Evaluator {
     }
 }
 
-/// Splits off a first line such as `#!lua flags=no-writes`. The body keeps the line break, for the line numbers of errors.
+/// Splits off a first line such as `#!lua flags=no-writes`. Returns that line without the `#!`, or an empty text if
+/// there is none, and the script's body. The body keeps the line break, so that errors have the right line numbers.
 fn split_shebang(source: &[u8]) -> Result<(&str, &[u8]), ErrorReply> {
     let Some(rest) = source.strip_prefix(b"#!") else { return Ok(("", source)) };
     let (line, body) = rest.split_at(rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len()));
+
     let line = str::from_utf8(line).unwrap_or_default().trim_end();
     match line.split(' ').next() {
         Some("lua") => Ok((line, body)),

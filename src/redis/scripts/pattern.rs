@@ -1,26 +1,43 @@
-//! The string patterns of Lua 5.1 (reference manual, 5.4.1). Lua's own matcher cannot be interrupted and recurses without a
-//! bound, so one pattern could occupy a thread for years or overflow its stack. This one charges each step to the budget.
+//! The string patterns of Lua 5.1 (reference manual, 5.4.1), for `string.find`, `match`, `gmatch` and `gsub` in
+//! scripts.
+//!
+//! Lua's own matcher cannot be interrupted and recurses without a bound, so one pattern could occupy a thread for years
+//! or overflow its stack. This matcher bounds its recursion, and charges its work to the script's [`ScriptBudget`],
+//! which stops it when the script has done too much.
+//!
+//! The matcher backtracks. Where a pattern offers a choice, as in `a*b`, it tries each option by matching the rest of
+//! the pattern recursively. The `match_*` methods share these conventions:
+//!
+//! - `at` is an offset into the text, counted from 0.
+//! - `rest` is the pattern after the current item, and `depth` is the depth of the recursion.
+//! - A *class* is a part of the pattern that matches one byte: `a`, `.`, `%d` or `[a-z]`.
+//! - The result is the offset at which the match ends, or `None` if there is no match.
 
 use std::ops::Range;
 
 use super::budget::{ScriptBudget, ScriptBudgetExceeded};
 
-/// The limits of Lua 5.2.
+/// The deepest recursion of the matcher, as in Lua 5.2.
 const LUA_PATTERN_DEPTH_MAX: usize = 200;
+/// The most captures in one pattern, as in Lua 5.2.
 const LUA_PATTERN_CAPTURES_MAX: usize = 32;
 
+/// What a pair of parentheses in the pattern has captured.
 #[derive(Clone, Debug)]
 pub(super) enum LuaPatternCapture {
-    /// Begun at this offset, and not closed yet.
+    /// A capture that began at this offset, and whose `)` has not been reached yet.
     Open(usize),
+    /// A finished capture of this range of the text.
     Text(Range<usize>),
-    /// The offset of `()`.
+    /// The offset that an empty capture, `()`, has recorded.
     Position(usize),
 }
 
+/// Why a search has ended without an answer.
 pub(super) enum LuaPatternFailure {
-    /// With Lua's message.
+    /// The pattern is invalid or too complex. Holds the message that Lua gives.
     Malformed(&'static str),
+    /// The script's budget has run out.
     Stopped(ScriptBudgetExceeded),
 }
 
@@ -30,10 +47,11 @@ impl From<ScriptBudgetExceeded> for LuaPatternFailure {
     }
 }
 
+/// Searches one text.
 pub(super) struct LuaPatternMatcher<'a> {
     text: &'a [u8],
     budget: &'a ScriptBudget,
-    /// Those of the latest match.
+    /// The captures of the latest match, in the order of their opening parentheses.
     pub(super) captures: Vec<LuaPatternCapture>,
 }
 
@@ -42,7 +60,7 @@ impl<'a> LuaPatternMatcher<'a> {
         Self { text, budget, captures: Vec::new() }
     }
 
-    /// The first occurrence of `needle` at or after `from`.
+    /// Returns the first occurrence of the literal bytes `needle` at or after the offset `from`.
     pub(super) fn find_plain(
         &self,
         needle: &[u8],
@@ -57,17 +75,19 @@ impl<'a> LuaPatternMatcher<'a> {
         Ok(None)
     }
 
-    /// The first match at or after `from`.
+    /// Returns the first match of `pattern` at or after the offset `from`.
     pub(super) fn find(
         &mut self,
         pattern: &[u8],
         from: usize,
     ) -> Result<Option<Range<usize>>, LuaPatternFailure> {
         self.budget.spend_steps(pattern.len() as u64)?;
-        // A pattern is a C string.
+
+        // Lua 5.1 treats a pattern as a C string, which ends at the first zero byte.
         let pattern = pattern.split(|byte| *byte == 0).next().unwrap_or_default();
         let (pattern, last) =
             pattern.strip_prefix(b"^").map_or((pattern, self.text.len()), |rest| (rest, from));
+
         for start in from..=last.min(self.text.len()) {
             if let Some(end) = self.match_at(start, pattern, 0)? {
                 return Ok(Some(start..end));
@@ -76,7 +96,7 @@ impl<'a> LuaPatternMatcher<'a> {
         Ok(None)
     }
 
-    /// The end of a match that starts at `at`. Without a match, the captures are as before.
+    /// Matches `pattern` at exactly the offset `at`. If there is no match, the captures are left as they were.
     fn match_at(
         &mut self,
         mut at: usize,
@@ -86,6 +106,9 @@ impl<'a> LuaPatternMatcher<'a> {
         if depth > LUA_PATTERN_DEPTH_MAX {
             return Err(LuaPatternFailure::Malformed("pattern too complex"));
         }
+
+        // An item that may need backtracking recurses, and so finishes the match. Any other item yields the offset
+        // after it, or `None` for a mismatch, and the loop goes on with the rest of the pattern.
         loop {
             self.budget.spend_steps(1)?;
             let (next, rest) = match pattern {
@@ -112,17 +135,21 @@ impl<'a> LuaPatternMatcher<'a> {
                     (class, rest) => (self.is_class_match_at(at, class)?.then_some(at + 1), rest),
                 },
             };
+
             let Some(next) = next else { return Ok(None) };
             at = next;
             pattern = rest;
         }
     }
 
+    /// Returns whether the text has a byte at `at`, and that byte is in `class`.
     fn is_class_match_at(&self, at: usize, class: &[u8]) -> Result<bool, LuaPatternFailure> {
         self.budget.spend_steps(class.len() as u64)?;
         Ok(self.text.get(at).is_some_and(|byte| is_in_character_class(*byte, class)))
     }
 
+    /// Matches `class*`, `class+` or `class?`, and then `rest`. `counts` holds the permitted numbers of repetitions, of
+    /// which the highest is tried first.
     fn match_greedy(
         &mut self,
         at: usize,
@@ -135,6 +162,7 @@ impl<'a> LuaPatternMatcher<'a> {
         while most + 1 < counts.end && self.is_class_match_at(at + most, class)? {
             most += 1;
         }
+
         for count in (counts.start..=most).rev() {
             if let Some(end) = self.match_at(at + count, rest, depth + 1)? {
                 return Ok(Some(end));
@@ -143,6 +171,7 @@ impl<'a> LuaPatternMatcher<'a> {
         Ok(None)
     }
 
+    /// Matches `class-` and then `rest`, with as few repetitions as possible.
     fn match_lazy(
         &mut self,
         mut at: usize,
@@ -159,6 +188,7 @@ impl<'a> LuaPatternMatcher<'a> {
         }
     }
 
+    /// Adds `capture`, and matches `rest`. Removes the capture again if there is no match.
     fn open_capture(
         &mut self,
         capture: LuaPatternCapture,
@@ -169,6 +199,7 @@ impl<'a> LuaPatternMatcher<'a> {
         if self.captures.len() == LUA_PATTERN_CAPTURES_MAX {
             return Err(LuaPatternFailure::Malformed("too many captures"));
         }
+
         self.captures.push(capture);
         let end = self.match_at(at, rest, depth + 1)?;
         if end.is_none() {
@@ -177,6 +208,7 @@ impl<'a> LuaPatternMatcher<'a> {
         Ok(end)
     }
 
+    /// Ends the innermost open capture at `at`, and matches `rest`. Reopens the capture if there is no match.
     fn close_capture(
         &mut self,
         at: usize,
@@ -188,6 +220,7 @@ impl<'a> LuaPatternMatcher<'a> {
             LuaPatternCapture::Text(_) | LuaPatternCapture::Position(_) => None,
         });
         let (index, start) = innermost.ok_or(LuaPatternFailure::Malformed("invalid pattern capture"))?;
+
         self.captures[index] = LuaPatternCapture::Text(start..at);
         let end = self.match_at(at, rest, depth + 1)?;
         if end.is_none() {
@@ -196,11 +229,12 @@ impl<'a> LuaPatternMatcher<'a> {
         Ok(end)
     }
 
-    /// `%b()`.
+    /// Matches `%bxy`: text from the byte `open` to the byte `close` that balances it, such as `(a(b))` for `%b()`.
     fn match_balanced(&self, at: usize, open: u8, close: u8) -> Result<Option<usize>, LuaPatternFailure> {
         if self.text.get(at) != Some(&open) {
             return Ok(None);
         }
+
         let mut unclosed = 1_usize;
         for (offset, byte) in self.text.iter().enumerate().skip(at + 1) {
             self.budget.spend_steps(1)?;
@@ -212,7 +246,8 @@ impl<'a> LuaPatternMatcher<'a> {
         Ok(None)
     }
 
-    /// `%f[set]`. Also returns the pattern after the set.
+    /// Matches `%f[set]`, the empty text between a byte outside the set and a byte in it. `pattern` starts at the `[`.
+    /// Returns the result of the match, and the pattern after the set.
     fn match_frontier<'p>(
         &self,
         at: usize,
@@ -229,7 +264,7 @@ impl<'a> LuaPatternMatcher<'a> {
         Ok(((!has(at.checked_sub(1)) && has(Some(at))).then_some(at), rest))
     }
 
-    /// `%1` to `%9`.
+    /// Matches `%1` to `%9`: a repetition of the text of the capture that `digit` names.
     fn match_back_reference(&self, at: usize, digit: u8) -> Result<Option<usize>, LuaPatternFailure> {
         match digit.checked_sub(b'1').and_then(|index| self.captures.get(usize::from(index))) {
             Some(LuaPatternCapture::Text(range)) => {
@@ -244,13 +279,15 @@ impl<'a> LuaPatternMatcher<'a> {
     }
 }
 
-/// Splits off the first character class: a byte, an escape or a set.
+/// Splits a pattern into its first class and the rest. The class is a byte, an escape such as `%d`, or a set in
+/// brackets.
 fn split_character_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), LuaPatternFailure> {
     let length = match pattern {
         [b'%'] => return Err(LuaPatternFailure::Malformed("malformed pattern (ends with '%')")),
         [b'%', ..] => 2,
         [b'[', rest @ ..] => {
-            // The first member may be `]`.
+            // A `]` directly after `[` or `[^` is a member, so each iteration skips a member before it looks for the
+            // end.
             let mut end = 1 + usize::from(rest.starts_with(b"^"));
             loop {
                 let member = pattern
@@ -264,9 +301,11 @@ fn split_character_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), LuaPatternFai
         }
         _ => pattern.len().min(1),
     };
+
     Ok(pattern.split_at(length))
 }
 
+/// Returns whether `byte` is in a class that [`split_character_class`] has split off.
 fn is_in_character_class(byte: u8, class: &[u8]) -> bool {
     match class {
         [b'.'] => true,
@@ -277,6 +316,7 @@ fn is_in_character_class(byte: u8, class: &[u8]) -> bool {
     }
 }
 
+/// Returns whether `byte` is in a set. `members` is the text between the set's brackets.
 fn is_in_character_set(byte: u8, mut members: &[u8]) -> bool {
     loop {
         let is_member;
@@ -292,6 +332,8 @@ fn is_in_character_set(byte: u8, mut members: &[u8]) -> bool {
     }
 }
 
+/// Returns whether `byte` is in the class `%letter`. An upper-case letter means the complement of its class. Any byte
+/// that names no class stands for itself.
 fn is_in_escape_class(byte: u8, letter: u8) -> bool {
     let is_authenticated = match letter.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),

@@ -1,13 +1,17 @@
-//! Runs the scripts of one thread. Their Lua state has a limit on memory and a hook that spends the budget. `prelude.lua`
-//! decides what a script can call.
+//! Runs Lua scripts on one thread, isolated from each other and within their limits.
 //!
-//! A new state costs many times what a short script does, so the sandbox keeps one. Two rules make a run in it equal to a run in a
-//! new state:
+//! A script runs in a Lua *state*, an instance of the interpreter. The state has a limit on memory, and a hook that
+//! charges instructions to the script's [`ScriptBudget`]. The *prelude*, `prelude.lua`, runs once in each state and
+//! decides what a script can call. A script's commands act on a *draft*, the transaction that is being prepared.
 //!
-//! - **Every table that a script can reach is made for its run.** Runs share only strings and functions, which a script can
-//!   neither change nor look into.
-//! - **No script in the kept state meets the collector or the limit on memory,** which both depend on earlier garbage. Garbage is
-//!   collected between runs. A script that fills the state to `KEPT_STATE_BYTES_MAX` starts again in a state of its own.
+//! Creating a state costs many times more than running a short script, so the sandbox reuses one state, the *kept
+//! state*. Two rules make a run in the kept state behave exactly like a run in a new state:
+//!
+//! - **Every table that a script can reach is made for its run.** Runs share only strings and functions, which a script
+//!   can neither change nor look into.
+//! - **No script in the kept state can observe the garbage collector or the limit on memory,** because both depend on
+//!   the garbage of earlier scripts. The collector runs only between scripts. A script that fills the state to
+//!   `KEPT_STATE_BYTES_MAX` has *outgrown* it: its writes are undone, and it starts again in a state of its own.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -28,50 +32,61 @@ use crate::redis::commands::{RedisCommand, RedisCommandKind};
 use crate::redis::draft::TransactionDraft;
 use crate::redis::reply::{CommandResult, ErrorReply, RespReply, err_reply};
 
-/// The memory of one state, including garbage that has not been collected yet.
+/// The most memory that one state may use, including garbage that has not been collected yet.
 pub(super) const LUA_MEMORY_BYTES_MAX: usize = 32 << 20;
-/// The kept state is dropped beyond this size. An overflow of Lua's call stack, which raises the depth that later calls may
-/// reach, takes more.
+/// The size beyond which the kept state is dropped. An overflow of Lua's call stack raises the depth that later calls
+/// may reach. Such an overflow takes more memory than this, so it never affects a later script.
 const KEPT_STATE_BYTES_MAX: usize = 1 << 20;
-/// A state of one script begins to collect at this size, and so never in a run that the kept state could have held.
+/// The size at which a state for a single run first collects garbage. This is above the size of the kept state, so a
+/// script that fits into the kept state sees no collection in either kind of state.
 const FIRST_COLLECTION_BYTES: usize = 2 * KEPT_STATE_BYTES_MAX;
 /// Lua's default: a collection begins when the memory has doubled since the last one.
 const COLLECTOR_PAUSE_PERCENT: i32 = 200;
-/// The kept state is collected after a run if it has grown by this much.
+/// How much the kept state may grow before its garbage is collected after a run.
 const GARBAGE_BYTES_MAX: usize = 128 << 10;
-/// A state forgets its compiled scripts when it has this many, or when their sources exceed `COMPILED_SOURCE_BYTES_MAX`.
+/// A state forgets all its compiled scripts when it has this many, and another is compiled.
 const COMPILED_SCRIPTS_MAX: usize = 128;
+/// A state also forgets its compiled scripts when their sources would exceed this size.
 const COMPILED_SOURCE_BYTES_MAX: usize = 128 << 10;
 
 static PRELUDE: BundledLuaModule = BundledLuaModule::new("=prelude", include_str!("prelude.lua"));
 
+/// A script to run, with its arguments.
 pub(super) struct ScriptCall<'a> {
+    /// The source, without a `#!lua` line.
     pub(super) body: &'a [u8],
+    /// The script's `KEYS`.
     pub(super) keys: &'a [Bytes],
+    /// The script's `ARGV`.
     pub(super) args: &'a [Bytes],
+    /// Whether the script is forbidden to call commands that write.
     pub(super) is_read_only: bool,
 }
 
+/// The place in which one thread runs its scripts.
 #[derive(Default)]
 pub(super) struct LuaSandbox {
     budget: Arc<ScriptBudget>,
+    /// The kept state. `None` before the first run, and after a run that has left the state unfit for reuse.
     kept: Option<LuaInterpreter>,
 }
 
-/// A state in which the prelude has run, and the two functions that it has returned.
+/// A Lua state in which the prelude has run.
 struct LuaInterpreter {
+    /// The prelude's function that gives a script fresh globals, and returns the metatable for its strings.
     prepare: LuaFunction,
+    /// The prelude's function that calls a script. It returns `true` and the result, or `false` and an error message.
     run: LuaFunction,
-    /// By source, because two scripts can have one SHA-1.
+    /// The compiled scripts. They are looked up by source, because two different scripts can have the same SHA-1.
     compiled: BTreeMap<Vec<u8>, LuaFunction>,
-    /// A script is stopped as outgrown beyond this size.
+    /// The memory beyond which a script has outgrown this state.
     bytes_max: usize,
-    /// The size after the latest collection between runs.
+    /// The state's memory after the latest collection between runs, or else after its creation.
     live_bytes: usize,
     lua: Lua,
 }
 
-/// Lua code of our own, which a process compiles once.
+/// Lua code that is a part of raftmap. A process compiles it once, and further states load the bytecode.
 pub(super) struct BundledLuaModule {
     name: &'static str,
     source: &'static str,
@@ -83,10 +98,12 @@ impl BundledLuaModule {
         Self { name, source, bytecode: OnceLock::new() }
     }
 
+    /// Loads the code into `lua` as a function, without running it.
     pub(super) fn load(&self, lua: &Lua) -> LuaResult<LuaFunction> {
         if let Some(bytecode) = self.bytecode.get() {
             return lua.load(&bytecode[..]).set_name(self.name).set_mode(ChunkMode::Binary).into_function();
         }
+
         let function = lua.load(self.source).set_name(self.name).into_function()?;
         self.bytecode.get_or_init(|| function.dump(false));
         Ok(function)
@@ -99,7 +116,7 @@ pub(super) fn check_lua_compiles(body: &[u8]) -> Result<(), ErrorReply> {
 }
 
 impl LuaSandbox {
-    /// `time` is the processor time of all scripts until the next grant.
+    /// Grants `time` of processor time, which all scripts share until the next grant.
     pub(super) fn grant_time(&self, time: Duration) {
         self.budget.grant_time(time);
     }
@@ -108,7 +125,8 @@ impl LuaSandbox {
         self.budget.is_out_of_time()
     }
 
-    /// Fails if the script raises an error or reaches a limit. The draft then has none of its writes.
+    /// Runs a script on `draft`, and returns its reply. If the script raises an error or reaches a limit, the result is
+    /// an error, and the script's writes are removed from the draft.
     pub(super) fn run(&mut self, call: &ScriptCall<'_>, draft: &mut TransactionDraft) -> CommandResult {
         let before = draft.savepoint();
         let outcome = self.run_in_kept_state(call, draft).unwrap_or_else(|| {
@@ -120,7 +138,8 @@ impl LuaSandbox {
         result.inspect_err(|_| draft.roll_back(before))
     }
 
-    /// `None`: the script has outgrown the state.
+    /// Runs a script in the kept state, which is created if necessary. Returns `None` if the script must run in a state
+    /// of its own, because it has outgrown the kept state or none could be created.
     fn run_in_kept_state(
         &mut self,
         call: &ScriptCall<'_>,
@@ -129,6 +148,7 @@ impl LuaSandbox {
         let mut interpreter =
             self.kept.take().or_else(|| LuaInterpreter::for_many_runs(&self.budget).ok())?;
         let outcome = interpreter.evaluate(call, draft, &self.budget);
+
         let stopped = self.budget.spend_steps(0);
         if matches!(stopped, Err(ScriptBudgetExceeded::Outgrown))
             || interpreter.lua.used_memory() > interpreter.bytes_max
@@ -147,39 +167,50 @@ impl LuaSandbox {
     }
 }
 
+/// Returns a Lua state with the given standard libraries and the limit on memory.
 fn new_lua_state(libraries: StdLib) -> LuaResult<Lua> {
     let lua = Lua::new_with(libraries, LuaOptions::default())?;
     lua.set_memory_limit(LUA_MEMORY_BYTES_MAX)?;
     Ok(lua)
 }
 
-/// Accepts only source text: Lua does not verify bytecode.
+/// Compiles a script. Only source text is accepted, because Lua does not verify bytecode.
 fn compile(lua: &Lua, body: &[u8]) -> LuaResult<LuaFunction> {
     lua.load(body).set_name("@user_script").set_mode(ChunkMode::Text).into_function()
 }
 
 impl LuaInterpreter {
+    /// Returns a state to keep, whose collector does not run by itself.
     fn for_many_runs(budget: &Arc<ScriptBudget>) -> LuaResult<Self> {
         let interpreter = Self::new(budget, KEPT_STATE_BYTES_MAX)?;
-        // An allocation that fails in spite of this margin would also fail in a new state.
+        // Raise the limit by the most that earlier scripts can have left. An allocation that fails in spite of this
+        // margin would also fail in a new state.
         interpreter.lua.set_memory_limit(LUA_MEMORY_BYTES_MAX + KEPT_STATE_BYTES_MAX)?;
         interpreter.lua.gc_stop();
         Ok(interpreter)
     }
 
+    /// Returns a state for a single run, which may use the whole limit on memory.
     fn for_one_run(budget: &Arc<ScriptBudget>) -> LuaResult<Self> {
         let interpreter = Self::new(budget, usize::MAX)?;
         let lua = &interpreter.lua;
-        // The end of a collection sets the start of the next, as a percentage of what is left.
+
+        // Delay the first collection until `FIRST_COLLECTION_BYTES`. Lua offers only the "pause": at the end of a
+        // collection, it schedules the next one at that percentage of the live memory. So measure the live memory,
+        // collect once with a pause that gives the wanted size, and restore the default.
         lua.gc_collect()?;
         lua.gc_set_pause((100 * FIRST_COLLECTION_BYTES / lua.used_memory().max(100)) as i32);
         lua.gc_collect()?;
         lua.gc_set_pause(COLLECTOR_PAUSE_PERCENT);
+
         Ok(interpreter)
     }
 
+    /// Creates a state and runs the prelude in it. A script outgrows the state beyond `bytes_max` bytes.
     fn new(budget: &Arc<ScriptBudget>, bytes_max: usize) -> LuaResult<Self> {
         let lua = new_lua_state(StdLib::STRING | StdLib::TABLE | StdLib::MATH)?;
+
+        // These are the functions that the prelude needs from Rust.
         let search = metered_function(&lua, budget, string_find)?;
         let spend =
             metered_function(&lua, budget, |_, budget, steps: f64| Ok(budget.spend_steps(steps as u64)?))?;
@@ -190,40 +221,46 @@ impl LuaInterpreter {
         let new_cjson = json::load_cjson(&lua, budget)?;
         let seeded_state = lua.create_function(random::seeded_state)?;
         let draw = lua.create_function(random::draw)?;
+
         let natives = (search, spend, sha1hex, new_cjson, seeded_state, draw, BYTES_PER_SCRIPT_STEP);
         let (prepare, run) = PRELUDE.load(&lua)?.call(natives)?;
         Ok(Self { prepare, run, compiled: BTreeMap::new(), bytes_max, live_bytes: lua.used_memory(), lua })
     }
 
-    /// Does nothing while there is little of it.
+    /// Collects the garbage of earlier runs, if enough has accumulated.
     fn collect_garbage(&mut self) -> LuaResult<()> {
         if self.lua.used_memory() > self.live_bytes + GARBAGE_BYTES_MAX {
             self.lua.gc_collect()?;
-            // A collection also restarts the collector.
+            // A collection also restarts the automatic collector, which must stay off.
             self.lua.gc_stop();
             self.live_bytes = self.lua.used_memory();
         }
         Ok(())
     }
 
+    /// Returns the compiled function for a script's source, from the cache if possible.
     fn compiled(&mut self, body: &[u8]) -> LuaResult<LuaFunction> {
         if let Some(script) = self.compiled.get(body) {
             return Ok(script.clone());
         }
+
         let source_bytes = body.len() + self.compiled.keys().map(Vec::len).sum::<usize>();
         if self.compiled.len() == COMPILED_SCRIPTS_MAX || source_bytes > COMPILED_SOURCE_BYTES_MAX {
             self.compiled.clear();
         }
+
         let script = compile(&self.lua, body)?;
         self.compiled.insert(body.to_vec(), script.clone());
         Ok(script)
     }
 
-    /// Also restarts the hook's count of instructions.
+    /// Installs the hook that charges instructions to the budget, and that stops a script which outgrows the state.
+    /// This also restarts the hook's count, so that no run inherits instructions from the run before.
     fn set_hook(&self, budget: &Arc<ScriptBudget>) -> LuaResult<()> {
         let budget = budget.clone();
         let bytes_max = self.bytes_max;
         let triggers = HookTriggers::new().every_nth_instruction(SCRIPT_STEPS_PER_CLOCK_CHECK);
+
         self.lua.set_global_hook(triggers, move |lua, _| {
             if lua.used_memory() > bytes_max {
                 budget.record_first_stop_reason(ScriptBudgetExceeded::Outgrown);
@@ -233,12 +270,15 @@ impl LuaInterpreter {
         })
     }
 
+    /// Runs a script in this state. The inner result is the script's reply, or the error that it has raised. The outer
+    /// error is a failure around the script, as in compiling it or in copying its result.
     fn evaluate(
         &mut self,
         call: &ScriptCall<'_>,
         draft: &mut TransactionDraft,
         budget: &Arc<ScriptBudget>,
     ) -> LuaResult<CommandResult> {
+        // The preparation runs without the hook, so that the script is not charged for it.
         budget.reset_steps();
         self.lua.remove_hook();
         let script = self.compiled(call.body)?;
@@ -249,6 +289,7 @@ impl LuaInterpreter {
         lua.set_type_metatable::<LuaString>(Some(string_metatable));
         self.set_hook(budget)?;
 
+        // Run the script. Its `redis.call` and `redis.pcall` come back here through `execute`.
         let mut reader = LuaValueReader { draft, budget };
         let (has_returned, value): (bool, LuaValue) = lua.scope(|scope| {
             let execute = scope.create_function_mut(|lua, args: LuaTable| {
@@ -271,7 +312,7 @@ impl LuaInterpreter {
     }
 }
 
-/// A function for Lua that spends the budget.
+/// Wraps a Rust function as a Lua function, and passes it the budget so that it can charge for its work.
 pub(super) fn metered_function<A: FromLuaMulti + 'static, R: IntoLuaMulti + 'static>(
     lua: &Lua,
     budget: &Arc<ScriptBudget>,
@@ -281,7 +322,8 @@ pub(super) fn metered_function<A: FromLuaMulti + 'static, R: IntoLuaMulti + 'sta
     lua.create_function(move |lua, args| function(lua, &budget, args))
 }
 
-/// A command of `redis.call`. Fails if the draft has become too large.
+/// Executes a command that a script has passed to `redis.call` or `redis.pcall`. The command's own error is returned as
+/// a reply. `Err` means that the draft has become too large.
 fn execute_redis_call(
     draft: &mut TransactionDraft,
     args: Vec<Bytes>,
@@ -291,6 +333,7 @@ fn execute_redis_call(
         Ok(command) => command,
         Err(refusal) => return Ok(RespReply::Error(refusal)),
     };
+
     match command.kind {
         RedisCommandKind::Write(_) if is_read_only => {
             Ok(RespReply::Error(err_reply("Write commands are not allowed from read-only scripts.")))
@@ -305,7 +348,11 @@ fn execute_redis_call(
     }
 }
 
-/// Returns what `string.find` does, or `false` and the message for a malformed pattern.
+/// Implements `string.find`, on which the prelude builds the other pattern functions. `init` is the position to start
+/// at, and `is_plain` turns the pattern's special characters off.
+///
+/// Returns the first and last position of the match and its captures, or nil without a match. For a malformed pattern,
+/// returns `false` and a message.
 fn string_find(
     lua: &Lua,
     budget: &ScriptBudget,
@@ -313,9 +360,12 @@ fn string_find(
 ) -> LuaResult<LuaMultiValue> {
     let text = text.as_bytes();
     let pattern = pattern.as_bytes();
+
+    // Lua's positions begin at 1, and negative ones count from the end.
     let init = init.trunc();
     let length = text.len() as f64;
     let from = (if init < 0.0 { length + init } else { init - 1.0 }).clamp(0.0, length) as usize;
+
     let mut matcher = LuaPatternMatcher::new(&text, budget);
     let found = if is_plain { matcher.find_plain(&pattern, from) } else { matcher.find(&pattern, from) };
     let range = match found {
@@ -324,6 +374,7 @@ fn string_find(
         Err(LuaPatternFailure::Malformed(why)) => return (false, why).into_lua_multi(lua),
         Err(LuaPatternFailure::Stopped(why)) => return Err(why.into()),
     };
+
     let mut results = (range.start + 1, range.end).into_lua_multi(lua)?;
     for capture in matcher.captures {
         results.push_back(match capture {
@@ -335,6 +386,7 @@ fn string_find(
     Ok(results)
 }
 
+/// Converts an error of the interpreter into the reply for the client.
 fn lua_error_reply(error: mlua::Error) -> ErrorReply {
     match error {
         mlua::Error::SyntaxError { message, .. } => {

@@ -1,7 +1,11 @@
-//! The threads that run one listener's scripts. Each keeps a sandbox, and sleeps while no script waits.
+//! The pool of threads that run one listener's scripts. Each thread keeps a Lua sandbox, and sleeps while no job waits.
 //!
-//! Waking a thread costs more than a short script does. So one thread takes all jobs that arrive together, and their callers are
-//! woken together. Further threads join once a caller has waited for `PATIENCE`.
+//! Waking a thread costs more than running a short script, so the pool wakes as few threads as it can:
+//!
+//! 1. A caller queues its job, and yields so that other tasks can queue theirs.
+//! 2. The first of these callers to continue wakes one thread, which runs all queued jobs.
+//! 3. When that thread finds the queue empty, it wakes all callers together.
+//! 4. A caller that has no result after [`PATIENCE`] may be stuck behind a slow script, and wakes a further thread.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,35 +19,42 @@ use super::sandbox::LuaSandbox;
 
 /// The most scripts that run at once. Others wait until their deadline.
 const SCRIPT_THREADS_MAX: usize = 4;
-/// How long a job or its result waits behind other jobs, if a further thread could help.
+/// How long a caller waits for the queue to drain, before it looks for its result or wakes a further thread.
 const PATIENCE: Duration = Duration::from_millis(2);
 
+/// Work for a thread, which passes in its own sandbox.
 type Job = Box<dyn FnOnce(&mut LuaSandbox) + Send>;
 
-/// Threads start on demand. After the drop, each ends with its current job.
+/// The pool's handle. Threads start on demand. Once the handle is dropped, each thread ends after its current job.
 #[derive(Default)]
 pub(super) struct ScriptThreads(Arc<Shared>);
 
+/// The state that the handle and the threads share.
 #[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
-    /// A thread has found no further job.
+    /// Notified whenever a thread finds the queue empty.
     drained: Notify,
 }
 
+/// The waiting jobs, and the state of the threads.
 #[derive(Default)]
 struct Queue {
     jobs: VecDeque<Job>,
-    /// A thread was woken, and none has found the queue empty since.
+    /// Whether a thread is working through the jobs: one was woken, and none has found the queue empty since.
     is_served: bool,
-    /// The last one is woken first, because its memory is the most likely to be in a processor's cache.
+    /// The parked threads. The last one is woken first, because its memory is the most likely to be in a processor's
+    /// cache.
     sleeping: Vec<Thread>,
+    /// The number of threads that have been started.
     threads: usize,
+    /// Whether the handle has been dropped.
     is_closed: bool,
 }
 
 impl ScriptThreads {
-    /// `None`: `work` has panicked, or no thread could be started. Work that has not begun is skipped if the future is dropped.
+    /// Runs `work` on one of the threads, and returns its result. Returns `None` if `work` has panicked, or if no
+    /// thread could be started. If this future is dropped, work that has not begun is skipped.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut LuaSandbox) -> T + Send + 'static,
@@ -55,24 +66,30 @@ impl ScriptThreads {
                 _ = done.send(work(sandbox));
             }
         }));
-        // The other tasks that are ready add their jobs first.
+
+        // Let the other tasks that are ready add their jobs first, so that one wake-up serves them all.
         tokio::task::yield_now().await;
         if !self.0.lock().is_served {
             self.wake_thread();
         }
+
+        // Wait for the whole queue instead of this job's result, so that the callers are woken together.
         _ = tokio::time::timeout(PATIENCE, drained).await;
         if result.is_empty() {
             self.wake_thread();
         }
+
         result.await.ok()
     }
 
-    /// Does nothing if no job waits, or if all threads are busy.
+    /// Wakes a sleeping thread, or else starts a new one. Does nothing if no job waits, or if the most threads are
+    /// already running.
     fn wake_thread(&self) {
         let mut queue = self.0.lock();
         if queue.jobs.is_empty() {
             return;
         }
+
         queue.is_served = true;
         if let Some(thread) = queue.sleeping.pop() {
             drop(queue);
@@ -82,6 +99,7 @@ impl ScriptThreads {
         }
     }
 
+    /// Starts a thread. If that fails and there is no other thread, drops the queued jobs so that their callers fail.
     fn start_thread(&self, queue: &mut Queue) {
         let shared = self.0.clone();
         match raftmap_process::threads::spawn("raftmap-script", move || shared.serve()) {
@@ -107,16 +125,18 @@ impl Drop for ScriptThreads {
 }
 
 impl Shared {
+    /// Runs jobs until the pool is closed. This is the main function of each thread.
     fn serve(&self) {
         let mut sandbox = LuaSandbox::default();
         while let Some(job) = self.next_job() {
+            // A panic may leave the sandbox in any state, so it is replaced.
             if catch_unwind(AssertUnwindSafe(|| job(&mut sandbox))).is_err() {
                 sandbox = LuaSandbox::default();
             }
         }
     }
 
-    /// Sleeps until there is one. `None`: the listener has ended.
+    /// Takes the next job, and sleeps while there is none. Returns `None` once the pool is closed.
     fn next_job(&self) -> Option<Job> {
         loop {
             let mut queue = self.lock();
@@ -126,12 +146,14 @@ impl Shared {
             if let Some(job) = queue.jobs.pop_front() {
                 return Some(job);
             }
+
             let own = thread::current();
             queue.is_served = false;
             queue.sleeping.push(own.clone());
             drop(queue);
             self.drained.notify_waiters();
-            // `park` may return without a reason.
+
+            // `park` may return spuriously. A thread that was really woken has been removed from `sleeping`.
             while self.lock().sleeping.iter().any(|thread| thread.id() == own.id()) {
                 thread::park();
             }

@@ -1,4 +1,16 @@
-//! Per-connection state, and the dispatch of commands to their handlers.
+//! The state of one Redis connection, and the dispatch of its commands.
+//!
+//! A [`RedisSession`] does no socket I/O: the connection's loop gives it input, and sends what it appends to `output`.
+//! It has nothing to do with the client sessions by which the cluster detects retries.
+//!
+//! A single command takes three steps, in [`RedisSession::run_and_reply`]:
+//!
+//! 1. [`RedisSession::admit_command`] checks that the connection's state allows the command, or queues it in a `MULTI`.
+//! 2. [`RedisSession::dispatch`] executes the command.
+//! 3. [`RedisSession::reply`] encodes the reply.
+//!
+//! The submodules add the session's other methods: `pipeline` parses the input and batches commands, `login` handles
+//! authentication, `multi` transactions, and `subscribing` subscriptions.
 
 mod login;
 mod multi;
@@ -25,35 +37,45 @@ use super::store::{RedisDatabaseStore, WatchedKeys};
 const COMMAND_BYTES_MAX: usize = 4 << 20;
 /// The limit on unread reply bytes. Beyond it the connection is closed.
 const UNREAD_REPLY_BYTES_MAX: usize = 32 << 20;
-/// Replaces both limits above until the client has authenticated.
+/// The limit on a command, and on unread replies, until the client has authenticated.
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
 
+/// The state of one client's connection.
 pub(super) struct RedisSession {
     server: Arc<RedisServerState>,
+    /// The connection's number, which `CLIENT ID` and `HELLO` report.
     id: i64,
+    /// The address of this listener that `SENTINEL` gives to the client.
     own: HostAndPort,
+    /// The name that the client has given itself with `SETNAME`.
     name: Option<Bytes>,
     login_state: LoginState,
     version: RespVersion,
-    /// An index into `server.stores`.
+    /// The selected database, as an index into `server.stores`.
     database: usize,
     watched: WatchedKeys,
+    /// The commands that were queued since `MULTI`, or `None` outside a transaction.
     multi: Option<MultiExecQueue>,
-    /// Parsed commands to execute one by one before more input is parsed.
+    /// Parsed commands, or their parse errors, that must be handled one by one before more input is parsed.
     singly: VecDeque<Result<RedisCommand, ErrorReply>>,
-    /// The deadline of the next reply.
+    /// The time by which the client must have the next reply.
     end: Instant,
-    /// Set by a timeout: until this time, the rest of the pipeline is refused.
+    /// Set when a command times out. Until this time, or until the pipeline ends, further commands that need the
+    /// cluster are refused at once.
     late_until: Option<Instant>,
     pub(super) subscriptions: PubSubSubscriptions,
-    /// Replies that have not been sent yet.
+    /// The encoded replies that have not been sent yet.
     pub(super) output: BytesMut,
 }
 
+/// Whether a connection may run commands.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LoginState {
+    /// The client must give the password first.
     Unauthenticated,
+    /// The client has given the password, or none is required.
     Authenticated,
+    /// No more commands run. The connection ends once `output` is sent.
     Closed,
 }
 
@@ -93,6 +115,7 @@ impl RedisSession {
         &self.server.stores[self.database]
     }
 
+    /// Executes or queues one command, and writes its reply. `command` is an error if it could not be parsed.
     async fn run_and_reply(&mut self, command: Result<RedisCommand, ErrorReply>) {
         match command.and_then(|command| self.admit_command(command)) {
             Ok(Some(command)) => match self.dispatch(command).await {
@@ -109,10 +132,12 @@ impl RedisSession {
                 self.reply(RespReply::Error(refusal));
             }
         }
+
         self.end = Instant::now() + self.current_database().deadline;
     }
 
-    /// Returns the command if it is to run now, or `None` if `MULTI` queued it.
+    /// Checks that the connection's state allows a command. Returns the command if it is to run now, or `None` if it
+    /// was queued in a `MULTI`.
     fn admit_command(&mut self, command: RedisCommand) -> Result<Option<RedisCommand>, ErrorReply> {
         let name = command.name;
         let is_authenticated = self.is_authenticated();
@@ -153,12 +178,14 @@ impl RedisSession {
         Ok(Some(command))
     }
 
-    /// RESP2 cannot distinguish a reply from a pushed message, so a subscribed client is restricted.
+    /// Returns whether the client is subscribed and speaks RESP2. Such a client may send only a few commands, because
+    /// RESP2 cannot distinguish a reply from a pushed message.
     fn is_resp2_subscriber(&self) -> bool {
         self.version == RespVersion::Two && !self.subscriptions.is_empty()
     }
 
-    /// Returns the reply, unless the command has written its own.
+    /// Executes a command. Returns its reply, or `None` if the command has written its own replies or closed the
+    /// connection.
     async fn dispatch(&mut self, mut command: RedisCommand) -> Result<Option<RespReply>, ErrorReply> {
         let reply = match command.kind {
             RedisCommandKind::Read(_) | RedisCommandKind::Write(_) | RedisCommandKind::Eval => {
@@ -233,7 +260,7 @@ impl RedisSession {
         Ok(Some(reply))
     }
 
-    /// The database that `SELECT` names.
+    /// Returns the number of the database that a `SELECT` names, if that database exists.
     fn parse_database_number(&self, command: &RedisCommand) -> Result<usize, ErrorReply> {
         let ([database], _) = command.split_args()?;
         let database =
@@ -241,6 +268,7 @@ impl RedisSession {
         database.ok_or_else(|| err_reply("DB index is out of range: each --redis-prefix makes one database"))
     }
 
+    /// Removes all keys of the selected database, or for `FLUSHALL` those of every database.
     async fn flushdb_or_flushall(&mut self, command: &RedisCommand) -> CommandResult {
         let own = std::slice::from_ref(self.database_unless_refusing_pipeline()?);
         for store in if command.name == "FLUSHALL" { &self.server.stores } else { own } {
@@ -249,6 +277,7 @@ impl RedisSession {
         Ok(OK_REPLY)
     }
 
+    /// Succeeds if this member can reach a quorum. A timeout of the check counts as a timeout of the command.
     async fn check_quorum(&mut self) -> Result<(), ErrorReply> {
         self.database_unless_refusing_pipeline()?;
         let confirmed = self.server.health.confirm_quorum(self.end).await;
@@ -266,6 +295,8 @@ impl RedisSession {
         }
     }
 
+    /// Appends a reply to the output, unless the connection is closed. Closes the connection if too many reply bytes
+    /// are unread.
     fn reply(&mut self, reply: RespReply) {
         if self.is_open() {
             reply.encode(self.version, &mut self.output);
@@ -279,11 +310,12 @@ impl RedisSession {
         }
     }
 
-    /// Ends the connection behind the replies so far.
+    /// Ends the connection once the replies so far are sent.
     fn close_after_replies(&mut self) {
         self.login_state = LoginState::Closed;
     }
 
+    /// Ends the connection with `why` as its last reply. Does nothing if the connection is closed already.
     fn close_with_error(&mut self, why: ErrorReply) {
         if std::mem::replace(&mut self.login_state, LoginState::Closed) != LoginState::Closed {
             RespReply::Error(why).encode(self.version, &mut self.output);

@@ -1,5 +1,12 @@
-//! Pipelines. Adjacent commands on keys share one transaction, and so one fsync. Once a command has waited out its deadline,
-//! those that were sent behind it are refused at once, so that the client waits for one deadline and not for one each.
+//! Executes a pipeline: the commands that a client sends without waiting for their replies.
+//!
+//! Two rules keep a long pipeline fast:
+//!
+//! - **Adjacent commands on keys form a *batch*,** which is one transaction and so needs one fsync. In `SET a 1`,
+//!   `INCR b`, `PING`, `GET a`, the first two commands are a batch. `PING` cannot run in a transaction, and ends the
+//!   batch. If a batch is rejected as a whole, its commands run one by one, so that only the command at fault fails.
+//! - **After a command has timed out, the rest of its pipeline is refused** with `TRYAGAIN`, as far as it needs the
+//!   cluster. The client thus waits for one deadline, and not for one deadline per command.
 
 use std::time::Duration;
 
@@ -16,16 +23,21 @@ use crate::redis::store::{DEFAULT_COMMAND_DEADLINE, RedisDatabaseStore};
 
 /// The most pipelined commands that are batched into one transaction.
 const BATCH_COMMANDS_MAX: usize = 256;
-/// A script joins a batch only among its first commands, because the scripts of a transaction share one time limit.
+/// A script joins a batch only if the batch has fewer commands than this, because all scripts of a transaction share
+/// one limit on processor time.
 const SCRIPT_POSITION_IN_BATCH_MAX: usize = 32;
-/// Replies are flushed after this time or `REPLY_FLUSH_BYTES`, because a client that gets no reply resends its whole pipeline.
+/// How long commands are executed before their replies are sent. A client that gets no reply for too long resends its
+/// whole pipeline.
 const REPLY_FLUSH_INTERVAL: Duration = Duration::from_millis(100);
+/// How many bytes of new replies are produced before they are sent.
 const REPLY_FLUSH_BYTES: usize = 1 << 20;
-/// The longest time for which commands are refused after a timeout, for a client that never pauses.
+/// The longest time for which commands are refused after a timeout. This ends the refusal for a client that never
+/// pauses, and whose pipeline therefore has no end.
 const PIPELINE_REFUSAL_TIME_MAX: Duration = DEFAULT_COMMAND_DEADLINE;
 
 impl RedisSession {
-    /// Executes the complete commands in `input` for one [`REPLY_FLUSH_INTERVAL`]. Returns whether more may remain.
+    /// Executes the complete commands in `input`, until their replies are due to be sent. Returns whether more commands
+    /// may remain, in which case the caller must call again without waiting for input.
     pub(in crate::redis) async fn execute_input(
         &mut self,
         parser: &mut RespParser,
@@ -35,12 +47,16 @@ impl RedisSession {
         let replied = self.output.len();
         let begun = Instant::now();
         self.end = begun + self.current_database().deadline;
+
         while self.is_open() {
+            // Stop so that replies are sent, but never while commands are held in a batch that has not run.
             if begun.elapsed() > REPLY_FLUSH_INTERVAL && batch.is_empty()
                 || self.output.len() > replied + REPLY_FLUSH_BYTES
             {
                 return true;
             }
+
+            // Commands that could not be batched come before all further input.
             if let Some(command) = self.singly.pop_front() {
                 self.run_and_reply(command).await;
                 continue;
@@ -61,6 +77,7 @@ impl RedisSession {
                         Ok(Some(command)) => self.singly.push_back(command),
                         Ok(None) if self.singly.is_empty() => return false,
                         Ok(None) => {}
+                        // The rest of the input cannot be parsed. Answer the commands before it, and close.
                         Err(malformed) => {
                             while let Some(command) = self.singly.pop_front()
                                 && self.is_open()
@@ -73,9 +90,11 @@ impl RedisSession {
                 }
             }
         }
+
         false
     }
 
+    /// Returns whether `command` can be added to a batch that has `batch` commands so far.
     fn may_join_batch(&self, command: &RedisCommand, batch: usize) -> bool {
         let is_plain = self.is_authenticated()
             && self.multi.is_none()
@@ -85,10 +104,12 @@ impl RedisSession {
             true => batch < SCRIPT_POSITION_IN_BATCH_MAX && self.current_database().runs_scripts(),
             false => batch < BATCH_COMMANDS_MAX,
         };
+
         is_plain && command.kind.runs_in_transaction_draft() && fits
     }
 
-    /// Executes a batch in one transaction. If the transaction is rejected, the commands run one by one.
+    /// Executes a batch in one transaction, and writes the replies. A batch of one command, or one whose transaction is
+    /// rejected, is queued in `singly` instead, to run command by command.
     async fn run_batch(&mut self, commands: Vec<RedisCommand>) {
         let replies = match commands.len() {
             ..2 => None,
@@ -109,15 +130,18 @@ impl RedisSession {
             },
         };
         let Some(replies) = replies else { return self.singly.extend(commands.into_iter().map(Ok)) };
+
         self.reply_all(replies);
         self.end = Instant::now() + self.current_database().deadline;
     }
 
+    /// Returns whether the next reply is due so soon that no commit would be started for it.
     fn is_too_late_to_commit(&self) -> bool {
         Instant::now() + TIME_LEFT_TO_COMMIT_MIN > self.end
     }
 
-    /// Starts refusing the rest of the pipeline if the failure is a timeout.
+    /// Starts refusing the rest of the pipeline if the failure is a timeout, and has the quorum checked. A failure
+    /// counts as a timeout if it is of the right kind, and the command's time is nearly or fully used up.
     pub(super) fn refuse_pipeline_if_timeout(&mut self, error: &ErrorReply) {
         if self.is_too_late_to_commit() && error.may_be_timeout() {
             self.late_until = Some(Instant::now() + PIPELINE_REFUSAL_TIME_MAX);
@@ -125,16 +149,17 @@ impl RedisSession {
         }
     }
 
+    /// Returns whether commands that need the cluster are being refused, because an earlier command has timed out.
     pub(in crate::redis) fn is_refusing_pipeline(&self) -> bool {
         self.late_until.is_some_and(|until| Instant::now() < until)
     }
 
-    /// All input that has arrived is answered.
+    /// Ends the refusal. The connection calls this once all input that has arrived is answered.
     pub(in crate::redis) fn stop_refusing_pipeline(&mut self) {
         self.late_until = None;
     }
 
-    /// The selected database, for a command that needs the cluster.
+    /// Returns the selected database for a command that needs the cluster, or `TRYAGAIN` while the pipeline is refused.
     pub(super) fn database_unless_refusing_pipeline(&self) -> Result<&RedisDatabaseStore, ErrorReply> {
         match self.is_refusing_pipeline() {
             true => Err(ErrorReply::try_again("an earlier command of this pipeline timed out")),

@@ -1,5 +1,7 @@
-//! The beginning and the end of subscriptions, and what is pushed between them. The protocol cannot report a gap, so a subscriber
-//! that may have missed anything is disconnected.
+//! The session's side of subscriptions: `SUBSCRIBE`, `UNSUBSCRIBE`, and the messages that are pushed in between.
+//!
+//! `PubSubSubscriptions` finds the messages by watching the map's changes, and this module writes them to the client.
+//! The protocol cannot report a gap, so a subscriber that may have missed a message is disconnected.
 
 use std::time::Duration;
 
@@ -11,10 +13,13 @@ use crate::redis::channels::TopicKind;
 use crate::redis::events::{MissedMessages, PublishedMessages};
 use crate::redis::reply::{ErrorReply, err_reply};
 
-/// What a subscriber's watches get beyond a command's time. Beside many writes, they may have to sit out a long poll of 5 s.
+/// The time, in addition to a command's deadline, that a subscriber's watches get to catch up with the log. While other
+/// keys are being written, a watch may have to wait for the end of a long poll, which takes 5 s.
 const SUBSCRIBER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl RedisSession {
+    /// Subscribes to the channels or patterns `names`, and writes a confirmation for each. A timeout closes the
+    /// connection.
     pub(super) async fn subscribe(&mut self, topic: TopicKind, names: &[Bytes]) -> Result<(), ErrorReply> {
         let added = match self.database_unless_refusing_pipeline() {
             Ok(_) => self.subscriptions.subscribe(&self.server.stores[0].clerk, topic, names).await,
@@ -22,28 +27,31 @@ impl RedisSession {
         };
         match added.inspect_err(|refusal| self.refuse_pipeline_if_timeout(refusal)) {
             Ok(confirmations) => self.reply_all(confirmations),
-            // Libraries subscribe again by themselves after a lost connection, but not after an error.
+            // After a timeout, close. Client libraries subscribe again after a lost connection, but not after an error.
             Err(_) if self.is_refusing_pipeline() => self.close_after_replies(),
             Err(refusal) => return Err(refusal),
         }
-        // Checks of the quorum go on for as long as there are subscribers.
+
+        // Wake the monitor of the quorum, which then keeps checking for as long as there are subscribers.
         self.server.health.request_check();
         Ok(())
     }
 
+    /// Delivers all pending messages, ends the subscriptions to `names`, and writes a confirmation for each.
     pub(super) async fn unsubscribe(&mut self, topic: TopicKind, names: Vec<Bytes>) {
         self.push_pending_messages().await;
         let confirmations = self.subscriptions.unsubscribe(topic, names);
         self.reply_all(confirmations);
     }
 
-    /// Pushes all that was published so far, or closes the connection.
+    /// Writes every message that was published before this call. Closes the connection if that cannot be done in time.
     pub(super) async fn push_pending_messages(&mut self) {
         let index = match self.subscriptions.last_published_index().await {
             Ok(Some(index)) => index,
             Ok(None) => return,
             Err(_) => return self.push_published(Err(MissedMessages)),
         };
+
         let end = Instant::now() + self.current_database().deadline + SUBSCRIBER_CATCH_UP_TIMEOUT;
         while self.is_open()
             && let Some(published) = timeout_at(end, self.subscriptions.next_published_until(index))
@@ -55,6 +63,8 @@ impl RedisSession {
         }
     }
 
+    /// Writes the messages of one log entry that match the subscriptions, or closes the connection if messages were
+    /// missed.
     pub(in crate::redis) fn push_published(&mut self, published: Result<PublishedMessages, MissedMessages>) {
         match published {
             Ok(PublishedMessages { index, messages }) => {

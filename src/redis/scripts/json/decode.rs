@@ -1,50 +1,68 @@
-//! `cjson.decode`. As in C, a zero byte ends the text.
+//! `cjson.decode`: parses JSON text into Lua values.
+//!
+//! Arrays and objects both become Lua tables. Instead of recursing, the decoder keeps a stack of the tables that are
+//! still open. For `[1, {"a": 2}]`:
+//!
+//! 1. `[` pushes an array, and `1` is stored in it.
+//! 2. `{` pushes an object, and `2` is stored in it under `"a"`.
+//! 3. `}` pops the object, which is now a complete value, and is stored in the array.
+//! 4. `]` pops the array. The stack is empty, so the array is the result.
+//!
+//! The error messages are those of Lua CJSON. As in that C library, a zero byte ends the text.
 
 use mlua::prelude::{Lua, LuaTable, LuaValue};
 
 use super::{JSON_DEPTH_MAX, LuaCjsonError, SCRIPT_STEPS_PER_JSON_VALUE, number};
 use crate::redis::scripts::budget::{BYTES_PER_SCRIPT_STEP, ScriptBudget};
 
+/// The smallest unit of JSON text.
 enum JsonToken {
-    /// One of `{}[]:,`.
+    /// A punctuation mark: one of `{}[]:,`.
     Mark(u8),
-    /// Any value but a table.
+    /// A string, a number, a boolean or null.
     Value(LuaValue),
+    /// The end of the text.
     End,
-    /// Says what was found instead of a token.
+    /// Text that is no token. Holds its description for the error message.
     Invalid(&'static str),
 }
 
-/// A table whose end has not been read yet, and the key of its next value.
+/// A table whose closing bracket has not been read yet, with the index or key under which its next value is stored.
 enum TableBeingDecoded {
     Array(LuaTable, usize),
     Object(LuaTable, LuaValue),
 }
 
+/// The state of one call of `cjson.decode`.
 struct LuaJsonDecoder<'a> {
     lua: &'a Lua,
     budget: &'a ScriptBudget,
     text: &'a [u8],
+    /// Whether numbers that JSON forbids are accepted, such as `0x10` and `inf`.
     takes_any_number: bool,
-    /// Where the latest token began, or where it went wrong.
+    /// The offset that an error message reports: where the latest token began, or where it became invalid.
     start: usize,
-    /// The next byte to read: `start <= at <= text.len()`.
+    /// The offset of the next byte to read. Always `start <= at <= text.len()`.
     at: usize,
 }
 
+/// Decodes `text`, which must hold exactly one JSON value. `settings` has the script's settings for `cjson`.
 pub(super) fn decode_json_to_lua(
     lua: &Lua,
     budget: &ScriptBudget,
     text: &[u8],
     settings: &LuaTable,
 ) -> Result<LuaValue, LuaCjsonError> {
+    // In UTF-16 and UTF-32, one of the first two bytes is zero.
     if text.get(..2).is_some_and(|first| first.contains(&0)) {
         return Err(LuaCjsonError::Invalid("JSON parser does not support UTF-16 or UTF-32".into()));
     }
+
     budget.spend_steps(text.len() as u64 / BYTES_PER_SCRIPT_STEP)?;
     let takes_any_number = settings.raw_get("decode_invalid_numbers")?;
     let mut decoder = LuaJsonDecoder { lua, budget, text, takes_any_number, start: 0, at: 0 };
     let value = decoder.read_value(JSON_DEPTH_MAX.min(settings.raw_get("decode_max_depth")?))?;
+
     match decoder.next_token()? {
         JsonToken::End => Ok(value),
         other => Err(decoder.unexpected_token_error("the end", &other)),
@@ -52,10 +70,12 @@ pub(super) fn decode_json_to_lua(
 }
 
 impl LuaJsonDecoder<'_> {
+    /// Reads one complete value, in which tables may nest `depth_max` deep.
     fn read_value(&mut self, depth_max: usize) -> Result<LuaValue, LuaCjsonError> {
         let mut open = Vec::new();
         let mut token = self.next_token()?;
         loop {
+            // Read a value. A table with contents is opened instead, and the loop goes on with its first value.
             let mut value = match token {
                 JsonToken::Value(value) => value,
                 JsonToken::Mark(b'[' | b'{') if open.len() == depth_max => {
@@ -83,6 +103,8 @@ impl LuaJsonDecoder<'_> {
                 }
                 other => return Err(self.unexpected_token_error("value", &other)),
             };
+
+            // Store the value in the innermost table. If that ends the table, the table is the next value to store.
             while let Some(mut innermost) = open.pop() {
                 let Some(ended) =
                     self.store_and_read_separator(&mut innermost, std::mem::take(&mut value))?
@@ -92,6 +114,7 @@ impl LuaJsonDecoder<'_> {
                 };
                 value = LuaValue::Table(ended);
             }
+
             if open.is_empty() {
                 return Ok(value);
             }
@@ -99,7 +122,8 @@ impl LuaJsonDecoder<'_> {
         }
     }
 
-    /// Stores a value, and reads up to the table's next one. Returns the table if it has no more.
+    /// Stores `value` in an open table, and reads what follows it. After a closing bracket, returns the finished table.
+    /// After a comma, advances to the next index or reads the next key, and returns `None`.
     fn store_and_read_separator(
         &mut self,
         open: &mut TableBeingDecoded,
@@ -129,7 +153,7 @@ impl LuaJsonDecoder<'_> {
         Ok(None)
     }
 
-    /// Also reads the colon.
+    /// Checks that `token` is an object's key, and reads the colon after it. Returns the key.
     fn read_object_key(&mut self, token: JsonToken) -> Result<LuaValue, LuaCjsonError> {
         let JsonToken::Value(key @ LuaValue::String(_)) = token else {
             return Err(self.unexpected_token_error("object key string", &token));
@@ -140,10 +164,13 @@ impl LuaJsonDecoder<'_> {
         }
     }
 
+    /// Skips whitespace, and reads one token. Invalid text is returned as a token too, so that the caller can say what
+    /// it expected.
     fn next_token(&mut self) -> Result<JsonToken, LuaCjsonError> {
         self.budget.spend_steps(1)?;
         self.at += self.text[self.at..].iter().take_while(|byte| b" \t\n\r".contains(byte)).count();
         self.start = self.at;
+
         let rest = &self.text[self.at..];
         let (token, length) = match rest {
             [] | [0, ..] => (JsonToken::End, 0),
@@ -166,19 +193,24 @@ impl LuaJsonDecoder<'_> {
                 }
             }
         };
+
         self.at += length;
         Ok(token)
     }
 
+    /// Reads a string, whose opening quote is at `self.at`.
     fn read_string(&mut self) -> Result<JsonToken, LuaCjsonError> {
         let mut bytes = Vec::new();
         self.at += 1;
+
         let why = loop {
+            // Copy the bytes up to the next quote, escape or zero byte.
             let rest = &self.text[self.at..];
             let plain = rest.iter().position(|byte| matches!(byte, 0 | b'"' | b'\\')).unwrap_or(rest.len());
             bytes.extend_from_slice(&rest[..plain]);
             self.at += plain;
             self.budget.spend_steps(1)?;
+
             let (character, length) = match &rest[plain..] {
                 [b'"', ..] => {
                     self.at += 1;
@@ -200,10 +232,12 @@ impl LuaJsonDecoder<'_> {
             bytes.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
             self.at += length;
         };
+
         self.start = self.at;
         Ok(JsonToken::Invalid(why))
     }
 
+    /// Returns the error for finding the token `found` where `what` was expected.
     fn unexpected_token_error(&self, what: &str, found: &JsonToken) -> LuaCjsonError {
         let found = match found {
             JsonToken::Mark(b'{') => "T_OBJ_BEGIN",
@@ -223,7 +257,8 @@ impl LuaJsonDecoder<'_> {
     }
 }
 
-/// The character of an escape `\uXXXX`, or of two that are a surrogate pair.
+/// Decodes the escape `\uXXXX` at the start of `text`, or two such escapes if they are a surrogate pair. Returns `None`
+/// if they are invalid.
 fn decode_unicode_escape(text: &[u8]) -> Option<char> {
     let unit = |escape: &[u8]| {
         let digits = escape.strip_prefix(b"\\u")?;

@@ -1,4 +1,10 @@
-//! `cjson.encode`. A table is an array if its keys are all positive integers, and so an empty one is an object.
+//! `cjson.encode`: writes a Lua value as JSON text.
+//!
+//! Lua has only tables, where JSON has arrays and objects. A table becomes an array if it has keys and they are all
+//! positive integers. Any other table becomes an object, including the empty table.
+//!
+//! Instead of recursing, the encoder keeps a stack of the tables that are still open, and always writes the next value
+//! of the innermost one. The error messages are those of Lua CJSON.
 
 use mlua::prelude::{Lua, LuaFunction, LuaTable, LuaValue};
 
@@ -6,7 +12,7 @@ use super::{JSON_DEPTH_MAX, LuaCjsonError, SCRIPT_STEPS_PER_JSON_VALUE, number};
 use crate::redis::scripts::budget::{BYTES_PER_SCRIPT_STEP, ScriptBudget};
 use crate::redis::scripts::sandbox::LUA_MEMORY_BYTES_MAX;
 
-/// A table whose end has not been written yet.
+/// A table whose closing bracket has not been written yet.
 enum TableBeingEncoded {
     Array {
         table: LuaTable,
@@ -20,15 +26,19 @@ enum TableBeingEncoded {
     },
 }
 
+/// The state of one call of `cjson.encode`.
 struct LuaJsonEncoder<'a> {
     budget: &'a ScriptBudget,
     settings: &'a LuaTable,
-    /// Lua's `next`, which gives the keys of an object their order.
+    /// Lua's function `next`, which gives the keys of an object their order.
     next: &'a LuaFunction,
+    /// The number of significant digits in a number.
     digits: usize,
+    /// The output so far.
     text: Vec<u8>,
 }
 
+/// Encodes `value`, and returns the text as a Lua string. `settings` has the script's settings for `cjson`.
 pub(super) fn encode_lua_as_json(
     lua: &Lua,
     budget: &ScriptBudget,
@@ -39,7 +49,9 @@ pub(super) fn encode_lua_as_json(
     let depth_max = JSON_DEPTH_MAX.min(settings.raw_get("encode_max_depth")?);
     let digits = settings.raw_get("encode_number_precision")?;
     let mut encoder = LuaJsonEncoder { budget, settings, next, digits, text: Vec::new() };
+
     let mut open = Vec::new();
+    // The value to write next, or `None` if the innermost table has just ended.
     let mut due = Some(value);
     loop {
         match due {
@@ -52,6 +64,7 @@ pub(super) fn encode_lua_as_json(
             Some(value) => open.extend(encoder.begin_value(value)?),
             None => drop(open.pop()),
         }
+
         let Some(innermost) = open.last_mut() else {
             return Ok(LuaValue::String(lua.create_string(encoder.text)?));
         };
@@ -60,7 +73,8 @@ pub(super) fn encode_lua_as_json(
 }
 
 impl LuaJsonEncoder<'_> {
-    /// Writes a value, but of a table only its bracket.
+    /// Writes a value. Of a table, this writes only the opening bracket, and returns the table for the caller to go
+    /// through.
     fn begin_value(&mut self, value: LuaValue) -> Result<Option<TableBeingEncoded>, LuaCjsonError> {
         self.budget.spend_steps(SCRIPT_STEPS_PER_JSON_VALUE)?;
         match value {
@@ -82,7 +96,8 @@ impl LuaJsonEncoder<'_> {
         Ok(None)
     }
 
-    /// Writes what comes before the table's next value and returns that value, or else writes the table's end.
+    /// Returns the next value of an open table, after writing the comma and the key that precede it. If there is no
+    /// further value, writes the closing bracket and returns `None`.
     fn next_table_value(&mut self, open: &mut TableBeingEncoded) -> Result<Option<LuaValue>, LuaCjsonError> {
         match open {
             TableBeingEncoded::Array { written, length, .. } if written == length => {
@@ -100,13 +115,15 @@ impl LuaJsonEncoder<'_> {
                 if key.is_nil() {
                     return self.write(b"}").map(|()| None);
                 }
+
                 self.write(if is_first { b"" } else { b"," })?;
                 self.write_key(key).map(|()| Some(value.1))
             }
         }
     }
 
-    /// 0 for an object.
+    /// Returns the length of the array that `table` becomes, which is its highest key, or 0 if it becomes an object.
+    /// Fails for an array with too many gaps, unless the settings turn such arrays into objects.
     fn array_length(&self, table: &LuaTable) -> Result<usize, LuaCjsonError> {
         let mut length = 0;
         let mut items = 0_usize;
@@ -120,9 +137,12 @@ impl LuaJsonEncoder<'_> {
                 Some(_) | None => return Ok(0),
             }
         }
+
         if length == items {
             return Ok(length);
         }
+
+        // The array has gaps, each of which would be written as `null`.
         let ratio: usize = self.settings.raw_get("sparse_ratio")?;
         let safe: usize = self.settings.raw_get("sparse_safe")?;
         match ratio > 0 && length > items.saturating_mul(ratio) && length > safe {
@@ -132,12 +152,14 @@ impl LuaJsonEncoder<'_> {
         }
     }
 
+    /// Writes an object's key and the colon. A number is put in quotes, because JSON's keys are strings.
     fn write_key(&mut self, key: &LuaValue) -> Result<(), LuaCjsonError> {
         self.budget.spend_steps(SCRIPT_STEPS_PER_JSON_VALUE)?;
         if let LuaValue::String(text) = key {
             self.write_string(&text.as_bytes())?;
             return self.write(b":");
         }
+
         let number = as_number(key)
             .ok_or_else(|| cannot_serialise_error(key, "table key must be a number or string"))?;
         self.write(b"\"")?;
@@ -145,11 +167,13 @@ impl LuaJsonEncoder<'_> {
         self.write(b"\":")
     }
 
+    /// Writes a number. For NaN and infinity, the settings choose between an error, their names and `null`.
     fn write_number(&mut self, number: f64) -> Result<(), LuaCjsonError> {
         if number.is_finite() {
             self.budget.spend_steps(SCRIPT_STEPS_PER_JSON_VALUE)?;
             return self.write(number::format_like_printf_g(number, self.digits).as_bytes());
         }
+
         match self.settings.raw_get("encode_invalid_numbers")? {
             LuaValue::Boolean(false) => {
                 Err(cannot_serialise_error(&LuaValue::Number(number), "must not be NaN or Inf"))
@@ -159,9 +183,11 @@ impl LuaJsonEncoder<'_> {
         }
     }
 
+    /// Writes a string in quotes, with escapes. Bytes above 127 are copied, whether or not they are UTF-8.
     fn write_string(&mut self, mut rest: &[u8]) -> Result<(), LuaCjsonError> {
         self.budget.spend_steps(rest.len() as u64 / BYTES_PER_SCRIPT_STEP)?;
         self.write(b"\"")?;
+
         while let Some(at) = rest.iter().position(|byte| matches!(byte, ..b' ' | b'"' | b'/' | b'\\' | 0x7f))
         {
             self.budget.spend_steps(1)?;
@@ -177,11 +203,13 @@ impl LuaJsonEncoder<'_> {
             }
             rest = &rest[at + 1..];
         }
+
         self.write(rest)?;
         self.write(b"\"")
     }
 
-    /// A table can hold one string many times, so the text may be far larger than the state.
+    /// Appends to the output, which is limited to the memory of a Lua state. A table can hold one string many times, so
+    /// the text could otherwise grow far larger than the state.
     fn write(&mut self, bytes: &[u8]) -> Result<(), LuaCjsonError> {
         if self.text.len() + bytes.len() > LUA_MEMORY_BYTES_MAX {
             return Err(LuaCjsonError::Invalid("not enough memory".into()));
@@ -191,6 +219,7 @@ impl LuaJsonEncoder<'_> {
     }
 }
 
+/// Returns the value as a float if it is a number of either kind. A string is not converted.
 fn as_number(value: &LuaValue) -> Option<f64> {
     value.as_number().or(value.as_integer().map(|integer| integer as f64))
 }

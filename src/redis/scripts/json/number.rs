@@ -1,21 +1,28 @@
-//! Numbers as C prints and reads them.
+//! Prints and reads numbers as C's `printf` and `strtod` do.
+//!
+//! Redis's `cjson` is written in C and uses those functions, so scripts get the same results only if this module
+//! follows them. For example, `strtod` also reads `+1`, `0x1.8p3` and `inf`, which JSON forbids.
 
-/// `%.{digits}g` of a finite number.
+/// Formats a finite number with `digits` significant digits, as `%.{digits}g` does.
 pub(super) fn format_like_printf_g(number: f64, digits: usize) -> String {
     let scientific = format!("{number:.*e}", digits.saturating_sub(1));
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
     let exponent: i64 = exponent.parse().unwrap_or(0);
+
+    // `%g` uses an exponent only if it is below -4, or at least `digits`. In the second case, `decimals` is negative.
     match usize::try_from(digits as i64 - 1 - exponent) {
         Ok(decimals) if exponent >= -4 => trim_fraction_zeros(&format!("{number:.decimals$}")).into(),
         Ok(_) | Err(_) => format!("{}e{exponent:+03}", trim_fraction_zeros(mantissa)),
     }
 }
 
+/// Removes the zeros at the end of a fraction, and the point if no digit is left after it.
 fn trim_fraction_zeros(number: &str) -> &str {
     if number.contains('.') { number.trim_end_matches('0').trim_end_matches('.') } else { number }
 }
 
-/// Whether `text` begins with what C may read as a number, and JSON does not.
+/// Returns whether `text` begins like a number that C reads and JSON forbids: with a plus sign, a leading zero, `0x`,
+/// `inf` or `nan`.
 pub(super) fn is_non_json_number(text: &[u8]) -> bool {
     let unsigned = text.strip_prefix(b"-").unwrap_or(text);
     text.starts_with(b"+")
@@ -24,7 +31,8 @@ pub(super) fn is_non_json_number(text: &[u8]) -> bool {
         || starts_with_ignoring_case(unsigned, "nan")
 }
 
-/// `strtod`: the number at the start of `text`, and its length.
+/// Reads the number at the start of `text`, as C's `strtod` does. Returns its value and its length in bytes, or `None`
+/// if there is no number.
 pub(super) fn strtod(text: &[u8]) -> Option<(f64, usize)> {
     let sign = usize::from(matches!(text, [b'+' | b'-', ..]));
     let unsigned = &text[sign..];
@@ -33,6 +41,7 @@ pub(super) fn strtod(text: &[u8]) -> Option<(f64, usize)> {
             Some(word) => (word.parse().ok()?, word.len()),
             None => read_hexadecimal(unsigned).or_else(|| read_decimal(unsigned))?,
         };
+
     Some((if text.starts_with(b"-") { -size } else { size }, sign + length))
 }
 
@@ -40,21 +49,27 @@ fn starts_with_ignoring_case(text: &[u8], word: &str) -> bool {
     text.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word.as_bytes()))
 }
 
+/// Reads an unsigned decimal number such as `1.5e3`. Returns its value and its length in bytes.
 fn read_decimal(text: &[u8]) -> Option<(f64, usize)> {
     let (whole, fraction) = mantissa_lengths(text, u8::is_ascii_digit)?;
     let length = whole + fraction + exponent_length(&text[whole + fraction..], "e");
     Some((str::from_utf8(&text[..length]).ok()?.parse().ok()?, length))
 }
 
+/// Reads an unsigned hexadecimal number such as `0x1.8p3`, which is 1.5 × 2³. Returns its value and its length in
+/// bytes.
 fn read_hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
     if !starts_with_ignoring_case(text, "0x") {
         return None;
     }
     let text = text.get(2..)?;
+
+    // Read all digits as one integer, ignoring the point.
     let (whole, fraction) = mantissa_lengths(text, u8::is_ascii_hexdigit)?;
     let (digits, rest) = text.split_at(whole + fraction);
     let digits = digits.iter().filter_map(|digit| char::from(*digit).to_digit(16));
     let size = digits.fold(0.0, |size, digit| size * 16.0 + f64::from(digit));
+
     let exponent = exponent_length(rest, "p");
     let power: f64 =
         rest.get(1..exponent).and_then(|power| str::from_utf8(power).ok()?.parse().ok()).unwrap_or(0.0);
@@ -62,7 +77,8 @@ fn read_hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
     Some((if size == 0.0 { size } else { size * scale }, 2 + whole + fraction + exponent))
 }
 
-/// The lengths of the whole part, and of the fraction with its point. `None` if neither has a digit.
+/// Measures the digits at the start of `text`. Returns the length of the whole part, and the length of the fraction
+/// including its point. Returns `None` if neither part has a digit.
 fn mantissa_lengths(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(usize, usize)> {
     let digits = |text: &[u8]| text.iter().take_while(|byte| is_digit(byte)).count();
     let whole = digits(text);
@@ -70,7 +86,8 @@ fn mantissa_lengths(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(usize, us
     (whole > 0 || fraction > 1).then_some((whole, fraction))
 }
 
-/// The length of the exponent at the start of `text`, with its letter; 0 if there is none.
+/// Returns the length of the exponent at the start of `text`, including its `letter` and sign, or 0 if there is no
+/// exponent.
 fn exponent_length(text: &[u8], letter: &str) -> usize {
     let head = 1 + usize::from(matches!(text, [_, b'+' | b'-', ..]));
     let digits = text.iter().skip(head).take_while(|byte| byte.is_ascii_digit()).count();
