@@ -26,11 +26,15 @@ impl Absences {
     /// Records which members are connected now. `members` has every member's id, and whether it is connected. A node
     /// that is no longer listed is forgotten.
     pub(super) fn record_connections(&mut self, members: impl IntoIterator<Item = (u64, bool)>) {
-        let seen = |(id, is_connected): (u64, bool)| {
-            let earlier = if is_connected { None } else { self.0.get(&id).copied() };
-            (id, earlier.unwrap_or(MemberLastSeen { at: Instant::now(), was_connected: is_connected }))
-        };
-        self.0 = members.into_iter().map(seen).collect();
+        let mut last_seen = BTreeMap::new();
+        for (id, is_connected) in members {
+            let seen = match self.0.get(&id) {
+                Some(earlier) if !is_connected => *earlier,
+                Some(_) | None => MemberLastSeen { at: Instant::now(), was_connected: is_connected },
+            };
+            last_seen.insert(id, seen);
+        }
+        self.0 = last_seen;
     }
 
     /// Adds `silent_s`, the seconds of silence, to the JSON object of an unreachable node, unless the leader has

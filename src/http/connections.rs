@@ -55,40 +55,44 @@ struct ConnectionActivity {
     awaits_response: AtomicBool,
 }
 
+/// A connection that may have to be evicted.
+struct OpenConnection {
+    /// Closes the connection, by aborting its task.
+    task: AbortHandle,
+    activity: Arc<ConnectionActivity>,
+}
+
 /// Accepts connections for ever, and serves each in a task of its own.
-pub(super) async fn accept_connections(socket: ParentOnly<TcpListener>, site: Arc<HttpState>) {
+pub(super) async fn accept_connections(socket: ParentOnly<TcpListener>, state: Arc<HttpState>) {
     let mut tasks = JoinSet::new();
     let queue = Arc::new(Mutex::new(()));
     // The open connections, oldest first.
-    let mut open = VecDeque::<(AbortHandle, Arc<ConnectionActivity>)>::new();
+    let mut open = VecDeque::<OpenConnection>::new();
 
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let most = (files / OPEN_FILES_DIVISOR).clamp(2, HTTP_CONNECTIONS_MAX) as usize;
+    let connections_max = (files / OPEN_FILES_DIVISOR).clamp(2, HTTP_CONNECTIONS_MAX) as usize;
+    let batch_size = HTTP_ACCEPTS_BETWEEN_PAUSES.min(connections_max / 2);
 
     loop {
-        // The latest connections have had no turn to read their request yet.
-        let young = HTTP_ACCEPTS_BETWEEN_PAUSES.min(most / 2);
-        for _ in 0..young {
+        for _ in 0..batch_size {
             let accepted = ParentOnly::open_async(async { Ok(socket.accept().await?.0) }).await;
-            let Ok(stream) = accepted.inspect_err(|error| tracing::debug!(%error, "cannot accept for HTTP"))
-            else {
-                break;
-            };
-            open.retain(|(task, _)| !task.is_finished());
-            if open.len() >= most {
-                let is_idle =
-                    |(_, activity): &(_, Arc<ConnectionActivity>)| !activity.awaits_response.load(Relaxed);
-                let evicted = open.iter().take(most - young).position(is_idle).unwrap_or(0);
-                if let Some((task, _)) = open.remove(evicted) {
-                    task.abort();
+            let stream = match accepted {
+                Ok(stream) => stream,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot accept for HTTP");
+                    break;
                 }
+            };
+
+            open.retain(|connection| !connection.task.is_finished());
+            if open.len() >= connections_max {
+                // Spare the newest batch. Its connections look idle only because they have not read their request yet.
+                evict_one(&mut open, connections_max - batch_size);
             }
 
             let activity = Arc::new(ConnectionActivity::default());
-            open.push_back((
-                tasks.spawn(serve_connection(stream, site.clone(), queue.clone(), activity.clone())),
-                activity,
-            ));
+            let task = tasks.spawn(serve_connection(stream, state.clone(), queue.clone(), activity.clone()));
+            open.push_back(OpenConnection { task, activity });
         }
 
         sleep(PAUSE_BETWEEN_ACCEPT_BATCHES).await;
@@ -96,25 +100,37 @@ pub(super) async fn accept_connections(socket: ParentOnly<TcpListener>, site: Ar
     }
 }
 
+/// Closes the oldest idle connection among the first `candidates` of `open`, or the oldest connection if none is idle.
+fn evict_one(open: &mut VecDeque<OpenConnection>, candidates: usize) {
+    let oldest_idle = open
+        .iter()
+        .take(candidates)
+        .position(|connection| !connection.activity.awaits_response.load(Relaxed));
+    if let Some(evicted) = open.remove(oldest_idle.unwrap_or(0)) {
+        evicted.task.abort();
+    }
+}
+
 /// Serves the requests of one connection. `queue` is the line in which all connections' later requests wait.
 async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
-    site: Arc<HttpState>,
+    state: Arc<HttpState>,
     queue: Arc<Mutex<()>>,
     activity: Arc<ConnectionActivity>,
 ) {
-    let site = &site;
+    let state = &state;
     let queue = &queue;
     let activity = &activity;
 
     let service = service_fn(|request: hyper::Request<_>| async move {
-        if activity.has_asked.swap(true, Relaxed) {
-            let _turn = queue.lock().await;
+        let has_asked_before = activity.has_asked.swap(true, Relaxed);
+        if has_asked_before {
+            let _first_in_line = queue.lock().await;
             sleep(PAUSE_BETWEEN_HTTP_REQUESTS).await;
         }
 
         activity.awaits_response.store(true, Relaxed);
-        let response = site.respond(request.method(), request.uri().path()).await;
+        let response = state.respond(request.method(), request.uri().path()).await;
         activity.awaits_response.store(false, Relaxed);
         Ok::<_, Infallible>(response)
     });

@@ -26,8 +26,15 @@ pub(super) struct CounterSample {
     /// The id of the leader, if the node knows one.
     leader: Option<u64>,
     term: u64,
-    /// The number and the seconds of writes, reads and syncs.
-    timed: [(u64, f64); 3],
+    /// The totals of writes, reads and syncs since the node's start, indexed by [`LatencyKind`].
+    latencies: [LatencyTotals; 3],
+}
+
+/// A number of operations of one kind, and how long they took together.
+#[derive(Clone, Copy, Debug)]
+struct LatencyTotals {
+    count: u64,
+    seconds: f64,
 }
 
 impl CounterSample {
@@ -38,34 +45,53 @@ impl CounterSample {
         let leader = status.leader.map(|leader| leader.0);
         let term = status.term.0;
 
-        let timed = [LatencyKind::Write, LatencyKind::Read, LatencyKind::Sync].map(|timed| {
-            let histogram = monitor.shared.latencies(timed);
-            (histogram.cumulative_buckets().last().map_or(0, |(_, count)| count), histogram.sum_seconds())
+        let latencies = [LatencyKind::Write, LatencyKind::Read, LatencyKind::Sync].map(|kind| {
+            let histogram = monitor.shared.latencies(kind);
+            let count = histogram.cumulative_buckets().last().map_or(0, |(_, count)| count);
+            LatencyTotals { count, seconds: histogram.sum_seconds() }
         });
 
-        Some(Self { at: Instant::now(), applied, leader, term, timed })
+        Some(Self { at: Instant::now(), applied, leader, term, latencies })
     }
 
     /// Describes the interval from the sample `before` to this sample, as a JSON object. A counter that has gone back,
     /// because the node has restarted, counts as unchanged.
     fn rates_since(&self, before: &Self) -> Value {
         let seconds = (self.at - before.at).as_secs_f64();
-        let count = |of: LatencyKind| self.timed[of as usize].0.saturating_sub(before.timed[of as usize].0);
-        let mean_ms = |of: LatencyKind| {
-            let took = self.timed[of as usize].1 - before.timed[of as usize].1;
-            (count(of) > 0).then(|| 1e3 * took.max(0.0) / count(of) as f64)
-        };
+        let writes = self.latencies_since(before, LatencyKind::Write);
+        let reads = self.latencies_since(before, LatencyKind::Read);
+        let syncs = self.latencies_since(before, LatencyKind::Sync);
 
         json!({
             "age_s": self.at.elapsed().as_secs_f64(),
             "leader": self.leader,
             "is_new_leader": self.leader.is_some() && (self.leader, self.term) != (before.leader, before.term),
             "writes_per_s": self.applied.saturating_sub(before.applied) as f64 / seconds,
-            "reads_per_s": count(LatencyKind::Read) as f64 / seconds,
-            "write_ms": mean_ms(LatencyKind::Write),
-            "read_ms": mean_ms(LatencyKind::Read),
-            "sync_ms": mean_ms(LatencyKind::Sync),
+            "reads_per_s": reads.count as f64 / seconds,
+            "write_ms": writes.mean_ms(),
+            "read_ms": reads.mean_ms(),
+            "sync_ms": syncs.mean_ms(),
         })
+    }
+
+    /// Returns the totals of the operations of one kind between the sample `before` and this sample.
+    fn latencies_since(&self, before: &Self, kind: LatencyKind) -> LatencyTotals {
+        let index = kind as usize;
+        let (now, then) = (self.latencies[index], before.latencies[index]);
+        LatencyTotals {
+            count: now.count.saturating_sub(then.count),
+            seconds: (now.seconds - then.seconds).max(0.0),
+        }
+    }
+}
+
+impl LatencyTotals {
+    /// Returns the mean duration in milliseconds, or `None` if there were no operations.
+    fn mean_ms(self) -> Option<f64> {
+        if self.count == 0 {
+            return None;
+        }
+        Some(1e3 * self.seconds / self.count as f64)
     }
 }
 

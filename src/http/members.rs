@@ -30,41 +30,40 @@ pub(super) async fn own_status_row(monitor: &Monitor) -> Result<NodeStatusRow> {
 /// without an address has a row only if a wrong address is known for it.
 pub(super) async fn member_rows(monitor: &Monitor) -> Result<(u64, Vec<NodeStatusRow>)> {
     let own = own_status_row(monitor).await?;
-    let mut others = JoinSet::new();
-
-    let node = own.members.node;
+    let own_id = own.members.node;
 
     let mut rows = Vec::new();
-    for member in own.members.members.iter().filter(|member| member.id != node) {
-        let (id, monitor, Some(address)) = (member.id, monitor.clone(), member.address.clone()) else {
-            let wrong = own.wrong_addresses.iter().find(|wrong| wrong.node == member.id);
-            rows.extend(wrong.map(|wrong| (member.id, NodeStatusRow::at_wrong_address(wrong.clone()))));
-            continue;
-        };
-        others.spawn(async move {
-            let report = timeout(2 * MEMBER_REPORT_TIMEOUT, request_report(&monitor, &address)).await;
-            match report.unwrap_or_else(|_| Err(format!("{address} does not respond"))) {
-                Ok(report) if report.status.id.0 != id => {
-                    let fault = AddressFault::OtherNode(report.status.id.0);
-                    (
-                        id,
-                        NodeStatusRow::at_wrong_address(WrongAddress {
-                            node: id,
-                            address,
-                            is_advertised: false,
-                            fault,
-                        }),
-                    )
-                }
-                Ok(report) => (id, NodeStatusRow::from_report(address.clone(), address, report)),
-                Err(why) => (id, NodeStatusRow::for_unreachable_server(address, why)),
-            }
-        });
+    let mut requests = JoinSet::new();
+    for member in own.members.members.iter().filter(|member| member.id != own_id) {
+        let id = member.id;
+        if let Some(address) = member.address.clone() {
+            let monitor = monitor.clone();
+            requests.spawn(async move { (id, remote_status_row(&monitor, id, address).await) });
+        } else if let Some(wrong) = own.wrong_addresses.iter().find(|wrong| wrong.node == id) {
+            rows.push((id, NodeStatusRow::at_wrong_address(wrong.clone())));
+        }
     }
-    rows.extend(others.join_all().await);
-    rows.push((node, own));
+
+    rows.extend(requests.join_all().await);
+    rows.push((own_id, own));
     rows.sort_by_key(|(id, _)| *id);
-    Ok((node, rows.into_iter().map(|(_, row)| row).collect()))
+    Ok((own_id, rows.into_iter().map(|(_, row)| row).collect()))
+}
+
+/// Asks the member `id` at `address` for its report, and returns its row. If there is no report, or another node
+/// answers, the row says so.
+async fn remote_status_row(monitor: &Monitor, id: u64, address: Address) -> NodeStatusRow {
+    let report = timeout(2 * MEMBER_REPORT_TIMEOUT, request_report(monitor, &address)).await;
+    let report = report.unwrap_or_else(|_| Err(format!("{address} does not respond")));
+
+    match report {
+        Ok(report) if report.status.id.0 != id => {
+            let fault = AddressFault::OtherNode(report.status.id.0);
+            NodeStatusRow::at_wrong_address(WrongAddress { node: id, address, is_advertised: false, fault })
+        }
+        Ok(report) => NodeStatusRow::from_report(address.clone(), address, report),
+        Err(why) => NodeStatusRow::for_unreachable_server(address, why),
+    }
 }
 
 /// Resolves `name`, and returns the report from the first of its addresses that answers. The error describes the last

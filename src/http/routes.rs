@@ -13,12 +13,14 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{self, HeaderValue};
 use hyper::{Method, Response, StatusCode};
+use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::absences::Absences;
 use super::history::{self, CounterSample, CounterSampleHistory};
 use super::lock;
 use super::members::{member_rows, own_status_row};
+use crate::cluster::Readiness;
 use crate::status;
 use crate::{Error, Monitor, Result, chain, printable};
 
@@ -39,16 +41,21 @@ const CONTENT_SECURITY_POLICY_VALUE: &str =
 
 /// A response, without the headers that all responses share.
 #[derive(Clone, Debug)]
-struct HttpReply(StatusCode, &'static str, Bytes);
+struct HttpReply {
+    code: StatusCode,
+    content_type: &'static str,
+    body: Bytes,
+}
 
 impl HttpReply {
-    fn ok(kind: &'static str, body: impl Into<Bytes>) -> Self {
-        Self(StatusCode::OK, kind, body.into())
+    fn ok(content_type: &'static str, body: impl Into<Bytes>) -> Self {
+        Self { code: StatusCode::OK, content_type, body: body.into() }
     }
 
     /// Returns a response of one line of plain text, with control characters escaped.
     fn text_line(code: StatusCode, text: impl fmt::Display) -> Self {
-        Self(code, TEXT_CONTENT_TYPE, format!("{}\n", printable::escape_controls(&text.to_string())).into())
+        let line = format!("{}\n", printable::escape_controls(&text.to_string()));
+        Self { code, content_type: TEXT_CONTENT_TYPE, body: line.into() }
     }
 
     fn unavailable(why: impl fmt::Display) -> Self {
@@ -96,7 +103,7 @@ pub(super) struct HttpState {
 impl HttpState {
     /// Returns the response to a request.
     pub(super) async fn respond(self: &Arc<Self>, method: &Method, path: &str) -> Response<Full<Bytes>> {
-        let HttpReply(code, kind, body) = match path {
+        let HttpReply { code, content_type, body } = match path {
             _ if method != Method::GET && method != Method::HEAD => {
                 HttpReply::text_line(StatusCode::METHOD_NOT_ALLOWED, "this listener is read only: use GET")
             }
@@ -120,7 +127,7 @@ impl HttpState {
         let mut response = Response::new(Full::new(body));
         *response.status_mut() = code;
         let headers = [
-            (header::CONTENT_TYPE, kind),
+            (header::CONTENT_TYPE, content_type),
             (header::ALLOW, "GET, HEAD"),
             (header::CACHE_CONTROL, "no-store"),
             (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY_VALUE),
@@ -135,25 +142,27 @@ impl HttpState {
     }
 
     /// Returns the response for a route that needs the node: from the cache if that is fresh, or else from a new query.
-    async fn cached_reply(self: &Arc<Self>, query: NodeRoute) -> HttpReply {
+    async fn cached_reply(self: &Arc<Self>, route: NodeRoute) -> HttpReply {
         let Some(monitor) = self.monitor() else {
             return HttpReply::unavailable("the node is loading its data directory");
         };
 
-        let mut latest = self.latest[query as usize].clone().lock_owned().await;
-        if let Some((_, reply)) = latest.as_ref().filter(|(at, _)| at.elapsed() < HTTP_RESPONSE_CACHE_TIME) {
+        let mut latest = self.latest[route as usize].clone().lock_owned().await;
+        if let Some((made_at, reply)) = &*latest
+            && made_at.elapsed() < HTTP_RESPONSE_CACHE_TIME
+        {
             return reply.clone();
         }
 
         // Query in a task of its own, which holds the lock. If the query ended with this connection, a client that
         // disconnects early would make the next request start over.
-        let site = self.clone();
+        let state = self.clone();
         let refreshed = tokio::spawn(async move {
-            let reply = match timeout(NODE_QUERY_TIMEOUT, site.query_node(query, &monitor)).await {
+            let reply = match timeout(NODE_QUERY_TIMEOUT, state.query_node(route, &monitor)).await {
                 Ok(reply) => reply.unwrap_or_else(|error| HttpReply::unavailable(chain(&error))),
                 Err(_) => HttpReply::unavailable("the node does not respond: its disk may hang"),
             };
-            let reply = site.reword(reply);
+            let reply = state.reword(reply);
             *latest = Some((Instant::now(), reply.clone()));
             reply
         });
@@ -162,51 +171,47 @@ impl HttpState {
 
     /// Applies the program's rewording, if there is one, to the body of a response.
     fn reword(&self, reply: HttpReply) -> HttpReply {
-        let HttpReply(code, kind, body) = &reply;
-        match (*lock(&self.rewording), std::str::from_utf8(body)) {
-            (Some(reword), Ok(text)) => HttpReply(*code, kind, reword(text).into_owned().into()),
-            _ => reply,
+        let Some(reword) = *lock(&self.rewording) else { return reply };
+        let Ok(text) = std::str::from_utf8(&reply.body) else { return reply };
+        let body = Bytes::from(reword(text).into_owned());
+        HttpReply { body, ..reply }
+    }
+
+    /// Asks the node, and builds the response for a route.
+    async fn query_node(&self, route: NodeRoute, monitor: &Monitor) -> Result<HttpReply> {
+        match route {
+            NodeRoute::Readiness => readiness_reply(monitor).await,
+            NodeRoute::Metrics => self.metrics_reply(monitor).await,
+            NodeRoute::Status => own_status_reply(monitor).await,
+            NodeRoute::Cluster => self.cluster_status_reply(monitor).await,
         }
     }
 
-    async fn query_node(&self, query: NodeRoute, monitor: &Monitor) -> Result<HttpReply> {
-        let (mut object, verdict) = match query {
-            NodeRoute::Readiness => {
-                let verdict = monitor.readiness().await?;
-                let code = if verdict.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-                return Ok(HttpReply::text_line(code, verdict));
-            }
-            NodeRoute::Metrics => {
-                let is_ready = monitor.readiness().await.is_ok_and(|verdict| verdict.is_ready());
-                let own = format!(
-                    "{}{READINESS_METRIC_TEXT_PREFIX} {}\n",
-                    monitor.metrics_text().await?,
-                    u8::from(is_ready)
-                );
-                let more = lock(&self.more_metrics).clone();
-                return Ok(HttpReply::ok(
-                    METRICS_CONTENT_TYPE,
-                    own + &more.map(|more| more()).unwrap_or_default(),
-                ));
-            }
-            NodeRoute::Status => {
-                let verdict = monitor.readiness().await?;
-                (status::status_json(&[own_status_row(monitor).await?])["nodes"][0].take(), verdict)
-            }
-            NodeRoute::Cluster => {
-                let (rows, verdict) = tokio::try_join!(member_rows(monitor), monitor.readiness())?;
-                let mut object = status::status_json(&rows.1);
-                (object["node"], object["history"]) = (rows.0.into(), lock(&self.history).to_json());
+    /// Builds `/metrics`: the node's metrics, its readiness, and then the application's own metrics.
+    async fn metrics_reply(&self, monitor: &Monitor) -> Result<HttpReply> {
+        let is_ready = monitor.readiness().await.is_ok_and(|verdict| verdict.is_ready());
+        let node_metrics = monitor.metrics_text().await?;
+        let mut text = format!("{node_metrics}{READINESS_METRIC_TEXT_PREFIX} {}\n", u8::from(is_ready));
 
-                let nodes = object["nodes"].as_array_mut().into_iter().flatten();
-                for node in nodes {
-                    lock(&self.absences).add_to_json(node);
-                }
-                (object, verdict)
-            }
-        };
-        status::add_readiness(&mut object, (!verdict.is_ready()).then(|| verdict.to_string()));
-        Ok(HttpReply::ok(JSON_CONTENT_TYPE, format!("{}\n", printable::escape_controls(&object.to_string()))))
+        // The function is cloned, so that the application's code runs without the lock.
+        let more_metrics = lock(&self.more_metrics).clone();
+        if let Some(more_metrics) = more_metrics {
+            text.push_str(&more_metrics());
+        }
+        Ok(HttpReply::ok(METRICS_CONTENT_TYPE, text))
+    }
+
+    /// Builds `/status/cluster`: the status of all members, and this node's history for the plots.
+    async fn cluster_status_reply(&self, monitor: &Monitor) -> Result<HttpReply> {
+        let ((own_id, rows), verdict) = tokio::try_join!(member_rows(monitor), monitor.readiness())?;
+        let mut object = status::status_json(&rows);
+        object["node"] = own_id.into();
+        object["history"] = lock(&self.history).to_json();
+
+        for node in object["nodes"].as_array_mut().into_iter().flatten() {
+            lock(&self.absences).add_to_json(node);
+        }
+        Ok(status_reply(object, &verdict))
     }
 
     /// Samples the node's counters and connections for ever, whether or not anyone has the status page open.
@@ -221,6 +226,28 @@ impl HttpState {
             }
         }
     }
+}
+
+/// Builds `/readyz`: the node's verdict, with a status code that a probe understands.
+async fn readiness_reply(monitor: &Monitor) -> Result<HttpReply> {
+    let verdict = monitor.readiness().await?;
+    let code = if verdict.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    Ok(HttpReply::text_line(code, verdict))
+}
+
+/// Builds `/status`: this node's entry of a status report.
+async fn own_status_reply(monitor: &Monitor) -> Result<HttpReply> {
+    let verdict = monitor.readiness().await?;
+    let row = own_status_row(monitor).await?;
+    let object = status::status_json(&[row])["nodes"][0].take();
+    Ok(status_reply(object, &verdict))
+}
+
+/// Adds the node's readiness to a status object, and returns the object as a JSON response.
+fn status_reply(mut object: Value, verdict: &Readiness) -> HttpReply {
+    let why_not_ready = if verdict.is_ready() { None } else { Some(verdict.to_string()) };
+    status::add_readiness(&mut object, why_not_ready);
+    HttpReply::ok(JSON_CONTENT_TYPE, format!("{}\n", printable::escape_controls(&object.to_string())))
 }
 
 impl fmt::Debug for HttpState {

@@ -39,9 +39,11 @@ pub fn operation_to_json_line(operation: &Operation, key: &[u8], value: Option<&
     match operation.call {
         Call::Put(_) | Call::Append(_) => insert_bytes_field(&mut object, "value", value.unwrap_or_default()),
         Call::Compare { version, .. } => {
-            drop(object.insert("value".into(), versioned_json(version, value.unwrap_or_default())));
+            object.insert("value".into(), versioned_json(version, value.unwrap_or_default()));
         }
-        Call::Delete | Call::Get => drop(object.insert("value".into(), Value::Null)),
+        Call::Delete | Call::Get => {
+            object.insert("value".into(), Value::Null);
+        }
     }
 
     object.insert("invoked_ns".into(), operation.invoked_ns.into());
@@ -107,8 +109,9 @@ pub fn read_partitioned_history(
     open: usize,
     mut done: impl FnMut(OperationHistory),
 ) -> Result<(), LineError> {
-    let mut readers = BTreeMap::<u64, HistoryParser>::new();
-    let mut over = 0;
+    let mut parsers = BTreeMap::<u64, HistoryParser>::new();
+    // All parts below this number are closed.
+    let mut first_open_part = 0;
     let mut bytes = Vec::new();
 
     for line in 1.. {
@@ -125,21 +128,21 @@ pub fn read_partitioned_history(
         let key = decode_bytes_field("key", raw.key.as_deref(), raw.key_base64.as_deref()).map_err(error)?;
 
         let part = part(&key);
-        if part < over {
+        if part < first_open_part {
             return Err(error(format!("belongs to part {part}, which is already closed")));
         }
-        readers.entry(part).or_default().add_line(line, &raw, &key).map_err(error)?;
+        parsers.entry(part).or_default().add_line(line, &raw, &key).map_err(error)?;
 
-        if readers.len() > open
-            && let Some((first, reader)) = readers.pop_first()
+        if parsers.len() > open
+            && let Some((first, parser)) = parsers.pop_first()
         {
-            over = first + 1;
-            done(reader.finish());
+            first_open_part = first + 1;
+            done(parser.finish());
         }
     }
 
-    for reader in readers.into_values() {
-        done(reader.finish());
+    for parser in parsers.into_values() {
+        done(parser.finish());
     }
     Ok(())
 }
@@ -171,14 +174,23 @@ struct UnvalidatedHistoryLine {
 /// How recent a get's result is. Gets are compared by log index, then by the version found, then by invocation time.
 type Recency = (u64, u64, u64);
 
+/// The most recent get of a key so far.
+struct NewestGet {
+    recency: Recency,
+    /// The get's position in the history.
+    position: usize,
+    /// The value that the get has read.
+    value: Vec<u8>,
+}
+
 /// Builds one history, or one part of a history, from its lines.
 #[derive(Default)]
 struct HistoryParser {
     history: OperationHistory,
-    /// For each key: the recency, position and value of its newest get.
-    newest: BTreeMap<KeyId, (Recency, usize, Vec<u8>)>,
+    /// The candidate for the final read of each key.
+    newest: BTreeMap<KeyId, NewestGet>,
     /// The position in the history of each operation that has no outcome so far, by client and invocation time.
-    open: BTreeMap<(u32, u64), usize>,
+    unfinished: BTreeMap<(u32, u64), usize>,
 }
 
 impl HistoryParser {
@@ -191,7 +203,7 @@ impl HistoryParser {
         }
 
         let number = u32::try_from(line).map_err(|_| "has too high a number".to_owned())?;
-        let (outcome, seen) = parse_outcome(raw)?;
+        let (outcome, value_read) = parse_outcome(raw)?;
         let operation = Operation {
             client: raw.client,
             number,
@@ -204,7 +216,7 @@ impl HistoryParser {
 
         let position = self.record_operation(operation);
         if operation.call == Call::Get && operation.reply().is_some() {
-            self.track_newest_get(position, operation, seen);
+            self.track_newest_get(position, operation, value_read);
         }
         Ok(())
     }
@@ -212,37 +224,44 @@ impl HistoryParser {
     /// Adds an operation to the history, or completes the entry that its invocation line has made. Returns the
     /// operation's position in the history.
     fn record_operation(&mut self, operation: Operation) -> usize {
-        let name = (operation.client, operation.invoked_ns);
-        let is_its_begin = |position: &usize| {
-            let begun = self.history.operations().get(*position);
-            begun.is_some_and(|begun| (begun.key, begun.call) == (operation.key, operation.call))
-        };
-        let Some(begun) = self.open.get(&name).copied().filter(is_its_begin) else {
-            let position = self.history.push(operation);
-            if operation.outcome == Outcome::Unknown {
-                self.open.insert(name, position);
+        let invocation = (operation.client, operation.invoked_ns);
+        let has_outcome = operation.outcome != Outcome::Unknown;
+
+        if let Some(position) = self.find_invocation_line(&operation) {
+            if has_outcome {
+                self.unfinished.remove(&invocation);
             }
+            self.history.set_outcome(position, operation.outcome);
             return position;
-        };
-        if operation.outcome != Outcome::Unknown {
-            self.open.remove(&name);
         }
-        self.history.set_outcome(begun, operation.outcome);
-        begun
+
+        let position = self.history.push(operation);
+        if !has_outcome {
+            self.unfinished.insert(invocation, position);
+        }
+        position
     }
 
-    /// Remembers a completed get if it is the newest of its key. `seen` is the value that it read.
-    fn track_newest_get(&mut self, position: usize, operation: Operation, seen: Vec<u8>) {
+    /// Returns the position of the unfinished operation that has the same client, time, key and call as `operation`.
+    fn find_invocation_line(&self, operation: &Operation) -> Option<usize> {
+        let position = *self.unfinished.get(&(operation.client, operation.invoked_ns))?;
+        let begun = self.history.operations().get(position)?;
+        let is_same = begun.key == operation.key && begun.call == operation.call;
+        is_same.then_some(position)
+    }
+
+    /// Remembers a completed get if it is the newest of its key. `value_read` is the value that it read.
+    fn track_newest_get(&mut self, position: usize, operation: Operation, value_read: Vec<u8>) {
         let version = if let Some(Reply::Found { version, .. }) = operation.reply() { version } else { 0 };
-        let age = (operation.log_index().unwrap_or(0), version, operation.invoked_ns);
-        if self.newest.get(&operation.key).is_none_or(|(newest, _, _)| *newest <= age) {
-            self.newest.insert(operation.key, (age, position, seen));
+        let recency = (operation.log_index().unwrap_or(0), version, operation.invoked_ns);
+        if self.newest.get(&operation.key).is_none_or(|newest| newest.recency <= recency) {
+            self.newest.insert(operation.key, NewestGet { recency, position, value: value_read });
         }
     }
 
     /// Marks the final read of each key, and returns the history.
     fn finish(mut self) -> OperationHistory {
-        for (_, position, value) in self.newest.into_values() {
+        for NewestGet { position, value, .. } in self.newest.into_values() {
             self.history.set_final_read(position, value);
         }
         self.history
@@ -304,28 +323,28 @@ fn parse_outcome(raw: &UnvalidatedHistoryLine) -> Result<(Outcome, Vec<u8>), Str
     }
 
     let object = result.as_object().ok_or_else(|| format!("`{result}` is not a result"))?;
-    let (reply, seen) = parse_reply(&raw.operation, object)?;
-    Ok((Outcome::Done { returned_ns, index: raw.index.unwrap_or(0), reply }, seen))
+    let (reply, value_read) = parse_reply(&raw.operation, object)?;
+    Ok((Outcome::Done { returned_ns, index: raw.index.unwrap_or(0), reply }, value_read))
 }
 
 /// Parses the `result` of a completed operation, whose fields show the kind of reply. Also returns the value that a get
 /// has read, or else an empty value.
 fn parse_reply(operation: &str, object: &Map<String, Value>) -> Result<(Reply, Vec<u8>), String> {
-    let nothing = |reply| Ok((reply, Vec::new()));
+    let without_value = |reply| Ok((reply, Vec::new()));
     if let Some(current) = object.get("mismatch").and_then(Value::as_u64) {
-        return nothing(Reply::Mismatch { current });
+        return without_value(Reply::Mismatch { current });
     }
     if let Some(existed) = object.get("existed").and_then(Value::as_bool) {
-        return nothing(Reply::Deleted { existed });
+        return without_value(Reply::Deleted { existed });
     }
 
     // The remaining replies all have a version.
     let version = parse_version_field(object)?;
     if operation != "get" {
-        return nothing(Reply::Stored { version });
+        return without_value(Reply::Stored { version });
     }
     if object.get("value").is_some_and(Value::is_null) {
-        return nothing(Reply::Absent);
+        return without_value(Reply::Absent);
     }
     let value = parse_history_value_field(object)?;
     Ok((Reply::Found { version, value: ValueFingerprint::of(&value) }, value))
@@ -341,8 +360,11 @@ fn check_result_matches_operation(operation: &Operation) -> Result<(), String> {
         (Call::Get, Some(Reply::Absent | Reply::Found { .. })) => true,
         (_, Some(_)) => false,
     };
-    fits.then_some(())
-        .ok_or_else(|| format!("has a result that does not fit a {}", call_name(operation.call)))
+
+    if !fits {
+        return Err(format!("has a result that does not fit a {}", call_name(operation.call)));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -63,8 +63,10 @@ fn next_line(input: &mut impl BufRead, bytes: &mut Vec<u8>) -> Result<bool, Stri
 
 /// Strips the byte order mark that some editors put at the start of a file. Only line number 1 can have it.
 fn strip_byte_order_mark(line: usize, bytes: &[u8]) -> &[u8] {
-    let marked = if line == 1 { bytes.strip_prefix("\u{feff}".as_bytes()) } else { None };
-    marked.unwrap_or(bytes)
+    if line != 1 {
+        return bytes;
+    }
+    bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes)
 }
 
 /// Returns the bytes of the field `name`. A line must give exactly one of the field's two forms: `text` is the value of

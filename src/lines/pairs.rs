@@ -30,6 +30,8 @@ const EXAMPLE_PAIR_LINE: &str = r#"a line has one pair: {"key":"color","value":"
 /// The fields of raftmap's own format.
 const EXPORT_LINE_FIELDS: [&str; 8] =
     ["key", "key_base64", "value", "value_base64", "version", "for_ms", "pairs", "index"];
+/// The first bytes of a backup file, which a user may mistake for an export.
+const BACKUP_FILE_MAGIC: &[u8] = b"RAFTSNP";
 
 /// Returns the JSON object of one pair. A TTL is written as at least 1 ms, because the format does not allow 0.
 pub fn pair_to_json(key: &[u8], value: &[u8], version: u64, ttl: Option<Duration>) -> Value {
@@ -75,24 +77,37 @@ pub fn starts_like_export(head: &[u8]) -> bool {
     let Some(members) = head.trim_start().strip_prefix('{') else { return false };
     let line = members.lines().next().unwrap_or_default();
 
-    let Ok(object) = serde_json::from_str::<Map<String, Value>>(&format!("{{{line}")) else {
-        let first = members.trim_start().strip_prefix('"').and_then(|rest| rest.split_once('"'));
-        let is_one_line = !line.trim().is_empty();
-        return first.is_some_and(|(name, _)| EXPORT_LINE_FIELDS.contains(&name))
-            && (is_one_line || members.contains("\"value"));
+    match serde_json::from_str::<Map<String, Value>>(&format!("{{{line}")) {
+        Ok(object) => is_like_trailer(&object) || is_like_pair(&object),
+        // The first line is no complete object: it is cut off or malformed, or the object goes on in further lines.
+        // Judge by the name of the first field.
+        Err(_) => {
+            let Some(quoted) = members.trim_start().strip_prefix('"') else { return false };
+            let Some((first_name, _)) = quoted.split_once('"') else { return false };
+            let begins_in_first_line = !line.trim().is_empty();
+            EXPORT_LINE_FIELDS.contains(&first_name) && (begins_in_first_line || members.contains("\"value"))
+        }
+    }
+}
+
+/// Returns whether `object` has the field `pairs`, and at most a numeric `index` besides.
+fn is_like_trailer(object: &Map<String, Value>) -> bool {
+    let has_only_trailer_fields = object.keys().all(|name| name == "pairs" || name == "index");
+    let is_index_numeric = match object.get("index") {
+        Some(Value::String(text)) => text.parse::<f64>().is_ok(),
+        Some(index) => index.is_number(),
+        None => true,
     };
-    let has = |name: &str| object.contains_key(name);
-    let is_end = has("pairs")
-        && object.keys().all(|name| name == "pairs" || name == "index")
-        && object.get("index").is_none_or(|index| {
-            index.is_number() || index.as_str().is_some_and(|text| text.parse::<f64>().is_ok())
-        });
-    is_end
-        || has("value")
-        || has("value_base64")
-        || has("key") && has("mod_revision")
-        || (has("key") || has("key_base64"))
-            && object.keys().all(|name| EXPORT_LINE_FIELDS.contains(&name.as_str()))
+    object.contains_key("pairs") && has_only_trailer_fields && is_index_numeric
+}
+
+/// Returns whether `object` is meant as a pair: it has a value, or is etcd's, or has a key and no unknown fields.
+fn is_like_pair(object: &Map<String, Value>) -> bool {
+    let has_value = object.contains_key("value") || object.contains_key("value_base64");
+    let has_key = object.contains_key("key") || object.contains_key("key_base64");
+    let is_from_etcd = object.contains_key("key") && object.contains_key("mod_revision");
+    let has_only_known_fields = object.keys().all(|name| EXPORT_LINE_FIELDS.contains(&name.as_str()));
+    has_value || is_from_etcd || (has_key && has_only_known_fields)
 }
 
 /// A pair as etcd or Consul export it. Both encode values as base64, and etcd also encodes keys.
@@ -221,7 +236,8 @@ impl ForeignExportDecoder {
             ));
         }
 
-        *self.has_only_keys.get_or_insert(true) &= pair.mod_revision.is_some() && pair.value.is_none();
+        let is_only_key = pair.mod_revision.is_some() && pair.value.is_none();
+        self.has_only_keys = Some(self.has_only_keys.unwrap_or(true) && is_only_key);
         pair.decode_key_and_value(lossy)
     }
 
@@ -241,9 +257,9 @@ pub struct ExportReader<R> {
     /// The number of the current line, from 1.
     line: usize,
     /// The number of pairs since the last trailer.
-    counted: u64,
+    pairs_since_trailer: u64,
     /// Whether a trailer has been read, and no pair after it.
-    whole: bool,
+    is_complete: bool,
     /// Whether lines may have been removed on purpose, so that the trailer's count is not checked.
     partial: bool,
     /// Whether a foreign pair's lease or flags are dropped instead of refused.
@@ -274,8 +290,8 @@ impl<R: BufRead> ExportReader<R> {
             input,
             bytes: Vec::new(),
             line: 0,
-            counted: 0,
-            whole: false,
+            pairs_since_trailer: 0,
+            is_complete: false,
             partial: false,
             lossy: false,
             foreign: ForeignExportDecoder::default(),
@@ -302,7 +318,7 @@ impl<R: BufRead> ExportReader<R> {
 
     /// Returns whether a trailer has followed the last pair, which marks the file as complete.
     pub fn has_read_trailer(&self) -> bool {
-        self.whole
+        self.is_complete
     }
 
     /// Returns the log index that the exporting cluster had reached, according to the trailers so far, or 0 if no
@@ -320,13 +336,13 @@ impl<R: BufRead> ExportReader<R> {
     /// Returns the next pair, or `None` at the end of the input. Trailers are checked and skipped. An error concerns
     /// the line `self.line`.
     fn read(&mut self) -> Result<Option<ImportedPair>, String> {
-        while next_line(&mut self.input, &mut self.bytes).inspect_err(|_| self.line += 1)? {
-            self.line += 1;
+        while self.advance_line()? {
             let text = strip_byte_order_mark(self.line, &self.bytes);
             if text.trim_ascii().is_empty() {
                 continue;
             }
-            if text.starts_with(b"RAFTSNP") {
+
+            if text.starts_with(BACKUP_FILE_MAGIC) {
                 return Err("is a backup: `raftmap export --from` converts it to JSON lines".into());
             }
             std::str::from_utf8(text).map_err(|_| "is not UTF-8: save the file with that encoding")?;
@@ -335,12 +351,8 @@ impl<R: BufRead> ExportReader<R> {
                 Ok(raw) => raw,
                 // A line that is not in raftmap's format may be etcd's or Consul's.
                 Err(error) => {
-                    let foreign = serde_json::from_slice::<ForeignPair>(text).ok();
-                    let foreign =
-                        foreign.filter(|foreign| foreign.flags.is_some() || foreign.mod_revision.is_some());
-                    let (key, value) = self
-                        .foreign
-                        .decode_next_pair(foreign.ok_or_else(|| describe_json_error(&error))?, self.lossy)?;
+                    let foreign = parse_foreign_line(text).ok_or_else(|| describe_json_error(&error))?;
+                    let (key, value) = self.foreign.decode_next_pair(foreign, self.lossy)?;
                     return Ok(Some(self.count_and_build_pair(key, value, None)));
                 }
             };
@@ -362,6 +374,16 @@ impl<R: BufRead> ExportReader<R> {
         Ok(None)
     }
 
+    /// Reads the next line into `bytes`, and returns `false` at the end of the input. A line that cannot be read is
+    /// counted too, so that the error names it.
+    fn advance_line(&mut self) -> Result<bool, String> {
+        let has_line = next_line(&mut self.input, &mut self.bytes);
+        if !matches!(has_line, Ok(false)) {
+            self.line += 1;
+        }
+        has_line
+    }
+
     /// Counts a pair towards the next trailer, and returns it without a version.
     fn count_and_build_pair(
         &mut self,
@@ -369,8 +391,8 @@ impl<R: BufRead> ExportReader<R> {
         value: Vec<u8>,
         for_ms: Option<NonZeroU64>,
     ) -> ImportedPair {
-        self.counted += 1;
-        self.whole = false;
+        self.pairs_since_trailer += 1;
+        self.is_complete = false;
 
         ImportedPair {
             line: self.line,
@@ -384,7 +406,7 @@ impl<R: BufRead> ExportReader<R> {
     /// Checks a trailer's count, `declared`, against the pairs since the previous trailer, and marks the file as
     /// complete.
     fn check_trailer_pair_count(&mut self, declared: &Value) -> Result<(), String> {
-        let counted = std::mem::take(&mut self.counted);
+        let counted = std::mem::take(&mut self.pairs_since_trailer);
 
         // Spreadsheets and scripts may have rewritten 3 as 3.0, or as a text.
         let number = declared.as_str().map_or_else(|| declared.to_string(), str::to_owned);
@@ -394,9 +416,16 @@ impl<R: BufRead> ExportReader<R> {
             ));
         }
 
-        self.whole = true;
+        self.is_complete = true;
         Ok(())
     }
+}
+
+/// Parses a line as a pair of etcd or Consul. Returns `None` unless the line has a field that marks it as theirs.
+fn parse_foreign_line(text: &[u8]) -> Option<ForeignPair> {
+    let pair = serde_json::from_slice::<ForeignPair>(text).ok()?;
+    let is_marked = pair.flags.is_some() || pair.mod_revision.is_some();
+    is_marked.then_some(pair)
 }
 
 /// Describes a malformed line. This leaves out serde's line number, because the caller reports the line of the file.

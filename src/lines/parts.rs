@@ -120,7 +120,8 @@ impl UnvalidatedTransactionLine {
             (None, Some("add")) => Clause::Add(self.by.ok_or("has no `by`")?),
             (None, Some("insert")) => Clause::Insert(value()?),
             (None, Some("clear")) => Clause::Clear,
-            (None, Some("touch")) => self.for_ms.map(|_| Clause::Touch).ok_or("has no `for_ms`")?,
+            (None, Some("touch")) if self.for_ms.is_none() => return Err("has no `for_ms`".into()),
+            (None, Some("touch")) => Clause::Touch,
             (None, Some(other)) => {
                 return Err(format!(
                     "`do` is `{other}`, it can be put, append, delete, add, insert, clear or touch"
@@ -130,25 +131,33 @@ impl UnvalidatedTransactionLine {
                 return Err(format!("needs either `when` or `do`; {EXAMPLE_TRANSACTION_LINE}"));
             }
         };
-        // Refuse fields that do not apply, which would otherwise be silently ignored.
+
+        self.check_fields_apply_to(&part)?;
+        Ok(part)
+    }
+
+    /// Refuses fields that do not apply to the line's clause `part`, which would otherwise be silently ignored.
+    fn check_fields_apply_to(&self, part: &Clause) -> Result<(), String> {
         let takes_value =
             matches!(part, Clause::Holds(_) | Clause::Put(_) | Clause::Append(_) | Clause::Insert(_));
         let has_value = self.value.is_some() || self.value_base64.is_some();
         let takes_ttl = matches!(part, Clause::Put(_) | Clause::Add(_) | Clause::Insert(_) | Clause::Touch);
         let takes_version = self.when.as_deref() == Some("at");
+        let takes_all = *part == Clause::Clear && self.key.is_none() && self.key_base64.is_none();
 
         for (name, has, takes) in [
             ("value", has_value, takes_value),
             ("version", self.version.is_some(), takes_version),
             ("by", self.by.is_some(), matches!(part, Clause::Add(_))),
             ("for_ms", self.for_ms.is_some(), takes_ttl),
-            ("all", self.all, part == Clause::Clear && self.key.is_none() && self.key_base64.is_none()),
+            ("all", self.all, takes_all),
         ] {
             if has && !takes {
                 return Err(format!("has a `{name}`, which does not apply here"));
             }
         }
-        Ok(part)
+
+        Ok(())
     }
 }
 
@@ -164,14 +173,14 @@ pub fn read_transaction_lines(
     let mut lines = Vec::new();
     let mut bytes = Vec::new();
     let mut number = 0;
-    let mut length = 0;
+    let mut total_bytes = 0;
     let mut conditions = 0;
     let mut steps = 0;
 
     loop {
         number += 1;
-        let wrong = |reason| LineError { line: number, reason };
-        if !next_line(&mut input, &mut bytes).map_err(wrong)? {
+        let line_error = |reason| LineError { line: number, reason };
+        if !next_line(&mut input, &mut bytes).map_err(line_error)? {
             return Ok(lines);
         }
 
@@ -179,19 +188,19 @@ pub fn read_transaction_lines(
         if text.trim_ascii().is_empty() {
             continue;
         }
-        let line = parse_transaction_line(number, text).map_err(wrong)?;
+        let line = parse_transaction_line(number, text).map_err(line_error)?;
 
         let count = if line.is_condition() { &mut conditions } else { &mut steps };
         *count += 1;
         if *count > each_max {
-            return Err(wrong(format!(
+            return Err(line_error(format!(
                 "is one too many: a transaction has {each_max} conditions and {each_max} steps at most"
             )));
         }
 
-        length += line.key.len() + line.part.value().len();
-        if length > TRANSACTION_INPUT_BYTES_MAX {
-            return Err(wrong(format!(
+        total_bytes += line.key.len() + line.part.value().len();
+        if total_bytes > TRANSACTION_INPUT_BYTES_MAX {
+            return Err(line_error(format!(
                 "is too much: the keys and values of a transaction have {TRANSACTION_INPUT_BYTES_MAX} bytes at most"
             )));
         }

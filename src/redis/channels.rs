@@ -25,6 +25,8 @@ pub(super) const PUBSUB_MESSAGES_KEY: &[u8] = b"__raftmap__:published";
 pub(super) const PUBSUB_MESSAGES_TTL: Duration = Duration::from_secs(1);
 /// The longest channel name, which equals the longest pattern.
 const CHANNEL_NAME_BYTES_MAX: usize = 1_024;
+/// The largest message that is decoded. No valid message reaches this size, because a value has at most 1 MiB.
+const MESSAGE_BYTES_MAX: usize = 2 << 20;
 
 /// The kind of a *topic*, which is what a client subscribes to: one channel, or a pattern of channels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,7 +72,9 @@ impl SubscriberCounts {
             // Nothing can interrupt a match, so charge its worst case beforehand.
             let rest = channel.strip_prefix(glob.literal_prefix()).unwrap_or_default();
             draft.charge_bytes(1 + rest.len() * (name.len() - glob.literal_prefix().len()))?;
-            sum += if glob.matches(channel) { *count } else { 0 };
+            if glob.matches(channel) {
+                sum += count;
+            }
         }
 
         Ok(sum)
@@ -101,9 +105,9 @@ pub(super) fn publish(draft: &mut TransactionDraft, command: &RedisCommand) -> C
     RespReply::Array(vec![RespReply::Bulk(channel.clone()), RespReply::Bulk(payload.clone())])
         .encode(RespVersion::Two, &mut message);
     draft.publish(message.freeze());
-    Ok(RespReply::saturating_integer(
-        draft.database.subscriber_counts.clone().count_subscribers_of_channel(channel, draft)?,
-    ))
+
+    let subscriber_counts = draft.database.subscriber_counts.clone();
+    Ok(RespReply::saturating_integer(subscriber_counts.count_subscribers_of_channel(channel, draft)?))
 }
 
 /// Returns the channel and the payload of each message in a value of [`PUBSUB_MESSAGES_KEY`]. Any client of the map can
@@ -111,5 +115,8 @@ pub(super) fn publish(draft: &mut TransactionDraft, command: &RedisCommand) -> C
 pub(super) fn decode_pubsub_messages(value: &[u8]) -> impl Iterator<Item = [Bytes; 2]> {
     let mut parser = RespParser::default();
     let mut input = BytesMut::from(value);
-    std::iter::from_fn(move || parser.next_command(&mut input, 2 << 20).ok()??.try_into().ok())
+    std::iter::from_fn(move || {
+        let Ok(Some(words)) = parser.next_command(&mut input, MESSAGE_BYTES_MAX) else { return None };
+        <[Bytes; 2]>::try_from(words).ok()
+    })
 }

@@ -87,6 +87,8 @@ pub(super) struct RedisCommand {
     keys: KeyArgPositions,
 }
 
+/// No name in the table is longer than this, so a longer word needs no lookup.
+const COMMAND_NAME_BYTES_MAX: usize = 16;
 const UNLIMITED_ARG_COUNT: usize = usize::MAX;
 
 /// Every supported command.
@@ -258,11 +260,13 @@ impl RedisCommand {
     /// Looks up the command that the first word names, in any case, and checks the number of arguments.
     pub(super) fn parse(args: Vec<Bytes>) -> Result<Self, ErrorReply> {
         let mut args = args.into_iter();
-        let arg = args.next().unwrap_or_default();
+        let first_word = args.next().unwrap_or_default();
+
         // Most clients send upper case, which needs no copy.
-        let known =
-            Some(&arg).filter(|arg| arg.len() <= 16).and_then(|arg| find_command(str::from_utf8(arg).ok()?));
-        let (name, arity, keys, kind) = known.map_or_else(|| find_command_ignoring_case(&arg), Ok)?;
+        let (name, arity, keys, kind) = match find_command_exactly(&first_word) {
+            Some(row) => row,
+            None => find_command_ignoring_case(&first_word)?,
+        };
 
         let command = Self { name, args: args.collect(), kind: *kind, keys: *keys };
         if arity.contains(&command.args.len()) { Ok(command) } else { Err(command.wrong_arity_error()) }
@@ -305,6 +309,15 @@ impl RedisCommand {
     pub(super) fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.args.iter().map(|arg| ARG_OVERHEAD_BYTES + arg.len()).sum::<usize>()
     }
+}
+
+/// Returns the table's row if `word` is a command's name in upper case.
+#[inline]
+fn find_command_exactly(word: &[u8]) -> Option<&'static CommandSpec> {
+    if word.len() > COMMAND_NAME_BYTES_MAX {
+        return None;
+    }
+    find_command(str::from_utf8(word).ok()?)
 }
 
 /// Returns the table's row for a name in any case, or the error for an unknown command.

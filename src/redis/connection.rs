@@ -54,14 +54,14 @@ pub(super) async fn serve_redis_session(
     let mut input = BytesMut::new();
 
     // Whether replies remain to be written or flushed.
-    let mut unsent = false;
-    let mut login_ends = Instant::now() + LOGIN_TIMEOUT;
+    let mut has_unsent = false;
+    let mut login_deadline = Instant::now() + LOGIN_TIMEOUT;
     // Whether commands may remain that can be executed without reading more input.
     let mut has_more = false;
 
     while session.is_open() {
         input.reserve(SOCKET_READ_BYTES);
-        unsent |= !session.output.is_empty();
+        has_unsent |= !session.output.is_empty();
         let is_authenticated = session.is_authenticated();
         let is_subscribed = !session.subscriptions.is_empty();
 
@@ -71,13 +71,13 @@ pub(super) async fn serve_redis_session(
         }
 
         // Each timer is wrapped in an async block, so that it is created only if its branch is enabled.
-        let pause = if unsent { UNSENT_REPLIES_DELAY } else { Duration::ZERO };
+        let pause = if has_unsent { UNSENT_REPLIES_DELAY } else { Duration::ZERO };
         tokio::select! {
             biased;
-            () = async move { sleep_until(login_ends).await }, if !is_authenticated => break,
-            sent = poll_fn(|context| poll_write_all(context, &mut writer, &mut session.output)), if unsent => {
+            () = async move { sleep_until(login_deadline).await }, if !is_authenticated => break,
+            sent = poll_fn(|context| poll_write_all(context, &mut writer, &mut session.output)), if has_unsent => {
                 sent?;
-                unsent = false;
+                has_unsent = false;
             }
             () = &mut cut_off => break,
             () = async move { sleep(pause).await }, if has_more => {
@@ -92,7 +92,7 @@ pub(super) async fn serve_redis_session(
 
         if is_authenticated && !session.is_authenticated() {
             // `RESET` logs the client out, and the login timeout then applies again.
-            login_ends = Instant::now() + LOGIN_TIMEOUT;
+            login_deadline = Instant::now() + LOGIN_TIMEOUT;
         }
     }
 
@@ -133,10 +133,13 @@ async fn execute_input(
         }
 
         input.reserve(SOCKET_READ_BYTES);
-        // Take only the input that has already arrived. If there is none, the pipeline has ended.
-        if !has_more && timeout(Duration::ZERO, reader.read_buf(input)).await.unwrap_or(Ok(0))? == 0 {
-            session.stop_refusing_pipeline();
-            break;
+        if !has_more {
+            // Take only the input that has already arrived. If there is none, the pipeline has ended.
+            let arrived = timeout(Duration::ZERO, reader.read_buf(input)).await.unwrap_or(Ok(0))?;
+            if arrived == 0 {
+                session.stop_refusing_pipeline();
+                break;
+            }
         }
         has_more = session.execute_input(parser, input).await;
     }

@@ -17,6 +17,10 @@ use tokio::sync::Notify;
 
 /// The most clients at once, if the limit on open files is high enough.
 const AUTHENTICATED_REDIS_CLIENTS_MAX: usize = 1_024;
+/// The most connections at once, including those that have not logged in.
+const REDIS_CONNECTIONS_MAX: u64 = 2 * AUTHENTICATED_REDIS_CLIENTS_MAX as u64;
+/// The connections that are allowed even under the lowest limit on open files: one client, and one to be refused.
+const REDIS_CONNECTIONS_MIN: u64 = 2;
 /// The bounds on the descriptors that are reserved for the node: for its log, its tables and their merges, and its HTTP
 /// listener. The reserve is half of the limit on open files, clamped to this range, or a quarter of the limit if that
 /// is more.
@@ -31,7 +35,7 @@ pub(super) struct ConnectionLimiter {
     /// The most clients. This is less than `connections_max`, so that a further connection can always be accepted and
     /// told why it is refused.
     clients_max: usize,
-    taken: Mutex<ConnectionCounts>,
+    counts: Mutex<ConnectionCounts>,
 }
 
 #[derive(Default)]
@@ -41,7 +45,7 @@ struct ConnectionCounts {
     /// The eviction signal of each connection that has not logged in, by connection id, and so oldest first.
     unauthenticated: BTreeMap<i64, Arc<Notify>>,
     /// When the latest warning was logged.
-    warned: Option<Instant>,
+    last_warning: Option<Instant>,
 }
 
 /// One connection's place within the limits, which is released on drop.
@@ -58,10 +62,13 @@ impl ConnectionLimiter {
     /// Derives the limits from the process's limit on open files.
     pub(super) fn new() -> Self {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let reserved =
+        let half_within_bounds =
             (files / 2).clamp(*RESERVED_FILE_DESCRIPTORS.start(), *RESERVED_FILE_DESCRIPTORS.end());
-        let room = files.saturating_sub(reserved.max(files / 4));
-        let connections_max = room.clamp(2, 2 * AUTHENTICATED_REDIS_CLIENTS_MAX as u64) as usize;
+        let reserved = half_within_bounds.max(files / 4);
+        let available = files.saturating_sub(reserved);
+
+        // An eighth of the connections, at least, is left for those that have not logged in yet.
+        let connections_max = available.clamp(REDIS_CONNECTIONS_MIN, REDIS_CONNECTIONS_MAX) as usize;
         let clients_max = AUTHENTICATED_REDIS_CLIENTS_MAX.min(connections_max - connections_max.div_ceil(8));
         if clients_max < AUTHENTICATED_REDIS_CLIENTS_MAX {
             tracing::warn!(
@@ -69,7 +76,7 @@ impl ConnectionLimiter {
             );
         }
 
-        Self { connections_max, clients_max, taken: Mutex::default() }
+        Self { connections_max, clients_max, counts: Mutex::default() }
     }
 
     /// Registers a newly accepted connection as unauthenticated. Ids must increase, because they give the order of
@@ -82,25 +89,25 @@ impl ConnectionLimiter {
 
     /// Tells the oldest connection that has not logged in to close.
     pub(super) fn evict_oldest_unauthenticated(&self) {
-        let mut taken = self.lock_counts();
-        if let Some((_, evicted)) = taken.unauthenticated.pop_first() {
+        let mut counts = self.lock_counts();
+        if let Some((_, evicted)) = counts.unauthenticated.pop_first() {
             evicted.notify_one();
-            taken.log_throttled_warning(
+            counts.log_throttled_warning(
                 "too many Redis connections have not logged in: the oldest are closed",
             );
         }
     }
 
     fn lock_counts(&self) -> MutexGuard<'_, ConnectionCounts> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl ConnectionCounts {
     /// Logs a warning, unless another was logged within the warning interval.
     fn log_throttled_warning(&mut self, what: &str) {
-        if self.warned.is_none_or(|at| at.elapsed() >= CONNECTION_LIMIT_WARNING_INTERVAL) {
-            self.warned = Some(Instant::now());
+        if self.last_warning.is_none_or(|at| at.elapsed() >= CONNECTION_LIMIT_WARNING_INTERVAL) {
+            self.last_warning = Some(Instant::now());
             tracing::warn!(clients = self.clients, "{what}");
         }
     }
@@ -113,14 +120,14 @@ impl ConnectionPermit {
             return true;
         }
 
-        let mut taken = self.limiter.lock_counts();
-        if taken.clients >= self.limiter.clients_max {
-            taken.log_throttled_warning("the limit of Redis clients is reached: new ones are refused");
+        let mut counts = self.limiter.lock_counts();
+        if counts.clients >= self.limiter.clients_max {
+            counts.log_throttled_warning("the limit of Redis clients is reached: new ones are refused");
             return false;
         }
 
-        taken.unauthenticated.remove(&self.id);
-        taken.clients += 1;
+        counts.unauthenticated.remove(&self.id);
+        counts.clients += 1;
         self.is_client = true;
         true
     }
@@ -128,8 +135,8 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut taken = self.limiter.lock_counts();
-        taken.unauthenticated.remove(&self.id);
-        taken.clients -= usize::from(self.is_client);
+        let mut counts = self.limiter.lock_counts();
+        counts.unauthenticated.remove(&self.id);
+        counts.clients -= usize::from(self.is_client);
     }
 }

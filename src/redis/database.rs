@@ -25,7 +25,7 @@ pub(super) struct RedisDatabase {
     pub(super) prefix: Bytes,
     /// The full key, in database 0, through which `PUBLISH` passes its messages. All databases share this key, because
     /// channels belong to no database.
-    pub(super) messages: Bytes,
+    pub(super) messages_key: Bytes,
     /// The listener's subscribers, which are also the same for all databases.
     pub(super) subscriber_counts: Arc<SubscriberCounts>,
 }
@@ -34,15 +34,16 @@ impl RedisDatabase {
     /// Returns one database for each prefix. Without prefixes, there is only database 0, which has all keys.
     pub(super) fn from_prefixes(prefixes: &[String]) -> Result<Vec<Self>, ListenError> {
         check_database_prefixes(prefixes).map_err(|why| ListenError::Prefixes { why })?;
-        let whole = [String::new()];
-        let prefixes = if prefixes.is_empty() { &whole } else { prefixes };
+
+        let only_the_empty_prefix = [String::new()];
+        let prefixes = if prefixes.is_empty() { &only_the_empty_prefix } else { prefixes };
 
         let subscriber_counts = Arc::default();
-        let messages = Bytes::from([prefixes[0].as_bytes(), channels::PUBSUB_MESSAGES_KEY].concat());
+        let messages_key = Bytes::from([prefixes[0].as_bytes(), channels::PUBSUB_MESSAGES_KEY].concat());
         let database = |(number, prefix): (usize, &String)| Self {
             number,
             prefix: prefix.clone().into(),
-            messages: messages.clone(),
+            messages_key: messages_key.clone(),
             subscriber_counts: Arc::clone(&subscriber_counts),
         };
         Ok(prefixes.iter().enumerate().map(database).collect())
@@ -60,14 +61,16 @@ fn check_database_prefixes(prefixes: &[String]) -> Result<(), String> {
         return Err(format!("there are {}, and {REDIS_DATABASES_MAX} at most", prefixes.len()));
     }
 
-    for (at, one) in prefixes.iter().enumerate() {
-        if !(1..=DATABASE_PREFIX_BYTES_MAX).contains(&one.len()) {
+    for (number, prefix) in prefixes.iter().enumerate() {
+        if !(1..=DATABASE_PREFIX_BYTES_MAX).contains(&prefix.len()) {
             return Err(format!("a prefix has 1 to {DATABASE_PREFIX_BYTES_MAX} bytes"));
         }
 
-        let overlaps = |other: &&String| one.starts_with(*other) || other.starts_with(one);
-        if let Some(other) = prefixes[..at].iter().find(overlaps) {
-            return Err(format!("{other:?} and {one:?} would share keys: neither may begin with the other"));
+        let overlaps = |other: &&String| prefix.starts_with(*other) || other.starts_with(prefix);
+        if let Some(other) = prefixes[..number].iter().find(overlaps) {
+            return Err(format!(
+                "{other:?} and {prefix:?} would share keys: neither may begin with the other"
+            ));
         }
     }
 

@@ -46,30 +46,44 @@ pub(super) enum NewTtl {
     Unchanged,
 }
 
+/// A write of one key that has not been committed yet.
+#[derive(Clone, Debug)]
+enum PendingWrite {
+    /// The key gets this value and TTL.
+    Store(Bytes, NewTtl),
+    Remove,
+}
+
+impl PendingWrite {
+    fn is_removal(&self) -> bool {
+        matches!(self, Self::Remove)
+    }
+}
+
 /// The keys that were read for a transaction, and the writes that its commands have made so far.
 #[derive(Debug)]
 pub(super) struct TransactionDraft {
     pub(super) database: Arc<RedisDatabase>,
     /// The keys that were read from the map. `None` means that the key was absent.
     read: Arc<BTreeMap<Bytes, Option<WithTtl>>>,
-    /// `None`: removed.
-    written: BTreeMap<Bytes, Option<(Bytes, NewTtl)>>,
+    /// The latest write of each key.
+    written: BTreeMap<Bytes, PendingWrite>,
     /// The encoded messages of `PUBLISH`, in order.
     published: Vec<Bytes>,
     /// The keys that commands have accessed, but that were not read. While there are any, the draft's writes and the
     /// commands' replies are invalid.
     pub(super) missing_keys: BTreeSet<Bytes>,
     /// The bytes that the current client's commands have read, written or matched, which [`DRAFT_BYTES_MAX`] limits.
-    handled: usize,
+    handled_bytes: usize,
 }
 
 /// The state of a draft's writes at one moment, to which a failed script returns.
 #[derive(Clone)]
 pub(super) struct Savepoint {
-    written: BTreeMap<Bytes, Option<(Bytes, NewTtl)>>,
+    written: BTreeMap<Bytes, PendingWrite>,
     /// The number of messages that had been published.
     published: usize,
-    handled: usize,
+    handled_bytes: usize,
 }
 
 impl TransactionDraft {
@@ -81,7 +95,7 @@ impl TransactionDraft {
             written: Default::default(),
             published: Default::default(),
             missing_keys: BTreeSet::new(),
-            handled: 0,
+            handled_bytes: 0,
         }
     }
 
@@ -92,7 +106,7 @@ impl TransactionDraft {
         let database = self.database.clone();
         let read = self.read.clone();
         let published = self.published.clone();
-        Self { database, read, written, published, missing_keys: BTreeSet::new(), handled: 0 }
+        Self { database, read, written, published, missing_keys: BTreeSet::new(), handled_bytes: 0 }
     }
 
     /// Evaluates a command that is not a script. The command's own error is returned as a reply. `Err` means that the
@@ -107,23 +121,23 @@ impl TransactionDraft {
         };
 
         // A local command reads no key, so nothing has counted its reply yet. The replies of `COMMAND` are large.
-        let unread = if let (RedisCommandKind::Local(_), Ok(reply)) = (command.kind, &outcome) {
+        let uncounted_bytes = if let (RedisCommandKind::Local(_), Ok(reply)) = (command.kind, &outcome) {
             reply.memory_bytes()
         } else {
             0
         };
-        self.charge_bytes(unread).map(|()| outcome.into())
+        self.charge_bytes(uncounted_bytes).map(|()| outcome.into())
     }
 
     /// Counts `bytes` against the draft's limit. Fails if the draft is over that limit, even if `bytes` is 0.
     pub(super) fn charge_bytes(&mut self, bytes: usize) -> crate::Result<()> {
-        self.handled += bytes;
-        match self.handled {
-            ..=DRAFT_BYTES_MAX => Ok(()),
-            _ => Err(Error::TooLarge(
+        self.handled_bytes += bytes;
+        if self.handled_bytes > DRAFT_BYTES_MAX {
+            return Err(Error::TooLarge(
                 "these commands read, write or match patterns on more than 16 MiB".into(),
-            )),
+            ));
         }
+        Ok(())
     }
 
     /// Returns what was read for `key`, regardless of the draft's writes. A key that was not read appears absent, and
@@ -144,20 +158,21 @@ impl TransactionDraft {
     /// Returns the value of `key` after the draft's writes, or `None` if the key is absent.
     pub(super) fn get(&mut self, key: &Bytes) -> Option<Bytes> {
         let value = match self.written.get(key) {
-            Some(written) => written.as_ref()?.0.clone(),
+            Some(PendingWrite::Store(value, _)) => value.clone(),
+            Some(PendingWrite::Remove) => return None,
             None => self.look_up(key)?.found.value.clone(),
         };
-        self.handled += value.len();
+        self.handled_bytes += value.len();
         Some(value)
     }
 
     /// Returns a key's remaining TTL, or `None` if the key has no TTL or is absent.
     pub(super) fn remaining_ttl(&mut self, key: &Bytes) -> Option<Duration> {
         match self.written.get(key) {
-            Some(None | Some((_, NewTtl::Forever))) => None,
-            Some(Some((_, NewTtl::For(left)))) => Some(*left),
+            Some(PendingWrite::Remove | PendingWrite::Store(_, NewTtl::Forever)) => None,
+            Some(PendingWrite::Store(_, NewTtl::For(left))) => Some(*left),
             // An expired key exists until a log entry removes it, so report at least 1 ms.
-            Some(Some((_, NewTtl::Unchanged))) | None => {
+            Some(PendingWrite::Store(_, NewTtl::Unchanged)) | None => {
                 Some(self.look_up(key)?.left?.max(Duration::from_millis(1)))
             }
         }
@@ -165,31 +180,41 @@ impl TransactionDraft {
 
     /// Writes a value. A TTL of zero removes the key instead.
     pub(super) fn set(&mut self, key: &Bytes, value: Bytes, ttl: NewTtl) {
+        if ttl == NewTtl::For(Duration::ZERO) {
+            self.remove(key);
+            return;
+        }
+
         let ttl = match (ttl, self.written.get(key)) {
-            (NewTtl::For(Duration::ZERO), _) => return drop(self.remove(key)),
-            (NewTtl::Unchanged, Some(before)) => before.as_ref().map_or(NewTtl::Forever, |(_, ttl)| *ttl),
+            // The TTL to keep is the one that an earlier write of this draft has left.
+            (NewTtl::Unchanged, Some(PendingWrite::Store(_, earlier_ttl))) => *earlier_ttl,
+            (NewTtl::Unchanged, Some(PendingWrite::Remove)) => NewTtl::Forever,
             (ttl, _) => ttl,
         };
 
-        self.handled += value.len();
-        self.written.insert(key.clone(), Some((value, ttl)));
+        self.handled_bytes += value.len();
+        self.written.insert(key.clone(), PendingWrite::Store(value, ttl));
     }
 
     /// Removes a key, and returns its previous value. Removing an absent key writes nothing.
     pub(super) fn remove(&mut self, key: &Bytes) -> Option<Bytes> {
         let value = self.get(key)?;
-        self.written.insert(key.clone(), None);
+        self.written.insert(key.clone(), PendingWrite::Remove);
         Some(value)
     }
 
     /// Adds an encoded message to those that the transaction publishes.
     pub(super) fn publish(&mut self, message: Bytes) {
-        self.handled += message.len();
+        self.handled_bytes += message.len();
         self.published.push(message);
     }
 
     pub(super) fn savepoint(&self) -> Savepoint {
-        Savepoint { written: self.written.clone(), published: self.published.len(), handled: self.handled }
+        Savepoint {
+            written: self.written.clone(),
+            published: self.published.len(),
+            handled_bytes: self.handled_bytes,
+        }
     }
 
     /// Undoes the writes and messages since the savepoint. The bytes that they handled still count against the limit.
@@ -201,7 +226,7 @@ impl TransactionDraft {
     /// Rolls back work that will be repeated, and takes its bytes off the count so that they are not charged twice.
     pub(super) fn rewind(&mut self, to: &Savepoint) {
         self.roll_back(to.clone());
-        self.handled = to.handled;
+        self.handled_bytes = to.handled_bytes;
     }
 
     /// Returns whether the draft stores or removes `key`.
@@ -212,9 +237,10 @@ impl TransactionDraft {
     /// Returns whether this draft removes a key that the `earlier` draft stores, or stores a key that `earlier`
     /// removes. If both shared a commit, watches would never see the earlier write.
     pub(super) fn reverts_existence_in(&self, earlier: &Self) -> bool {
-        let mut written = earlier.written.iter();
-        written
-            .any(|(key, before)| self.written.get(key).is_some_and(|now| now.is_some() != before.is_some()))
+        earlier.written.iter().any(|(key, before)| match self.written.get(key) {
+            Some(now) => now.is_removal() != before.is_removal(),
+            None => false,
+        })
     }
 
     /// Returns whether the draft changes a key or publishes a message.
@@ -232,22 +258,29 @@ impl TransactionDraft {
         if database.number == 0 && self.written.contains_key(channels::PUBSUB_MESSAGES_KEY) {
             return Err(Error::TooLarge("the key __raftmap__:published is reserved for PUBLISH".into()));
         }
-        let at = |(key, found): (&Bytes, &Option<WithTtl>)| {
-            Condition::at(database.full_key(key), found.as_ref().map_or(0, |stored| stored.found.version))
-        };
-        let unchanged = self.read.iter().map(at).fold(Transaction::new(), Transaction::when);
-        let written = self.written.into_iter().map(|(key, written)| (database.full_key(&key), written));
-        let all = written.fold(unchanged, |all, (key, written)| match written {
-            None => all.delete(key),
-            Some((value, NewTtl::Forever)) => all.put(key, value),
-            Some((value, NewTtl::For(ttl))) => all.put_for(key, value, ttl),
-            Some((value, NewTtl::Unchanged)) => all.replace(key, value),
-        });
+
+        let mut transaction = Transaction::new();
+        for (key, stored) in self.read.iter() {
+            let version = stored.as_ref().map_or(0, |stored| stored.found.version);
+            transaction = transaction.when(Condition::at(database.full_key(key), version));
+        }
+
+        for (key, write) in self.written {
+            let key = database.full_key(&key);
+            transaction = match write {
+                PendingWrite::Remove => transaction.delete(key),
+                PendingWrite::Store(value, NewTtl::Forever) => transaction.put(key, value),
+                PendingWrite::Store(value, NewTtl::For(ttl)) => transaction.put_for(key, value, ttl),
+                PendingWrite::Store(value, NewTtl::Unchanged) => transaction.replace(key, value),
+            };
+        }
 
         // All messages together become the value of the key that subscribers watch.
-        Ok(match self.published.is_empty() {
-            true => all,
-            false => all.put_for(&database.messages, self.published.concat(), channels::PUBSUB_MESSAGES_TTL),
-        })
+        if !self.published.is_empty() {
+            let messages = self.published.concat();
+            transaction =
+                transaction.put_for(&database.messages_key, messages, channels::PUBSUB_MESSAGES_TTL);
+        }
+        Ok(transaction)
     }
 }

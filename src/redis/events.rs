@@ -11,6 +11,7 @@
 //! gets everything up to the second index before the client's `UNSUBSCRIBE` is confirmed.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -91,25 +92,32 @@ impl PubSubSubscriptions {
         // A running watch may still hold older changes, so a further subscription needs an index to begin at. The first
         // subscription needs none, because a new watch begins at a confirmed index by itself.
         let after = if self.is_empty() { None } else { Some(clerk.read_index().await?) };
-        let mut events = None;
-        if self.events.is_none()
-            && names.iter().zip(&patterns).any(|(name, glob)| may_match_keyspace_events(topic, name, glob))
-        {
-            events = Some(clerk.watch(Keys::prefix(""), after).await?);
+
+        // Start the missing watches. Neither is kept unless both have started.
+        let wants_events =
+            names.iter().zip(&patterns).any(|(name, glob)| may_match_keyspace_events(topic, name, glob));
+        let wants_messages = names.iter().any(|name| !channels::is_keyspace_channel(name));
+        let mut new_events = None;
+        if wants_events && self.events.is_none() {
+            new_events = Some(clerk.watch(Keys::prefix(""), after).await?);
         }
-        if self.messages.is_none() && !names.iter().all(|name| channels::is_keyspace_channel(name)) {
+        if wants_messages && self.messages.is_none() {
             self.messages = Some(clerk.watch(Keys::prefix(channels::PUBSUB_MESSAGES_KEY), after).await?);
         }
-        self.events = self.events.take().or(events);
+        if new_events.is_some() {
+            self.events = new_events;
+        }
         self.clerk = Some(clerk);
-        let add = |(name, pattern): (&Bytes, Glob)| {
-            self.topics.entry((topic, name.clone())).or_insert_with(|| {
+
+        let mut confirmations = Vec::with_capacity(names.len());
+        for (name, pattern) in names.iter().zip(patterns) {
+            if let Entry::Vacant(entry) = self.topics.entry((topic, name.clone())) {
                 self.subscriber_counts.add_subscriber((topic, name.clone()));
-                PubSubSubscription { pattern, after: after.unwrap_or(0) }
-            });
-            self.subscription_change_reply(topic, "subscribe", Some(name.clone()))
-        };
-        Ok(names.iter().zip(patterns).map(add).collect())
+                entry.insert(PubSubSubscription { pattern, after: after.unwrap_or(0) });
+            }
+            confirmations.push(self.subscription_change_reply(topic, "subscribe", Some(name.clone())));
+        }
+        Ok(confirmations)
     }
 
     /// Returns a log index that covers everything published so far, or `None` if there are no subscriptions.
@@ -127,7 +135,9 @@ impl PubSubSubscriptions {
         if names.is_empty() {
             return vec![self.subscription_change_reply(topic, "unsubscribe", None)];
         }
-        let remove = |name: Bytes| {
+
+        let mut confirmations = Vec::with_capacity(names.len());
+        for name in names {
             if self.topics.remove(&(topic, name.clone())).is_some() {
                 self.subscriber_counts.remove_subscriber((topic, name.clone()));
             }
@@ -136,9 +146,9 @@ impl PubSubSubscriptions {
                 self.events = None;
                 self.messages = None;
             }
-            self.subscription_change_reply(topic, "unsubscribe", Some(name))
-        };
-        names.into_iter().map(remove).collect()
+            confirmations.push(self.subscription_change_reply(topic, "unsubscribe", Some(name)));
+        }
+        confirmations
     }
 
     /// Returns the confirmation of a `subscribe` or `unsubscribe`, with the number of subscriptions that remain.
@@ -166,14 +176,15 @@ impl PubSubSubscriptions {
         &mut self,
         index: u64,
     ) -> Result<Option<PublishedMessages>, MissedMessages> {
-        for (watch, decode) in
-            [(&mut self.events, keyspace_events as DecodeFn), (&mut self.messages, published_messages)]
+        if let Some(watch) = &mut self.events
+            && let Some(event) = watch.next_until(index).await.transpose()
         {
-            if let Some(watch) = watch
-                && let Some(event) = watch.next_until(index).await.transpose()
-            {
-                return messages_of_event(event, decode).map(Some);
-            }
+            return messages_of_event(event, keyspace_events).map(Some);
+        }
+        if let Some(watch) = &mut self.messages
+            && let Some(event) = watch.next_until(index).await.transpose()
+        {
+            return messages_of_event(event, published_messages).map(Some);
         }
         Ok(None)
     }
@@ -181,19 +192,23 @@ impl PubSubSubscriptions {
     /// Returns what to send to the client for one message of the log entry at `index`: a push for each subscription
     /// that matches the channel, and that began before that entry.
     pub(super) fn pushes_for(&self, index: u64, [channel, payload]: &[Bytes; 2]) -> Vec<RespReply> {
-        let push = |((topic, own), PubSubSubscription { pattern, .. }): (
-            &(TopicKind, Bytes),
-            &PubSubSubscription,
-        )| {
-            let head = match topic {
-                TopicKind::Channel if own == channel => vec!["message".into()],
-                TopicKind::Pattern if pattern.matches(channel) => vec!["pmessage".into(), own.clone()],
-                TopicKind::Channel | TopicKind::Pattern => return None,
+        let mut pushes = Vec::new();
+        for ((topic, name), subscription) in &self.topics {
+            if index <= subscription.after {
+                continue;
+            }
+
+            let mut words: Vec<Bytes> = match topic {
+                TopicKind::Channel if name == channel => vec!["message".into()],
+                TopicKind::Pattern if subscription.pattern.matches(channel) => {
+                    vec!["pmessage".into(), name.clone()]
+                }
+                TopicKind::Channel | TopicKind::Pattern => continue,
             };
-            let args = head.into_iter().chain([channel.clone(), payload.clone()]);
-            Some(RespReply::Push(args.map(RespReply::Bulk).collect()))
-        };
-        self.topics.iter().filter(|(_, subscription)| subscription.after < index).filter_map(push).collect()
+            words.extend([channel.clone(), payload.clone()]);
+            pushes.push(RespReply::Push(words.into_iter().map(RespReply::Bulk).collect()));
+        }
+        pushes
     }
 }
 
@@ -229,8 +244,12 @@ fn messages_of_event(
 
 /// Returns the messages of `PUBLISH` in a change. The watch covers a prefix, so other keys are ignored.
 fn published_messages(change: &Change) -> Vec<[Bytes; 2]> {
-    let stored = change.now.iter().filter(|_| change.key == channels::PUBSUB_MESSAGES_KEY);
-    stored.flat_map(|now| channels::decode_pubsub_messages(&now.value)).collect()
+    match &change.now {
+        Some(now) if change.key == channels::PUBSUB_MESSAGES_KEY => {
+            channels::decode_pubsub_messages(&now.value).collect()
+        }
+        Some(_) | None => Vec::new(),
+    }
 }
 
 /// Returns the two keyspace events of a change: one on the key's channel, and one on the event's channel. The key that
@@ -245,28 +264,29 @@ fn keyspace_events(change: &Change) -> Vec<[Bytes; 2]> {
         None if change.expired => "expired",
         None => "del",
     });
-    [(KEYSPACE_CHANNEL_PREFIX, &change.key, &event), (KEYEVENT_CHANNEL_PREFIX, &event, &change.key)]
-        .map(|(family, name, payload)| [[family, name].concat().into(), payload.clone()])
-        .into()
+
+    let key_channel = Bytes::from([KEYSPACE_CHANNEL_PREFIX, &change.key[..]].concat());
+    let event_channel = Bytes::from([KEYEVENT_CHANNEL_PREFIX, &event[..]].concat());
+    vec![[key_channel, event], [event_channel, change.key.clone()]]
 }
 
 /// Returns whether a topic can match the channel of a keyspace event. `pattern` is `name` as a glob.
 fn may_match_keyspace_events(topic: TopicKind, name: &[u8], pattern: &Glob) -> bool {
-    let fits = |family: &[u8]| {
-        name.starts_with(family)
-            || topic == TopicKind::Pattern && family.starts_with(pattern.literal_prefix())
-    };
-    fits(KEYSPACE_CHANNEL_PREFIX) || fits(KEYEVENT_CHANNEL_PREFIX)
+    // A pattern such as `*` or `__key*` can match these channels without spelling out their prefix.
+    [KEYSPACE_CHANNEL_PREFIX, KEYEVENT_CHANNEL_PREFIX].into_iter().any(|prefix| {
+        name.starts_with(prefix)
+            || (topic == TopicKind::Pattern && prefix.starts_with(pattern.literal_prefix()))
+    })
 }
 
 /// Returns a topic's name as a glob. Rejects a name that is too long, or that asks for keyspace events which are never
 /// sent, such as those of another database.
 fn validate_subscription_pattern(topic: TopicKind, name: &Bytes) -> Result<Glob, ErrorReply> {
     let pattern = Glob::new(name)?;
-    match !channels::is_keyspace_channel(name) || may_match_keyspace_events(topic, name, &pattern) {
-        true => Ok(pattern),
-        false => Err(err_reply(
+    if channels::is_keyspace_channel(name) && !may_match_keyspace_events(topic, name, &pattern) {
+        return Err(err_reply(
             "raftmap's only keyspace events are __keyspace@0__:KEY and __keyevent@0__:set, del, expired",
-        )),
+        ));
     }
+    Ok(pattern)
 }

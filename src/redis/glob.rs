@@ -36,7 +36,6 @@ impl Glob {
 
     /// Returns whether the pattern matches all of `text`.
     pub(super) fn matches(&self, mut text: &[u8]) -> bool {
-        // Backtrack only to the latest star, letting it consume one more byte.
         let mut pattern = &self.0[..];
 
         // The latest star: the pattern after it, and the text after what it has consumed so far. Only this star is ever
@@ -50,17 +49,17 @@ impl Glob {
                 continue;
             }
 
-            let [byte, behind @ ..] = text else { return pattern.is_empty() };
+            let [byte, later_text @ ..] = text else { return pattern.is_empty() };
             match (match_glob_byte(pattern, *byte), star) {
                 (Some(rest), _) => {
                     pattern = rest;
-                    text = behind;
+                    text = later_text;
                 }
                 // After a mismatch, let the star consume one more byte, and try again from there.
-                (None, Some((rest, [_, again @ ..]))) => {
+                (None, Some((rest, [_, retry_text @ ..]))) => {
                     pattern = rest;
-                    text = again;
-                    star = Some((rest, again));
+                    text = retry_text;
+                    star = Some((rest, retry_text));
                 }
                 (None, _) => return false,
             }
@@ -74,11 +73,11 @@ fn match_glob_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
         [] => return None,
         [b'?', rest @ ..] => (true, rest),
         [b'[', b'^', rest @ ..] => {
-            let (is_among, rest) = match_glob_class(rest, byte);
-            (!is_among, rest)
+            let (is_listed, rest) = match_glob_class(rest, byte);
+            (!is_listed, rest)
         }
         [b'[', rest @ ..] => match_glob_class(rest, byte),
-        [b'\\', own, rest @ ..] | [own, rest @ ..] => (*own == byte, rest),
+        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (*literal == byte, rest),
     };
     fits.then_some(rest)
 }
@@ -86,16 +85,17 @@ fn match_glob_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
 /// Matches `byte` against a class. `pattern` starts after the opening `[` or `[^`. Returns whether the class lists the
 /// byte, and the pattern after the closing `]`. An unclosed class ends with the pattern.
 fn match_glob_class(mut pattern: &[u8], byte: u8) -> (bool, &[u8]) {
-    let mut is_among = false;
+    let mut is_listed = false;
     loop {
         // Each member is a range, whose bounds may come in either order. A single byte is both bounds.
-        let (one, other, rest) = match pattern {
-            [b']', rest @ ..] | rest @ [] => return (is_among, rest),
-            [b'\\', own, rest @ ..] => (own, own, rest),
-            [one, b'-', other, rest @ ..] => (one, other, rest),
-            [own, rest @ ..] => (own, own, rest),
+        let (from, to, rest) = match pattern {
+            [b']', rest @ ..] | rest @ [] => return (is_listed, rest),
+            [b'\\', literal, rest @ ..] => (literal, literal, rest),
+            [from, b'-', to, rest @ ..] => (from, to, rest),
+            [literal, rest @ ..] => (literal, literal, rest),
         };
-        is_among |= (one.min(other)..=one.max(other)).contains(&&byte);
+
+        is_listed |= (from.min(to)..=from.max(to)).contains(&&byte);
         pattern = rest;
     }
 }

@@ -7,7 +7,7 @@
 //! A check is a ReadIndex request, which succeeds only if a quorum confirms the leader.
 
 use std::convert::Infallible;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
@@ -44,15 +44,23 @@ impl QuorumHealth {
     }
 
     /// Succeeds if a quorum has recently confirmed a leader, or confirms one now. If there is no leader, waits for an
-    /// election until `end`.
-    pub(super) async fn confirm_quorum(&self, end: Instant) -> crate::Result<()> {
-        let confirmed = || self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
+    /// election until `reply_by`.
+    pub(super) async fn confirm_quorum(&self, reply_by: Instant) -> crate::Result<()> {
         let now = Instant::now();
-        if confirmed().is_none_or(|at| now > at + QUORUM_CONFIRMATION_CACHE_TIME) {
-            self.clerk.with_deadline(end - now).read_index().await?;
-            *confirmed() = Some(now);
+        let confirmed = *self.lock_confirmed();
+        if let Some(at) = confirmed
+            && now <= at + QUORUM_CONFIRMATION_CACHE_TIME
+        {
+            return Ok(());
         }
+
+        self.clerk.with_deadline(reply_by - now).read_index().await?;
+        *self.lock_confirmed() = Some(now);
         Ok(())
+    }
+
+    fn lock_confirmed(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.confirmed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Asks [`monitor_quorum`](Self::monitor_quorum) to check the quorum now.
@@ -68,9 +76,10 @@ impl QuorumHealth {
         deadline: Duration,
     ) -> Infallible {
         loop {
-            match subscriber_counts.is_empty() {
-                true => self.check_requested.notified().await,
-                false => drop(timeout(QUORUM_CHECK_INTERVAL, self.check_requested.notified()).await),
+            if subscriber_counts.is_empty() {
+                self.check_requested.notified().await;
+            } else {
+                _ = timeout(QUORUM_CHECK_INTERVAL, self.check_requested.notified()).await;
             }
 
             let begun = Instant::now();

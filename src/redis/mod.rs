@@ -1,8 +1,9 @@
-//! A listener for the Redis protocol, so that every language has a client. It supports **strings only**: no lists, hashes, sets
-//! or streams. Lua scripts need the feature `redis-scripts`. Each command is linearizable on any node, and a write is
-//! acknowledged once a quorum has it on disk.
+//! A listener for the Redis protocol, so that every language has a client. It supports **strings only**: no lists,
+//! hashes, sets or streams. Lua scripts need the feature `redis-scripts`. Each command is linearizable on any node, and
+//! a write is acknowledged once a quorum has it on disk.
 //!
-//! Exactly-once semantics do not extend to this protocol: a command that a client resends after a timeout may be applied twice.
+//! Exactly-once semantics do not extend to this protocol: a command that a client resends after a timeout may be
+//! applied twice.
 //!
 //! ```
 //! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -60,9 +61,9 @@
 //!
 //! # Scripts
 //!
-//! A script that reads a key which it has not declared runs again. For example, `redis.call('get', 'limit')` returns nothing in
-//! the first run, which is discarded; the member then reads `limit`, and runs the script again. A renewal of a TTL by a Rust
-//! client does not count as a change of a key.
+//! A script that reads a key which it has not declared runs again. For example, `redis.call('get', 'limit')` returns
+//! nothing in the first run, which is discarded; the member then reads `limit`, and runs the script again. A renewal of
+//! a TTL by a Rust client does not count as a change of a key.
 //!
 //! Scripts and commands that wait for a common key at a member run one after another, and share a read and a commit.
 //! Their writes get one version, and watches and keyspace events show only the last value. The removal of a key never
@@ -89,16 +90,16 @@
 //!
 //! ## Isolation
 //!
-//! No script can see or change what another has left, even after an error or a stop. Each run has its own globals, libraries and
-//! metatable of strings. A script may change them, for example with `string.trim = ...`, and the changes end with the run.
-//! Assigning to a new global is an error, as in Redis.
+//! No script can see or change what another has left, even after an error or a stop. Each run has its own globals,
+//! libraries and metatable of strings. A script may change them, for example with `string.trim = ...`, and the changes
+//! end with the run. Assigning to a new global is an error, as in Redis.
 //!
-//! `math.random` is unpredictable in each run. After `math.randomseed` it gives the sequence of POSIX's `lrand48`, on every
-//! member, until the run ends.
+//! `math.random` is unpredictable in each run. After `math.randomseed` it gives the sequence of POSIX's `lrand48`, on
+//! every member, until the run ends.
 //!
-//! A listener has up to four threads for scripts. They start on demand and end with the listener. Each keeps a Lua state of at
-//! most 1 MiB, with its latest compiled scripts. A script that fills this state, garbage included, starts again in a new state
-//! with the whole limit on memory. Both runs count as its processor time.
+//! A listener has up to four threads for scripts. They start on demand and end with the listener. Each keeps a Lua
+//! state of at most 1 MiB, with its latest compiled scripts. A script that fills this state, garbage included, starts
+//! again in a new state with the whole limit on memory. Both runs count as its processor time.
 //!
 //! ## JSON
 //!
@@ -111,7 +112,8 @@
 //! | a table whose keys are all positive integers | an array, with `null` for gaps; an error if it is longer than 10 and more than half empty |
 //! | any other table | an object; an empty table is `{}`, also one that was decoded from `[]` |
 //!
-//! Settings such as `cjson.encode_sparse_array(true)` last until the script ends, whereas Redis keeps them for later scripts.
+//! Settings such as `cjson.encode_sparse_array(true)` last until the script ends, whereas Redis keeps them for later
+//! scripts.
 
 // The listener is an ordinary client of the map: it translates Redis commands into calls of a `Clerk`. A command passes
 // through these modules:
@@ -220,7 +222,8 @@ struct RedisServerState {
     advertised: Option<HostAndPort>,
 }
 
-/// Serves the keys of `clerk` on the current Tokio runtime: all of a node's keys, or those [`within`](Clerk::within) a prefix.
+/// Serves the keys of `clerk` on the current Tokio runtime: all of a node's keys, or those [`within`](Clerk::within) a
+/// prefix.
 ///
 /// # Errors
 /// See [`ListenError`].
@@ -238,9 +241,9 @@ pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, Listen
         advertised: options.advertise.as_ref().and_then(HostAndPort::from_address),
     };
 
-    let unbound = |source| ListenError::Bind { address: options.address, source };
-    let socket = ParentOnly::open_async(TcpListener::bind(options.address)).await.map_err(unbound)?;
-    let address = socket.local_addr().map_err(unbound)?;
+    let bind_error = |source| ListenError::Bind { address: options.address, source };
+    let socket = ParentOnly::open_async(TcpListener::bind(options.address)).await.map_err(bind_error)?;
+    let address = socket.local_addr().map_err(bind_error)?;
 
     let server = Arc::new(server);
 
@@ -309,15 +312,20 @@ async fn serve_connection(
     let served = async {
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;
-        let own = server.advertised.clone().unwrap_or(stream.local_addr()?.into());
+        let own_address = server.advertised.clone().unwrap_or(stream.local_addr()?.into());
         let stream: Pin<Box<dyn connection::ClientStream>> = match &server.access.tls {
             Some(tls) => Box::pin(tokio::time::timeout(LOGIN_TIMEOUT, tls.accept(stream)).await??),
             None => Box::pin(stream),
         };
 
         let cut_off = server.health.wait_until_quorum_lost(opened);
-        connection::serve_redis_session(stream, RedisSession::new(server.clone(), id, own), permit, cut_off)
-            .await
+        connection::serve_redis_session(
+            stream,
+            RedisSession::new(server.clone(), id, own_address),
+            permit,
+            cut_off,
+        )
+        .await
     };
 
     let ended = tokio::select! {

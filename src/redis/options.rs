@@ -18,13 +18,20 @@ use super::database::RedisDatabase;
 use super::store;
 use crate::Address;
 
-/// The listener's address and access control. A non-loopback address requires TLS, plus a password or client certificates.
+/// The longest password.
+const PASSWORD_BYTES_MAX: usize = 1_024;
+/// The most bytes that are read from a password file, which may be a device or a pipe without an end.
+const PASSWORD_FILE_BYTES_MAX: u64 = 4_096;
+
+/// The listener's address and access control. A non-loopback address requires TLS, plus a password or client
+/// certificates.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
     /// The TCP address to listen on.
     pub address: SocketAddr,
-    /// A directory with `cert.pem` and `key.pem`. If it also has a `ca.pem`, clients need a certificate from that CA (mTLS).
+    /// A directory with `cert.pem` and `key.pem`. If it also has a `ca.pem`, clients need a certificate from that CA
+    /// (mTLS).
     pub tls: Option<PathBuf>,
     /// A file whose first line is the password of the user `default`. It may be a pipe.
     pub password_file: Option<PathBuf>,
@@ -53,7 +60,8 @@ pub struct Options {
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum ListenError {
-    /// Any host that reaches the address could read and change the whole map. Configure TLS, and a password or a client CA.
+    /// Any host that reaches the address could read and change the whole map. Configure TLS, and a password or a client
+    /// CA.
     #[error(
         "{address} is not on loopback: the Redis protocol needs TLS there, and a password file or a ca.pem for clients"
     )]
@@ -125,18 +133,27 @@ impl Options {
     /// Loads the TLS files and the password, and checks that an address outside loopback is protected.
     pub(super) fn load_access_control(&self) -> Result<Credentials, ListenError> {
         let tls = self.tls.as_deref().map(TcpTls::load).transpose()?;
-        let read = |path: &Path| self.read_password(path).map_err(|source| password_error(path, source));
-        let password = self.password_file.as_deref().map(read).transpose()?;
-        let is_protected = tls.as_ref().is_some_and(|tls| tls.checks_clients() || password.is_some());
-        match is_protected || is_loopback(self.address) {
-            true => Ok(Credentials { tls, password }),
-            false => Err(ListenError::Unprotected { address: self.address }),
+        let password = match &self.password_file {
+            Some(path) => Some(self.read_password(path).map_err(|source| password_error(path, source))?),
+            None => None,
+        };
+
+        let is_protected = match &tls {
+            Some(tls) => tls.checks_clients() || password.is_some(),
+            None => false,
+        };
+        if is_protected || is_loopback(self.address) {
+            Ok(Credentials { tls, password })
+        } else {
+            Err(ListenError::Unprotected { address: self.address })
         }
     }
 
     /// Returns the hashes of the password at `path`. A pipe is read only once, and its password is remembered.
     fn read_password(&self, path: &Path) -> io::Result<[blake3::Hash; 2]> {
-        if let Some((_, hashes)) = self.piped_password.get().filter(|(pipe, _)| pipe == path) {
+        if let Some((pipe, hashes)) = self.piped_password.get()
+            && pipe == path
+        {
             return Ok(hashes.0);
         }
 
@@ -173,7 +190,8 @@ impl std::fmt::Debug for PasswordHashes {
 /// Reads the password from the first line of a file. Returns its hash as written, and with whitespace trimmed.
 fn read_password_hashes(path: &Path) -> io::Result<[blake3::Hash; 2]> {
     let mut text = String::new();
-    io::BufReader::new(ParentOnly::adopt(std::fs::File::open(path)?).take(4_096)).read_line(&mut text)?;
+    io::BufReader::new(ParentOnly::adopt(std::fs::File::open(path)?).take(PASSWORD_FILE_BYTES_MAX))
+        .read_line(&mut text)?;
 
     // Some editors put a byte order mark at the start of a file.
     match text.trim_start_matches('\u{feff}').lines().next() {
@@ -181,8 +199,8 @@ fn read_password_hashes(path: &Path) -> io::Result<[blake3::Hash; 2]> {
         Some(line) if line.starts_with("-----BEGIN ") && line.trim_end().ends_with("-----") => Err(
             io::Error::other("it holds a key or a certificate; name a file whose first line is the password"),
         ),
-        Some(line) if line.len() <= 1_024 && !line.trim().is_empty() => {
-            Ok([line, line.trim()].map(|arg| blake3::hash(arg.as_bytes())))
+        Some(line) if line.len() <= PASSWORD_BYTES_MAX && !line.trim().is_empty() => {
+            Ok([line, line.trim()].map(|form| blake3::hash(form.as_bytes())))
         }
         Some(_) | None => Err(io::Error::other("its first line must have 1 to 1,024 bytes")),
     }

@@ -28,7 +28,7 @@ struct KeyQueue<T> {
     /// One entry for each claim of a key: first those of the running batch, then those of the items that came later.
     claimed: Vec<Bytes>,
     /// How many entries at the start of `claimed` belong to the running batch.
-    taken: usize,
+    batch_claims: usize,
 }
 
 /// The queues that exist now, and the keys that they have claimed.
@@ -37,12 +37,12 @@ pub(super) struct KeyQueues<T> {
     /// For each claimed key, the queue that has claimed it and the number of that queue's claims.
     by_key: BTreeMap<Bytes, (KeyQueueId, usize)>,
     /// A number that no queue has had as its id.
-    next: u64,
+    next_id: u64,
 }
 
 impl<T> Default for KeyQueues<T> {
     fn default() -> Self {
-        Self { queues: BTreeMap::new(), by_key: BTreeMap::new(), next: 0 }
+        Self { queues: BTreeMap::new(), by_key: BTreeMap::new(), next_id: 0 }
     }
 }
 
@@ -50,11 +50,15 @@ impl<T> KeyQueues<T> {
     /// Adds an item to the queue that has claimed one of its keys, or else to a new queue. Returns the queue's id only
     /// if the queue is new: the caller must then start a task for it.
     pub(super) fn push(&mut self, item: T, keys: Vec<Bytes>) -> Option<KeyQueueId> {
-        let found = keys.iter().find_map(|key| Some(self.by_key.get(key)?.0));
-        let id = found.unwrap_or(KeyQueueId(self.next));
-        self.next += 1;
-        let queue =
-            self.queues.entry(id).or_insert(KeyQueue { waiting: Vec::new(), claimed: Vec::new(), taken: 0 });
+        let existing = keys.iter().find_map(|key| Some(self.by_key.get(key)?.0));
+        let id = existing.unwrap_or(KeyQueueId(self.next_id));
+        self.next_id += 1;
+
+        let queue = self.queues.entry(id).or_insert(KeyQueue {
+            waiting: Vec::new(),
+            claimed: Vec::new(),
+            batch_claims: 0,
+        });
         queue.waiting.push(item);
 
         // Claim each key, unless another queue has claimed it already.
@@ -65,7 +69,8 @@ impl<T> KeyQueues<T> {
                 queue.claimed.push(key);
             }
         }
-        found.is_none().then_some(id)
+
+        if existing.is_some() { None } else { Some(id) }
     }
 
     /// Takes the waiting items that `wanted` selects, so that they join the running batch. Their keys stay claimed
@@ -75,10 +80,8 @@ impl<T> KeyQueues<T> {
         id: KeyQueueId,
         wanted: impl FnMut(&mut T) -> bool,
     ) -> Vec<T> {
-        self.queues
-            .get_mut(&id)
-            .map(|queue| queue.waiting.extract_if(.., wanted).collect())
-            .unwrap_or_default()
+        let Some(queue) = self.queues.get_mut(&id) else { return Vec::new() };
+        queue.waiting.extract_if(.., wanted).collect()
     }
 
     /// Finishes the running batch, and takes all waiting items as the next batch. Returns `None` if no item waits,
@@ -87,7 +90,7 @@ impl<T> KeyQueues<T> {
         let queue = self.queues.get_mut(&id)?;
 
         // Release the claims of the finished batch, or all claims if the queue is about to end.
-        let finished = if queue.waiting.is_empty() { queue.claimed.len() } else { queue.taken };
+        let finished = if queue.waiting.is_empty() { queue.claimed.len() } else { queue.batch_claims };
         for key in queue.claimed.drain(..finished) {
             match self.by_key.get_mut(&key) {
                 Some((_, claims @ 2..)) => *claims -= 1,
@@ -95,12 +98,13 @@ impl<T> KeyQueues<T> {
             }
         }
 
-        queue.taken = queue.claimed.len();
+        queue.batch_claims = queue.claimed.len();
         let items = std::mem::take(&mut queue.waiting);
         if items.is_empty() {
             self.queues.remove(&id);
+            return None;
         }
-        Some(items).filter(|items| !items.is_empty())
+        Some(items)
     }
 }
 

@@ -18,6 +18,8 @@ use super::reply::{ErrorReply, not_an_integer_error};
 pub const ARG_OVERHEAD_BYTES: usize = 32;
 /// The longest line: an inline command, or a length header.
 const RESP_LINE_BYTES_MAX: usize = 64 << 10;
+/// The most bytes of a word that are compared with a keyword, or quoted in an error.
+const KEYWORD_BYTES_MAX: usize = 64;
 
 /// A protocol error, after which the rest of the connection's input cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,49 +58,67 @@ impl RespParser {
 
         // Each iteration consumes one line. An empty command is skipped.
         while self.missing > 0 || self.args.is_empty() {
-            let Some(end) = input.iter().take(line_max).position(|byte| *byte == b'\n') else {
-                return if input.len() < line_max {
-                    Ok(None)
-                } else {
-                    Err(RespProtocolError("too big inline request"))
-                };
+            let Some(line_end) = input.iter().take(line_max).position(|byte| *byte == b'\n') else {
+                if input.len() < line_max {
+                    return Ok(None);
+                }
+                return Err(RespProtocolError("too big inline request"));
             };
-            let line = input[..end].strip_suffix(b"\r").unwrap_or(&input[..end]);
-            let mut taken = end + 1;
+            let line = input[..line_end].strip_suffix(b"\r").unwrap_or(&input[..line_end]);
+            let mut consumed = line_end + 1;
 
             match (self.missing, line) {
-                (0, [b'*', count @ ..]) => {
-                    let count = parse_canonical_integer(count)
-                        .ok_or(RespProtocolError("invalid multibulk length"))?;
-                    self.missing = usize::try_from(count).unwrap_or(0);
-                    self.bytes = Some(self.missing.saturating_mul(ARG_OVERHEAD_BYTES))
-                        .filter(|bytes| *bytes <= bytes_max)
-                        .ok_or(COMMAND_TOO_LONG_ERROR)?;
-                }
-                (0, typed) => {
-                    self.args = split_inline_command(typed)
+                (0, [b'*', count @ ..]) => self.begin_array(count, bytes_max)?,
+                (0, inline) => {
+                    self.args = split_inline_command(inline)
                         .ok_or(RespProtocolError("unbalanced quotes in request"))?
                 }
                 (_, [b'$', length @ ..]) => {
-                    let length =
-                        parse_canonical_integer(length).and_then(|length| usize::try_from(length).ok());
-                    let length = length.ok_or(RespProtocolError("invalid bulk length"))?;
-                    if length > bytes_max.saturating_sub(self.bytes) {
-                        return Err(COMMAND_TOO_LONG_ERROR);
-                    }
-                    let Some(arg) = input.get(taken..taken + length + 2) else { return Ok(None) };
-                    let arg = arg
+                    // The length's line stays in the input until the whole word and its CRLF have arrived.
+                    let length = self.parse_word_length(length, bytes_max)?;
+                    let word_end = consumed + length + b"\r\n".len();
+                    let Some(word) = input.get(consumed..word_end) else { return Ok(None) };
+                    let word = word
                         .strip_suffix(b"\r\n")
                         .ok_or(RespProtocolError("a word is longer than its length"))?;
-                    self.args.push(Bytes::copy_from_slice(arg));
-                    (self.missing, self.bytes, taken) =
-                        (self.missing - 1, self.bytes + length, taken + length + 2);
+
+                    self.args.push(Bytes::copy_from_slice(word));
+                    self.missing -= 1;
+                    self.bytes += length;
+                    consumed = word_end;
                 }
                 (_, _) => return Err(RespProtocolError("expected '$'")),
             }
-            input.advance(taken);
+
+            input.advance(consumed);
         }
+
         Ok(Some(std::mem::take(&mut self.args)))
+    }
+
+    /// Begins a command whose number of words is given by the digits `count`. A negative number counts as 0.
+    #[inline]
+    fn begin_array(&mut self, count: &[u8], bytes_max: usize) -> Result<(), RespProtocolError> {
+        let count = parse_canonical_integer(count).ok_or(RespProtocolError("invalid multibulk length"))?;
+        self.missing = usize::try_from(count).unwrap_or(0);
+
+        let overhead = self.missing.saturating_mul(ARG_OVERHEAD_BYTES);
+        if overhead > bytes_max {
+            return Err(COMMAND_TOO_LONG_ERROR);
+        }
+        self.bytes = overhead;
+        Ok(())
+    }
+
+    /// Parses the declared length of a word, and checks that the command stays within `bytes_max` with that word.
+    #[inline]
+    fn parse_word_length(&self, digits: &[u8], bytes_max: usize) -> Result<usize, RespProtocolError> {
+        let length = parse_canonical_integer(digits).and_then(|length| usize::try_from(length).ok());
+        let length = length.ok_or(RespProtocolError("invalid bulk length"))?;
+        if length > bytes_max.saturating_sub(self.bytes) {
+            return Err(COMMAND_TOO_LONG_ERROR);
+        }
+        Ok(length)
     }
 }
 
@@ -143,7 +163,9 @@ fn read_quoted_arg(quote: u8, mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     loop {
         let byte;
         (byte, line) = match (quote, line) {
-            (b'"', [b'\\', b'x', high, low, rest @ ..]) if digit(high).and(digit(low)).is_some() => {
+            (b'"', [b'\\', b'x', high, low, rest @ ..])
+                if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
+            {
                 ((digit(high)? * 16 + digit(low)?) as u8, rest)
             }
             (b'"', [b'\\', b'n', rest @ ..]) => (b'\n', rest),
@@ -153,7 +175,8 @@ fn read_quoted_arg(quote: u8, mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
             (b'"', [b'\\', b'b', rest @ ..]) => (0x08, rest),
             (_, [b'\\', byte, rest @ ..]) if quote == b'"' || *byte == quote => (*byte, rest),
             (_, [byte, rest @ ..]) if *byte == quote => {
-                return rest.first().is_none_or(u8::is_ascii_whitespace).then_some((arg, rest));
+                let ends_word = rest.first().is_none_or(u8::is_ascii_whitespace);
+                return ends_word.then_some((arg, rest));
             }
             (_, [byte, rest @ ..]) => (*byte, rest),
             (_, []) => return None,
@@ -176,5 +199,5 @@ pub(super) fn parse_integer_arg(arg: &[u8]) -> Result<i64, ErrorReply> {
 /// Returns the first 64 bytes of a client's word in upper case, to compare it with a keyword or to quote it in an
 /// error.
 pub(super) fn upper_case_arg(arg: &[u8]) -> String {
-    String::from_utf8_lossy(arg.get(..64).unwrap_or(arg)).to_ascii_uppercase()
+    String::from_utf8_lossy(arg.get(..KEYWORD_BYTES_MAX).unwrap_or(arg)).to_ascii_uppercase()
 }

@@ -18,7 +18,7 @@
 //!
 //! Three clients send `APPEND k x` at nearly the same time.
 //!
-//! 1. [`CommandBatcher::execute`] evaluates each job on an empty draft, which shows that the job needs `k`.
+//! 1. [`RoundRunner::execute`] evaluates each job on an empty draft, which shows that the job needs `k`.
 //! 2. The first job starts a queue for `k` (see [`KeyQueues`]), whose task runs a round with that job.
 //! 3. The other two jobs arrive during that round, and wait in the queue.
 //! 4. The second round reads `k` once, evaluates both jobs in order, and commits both appends in one transaction.
@@ -39,13 +39,15 @@ use super::database::RedisDatabase;
 use super::draft::{EvaluateFn, TransactionDraft};
 use super::queues::{KeyQueueId, KeyQueues};
 use super::reply::RespReply;
-use crate::{Clerk, Error, Result, Transacted, Turn};
+use crate::{Clerk, Error, Result, Transacted, Turn, WithTtl};
 
 /// The least time before a job's deadline in which a commit is still started. A commit that times out has an unknown
 /// outcome, which is less useful to the client than a definite failure.
 pub(super) const TIME_LEFT_TO_COMMIT_MIN: Duration = Duration::from_millis(300);
 /// The most jobs in one round.
-const ROUND_COMMANDS_MAX: usize = 256;
+const ROUND_JOBS_MAX: usize = 256;
+/// The most keys that the jobs of one round are known to read. A job with more keys gets a round of its own.
+const ROUND_KEYS_MAX: usize = 256;
 /// How long a round evaluates jobs before it leaves the remaining jobs for the next round.
 const ROUND_TIME_MAX: Duration = Duration::from_millis(50);
 /// How long a key stays hot after a conflict.
@@ -71,40 +73,79 @@ struct AtomicCommands {
 }
 
 /// A job that waits for its result.
-struct QueuedCommands {
+struct Job {
     work: Arc<AtomicCommands>,
     /// The keys that the job is known to read. The set grows as evaluations find missing keys.
     keys: BTreeSet<Bytes>,
     /// The time by which the client must have its reply.
-    end: Instant,
+    reply_by: Instant,
     /// Receives the job's result.
     done: oneshot::Sender<Result<Replies>>,
 }
 
+/// The result of each of a round's first jobs, in order. A job whose entry is `None`, or that has no entry, is left for
+/// the next round.
+type JobResults = Vec<Option<Result<Replies>>>;
+
 /// How a round has ended.
-enum AttemptOutcome {
-    /// For each of its first jobs the result, or `None` if the job is left for the next round.
-    Done(Vec<Option<Result<Replies>>>),
-    /// Nothing was applied: this key has changed, this long after the read began.
-    Conflict(Option<Bytes>, Duration),
+enum RoundOutcome {
+    /// The results are final: the round has committed, or had nothing to commit.
+    Done(JobResults),
+    /// Nothing was applied, because a key has changed.
+    Conflict {
+        /// The key that has changed, if it is known.
+        key: Option<Bytes>,
+        /// The time from the start of the read to the conflict, from which the length of the next turn is derived.
+        took: Duration,
+    },
     /// Nothing was applied, because at least one job has too little time left.
     Late,
 }
 
+/// What the evaluation of one job on a draft has shown.
+enum Evaluated {
+    /// The job has this result, provided that the draft commits.
+    Finished(Result<Replies>),
+    /// The job must be evaluated again once these keys are read.
+    MissingKeys(BTreeSet<Bytes>),
+    /// The job must wait for the next round. It would remove a key that an earlier job of this round stores, or the
+    /// reverse, and watches would then never see the earlier write.
+    Deferred,
+}
+
+/// A round whose jobs have been evaluated, but whose writes have not been committed.
+struct EvaluatedRound {
+    draft: TransactionDraft,
+    results: JobResults,
+    /// The keys that were read, in the order of the draft's conditions.
+    keys: Vec<Bytes>,
+    /// Whether the values came from a linearizable read. The values that come with a turn are only the leader's view,
+    /// which no quorum has confirmed.
+    is_confirmed: bool,
+}
+
+/// What is remembered about a key after a conflict.
+struct HotKey {
+    /// The time at which the key stops being hot.
+    until: Instant,
+    /// The length of the turns to ask for.
+    turn_length: Duration,
+}
+
 /// Runs the rounds of one database, for all connections.
-pub(super) struct CommandBatcher {
+pub(super) struct RoundRunner {
     /// A clerk without the database's prefix, because a transaction may also publish, which writes a key of database 0.
     root: Clerk,
     database: Arc<RedisDatabase>,
     /// `None` if scripts are turned off.
     scripts: Option<Arc<LuaScriptEngine>>,
     /// The jobs that wait for a round, grouped by their keys.
-    waiting: Mutex<KeyQueues<QueuedCommands>>,
-    /// Until when each key is hot, and the length of its turns.
-    hot: Mutex<BTreeMap<Bytes, (Instant, Duration)>>,
+    waiting: Mutex<KeyQueues<Job>>,
+    /// The keys that have recently had a conflict.
+    hot: Mutex<BTreeMap<Bytes, HotKey>>,
 }
 
-impl CommandBatcher {
+impl RoundRunner {
     pub(super) fn new(
         root: Clerk,
         database: Arc<RedisDatabase>,
@@ -118,51 +159,44 @@ impl CommandBatcher {
     }
 
     /// Executes `commands` atomically as one job, provided that the `watched` keys still have their versions. The
-    /// client must have its reply by `end`.
+    /// client must have its reply by `reply_by`.
     ///
-    /// If `bound` is given, the job runs only in the cluster that this clerk is pinned to, and otherwise fails with
+    /// If `pinned` is given, the job runs only in the cluster that this clerk is pinned to, and otherwise fails with
     /// [`Error::ClusterChanged`].
     pub(super) async fn execute(
         self: &Arc<Self>,
-        bound: Option<&Clerk>,
+        pinned: Option<&Clerk>,
         commands: &[RedisCommand],
         watched: &BTreeMap<Bytes, u64>,
-        end: Instant,
+        reply_by: Instant,
     ) -> Result<Replies> {
         let (done, result) = oneshot::channel();
-        let scripts = commands.iter().filter(|command| matches!(command.kind, RedisCommandKind::Eval));
-        let keys = scripts
-            .flat_map(|script| script.keys().unwrap_or_default())
-            .filter(|key| !key.is_empty())
-            .collect();
+        let keys = keys_declared_by_scripts(commands);
         let work = Arc::new(AtomicCommands {
             commands: commands.to_vec(),
             watched: watched.clone(),
-            cluster: bound.map(Clerk::cluster_changes),
+            cluster: pinned.map(Clerk::cluster_changes),
         });
-        let mut jobs = vec![QueuedCommands { work, keys, end, done }];
-        let clerk = bound.cloned().unwrap_or_else(|| self.root.with_one_cluster());
+        let mut jobs = vec![Job { work, keys, reply_by, done }];
+        let clerk = pinned.cloned().unwrap_or_else(|| self.root.with_one_cluster());
 
         // Only scripts declare their keys. For other commands, a round that reads nothing finds out which keys they
         // need. If they need none, as with `MSET`, that round also commits them.
         if jobs.iter().all(|job| job.keys.is_empty()) {
-            let AttemptOutcome::Done(mut results) = self.attempt_batch(&clerk, &mut jobs, None, None).await?
-            else {
-                return Err(too_late_error());
-            };
+            let outcome = self.run_round(&clerk, &mut jobs, None, None).await?;
+            let RoundOutcome::Done(mut results) = outcome else { return Err(too_late_error()) };
             if let Some(result) = results.pop().flatten() {
                 return result;
             }
         }
 
         // A job that only reads cannot conflict, and so needs no queue.
-        match jobs.iter().any(may_write) {
-            true => {
-                for job in jobs {
-                    self.enqueue(job);
-                }
+        if jobs.iter().any(may_write) {
+            for job in jobs {
+                self.enqueue(job);
             }
-            false => self.attempt_batches_until_done(&clerk, jobs.into(), None).await,
+        } else {
+            self.run_rounds_until_done(&clerk, jobs.into(), None).await;
         }
 
         result.await.unwrap_or(Err(Error::RuntimeEnded))
@@ -170,215 +204,240 @@ impl CommandBatcher {
 
     /// Adds a job to the queue of its keys. A new queue gets a task of its own, because the queue's rounds serve other
     /// connections too, and must outlast the connection that began them.
-    fn enqueue(self: &Arc<Self>, job: QueuedCommands) {
+    fn enqueue(self: &Arc<Self>, job: Job) {
         let keys = job.keys.iter().cloned().collect();
         let Some(queue) = lock(&self.waiting).push(job, keys) else { return };
 
-        let rounds = self.clone();
+        let runner = self.clone();
         tokio::spawn(async move {
-            let next = || lock(&rounds.waiting).take_next_batch(queue);
-            while let Some(jobs) = next() {
-                rounds
-                    .attempt_batches_until_done(&rounds.root.with_one_cluster(), jobs.into(), Some(queue))
-                    .await;
+            while let Some(jobs) = runner.take_next_jobs(queue) {
+                let clerk = runner.root.with_one_cluster();
+                runner.run_rounds_until_done(&clerk, jobs.into(), Some(queue)).await;
             }
         });
     }
 
-    /// Returns the length of the turn to ask for if a job that may write needs a hot key, or else `None`.
-    fn hot_key_reservation_time(&self, jobs: &VecDeque<QueuedCommands>) -> Option<Duration> {
-        let (hot, now) = (lock(&self.hot), Instant::now());
+    /// Takes the jobs that wait in `queue`. Returns `None` if there are none, which ends the queue.
+    fn take_next_jobs(&self, queue: KeyQueueId) -> Option<Vec<Job>> {
+        lock(&self.waiting).take_next_batch(queue)
+    }
 
-        let mut keys = jobs.iter().filter(|job| may_write(job)).flat_map(|job| &job.keys);
-        keys.find_map(|key| hot.get(key).filter(|(until, _)| now < *until)).map(|(_, length)| *length)
+    /// Returns the length of the turn to ask for if a job that may write needs a hot key, or else `None`.
+    fn turn_length_for_hot_keys(&self, jobs: &VecDeque<Job>) -> Option<Duration> {
+        let hot = lock(&self.hot);
+        let now = Instant::now();
+
+        for key in jobs.iter().filter(|job| may_write(job)).flat_map(|job| &job.keys) {
+            if let Some(hot_key) = hot.get(key)
+                && now < hot_key.until
+            {
+                return Some(hot_key.turn_length);
+            }
+        }
+        None
     }
 
     /// Makes `key` hot, with turns of the given length, unless too many keys are hot already.
-    fn mark_key_hot(&self, key: Bytes, length: Duration) {
-        let (mut hot, now) = (lock(&self.hot), Instant::now());
-        hot.retain(|_, (until, _)| now < *until);
+    fn mark_key_hot(&self, key: Bytes, turn_length: Duration) {
+        let mut hot = lock(&self.hot);
+        let now = Instant::now();
+
+        hot.retain(|_, hot_key| now < hot_key.until);
         if hot.len() < HOT_KEYS_MAX {
-            hot.insert(key, (now + HOT_KEY_DURATION, length));
+            hot.insert(key, HotKey { until: now + HOT_KEY_DURATION, turn_length });
         }
     }
 
     /// Runs rounds until each of `jobs` has been sent its result. `clerk` is pinned to one cluster. `queue` is the
     /// queue that the jobs came from, if any.
-    async fn attempt_batches_until_done(
-        &self,
-        clerk: &Clerk,
-        jobs: VecDeque<QueuedCommands>,
-        queue: Option<KeyQueueId>,
-    ) {
-        let is_here =
-            |job: &QueuedCommands| job.work.cluster.is_none_or(|cluster| cluster == clerk.cluster_changes());
-        let (mut jobs, of_other_cluster): (VecDeque<QueuedCommands>, VecDeque<QueuedCommands>) =
-            jobs.into_iter().partition(is_here);
-        for job in of_other_cluster {
-            _ = job.done.send(Err(Error::ClusterChanged));
-        }
-        let mut turn = self.hot_key_reservation_time(&jobs);
-        let mut most = ROUND_COMMANDS_MAX;
+    async fn run_rounds_until_done(&self, clerk: &Clerk, jobs: VecDeque<Job>, queue: Option<KeyQueueId>) {
+        let mut jobs = fail_jobs_of_other_clusters(jobs, clerk);
+        let mut turn_length = self.turn_length_for_hot_keys(&jobs);
+        // The most jobs in the next round. A rejected round halves this number, and a successful one raises it by one.
+        let mut jobs_max = ROUND_JOBS_MAX;
 
         while !jobs.is_empty() {
-            let count = fitting_job_count(&jobs).min(most);
-            let mut taken: Vec<QueuedCommands> = jobs.drain(..count).collect();
+            let count = fitting_job_count(&jobs).min(jobs_max);
+            let mut round: Vec<Job> = jobs.drain(..count).collect();
 
             // New jobs may join only if they overtake no older job, and rounds have their full size.
-            let open_to = if jobs.is_empty() && most >= ROUND_COMMANDS_MAX { queue } else { None };
+            let open_to = if jobs.is_empty() && jobs_max >= ROUND_JOBS_MAX { queue } else { None };
 
-            let results = match self.attempt_batch(clerk, &mut taken, turn, open_to).await {
-                Ok(AttemptOutcome::Done(results)) => {
-                    most += 1;
+            let results: JobResults = match self.run_round(clerk, &mut round, turn_length, open_to).await {
+                Ok(RoundOutcome::Done(results)) => {
+                    jobs_max += 1;
                     results
                 }
                 // Repeat all jobs, within a turn that is longer than the last one.
-                Ok(AttemptOutcome::Conflict(key, took)) => {
-                    let length = Turn::length_after_conflict(turn.unwrap_or_default(), took);
+                Ok(RoundOutcome::Conflict { key, took }) => {
+                    let length = Turn::length_after_conflict(turn_length.unwrap_or_default(), took);
                     if let Some(key) = key {
                         self.mark_key_hot(key, length);
                     }
-                    turn = Some(length);
+                    turn_length = Some(length);
                     Vec::new()
                 }
-                Ok(AttemptOutcome::Late) => taken
-                    .iter()
-                    .map(|job| is_too_late_to_commit(job).then(|| Err(too_late_error())))
-                    .collect(),
-                Err(error) if taken.len() == 1 => vec![Some(Err(error))],
+                Ok(RoundOutcome::Late) => errors_for_late_jobs(&round),
+                Err(error) if round.len() == 1 => vec![Some(Err(error))],
                 // The commit may have been applied, so every job's outcome is unknown. `Error::Unknown` cannot be
                 // cloned, but `SessionExpired` gives the client the same reply.
                 Err(error) if error.is_in_doubt() => {
-                    taken.iter().map(|_| Some(Err(Error::SessionExpired))).collect()
+                    round.iter().map(|_| Some(Err(Error::SessionExpired))).collect()
                 }
                 // Nothing was applied. The error may concern only one of the jobs, or their size together, so try
                 // again with fewer. After a timeout, the number of jobs is not the cause.
                 Err(_) => {
-                    most = if taken.iter().any(is_too_late_to_commit) { most } else { taken.len() / 2 };
-                    taken
-                        .iter()
-                        .map(|job| is_too_late_to_commit(job).then(|| Err(too_late_error())))
-                        .collect()
+                    if !round.iter().any(is_too_late_to_commit) {
+                        jobs_max = round.len() / 2;
+                    }
+                    errors_for_late_jobs(&round)
                 }
             };
-            let mut results = results.into_iter();
-            let mut left = VecDeque::new();
-            for job in taken {
-                match results.next().flatten() {
-                    Some(result) => _ = job.done.send(result),
-                    None => left.push_back(job),
-                }
-            }
-            left.append(&mut jobs);
-            jobs = left;
+
+            // The jobs without a result go first in the next round.
+            let mut unfinished = send_results(round, results);
+            unfinished.append(&mut jobs);
+            jobs = unfinished;
         }
     }
 
     /// Runs one round: reads the jobs' keys, evaluates the jobs in order, and commits their writes.
     ///
-    /// If `turn` is given, the round first waits for a turn. Jobs that arrive in the queue `open_to` during that
+    /// If `turn_length` is given, the round first waits for a turn. Jobs that arrive in the queue `open_to` during that
     /// wait are added to `jobs`, provided that they need no other keys.
-    async fn attempt_batch(
+    async fn run_round(
         &self,
         clerk: &Clerk,
-        jobs: &mut Vec<QueuedCommands>,
-        turn: Option<Duration>,
+        jobs: &mut Vec<Job>,
+        turn_length: Option<Duration>,
         open_to: Option<KeyQueueId>,
-    ) -> Result<AttemptOutcome> {
+    ) -> Result<RoundOutcome> {
         // The round must meet the earliest deadline of its jobs.
-        let Some(end) = jobs.iter().map(|job| job.end).min() else {
-            return Ok(AttemptOutcome::Done(Vec::new()));
+        let Some(reply_by) = jobs.iter().map(|job| job.reply_by).min() else {
+            return Ok(RoundOutcome::Done(Vec::new()));
         };
-        let in_time = || clerk.with_deadline(end - Instant::now());
-        let in_database = || in_time().within(&self.database.prefix);
-        let mut keys = sorted_keys_of(jobs);
-        if !keys.is_empty() && end <= Instant::now() {
-            return Ok(AttemptOutcome::Late);
+        let keys = sorted_keys_of(jobs);
+        if !keys.is_empty() && reply_by <= Instant::now() {
+            return Ok(RoundOutcome::Late);
         }
-        // A change of a watched key ends its job, so a turn would only delay that.
-        let reads_more =
-            jobs.iter().any(|job| job.keys.iter().any(|key| !job.work.watched.contains_key(key)));
-        let mut turn = match turn.filter(|_| reads_more) {
-            Some(length) => in_database().wait_for_turn(&keys, &[], length).await?,
-            None => None,
+
+        // A change of a watched key ends its job instead of repeating it. So a turn helps only with other keys.
+        let mut turn = match turn_length {
+            Some(length) if jobs.iter().any(reads_unwatched_key) => {
+                self.database_clerk(clerk, reply_by).wait_for_turn(&keys, &[], length).await?
+            }
+            Some(_) | None => None,
         };
         if let Some(queue) = open_to
             && turn.is_some()
         {
-            let mut room = 0..ROUND_COMMANDS_MAX.saturating_sub(jobs.len());
-            let is_covered = |job: &QueuedCommands| {
-                job.work.cluster.is_none() && job.keys.iter().all(|key| keys.binary_search(key).is_ok())
-            };
-            jobs.extend(
-                lock(&self.waiting)
-                    .take_waiting_items_matching(queue, |job| is_covered(job) && room.next().is_some()),
-            );
+            self.add_waiting_jobs(queue, &keys, jobs);
         }
 
         // A turn normally comes with the values of its keys, which saves the first read.
         let begun = Instant::now();
-        let mut granted = turn.as_mut().and_then(|turn| turn.found.take());
-        let needs_lua =
-            jobs.iter().flat_map(|job| &job.work.commands).any(|command| command.kind.needs_lua());
+        let turn_values = turn.as_mut().and_then(|turn| turn.found.take());
+        let EvaluatedRound { draft, results, keys, is_confirmed } =
+            self.read_and_evaluate(clerk, jobs, keys, turn_values, reply_by).await?;
+
+        // If a script still lacks keys after all reads, then a key from which it derives others keeps changing.
+        let has_results = results.iter().any(Option::is_some);
+        if !has_results && needs_lua(jobs) && !keys.is_empty() {
+            return Ok(RoundOutcome::Conflict { key: None, took: begun.elapsed() });
+        }
+
+        // Replies must not rest on unconfirmed values. A commit confirms those values, even if it writes nothing.
+        let needs_commit = draft.has_writes() || (has_results && !is_confirmed);
+        if !needs_commit {
+            return Ok(RoundOutcome::Done(results));
+        }
+        if jobs.iter().any(is_too_late_to_commit) {
+            return Ok(RoundOutcome::Late);
+        }
+
+        let clerk = clerk.with_deadline(reply_by - Instant::now());
+        let transacted = match turn {
+            Some(turn) => turn.commit(&clerk, draft.into_transaction()?).await?,
+            None => clerk.commit(draft.into_transaction()?).await?,
+        };
+        Ok(match transacted {
+            Transacted::Done { .. } => RoundOutcome::Done(results),
+            Transacted::Unmet { condition, .. } => {
+                RoundOutcome::Conflict { key: keys.get(condition).cloned(), took: begun.elapsed() }
+            }
+        })
+    }
+
+    /// Returns a clerk for this database's keys, whose next call ends by `reply_by`.
+    fn database_clerk(&self, clerk: &Clerk, reply_by: Instant) -> Clerk {
+        clerk.with_deadline(reply_by - Instant::now()).within(&self.database.prefix)
+    }
+
+    /// Moves jobs from `queue` into the round `jobs`, until the round is full. A job can join if it needs only the
+    /// round's `keys`, which are sorted, and is not tied to a cluster.
+    fn add_waiting_jobs(&self, queue: KeyQueueId, keys: &[Bytes], jobs: &mut Vec<Job>) {
+        let mut free_places = ROUND_JOBS_MAX.saturating_sub(jobs.len());
+        let joining = lock(&self.waiting).take_waiting_items_matching(queue, |job| {
+            let is_covered =
+                job.work.cluster.is_none() && job.keys.iter().all(|key| keys.binary_search(key).is_ok());
+            let joins = is_covered && free_places > 0;
+            if joins {
+                free_places -= 1;
+            }
+            joins
+        });
+        jobs.extend(joining);
+    }
+
+    /// Reads `keys`, and evaluates the jobs on their values. While jobs turn out to need further keys, reads all keys
+    /// again and repeats the evaluation, up to [`READ_PASSES_MAX`] times in all. `turn_values`, if given, replace the
+    /// first read.
+    async fn read_and_evaluate(
+        &self,
+        clerk: &Clerk,
+        jobs: &mut [Job],
+        mut keys: Vec<Bytes>,
+        mut turn_values: Option<Vec<Option<WithTtl>>>,
+        reply_by: Instant,
+    ) -> Result<EvaluatedRound> {
+        let scripts = if needs_lua(jobs) { self.scripts.as_ref() } else { None };
+        // A round without keys only finds out which keys its job needs, so that the job can join their queue.
         let mut reads_left = if keys.is_empty() { 1 } else { READ_PASSES_MAX };
-        let (draft, results, is_confirmed) = loop {
-            let is_confirmed = granted.is_none();
-            let found = match granted.take() {
-                Some(found) => found,
+
+        loop {
+            let is_confirmed = turn_values.is_none();
+            let values = match turn_values.take() {
+                Some(values) => values,
                 None if keys.is_empty() => Vec::new(),
-                None => in_database().get_with_ttl(&keys).await?,
+                None => self.database_clerk(clerk, reply_by).get_with_ttl(&keys).await?,
             };
-            let draft =
-                TransactionDraft::new(self.database.clone(), keys.iter().cloned().zip(found).collect());
             reads_left -= 1;
-            let works = Vec::from_iter(jobs.iter().map(|job| job.work.clone()));
             let looks_ahead = reads_left > 0;
-            let (draft, evaluated) = match self.scripts.clone().filter(|_| needs_lua) {
+
+            let draft =
+                TransactionDraft::new(self.database.clone(), keys.iter().cloned().zip(values).collect());
+            let works = Vec::from_iter(jobs.iter().map(|job| job.work.clone()));
+            let (draft, evaluated) = match scripts.cloned() {
                 Some(scripts) => {
                     scripts
-                        .with_interpreter(end, move |run| evaluate_in_order(draft, &works, looks_ahead, run))
+                        .with_interpreter(reply_by, move |run| {
+                            evaluate_in_order(draft, &works, looks_ahead, run)
+                        })
                         .await?
                 }
                 None => evaluate_in_order(draft, &works, looks_ahead, &mut TransactionDraft::evaluate),
             };
-            let missing_keys =
-                evaluated.iter().any(|evaluated| evaluated.as_ref().is_err_and(|keys| !keys.is_empty()));
-            let result = |(job, evaluated): (&mut QueuedCommands, Evaluated)| {
-                evaluated.map_err(|keys| job.keys.extend(keys)).ok()
-            };
-            let results: Vec<_> = jobs.iter_mut().zip(evaluated).map(result).collect();
-            if !(missing_keys && looks_ahead) {
-                break (draft, results, is_confirmed);
+
+            let has_missing_keys = evaluated.iter().any(|job| matches!(job, Evaluated::MissingKeys(_)));
+            let results = collect_results(jobs, evaluated);
+            let reads_again = has_missing_keys && looks_ahead;
+            if !reads_again {
+                return Ok(EvaluatedRound { draft, results, keys, is_confirmed });
             }
             keys = sorted_keys_of(jobs);
-        };
-        let is_idle = results.iter().all(Option::is_none);
-        // The key from which a script derives others has changed between all reads.
-        if is_idle && needs_lua && !keys.is_empty() {
-            return Ok(AttemptOutcome::Conflict(None, begun.elapsed()));
         }
-        // A commit without writes confirms what was read.
-        if !draft.has_writes() && (is_confirmed || is_idle) {
-            return Ok(AttemptOutcome::Done(results));
-        }
-        if jobs.iter().any(is_too_late_to_commit) {
-            return Ok(AttemptOutcome::Late);
-        }
-        let transacted = match turn {
-            Some(turn) => turn.commit(&in_time(), draft.into_transaction()?).await?,
-            None => in_time().commit(draft.into_transaction()?).await?,
-        };
-        Ok(match transacted {
-            Transacted::Done { .. } => AttemptOutcome::Done(results),
-            Transacted::Unmet { condition, .. } => {
-                AttemptOutcome::Conflict(keys.get(condition).cloned(), begun.elapsed())
-            }
-        })
     }
 }
-
-/// The result of some work, or else the keys that it must read before it is evaluated again.
-type Evaluated = Result<Result<Replies>, BTreeSet<Bytes>>;
 
 /// Evaluates jobs in order, each on top of the writes of those before it. Stops early after a failure, or when the
 /// round's time is up. Returns the draft, and an entry for each of the first jobs.
@@ -397,32 +456,43 @@ fn evaluate_in_order(
 
     for work in works {
         // Work on a copy, so that a job without replies leaves no writes behind.
-        let mut own = draft.fork_for_next_client();
-        let is_changed =
-            |(key, version): &(&Bytes, &u64)| own.version(key) != **version || own.has_written(key);
-        let changed = work.watched.iter().filter(is_changed).count();
+        let mut job_draft = draft.fork_for_next_client();
+
+        // Look at every watched key, even after a change is found, so that all missing keys are recorded at once.
+        let mut watched_key_changed = false;
+        for (key, version) in &work.watched {
+            watched_key_changed |= job_draft.version(key) != *version || job_draft.has_written(key);
+        }
 
         let replies: Result<Vec<RespReply>> =
-            work.commands.iter().map(|command| run(&mut own, command)).collect();
-        let has_failed = replies.is_err();
-        evaluated.push(match replies {
-            // The scripts before it have had a part of its time.
-            Err(_) if !evaluated.is_empty() => break,
-            Err(error) => Ok(Err(error)),
-            Ok(_) if !own.missing_keys.is_empty() => {
-                let missing_keys = std::mem::take(&mut own.missing_keys);
-                draft = if looks_ahead { own } else { draft };
-                Err(missing_keys)
+            work.commands.iter().map(|command| run(&mut job_draft, command)).collect();
+        let replies = match replies {
+            Ok(replies) => replies,
+            Err(error) => {
+                // Only the first job fails. A later job is left for the next round, because the scripts before it
+                // have used a part of its processor time.
+                if evaluated.is_empty() {
+                    evaluated.push(Evaluated::Finished(Err(error)));
+                }
+                break;
             }
-            Ok(_) if changed > 0 => Ok(Ok(None)),
-            Ok(_) if own.reverts_existence_in(&draft) => Err(BTreeSet::new()),
-            Ok(replies) => {
-                draft = own;
-                Ok(Ok(Some(replies)))
-            }
-        });
+        };
 
-        if has_failed || begun.elapsed() > ROUND_TIME_MAX {
+        if !job_draft.missing_keys.is_empty() {
+            evaluated.push(Evaluated::MissingKeys(std::mem::take(&mut job_draft.missing_keys)));
+            if looks_ahead {
+                draft = job_draft;
+            }
+        } else if watched_key_changed {
+            evaluated.push(Evaluated::Finished(Ok(None)));
+        } else if job_draft.reverts_existence_in(&draft) {
+            evaluated.push(Evaluated::Deferred);
+        } else {
+            evaluated.push(Evaluated::Finished(Ok(Some(replies))));
+            draft = job_draft;
+        }
+
+        if begun.elapsed() > ROUND_TIME_MAX {
             break;
         }
     }
@@ -430,32 +500,104 @@ fn evaluate_in_order(
     (draft, evaluated)
 }
 
+/// Returns the results of the evaluated jobs, and adds to each job the keys that it was missing.
+fn collect_results(jobs: &mut [Job], evaluated: Vec<Evaluated>) -> JobResults {
+    let mut results = Vec::with_capacity(evaluated.len());
+    for (job, evaluated) in jobs.iter_mut().zip(evaluated) {
+        match evaluated {
+            Evaluated::Finished(result) => results.push(Some(result)),
+            Evaluated::MissingKeys(keys) => {
+                job.keys.extend(keys);
+                results.push(None);
+            }
+            Evaluated::Deferred => results.push(None),
+        }
+    }
+    results
+}
+
+/// Sends each job its result, and returns the jobs that have none, in order.
+fn send_results(jobs: Vec<Job>, results: JobResults) -> VecDeque<Job> {
+    let mut results = results.into_iter();
+    let mut unfinished = VecDeque::new();
+    for job in jobs {
+        match results.next().flatten() {
+            Some(result) => _ = job.done.send(result),
+            None => unfinished.push_back(job),
+        }
+    }
+    unfinished
+}
+
+/// Fails the jobs that are tied to another cluster than that of `clerk`, and returns the other jobs.
+fn fail_jobs_of_other_clusters(jobs: VecDeque<Job>, clerk: &Clerk) -> VecDeque<Job> {
+    let mut remaining = VecDeque::new();
+    for job in jobs {
+        match job.work.cluster {
+            Some(cluster) if cluster != clerk.cluster_changes() => {
+                _ = job.done.send(Err(Error::ClusterChanged))
+            }
+            Some(_) | None => remaining.push_back(job),
+        }
+    }
+    remaining
+}
+
+/// Returns an error for each job that has too little time left for a commit, and no result for the other jobs.
+fn errors_for_late_jobs(jobs: &[Job]) -> JobResults {
+    jobs.iter().map(|job| is_too_late_to_commit(job).then(|| Err(too_late_error()))).collect()
+}
+
+/// Returns the keys that the scripts among `commands` declare, except the empty key, which cannot exist.
+fn keys_declared_by_scripts(commands: &[RedisCommand]) -> BTreeSet<Bytes> {
+    commands
+        .iter()
+        .filter(|command| matches!(command.kind, RedisCommandKind::Eval))
+        .flat_map(|script| script.keys().unwrap_or_default())
+        .filter(|key| !key.is_empty())
+        .collect()
+}
+
 /// Returns the keys of all jobs, without duplicates and in ascending order. The draft's conditions have the same order,
 /// so the index of an unmet condition is an index into this list.
-fn sorted_keys_of(jobs: &[QueuedCommands]) -> Vec<Bytes> {
+fn sorted_keys_of(jobs: &[Job]) -> Vec<Bytes> {
     jobs.iter().flat_map(|job| &job.keys).cloned().collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Returns how many of the first jobs fit into one round, which is at least one.
-fn fitting_job_count(jobs: &VecDeque<QueuedCommands>) -> usize {
+fn fitting_job_count(jobs: &VecDeque<Job>) -> usize {
     let mut keys = BTreeSet::new();
-    let fits = |job: &&QueuedCommands| {
+    let mut count: usize = 0;
+    for job in jobs.iter().take(ROUND_JOBS_MAX) {
         keys.extend(job.keys.iter().cloned());
-        keys.len() <= ROUND_COMMANDS_MAX
-    };
-    jobs.iter().take(ROUND_COMMANDS_MAX).take_while(fits).count().max(1)
+        if keys.len() > ROUND_KEYS_MAX {
+            break;
+        }
+        count += 1;
+    }
+    count.max(1)
+}
+
+/// Returns whether the job reads a key that its client has not watched.
+fn reads_unwatched_key(job: &Job) -> bool {
+    job.keys.iter().any(|key| !job.work.watched.contains_key(key))
+}
+
+/// Returns whether any of the jobs has a command that needs the script engine.
+fn needs_lua(jobs: &[Job]) -> bool {
+    jobs.iter().flat_map(|job| &job.work.commands).any(|command| command.kind.needs_lua())
 }
 
 /// Returns whether the job has a command that can write. Every script counts as such a command.
-fn may_write(job: &QueuedCommands) -> bool {
+fn may_write(job: &Job) -> bool {
     job.work
         .commands
         .iter()
         .any(|command| matches!(command.kind, RedisCommandKind::Write(_) | RedisCommandKind::Eval))
 }
 
-fn is_too_late_to_commit(job: &QueuedCommands) -> bool {
-    Instant::now() + TIME_LEFT_TO_COMMIT_MIN > job.end
+fn is_too_late_to_commit(job: &Job) -> bool {
+    Instant::now() + TIME_LEFT_TO_COMMIT_MIN > job.reply_by
 }
 
 fn too_late_error() -> Error {

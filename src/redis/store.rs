@@ -4,7 +4,7 @@
 //! keys runs in a [round](super::rounds), which reads the keys, evaluates the command, and commits its writes if the
 //! keys have not changed meanwhile. This module also turns the errors of the `Clerk` into Redis error replies.
 //!
-//! Throughout, `end` is the time by which the client must have its reply.
+//! Throughout, `reply_by` is the time by which the client must have its reply.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::commands::{RedisCommand, RedisCommandKind};
 use super::database::RedisDatabase;
 use super::handlers::strings::{overflow_error, parse_increment};
 use super::reply::{CommandResult, ErrorReply, OK_REPLY, RespReply, err_reply, not_an_integer_error};
-use super::rounds::CommandBatcher;
+use super::rounds::RoundRunner;
 use super::{LuaScriptEngine, channels};
 use crate::{AbortReason, Aborted, Clerk, Error, Reads};
 
@@ -46,7 +46,7 @@ pub(super) struct RedisDatabaseStore {
     pub(super) database: Arc<RedisDatabase>,
     /// The time allowed for a command. This is [`DEFAULT_COMMAND_DEADLINE`] outside tests.
     pub(super) deadline: Duration,
-    rounds: Arc<CommandBatcher>,
+    rounds: Arc<RoundRunner>,
 }
 
 impl RedisDatabaseStore {
@@ -58,7 +58,7 @@ impl RedisDatabaseStore {
     ) -> Self {
         let root = clerk.with_reads(Reads::Newest).with_deadline(deadline);
         let database = Arc::new(database);
-        let rounds = CommandBatcher::new(root.clone(), database.clone(), scripts);
+        let rounds = RoundRunner::new(root.clone(), database.clone(), scripts);
         Self { clerk: root.within(&database.prefix), root, database, deadline, rounds }
     }
 
@@ -67,8 +67,8 @@ impl RedisDatabaseStore {
     }
 
     /// Executes one command. A command that maps to a single `Clerk` call needs no prior read, and cannot conflict.
-    pub(super) async fn execute_one(&self, command: &RedisCommand, end: Instant) -> CommandResult {
-        let clerk = self.clerk.with_deadline(end - Instant::now());
+    pub(super) async fn execute_one(&self, command: &RedisCommand, reply_by: Instant) -> CommandResult {
+        let clerk = self.clerk.with_deadline(reply_by - Instant::now());
 
         // A write to an empty key, or a `SET` of the reserved key, goes to a round, which refuses it.
         Ok(match (command.name, &command.args[..]) {
@@ -77,24 +77,24 @@ impl RedisDatabaseStore {
                 clerk.put(key, value).await.map(|_| OK_REPLY)?
             }
             ("DEL" | "UNLINK", [key]) => RespReply::saturating_integer(clerk.delete(key).await?),
-            ("DEL" | "UNLINK" | "EXISTS", _) => self.execute_in_chunks(command, end).await?,
+            ("DEL" | "UNLINK" | "EXISTS", _) => self.execute_in_chunks(command, reply_by).await?,
             ("INCR" | "DECR" | "INCRBY" | "DECRBY", [key, ..]) if !key.is_empty() => {
                 RespReply::Integer(clerk.add(key, parse_increment(command)?).await?)
             }
-            _ => self.execute_via_batcher(None, command, end).await?,
+            _ => self.execute_in_round(None, command, reply_by).await?,
         })
     }
 
-    /// Executes one command in a round. If `bound` is given, the command runs only in the cluster that this clerk is
+    /// Executes one command in a round. If `pinned` is given, the command runs only in the cluster that this clerk is
     /// pinned to.
-    async fn execute_via_batcher(
+    async fn execute_in_round(
         &self,
-        bound: Option<&Clerk>,
+        pinned: Option<&Clerk>,
         command: &RedisCommand,
-        end: Instant,
+        reply_by: Instant,
     ) -> crate::Result<RespReply> {
         let commands = std::slice::from_ref(command);
-        let replies = self.rounds.execute(bound, commands, &BTreeMap::new(), end).await?;
+        let replies = self.rounds.execute(pinned, commands, &BTreeMap::new(), reply_by).await?;
         Ok(replies.and_then(|mut replies| replies.pop()).unwrap_or(RespReply::Nil))
     }
 
@@ -102,18 +102,18 @@ impl RedisDatabaseStore {
     ///
     /// The command is atomic if its keys fit into one transaction. Otherwise it runs in pieces, each with its own
     /// deadline, and their counts are added.
-    async fn execute_in_chunks(&self, command: &RedisCommand, mut end: Instant) -> CommandResult {
-        let bound = self.root.with_one_cluster();
+    async fn execute_in_chunks(&self, command: &RedisCommand, mut reply_by: Instant) -> CommandResult {
+        let pinned = self.root.with_one_cluster();
 
         // The pieces are a stack, whose top holds the first keys.
         let mut pieces = Vec::from_iter(command.args.chunks(KEYS_PER_READ_MAX).rev());
         let mut sum = 0;
 
         while let Some(keys) = pieces.pop() {
-            match self.execute_via_batcher(Some(&bound), &command.with_args(keys), end).await {
+            match self.execute_in_round(Some(&pinned), &command.with_args(keys), reply_by).await {
                 Ok(RespReply::Integer(count)) => {
                     sum += count;
-                    end = Instant::now() + self.deadline;
+                    reply_by = Instant::now() + self.deadline;
                 }
                 Ok(other) => return Ok(other),
                 // Try again with two halves.
@@ -136,9 +136,9 @@ impl RedisDatabaseStore {
     pub(super) async fn execute_batch(
         &self,
         commands: &[RedisCommand],
-        end: Instant,
+        reply_by: Instant,
     ) -> crate::Result<Vec<RespReply>> {
-        Ok(self.rounds.execute(None, commands, &BTreeMap::new(), end).await?.unwrap_or_default())
+        Ok(self.rounds.execute(None, commands, &BTreeMap::new(), reply_by).await?.unwrap_or_default())
     }
 
     /// Executes the commands of a `MULTI` atomically. Returns `None`, with nothing applied, if a watched key has
@@ -147,9 +147,9 @@ impl RedisDatabaseStore {
         &self,
         commands: &[RedisCommand],
         watched: &WatchedKeys,
-        end: Instant,
+        reply_by: Instant,
     ) -> crate::Result<Option<Vec<RespReply>>> {
-        match self.rounds.execute(watched.clerk.as_ref(), commands, &watched.versions, end).await {
+        match self.rounds.execute(watched.clerk.as_ref(), commands, &watched.versions, reply_by).await {
             Err(Error::ClusterChanged) if watched.clerk.is_some() => Ok(None),
             replies => replies,
         }

@@ -10,6 +10,9 @@ use crate::redis::commands::{
 use crate::redis::reply::{CommandResult, RespReply, err_reply};
 use crate::redis::resp::upper_case_arg;
 
+/// The most names in one `COMMAND INFO`, which bounds the size of its reply.
+const COMMAND_INFO_NAMES_MAX: usize = 1_024;
+
 /// Executes `COMMAND` and its subcommands. Without a subcommand, it describes all commands.
 pub(in crate::redis) fn command_introspection(command: &RedisCommand) -> CommandResult {
     let verb = command.args.first().map_or("INFO".into(), |verb| upper_case_arg(verb));
@@ -19,7 +22,7 @@ pub(in crate::redis) fn command_introspection(command: &RedisCommand) -> Command
             COMMAND_TABLE.iter().map(|row| RespReply::bulk_string(row.0.to_lowercase())).collect(),
         ),
         ("INFO", []) => RespReply::Array(COMMAND_TABLE.iter().map(describe_command).collect()),
-        ("INFO", names) if names.len() > 1_024 => {
+        ("INFO", names) if names.len() > COMMAND_INFO_NAMES_MAX => {
             return Err(err_reply("COMMAND INFO takes 1024 names at most"));
         }
         ("INFO", names) => RespReply::Array(
@@ -55,8 +58,8 @@ fn getkeys(name: &[u8], args: &[Bytes]) -> CommandResult {
 /// lists follow, for ACL categories, tips, key specifications and subcommands.
 fn describe_command((name, arity, keys, kind): &CommandSpec) -> RespReply {
     // Redis counts the name as an argument. A negative arity means "at least this many".
-    let least = *arity.start() as i64 + 1;
-    let arity = if arity.start() == arity.end() { least } else { -least };
+    let words_min = *arity.start() as i64 + 1;
+    let arity = if arity.start() == arity.end() { words_min } else { -words_min };
 
     let flag = match (kind, keys) {
         (_, KeyArgPositions::Counted) => Some("movablekeys"),
@@ -70,7 +73,9 @@ fn describe_command((name, arity, keys, kind): &CommandSpec) -> RespReply {
         (RedisCommandKind::Write(_) | RedisCommandKind::Flush, _) => Some("write"),
         _ => None,
     };
-    let limiter = match keys {
+
+    // The positions of the first and the last key, and the step. -1 is the last argument.
+    let key_positions = match keys {
         KeyArgPositions::None | KeyArgPositions::Counted => [0, 0, 0],
         KeyArgPositions::First => [1, 1, 1],
         KeyArgPositions::FirstTwo => [1, 2, 1],
@@ -81,5 +86,5 @@ fn describe_command((name, arity, keys, kind): &CommandSpec) -> RespReply {
     let flags = RespReply::Array(flag.into_iter().map(RespReply::Status).collect());
     let head = [RespReply::bulk_string(name.to_lowercase()), RespReply::Integer(arity), flags];
     let empty = std::iter::repeat_n(RespReply::Array(Vec::new()), 4);
-    RespReply::Array(head.into_iter().chain(limiter.map(RespReply::Integer)).chain(empty).collect())
+    RespReply::Array(head.into_iter().chain(key_positions.map(RespReply::Integer)).chain(empty).collect())
 }

@@ -15,6 +15,8 @@ use crate::redis::resp::parse_canonical_integer;
 /// The most unused cursors that are remembered, and separately the most used ones. Beyond this number, the oldest
 /// cursor is forgotten.
 const SCAN_CURSORS_MAX: usize = 4_096;
+/// The size of the first cursor. Later ones then stay within 53 bits, which every language can represent exactly.
+const FIRST_CURSOR_BITS: u32 = 52;
 
 /// The cursors of one listener.
 pub(in crate::redis) struct ScanCursors(Mutex<ScanCursorTables>);
@@ -33,7 +35,7 @@ struct ScanCursorTables {
 impl ScanCursors {
     /// Returns an empty table. Numbering starts at random, so that a cursor from another node is rejected.
     pub(in crate::redis) fn new() -> Self {
-        let last = (RandomState::new().hash_one(()) >> 12) as i64;
+        let last = (RandomState::new().hash_one(()) >> (u64::BITS - FIRST_CURSOR_BITS)) as i64;
         Self(Mutex::new(ScanCursorTables { last, unused: BTreeMap::new(), used: BTreeMap::new() }))
     }
 
@@ -48,8 +50,8 @@ impl ScanCursors {
     /// Returns the key after which `cursor` resumes, and marks the cursor as used. Returns `None` for an unknown
     /// cursor.
     pub(in crate::redis) fn resume_key(&self, cursor: &[u8]) -> Option<Bytes> {
-        let (known, cursor) =
-            (&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), parse_canonical_integer(cursor)?);
+        let cursor = parse_canonical_integer(cursor)?;
+        let known = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let after = known.unused.remove(&cursor).or_else(|| known.used.remove(&cursor))?;
         insert_cursor_evicting_oldest(&mut known.used, cursor, after.clone());
         Some(after)

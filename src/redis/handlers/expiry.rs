@@ -25,8 +25,13 @@ pub(in crate::redis) enum ExpiryForm {
 impl ExpiryForm {
     /// Returns the form that an option in upper case names, or `None` for any other option.
     pub(in crate::redis) fn from_option_name(option: &str) -> Option<Self> {
-        let all = [("EX", Self::Ex), ("PX", Self::Px), ("EXAT", Self::ExAt), ("PXAT", Self::PxAt)];
-        all.into_iter().find(|(name, _)| *name == option).map(|(_, unit)| unit)
+        match option {
+            "EX" => Some(Self::Ex),
+            "PX" => Some(Self::Px),
+            "EXAT" => Some(Self::ExAt),
+            "PXAT" => Some(Self::PxAt),
+            _ => None,
+        }
     }
 
     fn millis_per_unit(self) -> u16 {
@@ -44,16 +49,16 @@ impl ExpiryForm {
         command: &RedisCommand,
     ) -> Result<Duration, ErrorReply> {
         let now = i64::try_from(unix_time().as_millis()).unwrap_or(i64::MAX);
-        let from = match self {
+        let origin = match self {
             Self::Ex | Self::Px => now,
             Self::ExAt | Self::PxAt => 0,
         };
 
         // Compute the expiry in milliseconds since the epoch. As in Redis, an overflow is an error.
-        let end = parse_integer_arg(time)?
+        let expires_at = parse_integer_arg(time)?
             .checked_mul(self.millis_per_unit().into())
-            .and_then(|time| time.checked_add(from));
-        let left = end.ok_or_else(|| invalid_expiry_error(command))?.saturating_sub(now);
+            .and_then(|time| time.checked_add(origin));
+        let left = expires_at.ok_or_else(|| invalid_expiry_error(command))?.saturating_sub(now);
         Ok(Duration::from_millis(u64::try_from(left).unwrap_or(0)))
     }
 

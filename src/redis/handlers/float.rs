@@ -33,20 +33,27 @@ pub(in crate::redis) fn incrbyfloat(draft: &mut TransactionDraft, command: &Redi
 /// Parses a number. Returns it as `f64`, and also in fixed point if it is within that range.
 fn parse_float(arg: &[u8]) -> Result<(f64, Option<i128>), ErrorReply> {
     let invalid = || err_reply("value is not a valid float");
-    let text =
-        str::from_utf8(arg).ok().filter(|text| text.len() < FLOAT_ARG_TEXT_BYTES_MAX).ok_or_else(invalid)?;
+    let text = match str::from_utf8(arg) {
+        Ok(text) if text.len() < FLOAT_ARG_TEXT_BYTES_MAX => text,
+        Ok(_) | Err(_) => return Err(invalid()),
+    };
     let float = text.parse::<f64>().ok().filter(|float| !float.is_nan()).ok_or_else(invalid)?;
 
     // Write the number without an exponent, pad or cut its fraction to 17 digits, and drop the point.
     let plain = if text.contains(['e', 'E']) { float.to_string() } else { text.into() };
     let (whole, fraction) = plain.split_once('.').unwrap_or((&plain, ""));
-    Ok((float, format!("{whole}{fraction:0<FIXED_POINT_DECIMALS$.FIXED_POINT_DECIMALS$}").parse().ok()))
+    let digits = format!("{whole}{fraction:0<FIXED_POINT_DECIMALS$.FIXED_POINT_DECIMALS$}");
+    Ok((float, digits.parse().ok()))
 }
 
 /// Formats a fixed-point number in decimal, without trailing zeros.
 fn format_fixed_point(fixed: i128) -> String {
     let sign = if fixed < 0 { "-" } else { "" };
-    let size = fixed.unsigned_abs();
-    let text = format!("{sign}{}.{:0FIXED_POINT_DECIMALS$}", size / FIXED_POINT_ONE, size % FIXED_POINT_ONE);
+    let magnitude = fixed.unsigned_abs();
+    let text = format!(
+        "{sign}{}.{:0FIXED_POINT_DECIMALS$}",
+        magnitude / FIXED_POINT_ONE,
+        magnitude % FIXED_POINT_ONE
+    );
     text.trim_end_matches('0').trim_end_matches('.').into()
 }

@@ -15,6 +15,8 @@ use crate::{Clerk, Keys, Page, Scan};
 
 /// The most keys that `KEYS` returns.
 const KEYS_COMMAND_RESULTS_MAX: usize = 10_000;
+/// The number of keys that `SCAN` looks at without the option `COUNT`, as in Redis.
+const SCAN_COUNT_DEFAULT: u32 = 10;
 
 /// Returns the number of keys, not counting the key of published messages.
 pub(in crate::redis) async fn count_keys(clerk: &Clerk) -> crate::Result<u64> {
@@ -30,13 +32,15 @@ pub(in crate::redis) async fn scan(
     command: &RedisCommand,
 ) -> CommandResult {
     let ([cursor], options) = command.split_args()?;
-    let after = (cursor != "0")
-        .then(|| cursors.resume_key(cursor).ok_or_else(|| err_reply("invalid cursor")))
-        .transpose()?;
+    let after = if cursor == "0" {
+        None
+    } else {
+        Some(cursors.resume_key(cursor).ok_or_else(|| err_reply("invalid cursor"))?)
+    };
 
     let (options, []) = options.as_chunks() else { return Err(syntax_error()) };
     let mut pattern = Glob::new(&"*".into())?;
-    let mut limit = 10;
+    let mut limit = SCAN_COUNT_DEFAULT;
     let mut wants_strings = true;
     for [option, value] in options {
         match upper_case_arg(option).as_str() {
@@ -52,9 +56,13 @@ pub(in crate::redis) async fn scan(
     // Only keys with the pattern's literal prefix can match. All values are strings, so other types have no keys.
     let scan = Scan { keys: Keys::prefix(pattern.literal_prefix()), after, limit };
     let page = if wants_strings { clerk.scan(scan.clone()).await? } else { Page::default() };
-    let next = scan.next(&page).and_then(|next| next.after).map_or(0, |after| cursors.new_cursor(after));
+
+    let next_cursor = match scan.next(&page).and_then(|next| next.after) {
+        Some(after) => cursors.new_cursor(after),
+        None => 0,
+    };
     Ok(RespReply::Array(vec![
-        RespReply::bulk_string(next.to_string()),
+        RespReply::bulk_string(next_cursor.to_string()),
         RespReply::Array(matching_keys(page, &pattern).collect()),
     ]))
 }

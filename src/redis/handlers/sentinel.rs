@@ -35,29 +35,29 @@ impl From<SocketAddr> for HostAndPort {
     }
 }
 
-/// Executes a `SENTINEL` subcommand. `own` is this listener's address, and `quorum` the result of a check for a quorum.
-/// Without a quorum, each reply is the one that makes clients ask their next sentinel.
+/// Executes a `SENTINEL` subcommand. `own_address` is this listener's address, and `quorum` the result of a check for a
+/// quorum. Without a quorum, each reply is the one that makes clients ask their next sentinel.
 pub(in crate::redis) fn sentinel(
     command: &RedisCommand,
-    own: &HostAndPort,
+    own_address: &HostAndPort,
     quorum: Result<(), ErrorReply>,
 ) -> CommandResult {
     let ([verb], args) = command.split_args()?;
     match (upper_case_arg(verb).as_str(), args) {
         ("GET-MASTER-ADDR-BY-NAME", [name]) if name == SENTINEL_MASTER_NAME && quorum.is_ok() => {
             Ok(RespReply::Array(vec![
-                RespReply::bulk_string(own.host.clone()),
-                RespReply::bulk_string(own.port.to_string()),
+                RespReply::bulk_string(own_address.host.clone()),
+                RespReply::bulk_string(own_address.port.to_string()),
             ]))
         }
         ("GET-MASTER-ADDR-BY-NAME", [_]) => Ok(RespReply::NilArray),
-        ("MASTERS", []) => Ok(RespReply::Array(vec![describe_sentinel_master(own, quorum.is_ok())])),
+        ("MASTERS", []) => Ok(RespReply::Array(vec![describe_sentinel_master(own_address, quorum.is_ok())])),
         ("MASTER" | "SENTINELS" | "REPLICAS" | "SLAVES", [name]) if name != SENTINEL_MASTER_NAME => {
             Err(err_reply(format!(
                 "No such master with that name: the master's name is '{SENTINEL_MASTER_NAME}'"
             )))
         }
-        ("MASTER", [_]) => quorum.map(|()| describe_sentinel_master(own, true)),
+        ("MASTER", [_]) => quorum.map(|()| describe_sentinel_master(own_address, true)),
         ("SENTINELS" | "REPLICAS" | "SLAVES", [_]) => quorum.map(|()| RespReply::Array(Vec::new())),
         (verb, _) => Err(err_reply(format!(
             "unknown subcommand or wrong number of arguments for '{verb}': raftmap knows SENTINEL GET-MASTER-ADDR-BY-NAME, \
@@ -67,11 +67,11 @@ pub(in crate::redis) fn sentinel(
 }
 
 /// Describes this listener as the master. Unless `is_up` is set, the flags say that the master is down.
-fn describe_sentinel_master(own: &HostAndPort, is_up: bool) -> RespReply {
+fn describe_sentinel_master(own_address: &HostAndPort, is_up: bool) -> RespReply {
     let fields = [
         ("name", SENTINEL_MASTER_NAME),
-        ("ip", &own.host),
-        ("port", &own.port.to_string()),
+        ("ip", &own_address.host),
+        ("port", &own_address.port.to_string()),
         ("runid", ""),
         ("flags", if is_up { "master" } else { "s_down,o_down,master" }),
         ("role-reported", "master"),
@@ -84,7 +84,7 @@ fn describe_sentinel_master(own: &HostAndPort, is_up: bool) -> RespReply {
         fields
             .iter()
             .flat_map(|(name, value)| [name, value])
-            .map(|arg| RespReply::bulk_string(arg.to_string()))
+            .map(|text| RespReply::bulk_string(text.to_string()))
             .collect(),
     )
 }

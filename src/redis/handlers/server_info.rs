@@ -10,7 +10,8 @@ use crate::redis::reply::{CommandResult, RespReply, RespVersion, err_reply};
 use crate::redis::resp::upper_case_arg;
 use crate::redis::store::RedisDatabaseStore;
 
-/// The Redis version reported to clients, which choose their commands by it. The tests compare replies with this version.
+/// The Redis version reported to clients, which choose their commands by it. The tests compare replies with this
+/// version.
 const REPORTED_REDIS_VERSION: &str = "7.0.0";
 
 /// Replies with the command's argument, or with `PONG` if there is none. This serves both `PING` and `ECHO`.
@@ -25,10 +26,12 @@ pub(in crate::redis) fn config(command: &RedisCommand, databases: usize) -> Comm
     if upper_case_arg(verb) != "GET" {
         return Err(err_reply("raftmap knows CONFIG GET alone: it is set up when it is started"));
     }
+
+    let databases = databases.to_string();
     let settings = [
         ("appendfsync", "always"),
         ("appendonly", "yes"),
-        ("databases", &databases.to_string()),
+        ("databases", databases.as_str()),
         ("maxmemory", "0"),
         ("maxmemory-policy", "noeviction"),
         ("notify-keyspace-events", "g$xKE"),
@@ -37,16 +40,18 @@ pub(in crate::redis) fn config(command: &RedisCommand, databases: usize) -> Comm
 
     let globs = patterns.iter().map(|pattern| Glob::new(&pattern.to_ascii_lowercase().into()));
     let globs = globs.collect::<Result<Vec<_>, _>>()?;
-    let asked = settings.iter().filter(|(name, _)| globs.iter().any(|glob| glob.matches(name.as_bytes())));
-    let pair = |(name, value): &(&'static str, &str)| {
+    let mut reply = Vec::new();
+    for (name, value) in settings {
+        if !globs.iter().any(|glob| glob.matches(name.as_bytes())) {
+            continue;
+        }
+
         // Redis repeats a name as the client has spelled it.
         let spelled = patterns.iter().find(|pattern| pattern.eq_ignore_ascii_case(name.as_bytes()));
-        [
-            RespReply::Bulk(spelled.cloned().unwrap_or((*name).into())),
-            RespReply::bulk_string(value.to_string()),
-        ]
-    };
-    Ok(RespReply::Map(asked.flat_map(pair).collect()))
+        reply.push(RespReply::Bulk(spelled.cloned().unwrap_or(name.into())));
+        reply.push(RespReply::bulk_string(value.to_string()));
+    }
+    Ok(RespReply::Map(reply))
 }
 
 /// `INFO [section...]`: describes the server. Without a quorum, the member describes itself as a Redis replica that has
@@ -57,28 +62,36 @@ pub(in crate::redis) async fn info(
     has_quorum: bool,
 ) -> CommandResult {
     let asked: Vec<String> = command.args.iter().map(|name| upper_case_arg(name)).collect();
-    let names = |name: &str| asked.iter().any(|asked| [name, "ALL", "EVERYTHING"].contains(&asked.as_str()));
+    let is_asked =
+        |name: &str| asked.iter().any(|asked| [name, "ALL", "EVERYTHING"].contains(&asked.as_str()));
 
-    let own = env!("CARGO_PKG_VERSION");
-    let server =
-        format!("redis_version:{REPORTED_REDIS_VERSION}\r\nredis_mode:standalone\r\nraftmap_version:{own}");
+    let own_version = env!("CARGO_PKG_VERSION");
+    let server = format!(
+        "redis_version:{REPORTED_REDIS_VERSION}\r\nredis_mode:standalone\r\nraftmap_version:{own_version}"
+    );
     let role = if has_quorum { "role:master" } else { "role:slave\r\nmaster_link_status:down" };
-    let usual = [
+    let default_sections = [
         ("Server", &*server),
         ("Persistence", "loading:0"),
         ("Replication", role),
         ("Cluster", "cluster_enabled:0"),
     ];
-    let wanted =
-        usual.iter().filter(|(name, _)| asked.is_empty() || names("DEFAULT") || names(&name.to_uppercase()));
-    let mut sections: Vec<String> = wanted.map(|(name, lines)| format!("# {name}\r\n{lines}\r\n")).collect();
+
+    let wants_defaults = asked.is_empty() || is_asked("DEFAULT");
+    let mut sections = Vec::new();
+    for (name, lines) in default_sections {
+        if wants_defaults || is_asked(&name.to_uppercase()) {
+            sections.push(format!("# {name}\r\n{lines}\r\n"));
+        }
+    }
 
     // This section is sent only on request. Clients send `INFO` whenever they connect, and counting the keys under a
     // prefix reads all of them.
-    if names("KEYSPACE") && has_quorum {
+    if is_asked("KEYSPACE") && has_quorum {
         let mut section = String::from("# Keyspace\r\n");
         for store in stores {
-            if let keys @ 1.. = keyspace::count_keys(&store.clerk).await? {
+            let keys = keyspace::count_keys(&store.clerk).await?;
+            if keys > 0 {
                 section += &format!("db{}:keys={keys}\r\n", store.database.number);
             }
         }

@@ -51,7 +51,7 @@ pub(in crate::redis) fn getrange(draft: &mut TransactionDraft, command: &RedisCo
     let range = offset(first)..(offset(last) + 1).min(value.len());
 
     // Two negative offsets in the wrong order select nothing, even if both were clamped to the first byte.
-    let is_empty = range.is_empty() || last < first && first < 0;
+    let is_empty = range.is_empty() || (last < first && first < 0);
     Ok(RespReply::Bulk(if is_empty { Bytes::new() } else { value.slice(range) }))
 }
 
@@ -87,10 +87,22 @@ impl ValueCondition<'_> {
     }
 }
 
+/// The option by which `SET` or `GETEX` decides about the key's TTL.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TtlOption {
+    /// `KEEPTTL`, of `SET`.
+    Keep,
+    /// `PERSIST`, of `GETEX`.
+    Persist,
+    /// `EX`, `PX`, `EXAT` or `PXAT`, whose time follows as the next argument.
+    Expire(ExpiryForm),
+}
+
 /// Records `option` as the choice among mutually exclusive options. Fails if a different option was chosen before. The
 /// same option may be repeated.
 fn set_exclusive_option<T: PartialEq + Copy>(chosen: &mut Option<T>, option: T) -> Result<(), ErrorReply> {
-    if *chosen.get_or_insert(option) == option { Ok(()) } else { Err(syntax_error()) }
+    let first = *chosen.get_or_insert(option);
+    if first == option { Ok(()) } else { Err(syntax_error()) }
 }
 
 /// `SET key value [NX | XX | IFEQ value | IFNE value] [GET] [KEEPTTL | expiry]`: stores a value if the condition holds.
@@ -99,38 +111,38 @@ pub(in crate::redis) fn set(draft: &mut TransactionDraft, command: &RedisCommand
     let ([key, value], options) = command.split_args()?;
 
     let mut options = options.iter();
-    let mut only = None;
+    let mut condition = None;
     let mut returns_old = false;
-    let mut unit = None;
+    let mut ttl_option = None;
     let mut time = &[][..];
     while let Some(option) = options.next() {
         let mut argument = || options.next().ok_or_else(syntax_error);
         match upper_case_arg(option).as_str() {
-            "NX" => set_exclusive_option(&mut only, ValueCondition::Absent)?,
-            "XX" => set_exclusive_option(&mut only, ValueCondition::Present)?,
-            "IFEQ" => set_exclusive_option(&mut only, ValueCondition::Equal(argument()?))?,
-            "IFNE" => set_exclusive_option(&mut only, ValueCondition::Unequal(argument()?))?,
+            "NX" => set_exclusive_option(&mut condition, ValueCondition::Absent)?,
+            "XX" => set_exclusive_option(&mut condition, ValueCondition::Present)?,
+            "IFEQ" => set_exclusive_option(&mut condition, ValueCondition::Equal(argument()?))?,
+            "IFNE" => set_exclusive_option(&mut condition, ValueCondition::Unequal(argument()?))?,
             "GET" => returns_old = true,
-            "KEEPTTL" => set_exclusive_option(&mut unit, None)?,
+            "KEEPTTL" => set_exclusive_option(&mut ttl_option, TtlOption::Keep)?,
             name => {
-                set_exclusive_option(
-                    &mut unit,
-                    Some(ExpiryForm::from_option_name(name).ok_or_else(syntax_error)?),
-                )?;
+                let form = ExpiryForm::from_option_name(name).ok_or_else(syntax_error)?;
+                set_exclusive_option(&mut ttl_option, TtlOption::Expire(form))?;
                 time = argument()?;
             }
         }
     }
 
-    let ttl = match unit {
-        None => NewTtl::Forever,
-        Some(None) => NewTtl::Unchanged,
-        Some(Some(unit)) => NewTtl::For(unit.parse_positive_ttl(time, command)?),
+    let ttl = match ttl_option {
+        None | Some(TtlOption::Persist) => NewTtl::Forever,
+        Some(TtlOption::Keep) => NewTtl::Unchanged,
+        Some(TtlOption::Expire(form)) => NewTtl::For(form.parse_positive_ttl(time, command)?),
     };
 
     // The key is read only for `GET` or a condition, so that a plain write cannot conflict.
     let old_reply = returns_old.then(|| RespReply::bulk_or_nil(draft.get(key)));
-    if only.is_some_and(|only| !only.is_met(draft.get(key))) {
+    if let Some(condition) = condition
+        && !condition.is_met(draft.get(key))
+    {
         return Ok(old_reply.unwrap_or(RespReply::Nil));
     }
 
@@ -142,10 +154,10 @@ pub(in crate::redis) fn set(draft: &mut TransactionDraft, command: &RedisCommand
 pub(in crate::redis) fn setex(
     draft: &mut TransactionDraft,
     command: &RedisCommand,
-    unit: ExpiryForm,
+    form: ExpiryForm,
 ) -> CommandResult {
     let ([key, time, value], _) = command.split_args()?;
-    draft.set(key, value.clone(), NewTtl::For(unit.parse_positive_ttl(time, command)?));
+    draft.set(key, value.clone(), NewTtl::For(form.parse_positive_ttl(time, command)?));
     Ok(OK_REPLY)
 }
 
@@ -159,14 +171,20 @@ pub(in crate::redis) fn mset(draft: &mut TransactionDraft, command: &RedisComman
 
 /// `MSETNX key value...` and `SETNX`: stores the values if none of the keys exists. Replies with 1 if it did, or 0.
 pub(in crate::redis) fn msetnx(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
-    let are_absent = key_value_args(command)?.iter().all(|[key, _]| draft.get(key).is_none());
-    match key_value_args(command)? {
-        // A lock, whose `EXPIRE` follows. Like a new counter, it is not stored without room for its TTL.
-        [[key, value]] if are_absent => draft.set(key, value.clone(), NewTtl::Unchanged),
-        _ if are_absent => _ = mset(draft, command)?,
-        _ => {}
+    let pairs = key_value_args(command)?;
+    let are_absent = pairs.iter().all(|[key, _]| draft.get(key).is_none());
+    if !are_absent {
+        return Ok(RespReply::Integer(0));
     }
-    Ok(RespReply::saturating_integer(are_absent))
+
+    match pairs {
+        // A single key is often a lock, whose `EXPIRE` follows. With `Unchanged`, the map charges the new key for a TTL
+        // in advance, as it does a new counter. So the lock is not stored if its TTL would then be refused.
+        [[key, value]] => draft.set(key, value.clone(), NewTtl::Unchanged),
+        _ => _ = mset(draft, command)?,
+    }
+
+    Ok(RespReply::Integer(1))
 }
 
 /// Returns the arguments as pairs of a key and a value. Fails if their number is odd.
@@ -191,25 +209,26 @@ pub(in crate::redis) fn getex(draft: &mut TransactionDraft, command: &RedisComma
     let ([key], options) = command.split_args()?;
 
     let mut options = options.iter();
-    let mut unit = None;
+    let mut ttl_option = None;
     let mut time = &[][..];
     while let Some(option) = options.next() {
         match upper_case_arg(option).as_str() {
-            "PERSIST" => set_exclusive_option(&mut unit, None)?,
+            "PERSIST" => set_exclusive_option(&mut ttl_option, TtlOption::Persist)?,
             name => {
-                set_exclusive_option(
-                    &mut unit,
-                    Some(ExpiryForm::from_option_name(name).ok_or_else(syntax_error)?),
-                )?;
+                let form = ExpiryForm::from_option_name(name).ok_or_else(syntax_error)?;
+                set_exclusive_option(&mut ttl_option, TtlOption::Expire(form))?;
                 time = options.next().ok_or_else(syntax_error)?;
             }
         }
     }
 
-    let ttl = match unit {
-        None => return get(draft, command),
-        Some(None) => return persist(draft, command).and(get(draft, command)),
-        Some(Some(unit)) => unit.parse_positive_ttl(time, command),
+    let ttl = match ttl_option {
+        None | Some(TtlOption::Keep) => return get(draft, command),
+        Some(TtlOption::Persist) => {
+            persist(draft, command)?;
+            return get(draft, command);
+        }
+        Some(TtlOption::Expire(form)) => form.parse_positive_ttl(time, command),
     };
 
     // An absent key replies with nil even if the time is invalid.
@@ -279,11 +298,12 @@ pub(in crate::redis) fn overflow_error() -> ErrorReply {
 pub(in crate::redis) fn incrby(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], _) = command.split_args()?;
     let by = parse_increment(command)?;
-    let sum = draft
-        .get(key)
-        .map_or(Ok(0), |value| parse_integer_arg(&value))?
-        .checked_add(by)
-        .ok_or_else(overflow_error)?;
+
+    let old = match draft.get(key) {
+        Some(value) => parse_integer_arg(&value)?,
+        None => 0,
+    };
+    let sum = old.checked_add(by).ok_or_else(overflow_error)?;
     draft.set(key, sum.to_string().into(), NewTtl::Unchanged);
     Ok(RespReply::Integer(sum))
 }
@@ -314,8 +334,12 @@ pub(in crate::redis) fn delifeq(draft: &mut TransactionDraft, command: &RedisCom
 }
 
 /// Removes `key` if it exists and meets the condition. Replies with 1 if the key was removed, or 0.
-fn remove_if(draft: &mut TransactionDraft, key: &Bytes, only: ValueCondition<'_>) -> CommandResult {
-    Ok(RespReply::saturating_integer(only.is_met(draft.get(key)) && draft.remove(key).is_some()))
+fn remove_if(draft: &mut TransactionDraft, key: &Bytes, condition: ValueCondition<'_>) -> CommandResult {
+    if !condition.is_met(draft.get(key)) {
+        return Ok(RespReply::Integer(0));
+    }
+    let existed = draft.remove(key).is_some();
+    Ok(RespReply::saturating_integer(existed))
 }
 
 /// `RENAME from to`: moves a value and its TTL to another key, whose old value is lost.
@@ -334,8 +358,14 @@ pub(in crate::redis) fn rename(draft: &mut TransactionDraft, command: &RedisComm
 /// `RENAMENX from to`: renames a key unless the new name is taken. Replies with 1 if it did, or 0.
 pub(in crate::redis) fn renamenx(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([from, to], _) = command.split_args()?;
-    let is_taken = draft.get(from).and(draft.get(to)).is_some();
-    if is_taken { Ok(RespReply::Integer(0)) } else { rename(draft, command).map(|_| RespReply::Integer(1)) }
+    let source_exists = draft.get(from).is_some();
+    let target_exists = draft.get(to).is_some();
+    if source_exists && target_exists {
+        return Ok(RespReply::Integer(0));
+    }
+
+    rename(draft, command)?;
+    Ok(RespReply::Integer(1))
 }
 
 /// `COPY from to [DB number] [REPLACE]`: copies a value and its TTL within one database. An existing key is overwritten
@@ -348,9 +378,12 @@ pub(in crate::redis) fn copy(draft: &mut TransactionDraft, command: &RedisComman
     while let Some(option) = options.next() {
         match upper_case_arg(option).as_str() {
             "REPLACE" => replaces = true,
-            "DB" if parse_integer_arg(options.next().ok_or_else(syntax_error)?)?
-                == draft.database.number as i64 => {}
-            "DB" => return Err(err_reply("DB index is out of range: raftmap copies within one database")),
+            "DB" => {
+                let number = parse_integer_arg(options.next().ok_or_else(syntax_error)?)?;
+                if number != draft.database.number as i64 {
+                    return Err(err_reply("DB index is out of range: raftmap copies within one database"));
+                }
+            }
             _ => return Err(syntax_error()),
         }
     }
@@ -359,9 +392,9 @@ pub(in crate::redis) fn copy(draft: &mut TransactionDraft, command: &RedisComman
         return Err(err_reply("source and destination objects are the same"));
     }
 
-    let is_free = replaces || draft.get(to).is_none();
+    let may_write_target = replaces || draft.get(to).is_none();
     let value = match draft.get(from) {
-        Some(value) if is_free => value,
+        Some(value) if may_write_target => value,
         _ => return Ok(RespReply::Integer(0)),
     };
 
@@ -378,7 +411,7 @@ pub(in crate::redis) fn copy(draft: &mut TransactionDraft, command: &RedisComman
 pub(in crate::redis) fn expire(
     draft: &mut TransactionDraft,
     command: &RedisCommand,
-    unit: ExpiryForm,
+    form: ExpiryForm,
 ) -> CommandResult {
     const EXPIRE_OPTION_NAMES: [&str; 4] = ["NX", "XX", "GT", "LT"];
 
@@ -388,22 +421,22 @@ pub(in crate::redis) fn expire(
         return Err(err_reply(format!("Unsupported option {other}")));
     }
 
-    let [if_none, if_any, if_longer, if_shorter] =
+    let [if_no_ttl, if_has_ttl, if_longer, if_shorter] =
         EXPIRE_OPTION_NAMES.map(|known| options.iter().any(|option| option == known));
-    if if_none && (if_any || if_longer || if_shorter) {
+    if if_no_ttl && (if_has_ttl || if_longer || if_shorter) {
         return Err(err_reply("NX and XX, GT or LT options at the same time are not compatible"));
     }
     if if_longer && if_shorter {
         return Err(err_reply("GT and LT options at the same time are not compatible"));
     }
 
-    let ttl = unit.parse_ttl(time, command)?;
-    let stays = match draft.remaining_ttl(key) {
-        None => if_any || if_longer,
-        Some(left) => if_none || if_longer && ttl <= left || if_shorter && ttl >= left,
+    let ttl = form.parse_ttl(time, command)?;
+    let is_forbidden = match draft.remaining_ttl(key) {
+        None => if_has_ttl || if_longer,
+        Some(left) => if_no_ttl || (if_longer && ttl <= left) || (if_shorter && ttl >= left),
     };
     let value = match draft.get(key) {
-        Some(value) if !stays => value,
+        Some(value) if !is_forbidden => value,
         _ => return Ok(RespReply::Integer(0)),
     };
 
@@ -414,23 +447,27 @@ pub(in crate::redis) fn expire(
 /// `PERSIST key`: removes a key's TTL. Replies with 1, or with 0 if the key is absent or has no TTL.
 pub(in crate::redis) fn persist(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], _) = command.split_args()?;
-    let Some(value) = draft.remaining_ttl(key).and(draft.get(key)) else { return Ok(RespReply::Integer(0)) };
+    let has_ttl = draft.remaining_ttl(key).is_some();
+    let value = match draft.get(key) {
+        Some(value) if has_ttl => value,
+        _ => return Ok(RespReply::Integer(0)),
+    };
 
     draft.set(key, value, NewTtl::Forever);
     Ok(RespReply::Integer(1))
 }
 
-/// `TTL key` and its variants: replies with the expiry in the form `unit`, with -1 for a key without a TTL, or with -2
+/// `TTL key` and its variants: replies with the expiry in the given `form`, with -1 for a key without a TTL, or with -2
 /// for an absent key.
 pub(in crate::redis) fn ttl(
     draft: &mut TransactionDraft,
     command: &RedisCommand,
-    unit: ExpiryForm,
+    form: ExpiryForm,
 ) -> CommandResult {
     let ([key], _) = command.split_args()?;
     Ok(match (draft.get(key), draft.remaining_ttl(key)) {
         (None, _) => RespReply::Integer(-2),
         (Some(_), None) => RespReply::Integer(-1),
-        (Some(_), Some(left)) => RespReply::saturating_integer(unit.ttl_in_unit(left)),
+        (Some(_), Some(left)) => RespReply::saturating_integer(form.ttl_in_unit(left)),
     })
 }

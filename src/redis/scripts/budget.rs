@@ -56,9 +56,9 @@ pub(super) struct ScriptBudget {
 /// The end of a grant of processor time.
 struct Deadline {
     /// The thread's total processor time at which the grant runs out.
-    end: Duration,
-    /// The earliest moment at which the thread can reach `end`. Reading the processor time takes a system call, which
-    /// is skipped until this moment.
+    cpu_time_end: Duration,
+    /// The earliest moment at which the thread can reach `cpu_time_end`. Reading the processor time takes a system
+    /// call, which is skipped until this moment.
     earliest: Instant,
 }
 
@@ -66,7 +66,7 @@ impl ScriptBudget {
     /// Grants `time` of processor time, which all runs share until the next grant.
     pub(super) fn grant_time(&self, time: Duration) {
         let earliest = Instant::now() + time;
-        *lock(&self.deadline) = Some(Deadline { end: thread_cpu_time() + time, earliest });
+        *lock(&self.deadline) = Some(Deadline { cpu_time_end: thread_cpu_time() + time, earliest });
     }
 
     /// Restores the full number of steps, for the start of another run.
@@ -83,12 +83,15 @@ impl ScriptBudget {
         let used = self.used.fetch_add(steps, Ordering::Relaxed) + steps;
 
         if used > SCRIPT_STEPS_MAX {
-            Err(self.record_first_stop_reason(ScriptBudgetExceeded::Steps))
-        } else if used % u64::from(SCRIPT_STEPS_PER_CLOCK_CHECK) < steps && self.is_out_of_time() {
-            Err(self.record_first_stop_reason(ScriptBudgetExceeded::Time))
-        } else {
-            Ok(())
+            return Err(self.record_first_stop_reason(ScriptBudgetExceeded::Steps));
         }
+
+        // Check the time whenever the count passes a multiple of the interval.
+        let is_check_due = used % u64::from(SCRIPT_STEPS_PER_CLOCK_CHECK) < steps;
+        if is_check_due && self.is_out_of_time() {
+            return Err(self.record_first_stop_reason(ScriptBudgetExceeded::Time));
+        }
+        Ok(())
     }
 
     /// Returns whether the granted processor time is used up, or none was ever granted.
@@ -101,7 +104,7 @@ impl ScriptBudget {
         }
 
         // Processor time cannot pass faster than real time, so the next look can wait for as long as is left.
-        let left = deadline.end.saturating_sub(thread_cpu_time());
+        let left = deadline.cpu_time_end.saturating_sub(thread_cpu_time());
         deadline.earliest = now + left;
         left.is_zero()
     }

@@ -18,33 +18,39 @@ pub(super) struct ScriptCache(Mutex<CachedScripts>);
 
 #[derive(Default)]
 struct CachedScripts {
-    /// Each source, and the value of `uses` at its latest use.
-    scripts: BTreeMap<String, (Bytes, u64)>,
+    /// The scripts, by their SHA-1.
+    scripts: BTreeMap<String, CachedScript>,
     /// Counts all uses of the cache, and so serves as a clock for finding the least recently used script.
     uses: u64,
+}
+
+struct CachedScript {
+    source: Bytes,
+    /// The value of `uses` when the script was last used.
+    last_use: u64,
 }
 
 impl ScriptCache {
     /// Returns the source of the script with this SHA-1, and marks the script as recently used.
     pub(super) fn find(&self, sha: &str) -> Option<Bytes> {
         let CachedScripts { scripts, uses } = &mut *self.lock_scripts();
-        let (source, used) = scripts.get_mut(sha)?;
+        let script = scripts.get_mut(sha)?;
         *uses += 1;
-        *used = *uses;
-        Some(source.clone())
+        script.last_use = *uses;
+        Some(script.source.clone())
     }
 
     /// Adds a script, and evicts others until the cache is within its limits.
     pub(super) fn add(&self, sha: String, source: Bytes) {
         let CachedScripts { scripts, uses } = &mut *self.lock_scripts();
         *uses += 1;
-        scripts.insert(sha, (source, *uses));
+        scripts.insert(sha, CachedScript { source, last_use: *uses });
 
         while scripts.len() > CACHED_SCRIPTS_MAX
-            || scripts.values().map(|(source, _)| source.len()).sum::<usize>() > SCRIPT_CACHE_BYTES_MAX
+            || scripts.values().map(|script| script.source.len()).sum::<usize>() > SCRIPT_CACHE_BYTES_MAX
         {
-            let oldest = scripts.values().map(|(_, used)| *used).min();
-            scripts.retain(|_, (_, used)| Some(*used) != oldest);
+            let oldest = scripts.values().map(|script| script.last_use).min();
+            scripts.retain(|_, script| Some(script.last_use) != oldest);
         }
     }
 

@@ -49,6 +49,10 @@ use crate::Error;
 
 /// The longest script. Compilation cannot be interrupted, and its time can grow with the square of the length.
 const SCRIPT_SOURCE_BYTES_MAX: usize = 64 << 10;
+/// The scripts of a command get its deadline divided by this number as processor time.
+const DEADLINE_PER_SCRIPT_TIME: u32 = 3;
+/// The most processor time, however long the deadline is.
+const SCRIPT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Runs and caches the scripts of one listener.
 pub(super) struct LuaScriptEngine {
@@ -68,7 +72,7 @@ struct Evaluator {
 impl LuaScriptEngine {
     /// Returns an engine, or `None` if the options turn scripts off.
     pub(super) fn new(options: &Options) -> Option<Self> {
-        let time_max = (options.deadline / 3).min(Duration::from_secs(2));
+        let time_max = (options.deadline / DEADLINE_PER_SCRIPT_TIME).min(SCRIPT_TIME_MAX);
         options.scripts.then(|| Self {
             threads: ScriptThreads::default(),
             evaluator: Arc::new(Evaluator { cache: ScriptCache::default(), time_max }),
@@ -76,10 +80,10 @@ impl LuaScriptEngine {
     }
 
     /// Runs `work` on a thread for scripts, and returns its result. `work` is given a function that evaluates any
-    /// command on a draft, including scripts. Fails if there is no result by `end`.
+    /// command on a draft, including scripts. Fails if there is no result by `reply_by`.
     pub(super) async fn with_interpreter<T: Send + 'static>(
         self: Arc<Self>,
-        end: Instant,
+        reply_by: Instant,
         work: impl FnOnce(&mut EvaluateFn<'_>) -> T + Send + 'static,
     ) -> crate::Result<T> {
         let evaluator = self.evaluator.clone();
@@ -88,7 +92,7 @@ impl LuaScriptEngine {
             work(&mut |draft, command| evaluator.evaluate_command(draft, command, sandbox))
         });
 
-        match timeout_at(end, evaluated).await {
+        match timeout_at(reply_by, evaluated).await {
             Ok(Some(result)) => Ok(result),
             Ok(None) => Err(Error::Protocol("the script's interpreter failed".into())),
             Err(_) => Err(Error::Busy("no time was left for the script")),
@@ -134,9 +138,11 @@ impl Evaluator {
         let keys = command.keys()?;
 
         let (sha, source) = if command.name.starts_with("EVALSHA") {
-            let unknown = || ErrorReply::new("NOSCRIPT No matching script. Please use EVAL.");
-            let sha = upper_case_arg(script).to_ascii_lowercase();
-            self.cache.find(&sha).map(|source| (sha, source)).ok_or_else(unknown)?
+            let sha = normalize_sha(script);
+            let Some(source) = self.cache.find(&sha) else {
+                return Err(ErrorReply::new("NOSCRIPT No matching script. Please use EVAL."));
+            };
+            (sha, source)
         } else {
             (self.compile_and_cache(script)?, script.clone())
         };
@@ -164,12 +170,8 @@ impl Evaluator {
         match (upper_case_arg(verb).as_str(), args) {
             ("LOAD", [source]) => self.compile_and_cache(source).map(RespReply::bulk_string),
             ("EXISTS", [_, ..]) => {
-                let exists = |sha: &Bytes| {
-                    RespReply::saturating_integer(
-                        self.cache.find(&upper_case_arg(sha).to_ascii_lowercase()).is_some(),
-                    )
-                };
-                Ok(RespReply::Array(args.iter().map(exists).collect()))
+                let are_cached = args.iter().map(|sha| self.cache.find(&normalize_sha(sha)).is_some());
+                Ok(RespReply::Array(are_cached.map(RespReply::saturating_integer).collect()))
             }
             ("FLUSH", [] | [_])
                 if args.iter().all(|mode| ["SYNC", "ASYNC"].contains(&upper_case_arg(mode).as_str())) =>
@@ -192,11 +194,17 @@ impl Evaluator {
 
         let sha = sha1(source);
         if self.cache.find(&sha).is_none() {
-            sandbox::check_lua_compiles(split_shebang(source)?.1)?;
+            let (_, body) = split_shebang(source)?;
+            sandbox::check_lua_compiles(body)?;
             self.cache.add(sha.clone(), source.clone());
         }
         Ok(sha)
     }
+}
+
+/// Returns a SHA-1 that a client has given in the form that the cache uses, which is lower case.
+fn normalize_sha(arg: &[u8]) -> String {
+    upper_case_arg(arg).to_ascii_lowercase()
 }
 
 /// Splits off a first line such as `#!lua flags=no-writes`. Returns that line without the `#!`, or an empty text if

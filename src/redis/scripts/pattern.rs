@@ -21,6 +21,8 @@ use super::budget::{ScriptBudget, ScriptBudgetExceeded};
 const LUA_PATTERN_DEPTH_MAX: usize = 200;
 /// The most captures in one pattern, as in Lua 5.2.
 const LUA_PATTERN_CAPTURES_MAX: usize = 32;
+/// How many bytes a plain comparison covers for the cost of one step of the budget.
+const COMPARED_BYTES_PER_STEP: u64 = 256;
 
 /// What a pair of parentheses in the pattern has captured.
 #[derive(Clone, Debug)]
@@ -67,7 +69,7 @@ impl<'a> LuaPatternMatcher<'a> {
         from: usize,
     ) -> Result<Option<Range<usize>>, LuaPatternFailure> {
         for start in from..=self.text.len() {
-            self.budget.spend_steps(1 + needle.len() as u64 / 256)?;
+            self.budget.spend_steps(1 + needle.len() as u64 / COMPARED_BYTES_PER_STEP)?;
             if self.text[start..].starts_with(needle) {
                 return Ok(Some(start..start + needle.len()));
             }
@@ -85,10 +87,14 @@ impl<'a> LuaPatternMatcher<'a> {
 
         // Lua 5.1 treats a pattern as a C string, which ends at the first zero byte.
         let pattern = pattern.split(|byte| *byte == 0).next().unwrap_or_default();
-        let (pattern, last) =
-            pattern.strip_prefix(b"^").map_or((pattern, self.text.len()), |rest| (rest, from));
 
-        for start in from..=last.min(self.text.len()) {
+        // A pattern that is anchored with `^` can match only at `from`.
+        let (pattern, last_start) = match pattern.strip_prefix(b"^") {
+            Some(rest) => (rest, from),
+            None => (pattern, self.text.len()),
+        };
+
+        for start in from..=last_start.min(self.text.len()) {
             if let Some(end) = self.match_at(start, pattern, 0)? {
                 return Ok(Some(start..end));
             }
@@ -158,12 +164,12 @@ impl<'a> LuaPatternMatcher<'a> {
         rest: &[u8],
         depth: usize,
     ) -> Result<Option<usize>, LuaPatternFailure> {
-        let mut most = 0;
-        while most + 1 < counts.end && self.is_class_match_at(at + most, class)? {
-            most += 1;
+        let mut count_max = 0;
+        while count_max + 1 < counts.end && self.is_class_match_at(at + count_max, class)? {
+            count_max += 1;
         }
 
-        for count in (counts.start..=most).rev() {
+        for count in (counts.start..=count_max).rev() {
             if let Some(end) = self.match_at(at + count, rest, depth + 1)? {
                 return Ok(Some(end));
             }
@@ -238,7 +244,11 @@ impl<'a> LuaPatternMatcher<'a> {
         let mut unclosed = 1_usize;
         for (offset, byte) in self.text.iter().enumerate().skip(at + 1) {
             self.budget.spend_steps(1)?;
-            unclosed = if *byte == close { unclosed - 1 } else { unclosed + usize::from(*byte == open) };
+            if *byte == close {
+                unclosed -= 1;
+            } else if *byte == open {
+                unclosed += 1;
+            }
             if unclosed == 0 {
                 return Ok(Some(offset + 1));
             }
@@ -258,17 +268,20 @@ impl<'a> LuaPatternMatcher<'a> {
         }
         let (set, rest) = split_character_class(pattern)?;
         self.budget.spend_steps(set.len() as u64)?;
-        let has = |at: Option<usize>| {
-            is_in_character_class(*at.and_then(|at| self.text.get(at)).unwrap_or(&0), set)
-        };
-        Ok(((!has(at.checked_sub(1)) && has(Some(at))).then_some(at), rest))
+
+        // Beyond either end of the text, the byte counts as zero.
+        let previous = if at == 0 { None } else { self.text.get(at - 1) };
+        let previous = previous.copied().unwrap_or(0);
+        let current = self.text.get(at).copied().unwrap_or(0);
+        let is_frontier = !is_in_character_class(previous, set) && is_in_character_class(current, set);
+        Ok((is_frontier.then_some(at), rest))
     }
 
     /// Matches `%1` to `%9`: a repetition of the text of the capture that `digit` names.
     fn match_back_reference(&self, at: usize, digit: u8) -> Result<Option<usize>, LuaPatternFailure> {
         match digit.checked_sub(b'1').and_then(|index| self.captures.get(usize::from(index))) {
             Some(LuaPatternCapture::Text(range)) => {
-                self.budget.spend_steps(range.len() as u64 / 256)?;
+                self.budget.spend_steps(range.len() as u64 / COMPARED_BYTES_PER_STEP)?;
                 Ok(self.text[at..].starts_with(&self.text[range.clone()]).then_some(at + range.len()))
             }
             Some(LuaPatternCapture::Position(_)) => Ok(None),
@@ -293,7 +306,7 @@ fn split_character_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), LuaPatternFai
                 let member = pattern
                     .get(end)
                     .ok_or(LuaPatternFailure::Malformed("malformed pattern (missing ']')"))?;
-                end += 1 + usize::from(*member == b'%');
+                end += if *member == b'%' { 2 } else { 1 };
                 if pattern.get(end) == Some(&b']') {
                     break end + 1;
                 }
@@ -324,7 +337,7 @@ fn is_in_character_set(byte: u8, mut members: &[u8]) -> bool {
             [] => return false,
             [b'%', letter, rest @ ..] => (is_in_escape_class(byte, *letter), rest),
             [low, b'-', high, rest @ ..] => ((*low..=*high).contains(&byte), rest),
-            [own, rest @ ..] => (*own == byte, rest),
+            [literal, rest @ ..] => (*literal == byte, rest),
         };
         if is_member {
             return true;
@@ -335,7 +348,7 @@ fn is_in_character_set(byte: u8, mut members: &[u8]) -> bool {
 /// Returns whether `byte` is in the class `%letter`. An upper-case letter means the complement of its class. Any byte
 /// that names no class stands for itself.
 fn is_in_escape_class(byte: u8, letter: u8) -> bool {
-    let is_authenticated = match letter.to_ascii_lowercase() {
+    let is_in_class = match letter.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
         b'c' => byte.is_ascii_control(),
         b'd' => byte.is_ascii_digit(),
@@ -348,5 +361,6 @@ fn is_in_escape_class(byte: u8, letter: u8) -> bool {
         b'z' => byte == 0,
         _ => return byte == letter,
     };
-    is_authenticated != letter.is_ascii_uppercase()
+
+    if letter.is_ascii_uppercase() { !is_in_class } else { is_in_class }
 }

@@ -6,12 +6,17 @@
 
 use mlua::prelude::{Lua, LuaResult};
 
+// POSIX fixes these numbers. A step is `state * MULTIPLIER + INCREMENT`, cut to 48 bits.
+const MULTIPLIER: u64 = 0x5_deec_e66d;
+const INCREMENT: u64 = 0xb;
 const STATE_MASK: u64 = (1 << 48) - 1;
+/// The low 16 bits of a state that has just been seeded.
+const SEEDED_LOW_BITS: u64 = 0x330e;
 
 /// Returns the state after `math.randomseed(seed)`. As in `srand48`, the low 32 bits of the seed become the high bits
 /// of the state.
 pub(super) fn seeded_state(_: &Lua, seed: f64) -> LuaResult<f64> {
-    Ok((u64::from(seed as i64 as u32) << 16 | 0x330e) as f64)
+    Ok((u64::from(seed as i64 as u32) << 16 | SEEDED_LOW_BITS) as f64)
 }
 
 /// Advances the generator. Returns the next state, and a number in `0.0..1.0`. `state` is `None` at the first draw of a
@@ -23,7 +28,7 @@ pub(super) fn draw(_: &Lua, state: Option<f64>) -> LuaResult<(f64, f64)> {
     };
 
     // The result of `lrand48` is the high 31 bits of the state. The remainder keeps the fraction below 1.
-    let next = state.wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) & STATE_MASK;
+    let next = state.wrapping_mul(MULTIPLIER).wrapping_add(INCREMENT) & STATE_MASK;
     let drawn = (next >> 17) as i32 % i32::MAX;
     Ok((next as f64, f64::from(drawn) / f64::from(i32::MAX)))
 }

@@ -48,6 +48,8 @@ const GARBAGE_BYTES_MAX: usize = 128 << 10;
 const COMPILED_SCRIPTS_MAX: usize = 128;
 /// A state also forgets its compiled scripts when their sources would exceed this size.
 const COMPILED_SOURCE_BYTES_MAX: usize = 128 << 10;
+/// How many bytes `redis.sha1hex` hashes for the cost of one step of the budget.
+const SHA1_BYTES_PER_STEP: u64 = 4;
 
 static PRELUDE: BundledLuaModule = BundledLuaModule::new("=prelude", include_str!("prelude.lua"));
 
@@ -129,13 +131,35 @@ impl LuaSandbox {
     /// an error, and the script's writes are removed from the draft.
     pub(super) fn run(&mut self, call: &ScriptCall<'_>, draft: &mut TransactionDraft) -> CommandResult {
         let before = draft.savepoint();
-        let outcome = self.run_in_kept_state(call, draft).unwrap_or_else(|| {
-            draft.rewind(&before);
-            LuaInterpreter::for_one_run(&self.budget)?.evaluate(call, draft, &self.budget)
-        });
-        let stopped = self.budget.spend_steps(0).map_err(err_reply);
-        let result = stopped.and_then(|()| outcome.map_err(lua_error_reply)?);
-        result.inspect_err(|_| draft.roll_back(before))
+        let outcome = match self.run_in_kept_state(call, draft) {
+            Some(outcome) => outcome,
+            None => {
+                draft.rewind(&before);
+                self.run_in_own_state(call, draft)
+            }
+        };
+
+        // A stop by the budget takes precedence over whatever the script has made of that error.
+        let result = match (self.budget.spend_steps(0), outcome) {
+            (Err(stop_reason), _) => Err(err_reply(stop_reason)),
+            (Ok(()), Err(error)) => Err(lua_error_reply(error)),
+            (Ok(()), Ok(script_result)) => script_result,
+        };
+
+        if result.is_err() {
+            draft.roll_back(before);
+        }
+        result
+    }
+
+    /// Runs a script in a new state, which is dropped afterwards.
+    fn run_in_own_state(
+        &self,
+        call: &ScriptCall<'_>,
+        draft: &mut TransactionDraft,
+    ) -> LuaResult<CommandResult> {
+        let mut interpreter = LuaInterpreter::for_one_run(&self.budget)?;
+        interpreter.evaluate(call, draft, &self.budget)
     }
 
     /// Runs a script in the kept state, which is created if necessary. Returns `None` if the script must run in a state
@@ -145,8 +169,10 @@ impl LuaSandbox {
         call: &ScriptCall<'_>,
         draft: &mut TransactionDraft,
     ) -> Option<LuaResult<CommandResult>> {
-        let mut interpreter =
-            self.kept.take().or_else(|| LuaInterpreter::for_many_runs(&self.budget).ok())?;
+        let mut interpreter = match self.kept.take() {
+            Some(kept) => kept,
+            None => LuaInterpreter::for_many_runs(&self.budget).ok()?,
+        };
         let outcome = interpreter.evaluate(call, draft, &self.budget);
 
         let stopped = self.budget.spend_steps(0);
@@ -155,8 +181,13 @@ impl LuaSandbox {
         {
             return None;
         }
-        if outcome.is_ok() && stopped.is_ok() && interpreter.collect_garbage().is_ok() {
-            self.kept = Some(interpreter);
+
+        // Keep the state only after an orderly run. An error that the script itself has raised counts as orderly.
+        if outcome.is_ok() && stopped.is_ok() {
+            let collected = interpreter.collect_garbage();
+            if collected.is_ok() {
+                self.kept = Some(interpreter);
+            }
         }
         Some(outcome)
     }
@@ -199,7 +230,8 @@ impl LuaInterpreter {
         // collection, it schedules the next one at that percentage of the live memory. So measure the live memory,
         // collect once with a pause that gives the wanted size, and restore the default.
         lua.gc_collect()?;
-        lua.gc_set_pause((100 * FIRST_COLLECTION_BYTES / lua.used_memory().max(100)) as i32);
+        let pause_percent = 100 * FIRST_COLLECTION_BYTES / lua.used_memory().max(100);
+        lua.gc_set_pause(pause_percent as i32);
         lua.gc_collect()?;
         lua.gc_set_pause(COLLECTOR_PAUSE_PERCENT);
 
@@ -215,7 +247,7 @@ impl LuaInterpreter {
         let spend =
             metered_function(&lua, budget, |_, budget, steps: f64| Ok(budget.spend_steps(steps as u64)?))?;
         let sha1hex = metered_function(&lua, budget, |_, budget, text: LuaString| {
-            budget.spend_steps(text.as_bytes().len() as u64 / 4)?;
+            budget.spend_steps(text.as_bytes().len() as u64 / SHA1_BYTES_PER_STEP)?;
             Ok(sha1(&text.as_bytes()))
         })?;
         let new_cjson = json::load_cjson(&lua, budget)?;
@@ -364,7 +396,8 @@ fn string_find(
     // Lua's positions begin at 1, and negative ones count from the end.
     let init = init.trunc();
     let length = text.len() as f64;
-    let from = (if init < 0.0 { length + init } else { init - 1.0 }).clamp(0.0, length) as usize;
+    let offset = if init < 0.0 { length + init } else { init - 1.0 };
+    let from = offset.clamp(0.0, length) as usize;
 
     let mut matcher = LuaPatternMatcher::new(&text, budget);
     let found = if is_plain { matcher.find_plain(&pattern, from) } else { matcher.find(&pattern, from) };

@@ -147,14 +147,14 @@ impl Shared {
                 return Some(job);
             }
 
-            let own = thread::current();
+            let this_thread = thread::current();
             queue.is_served = false;
-            queue.sleeping.push(own.clone());
+            queue.sleeping.push(this_thread.clone());
             drop(queue);
             self.drained.notify_waiters();
 
             // `park` may return spuriously. A thread that was really woken has been removed from `sleeping`.
-            while self.lock().sleeping.iter().any(|thread| thread.id() == own.id()) {
+            while self.lock().sleeping.iter().any(|thread| thread.id() == this_thread.id()) {
                 thread::park();
             }
         }

@@ -90,9 +90,10 @@ impl LuaValueReader<'_> {
 
     /// Charges for one value of `bytes` bytes. Stops the script if the draft or the budget is exhausted.
     fn charge_bytes(&mut self, bytes: usize) -> Result<(), ScriptBudgetExceeded> {
-        self.draft
-            .charge_bytes(ARG_OVERHEAD_BYTES + bytes)
-            .map_err(|_| self.budget.record_first_stop_reason(ScriptBudgetExceeded::Size))?;
+        let charged = self.draft.charge_bytes(ARG_OVERHEAD_BYTES + bytes);
+        if charged.is_err() {
+            return Err(self.budget.record_first_stop_reason(ScriptBudgetExceeded::Size));
+        }
         self.budget.spend_steps(1 + bytes as u64 / BYTES_PER_SCRIPT_STEP)
     }
 }
@@ -110,7 +111,9 @@ pub(super) fn to_lua(lua: &Lua, reply: &RespReply) -> LuaResult<LuaValue> {
         RespReply::Nil | RespReply::NilArray => Ok(LuaValue::Boolean(false)),
         RespReply::Array(items) | RespReply::Map(items) | RespReply::Push(items) => {
             let table = lua.create_table()?;
-            items.iter().try_for_each(|item| table.raw_push(to_lua(lua, item)?))?;
+            for item in items {
+                table.raw_push(to_lua(lua, item)?)?;
+            }
             Ok(LuaValue::Table(table))
         }
     }
@@ -119,6 +122,8 @@ pub(super) fn to_lua(lua: &Lua, reply: &RespReply) -> LuaResult<LuaValue> {
 /// Returns a Lua array of strings, for the globals `KEYS` and `ARGV`.
 pub(super) fn to_lua_string_table(lua: &Lua, args: &[Bytes]) -> LuaResult<LuaTable> {
     let table = lua.create_table()?;
-    args.iter().try_for_each(|arg| table.raw_push(lua.create_string(arg)?))?;
+    for arg in args {
+        table.raw_push(lua.create_string(arg)?)?;
+    }
     Ok(table)
 }

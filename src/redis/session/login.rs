@@ -16,22 +16,28 @@ impl RedisSession {
     /// `AUTH [user] password`: logs the client in. As in Redis, the user `default` accepts any password if none is
     /// configured, but the form without a user is then an error.
     pub(super) fn auth(&mut self, args: &[Bytes]) -> CommandResult {
-        let wanted = self.server.access.password;
-        if wanted.is_none() && args.len() == 1 {
+        if self.server.access.password.is_none() && args.len() == 1 {
             return Err(err_reply(
                 "AUTH <password> called without any password configured for the default user",
             ));
         }
-        let is_right = |(password, user): (&Bytes, &[Bytes])| {
-            wanted.is_none_or(|wanted| wanted.contains(&blake3::hash(password)))
-                && user.iter().all(|user| user == "default")
-        };
-        if !args.split_last().is_some_and(is_right) {
+
+        if !self.are_valid_credentials(args) {
             return Err(ErrorReply::new("WRONGPASS invalid username-password pair or user is disabled."));
         }
 
         self.login_state = LoginState::Authenticated;
         Ok(OK_REPLY)
+    }
+
+    /// Returns whether `args`, which are a password or else a user and a password, allow the client to log in.
+    fn are_valid_credentials(&self, args: &[Bytes]) -> bool {
+        let Some((password, user)) = args.split_last() else { return false };
+        let is_right_password = match &self.server.access.password {
+            Some(hashes) => hashes.contains(&blake3::hash(password)),
+            None => true,
+        };
+        is_right_password && user.iter().all(|user| user == "default")
     }
 
     /// `HELLO [version [AUTH user password] [SETNAME name]]`: chooses the protocol version, and may log in and name the
@@ -47,10 +53,11 @@ impl RedisSession {
         while let [option, rest @ ..] = options {
             options = match (upper_case_arg(option).as_str(), rest) {
                 ("AUTH", [user, password, rest @ ..]) => {
-                    self.auth(&[user.clone(), password.clone()]).map(|_| rest)?
+                    self.auth(&[user.clone(), password.clone()])?;
+                    rest
                 }
                 ("SETNAME", [name, rest @ ..]) => {
-                    self.name = Some(name.clone()).filter(|name| !name.is_empty());
+                    self.set_name(name);
                     rest
                 }
                 _ => return Err(syntax_error()),
@@ -71,7 +78,7 @@ impl RedisSession {
             ("ID", []) => Ok(RespReply::Integer(self.id)),
             ("GETNAME", []) => Ok(RespReply::bulk_or_nil(self.name.clone())),
             ("SETNAME", [name]) => {
-                self.name = Some(name.clone()).filter(|name| !name.is_empty());
+                self.set_name(name);
                 Ok(OK_REPLY)
             }
             // Client libraries send their name and version when they connect. Both are ignored.
@@ -80,5 +87,10 @@ impl RedisSession {
                 "unknown subcommand '{verb}': raftmap knows CLIENT ID, GETNAME, SETNAME, SETINFO"
             ))),
         }
+    }
+
+    /// Names the connection. An empty name removes the current one.
+    fn set_name(&mut self, name: &Bytes) {
+        self.name = if name.is_empty() { None } else { Some(name.clone()) };
     }
 }

@@ -46,7 +46,7 @@ pub(super) struct RedisSession {
     /// The connection's number, which `CLIENT ID` and `HELLO` report.
     id: i64,
     /// The address of this listener that `SENTINEL` gives to the client.
-    own: HostAndPort,
+    own_address: HostAndPort,
     /// The name that the client has given itself with `SETNAME`.
     name: Option<Bytes>,
     login_state: LoginState,
@@ -57,12 +57,12 @@ pub(super) struct RedisSession {
     /// The commands that were queued since `MULTI`, or `None` outside a transaction.
     multi: Option<MultiExecQueue>,
     /// Parsed commands, or their parse errors, that must be handled one by one before more input is parsed.
-    singly: VecDeque<Result<RedisCommand, ErrorReply>>,
+    unbatched: VecDeque<Result<RedisCommand, ErrorReply>>,
     /// The time by which the client must have the next reply.
-    end: Instant,
+    reply_by: Instant,
     /// Set when a command times out. Until this time, or until the pipeline ends, further commands that need the
     /// cluster are refused at once.
-    late_until: Option<Instant>,
+    refusing_until: Option<Instant>,
     pub(super) subscriptions: PubSubSubscriptions,
     /// The encoded replies that have not been sent yet.
     pub(super) output: BytesMut,
@@ -80,10 +80,10 @@ enum LoginState {
 }
 
 impl RedisSession {
-    pub(super) fn new(server: Arc<RedisServerState>, id: i64, own: HostAndPort) -> Self {
+    pub(super) fn new(server: Arc<RedisServerState>, id: i64, own_address: HostAndPort) -> Self {
         Self {
             id,
-            own,
+            own_address,
             name: None,
             login_state: if server.access.password.is_some() {
                 LoginState::Unauthenticated
@@ -94,9 +94,9 @@ impl RedisSession {
             database: 0,
             watched: WatchedKeys::default(),
             multi: None,
-            singly: VecDeque::new(),
-            end: Instant::now() + server.stores[0].deadline,
-            late_until: None,
+            unbatched: VecDeque::new(),
+            reply_by: Instant::now() + server.stores[0].deadline,
+            refusing_until: None,
             subscriptions: PubSubSubscriptions::new(server.stores[0].database.subscriber_counts.clone()),
             output: BytesMut::new(),
             server,
@@ -128,54 +128,80 @@ impl RedisSession {
             },
             Ok(None) => self.reply(RespReply::Status("QUEUED")),
             Err(refusal) => {
-                self.multi.iter_mut().for_each(MultiExecQueue::mark_aborted);
+                // As in Redis, a rejected command makes the `EXEC` of its transaction fail.
+                if let Some(multi) = &mut self.multi {
+                    multi.mark_aborted();
+                }
                 self.reply(RespReply::Error(refusal));
             }
         }
 
-        self.end = Instant::now() + self.current_database().deadline;
+        self.reply_by = Instant::now() + self.current_database().deadline;
     }
 
     /// Checks that the connection's state allows a command. Returns the command if it is to run now, or `None` if it
     /// was queued in a `MULTI`.
     fn admit_command(&mut self, command: RedisCommand) -> Result<Option<RedisCommand>, ErrorReply> {
+        let kind = command.kind;
+        let in_multi = self.multi.is_some();
+
+        // A client can always leave, reset the connection, or log in.
+        let is_leaving = matches!(kind, RedisCommandKind::Quit | RedisCommandKind::Reset);
+        let is_login = matches!(kind, RedisCommandKind::Auth | RedisCommandKind::Hello);
+        if is_leaving || (is_login && !in_multi) {
+            return Ok(Some(command));
+        }
+        if !self.is_authenticated() {
+            return Err(ErrorReply::new("NOAUTH Authentication required."));
+        }
+
+        // These are the only other commands that a RESP2 subscriber may send.
+        let is_for_subscribers = matches!(
+            kind,
+            RedisCommandKind::Subscribe(_) | RedisCommandKind::Unsubscribe(_) | RedisCommandKind::Ping
+        );
+        if is_for_subscribers && !in_multi {
+            return Ok(Some(command));
+        }
         let name = command.name;
-        let is_authenticated = self.is_authenticated();
-        let is_subscriber_only = self.is_resp2_subscriber();
-        let lacks_lua = command.kind.needs_lua() && !self.current_database().runs_scripts();
-        let leaves_database = matches!(command.kind, RedisCommandKind::Select)
-            && self.parse_database_number(&command).is_ok_and(|database| database != self.database);
-        match (command.kind, &mut self.multi) {
-            (RedisCommandKind::Quit | RedisCommandKind::Reset, _)
-            | (RedisCommandKind::Auth | RedisCommandKind::Hello, None) => {}
-            _ if !is_authenticated => return Err(ErrorReply::new("NOAUTH Authentication required.")),
-            (
-                RedisCommandKind::Subscribe(_) | RedisCommandKind::Unsubscribe(_) | RedisCommandKind::Ping,
-                None,
-            ) => {}
-            _ if is_subscriber_only => {
-                return Err(err_reply(format!("'{name}' is not allowed while subscribed")));
-            }
-            _ if lacks_lua => {
-                return Err(err_reply(format!(
-                    "unknown command '{name}': this listener runs no scripts; take a lock by SET key token NX PX ms, release it \
-                     by DELEX key IFEQ token"
-                )));
-            }
-            (_, multi) if leaves_database && (multi.is_some() || !self.watched.versions.is_empty()) => {
-                return Err(err_reply("raftmap cannot change the database after WATCH or MULTI"));
-            }
-            (_, None)
-            | (
-                RedisCommandKind::Multi
+        if self.is_resp2_subscriber() {
+            return Err(err_reply(format!("'{name}' is not allowed while subscribed")));
+        }
+
+        if kind.needs_lua() && !self.current_database().runs_scripts() {
+            return Err(err_reply(format!(
+                "unknown command '{name}': this listener runs no scripts; take a lock by SET key token NX PX ms, release it \
+                 by DELEX key IFEQ token"
+            )));
+        }
+
+        // A transaction and its watched keys belong to one database.
+        let in_transaction = in_multi || !self.watched.versions.is_empty();
+        if in_transaction && self.selects_other_database(&command) {
+            return Err(err_reply("raftmap cannot change the database after WATCH or MULTI"));
+        }
+
+        // After `MULTI`, only the commands that control the transaction run at once.
+        let controls_transaction = matches!(
+            kind,
+            RedisCommandKind::Multi
                 | RedisCommandKind::Exec
                 | RedisCommandKind::Discard
-                | RedisCommandKind::Watch,
-                _,
-            ) => {}
-            (_, Some(multi)) => return multi.queue(command).map(|()| None),
+                | RedisCommandKind::Watch
+        );
+        if let Some(multi) = &mut self.multi
+            && !controls_transaction
+        {
+            multi.queue(command)?;
+            return Ok(None);
         }
         Ok(Some(command))
+    }
+
+    /// Returns whether `command` is a valid `SELECT` of another database than the current one.
+    fn selects_other_database(&self, command: &RedisCommand) -> bool {
+        matches!(command.kind, RedisCommandKind::Select)
+            && self.parse_database_number(command).is_ok_and(|database| database != self.database)
     }
 
     /// Returns whether the client is subscribed and speaks RESP2. Such a client may send only a few commands, because
@@ -189,23 +215,21 @@ impl RedisSession {
     async fn dispatch(&mut self, mut command: RedisCommand) -> Result<Option<RespReply>, ErrorReply> {
         let reply = match command.kind {
             RedisCommandKind::Read(_) | RedisCommandKind::Write(_) | RedisCommandKind::Eval => {
-                self.database_unless_refusing_pipeline()?.execute_one(&command, self.end).await?
+                self.database_unless_refusing_pipeline()?.execute_one(&command, self.reply_by).await?
             }
-            RedisCommandKind::Script => self.current_database().execute_one(&command, self.end).await?,
+            RedisCommandKind::Script => self.current_database().execute_one(&command, self.reply_by).await?,
             RedisCommandKind::Local(run) => run(&command)?,
-            RedisCommandKind::Dbsize => RespReply::saturating_integer(
-                keyspace::count_keys(&self.database_unless_refusing_pipeline()?.clerk).await?,
-            ),
+            RedisCommandKind::Dbsize => {
+                let store = self.database_unless_refusing_pipeline()?;
+                RespReply::saturating_integer(keyspace::count_keys(&store.clerk).await?)
+            }
             RedisCommandKind::Keys => {
-                keyspace::keys(&self.database_unless_refusing_pipeline()?.clerk, &command).await?
+                let store = self.database_unless_refusing_pipeline()?;
+                keyspace::keys(&store.clerk, &command).await?
             }
             RedisCommandKind::Scan => {
-                keyspace::scan(
-                    &self.database_unless_refusing_pipeline()?.clerk,
-                    &self.server.cursors,
-                    &command,
-                )
-                .await?
+                let store = self.database_unless_refusing_pipeline()?;
+                keyspace::scan(&store.clerk, &self.server.cursors, &command).await?
             }
             RedisCommandKind::Flush => self.flushdb_or_flushall(&command).await?,
             RedisCommandKind::Watch => self.watch(command.args).await?,
@@ -232,7 +256,7 @@ impl RedisSession {
             RedisCommandKind::Role => self.check_quorum().await.map(|()| server_info::role_reply())?,
             RedisCommandKind::Sentinel => {
                 let quorum = self.check_quorum().await;
-                sentinel(&command, &self.own, quorum)?
+                sentinel(&command, &self.own_address, quorum)?
             }
             RedisCommandKind::Select => {
                 self.database = self.parse_database_number(&command)?;
@@ -242,15 +266,7 @@ impl RedisSession {
             RedisCommandKind::Auth => self.auth(&command.args)?,
             RedisCommandKind::Hello => self.hello(&command.args)?,
             RedisCommandKind::Client => self.handle_client_subcommand(&command)?,
-            RedisCommandKind::Reset => {
-                self.push_pending_messages().await;
-                if !self.is_open() {
-                    return Ok(None);
-                }
-                let fresh = Self::new(self.server.clone(), self.id, self.own.clone());
-                *self = Self { output: std::mem::take(&mut self.output), ..fresh };
-                RespReply::Status("RESET")
-            }
+            RedisCommandKind::Reset => return Ok(self.reset().await),
             RedisCommandKind::Quit => {
                 self.reply(OK_REPLY);
                 self.close_after_replies();
@@ -260,18 +276,35 @@ impl RedisSession {
         Ok(Some(reply))
     }
 
+    /// `RESET`: returns the session to the state of a new connection, but keeps its unsent replies. Returns `None` if
+    /// the connection was closed, because a subscriber's pending messages could not be delivered first.
+    async fn reset(&mut self) -> Option<RespReply> {
+        self.push_pending_messages().await;
+        if !self.is_open() {
+            return None;
+        }
+
+        let fresh = Self::new(self.server.clone(), self.id, self.own_address.clone());
+        *self = Self { output: std::mem::take(&mut self.output), ..fresh };
+        Some(RespReply::Status("RESET"))
+    }
+
     /// Returns the number of the database that a `SELECT` names, if that database exists.
     fn parse_database_number(&self, command: &RedisCommand) -> Result<usize, ErrorReply> {
         let ([database], _) = command.split_args()?;
-        let database =
-            usize::try_from(parse_integer_arg(database)?).ok().filter(|at| *at < self.server.stores.len());
-        database.ok_or_else(|| err_reply("DB index is out of range: each --redis-prefix makes one database"))
+        match usize::try_from(parse_integer_arg(database)?) {
+            Ok(number) if number < self.server.stores.len() => Ok(number),
+            Ok(_) | Err(_) => {
+                Err(err_reply("DB index is out of range: each --redis-prefix makes one database"))
+            }
+        }
     }
 
     /// Removes all keys of the selected database, or for `FLUSHALL` those of every database.
     async fn flushdb_or_flushall(&mut self, command: &RedisCommand) -> CommandResult {
-        let own = std::slice::from_ref(self.database_unless_refusing_pipeline()?);
-        for store in if command.name == "FLUSHALL" { &self.server.stores } else { own } {
+        let selected = std::slice::from_ref(self.database_unless_refusing_pipeline()?);
+        let stores = if command.name == "FLUSHALL" { &self.server.stores[..] } else { selected };
+        for store in stores {
             keyspace::flush_database(&store.clerk, command).await?;
         }
         Ok(OK_REPLY)
@@ -280,8 +313,12 @@ impl RedisSession {
     /// Succeeds if this member can reach a quorum. A timeout of the check counts as a timeout of the command.
     async fn check_quorum(&mut self) -> Result<(), ErrorReply> {
         self.database_unless_refusing_pipeline()?;
-        let confirmed = self.server.health.confirm_quorum(self.end).await;
-        confirmed.map_err(ErrorReply::from).inspect_err(|refusal| self.refuse_pipeline_if_timeout(refusal))
+        if let Err(error) = self.server.health.confirm_quorum(self.reply_by).await {
+            let refusal = ErrorReply::from(error);
+            self.refuse_pipeline_if_timeout(&refusal);
+            return Err(refusal);
+        }
+        Ok(())
     }
 
     async fn info(&mut self, command: &RedisCommand) -> CommandResult {
@@ -301,9 +338,10 @@ impl RedisSession {
         if self.is_open() {
             reply.encode(self.version, &mut self.output);
         }
-        if self.output.len()
-            > if self.is_authenticated() { UNREAD_REPLY_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX }
-        {
+
+        let unread_max =
+            if self.is_authenticated() { UNREAD_REPLY_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX };
+        if self.output.len() > unread_max {
             self.close_with_error(ErrorReply::unknown_outcome(
                 "too many replies wait to be read, send less at once",
             ));
@@ -317,7 +355,8 @@ impl RedisSession {
 
     /// Ends the connection with `why` as its last reply. Does nothing if the connection is closed already.
     fn close_with_error(&mut self, why: ErrorReply) {
-        if std::mem::replace(&mut self.login_state, LoginState::Closed) != LoginState::Closed {
+        if self.is_open() {
+            self.login_state = LoginState::Closed;
             RespReply::Error(why).encode(self.version, &mut self.output);
         }
     }

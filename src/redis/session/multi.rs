@@ -29,12 +29,12 @@ impl MultiExecQueue {
     /// Adds a command to the queue. Fails if the command cannot run inside `MULTI`, or if the queue becomes too large.
     pub(super) fn queue(&mut self, command: RedisCommand) -> Result<(), ErrorReply> {
         // A command is either evaluated as a part of the transaction, or answered by the session afterwards.
-        let on_draft = command.kind.runs_in_transaction_draft()
+        let runs_in_transaction = command.kind.runs_in_transaction_draft()
             || matches!(
                 command.kind,
                 RedisCommandKind::Local(_) | RedisCommandKind::Ping | RedisCommandKind::Script
             );
-        let on_session = matches!(
+        let runs_in_session = matches!(
             command.kind,
             RedisCommandKind::Unwatch
                 | RedisCommandKind::Select
@@ -42,7 +42,8 @@ impl MultiExecQueue {
                 | RedisCommandKind::Info
                 | RedisCommandKind::Client
         );
-        if !on_draft && !on_session {
+        let is_allowed = runs_in_transaction || runs_in_session;
+        if !is_allowed {
             return Err(err_reply(format!("raftmap cannot run '{}' inside MULTI", command.name)));
         }
 
@@ -70,9 +71,11 @@ impl RedisSession {
 
         // In a pipeline, `EXEC` may follow a failed `WATCH` before the client sees the failure. That `EXEC` must abort,
         // so watch some key at a version that no key can have.
-        self.read_watched_versions(keys)
-            .await
-            .inspect_err(|_| _ = self.watched.versions.insert("-".into(), u64::MAX))
+        let result = self.read_watched_versions(keys).await;
+        if result.is_err() {
+            self.watched.versions.insert("-".into(), u64::MAX);
+        }
+        result
     }
 
     /// Reads and records the versions of `keys`. A key that is already watched keeps its first version.
@@ -83,9 +86,9 @@ impl RedisSession {
 
         // Versions are comparable only within one cluster, so all reads and the `EXEC` use the same pinned clerk.
         let store = self.database_unless_refusing_pipeline()?;
-        let bound = self.watched.clerk.clone().unwrap_or_else(|| store.root.with_one_cluster());
-        let clerk = bound.within(&store.database.prefix);
-        self.watched.clerk = Some(bound);
+        let pinned = self.watched.clerk.clone().unwrap_or_else(|| store.root.with_one_cluster());
+        let clerk = pinned.within(&store.database.prefix);
+        self.watched.clerk = Some(pinned);
 
         let (_, found) = clerk.get_many(&keys).await?;
         for (key, found) in keys.into_iter().zip(found) {
@@ -112,15 +115,19 @@ impl RedisSession {
 
     /// `DISCARD`: drops the queued commands, and forgets the watched keys.
     pub(super) fn discard(&mut self) -> CommandResult {
-        self.multi.take().map(|_| self.unwatch()).ok_or_else(|| err_reply("DISCARD without MULTI"))
+        if self.multi.is_none() {
+            return Err(err_reply("DISCARD without MULTI"));
+        }
+        self.multi = None;
+        Ok(self.unwatch())
     }
 
     /// `EXEC`: executes the queued commands atomically, and replies with their replies, or with nil if a watched key
     /// has changed. The transaction and the watches end whether or not it succeeds.
     pub(super) async fn exec(&mut self, exec: &RedisCommand) -> CommandResult {
         if !exec.args.is_empty() {
-            self.multi = Default::default();
-            self.watched = Default::default();
+            self.multi = None;
+            self.watched = WatchedKeys::default();
             return Err(ErrorReply::new(
                 "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command",
             ));
@@ -131,9 +138,9 @@ impl RedisSession {
         if multi.is_aborted {
             return Err(ErrorReply::new("EXECABORT Transaction discarded because of previous errors."));
         }
-        let Some(mut replies) =
-            self.database_unless_refusing_pipeline()?.exec(&multi.commands, &watched, self.end).await?
-        else {
+
+        let store = self.database_unless_refusing_pipeline()?;
+        let Some(mut replies) = store.exec(&multi.commands, &watched, self.reply_by).await? else {
             return Ok(RespReply::NilArray);
         };
 

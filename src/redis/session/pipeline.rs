@@ -44,49 +44,52 @@ impl RedisSession {
         input: &mut BytesMut,
     ) -> bool {
         let mut batch = Vec::new();
-        let replied = self.output.len();
+        let output_before = self.output.len();
         let begun = Instant::now();
-        self.end = begun + self.current_database().deadline;
+        self.reply_by = begun + self.current_database().deadline;
 
         while self.is_open() {
             // Stop so that replies are sent, but never while commands are held in a batch that has not run.
-            if begun.elapsed() > REPLY_FLUSH_INTERVAL && batch.is_empty()
-                || self.output.len() > replied + REPLY_FLUSH_BYTES
-            {
+            let is_time_up = begun.elapsed() > REPLY_FLUSH_INTERVAL && batch.is_empty();
+            if is_time_up || self.output.len() > output_before + REPLY_FLUSH_BYTES {
                 return true;
             }
 
             // Commands that could not be batched come before all further input.
-            if let Some(command) = self.singly.pop_front() {
+            if let Some(command) = self.unbatched.pop_front() {
                 self.run_and_reply(command).await;
                 continue;
             }
-            let next = parser.next_command(
-                input,
-                if self.is_authenticated() { COMMAND_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX },
-            );
-            match next.map(|args| args.map(RedisCommand::parse)) {
-                // A lone command needs no batch.
-                Ok(Some(command)) if batch.is_empty() && input.is_empty() => {
-                    self.run_and_reply(command).await
-                }
-                Ok(Some(Ok(command))) if self.may_join_batch(&command, batch.len()) => batch.push(command),
-                next => {
-                    self.run_batch(std::mem::take(&mut batch)).await;
-                    match next {
-                        Ok(Some(command)) => self.singly.push_back(command),
-                        Ok(None) if self.singly.is_empty() => return false,
-                        Ok(None) => {}
-                        // The rest of the input cannot be parsed. Answer the commands before it, and close.
-                        Err(malformed) => {
-                            while let Some(command) = self.singly.pop_front()
-                                && self.is_open()
-                            {
-                                self.run_and_reply(command).await;
-                            }
-                            self.close_with_error(err_reply(malformed));
-                        }
+
+            let bytes_max =
+                if self.is_authenticated() { COMMAND_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX };
+            match parser.next_command(input, bytes_max) {
+                Ok(Some(words)) => match RedisCommand::parse(words) {
+                    // A lone command needs no batch.
+                    command if batch.is_empty() && input.is_empty() => self.run_and_reply(command).await,
+                    Ok(command) if self.may_join_batch(&command, batch.len()) => batch.push(command),
+                    // Any other command ends the batch, and runs after it.
+                    command => {
+                        self.run_batch(std::mem::take(&mut batch)).await;
+                        self.unbatched.push_back(command);
                     }
+                },
+                // The input holds no further complete command.
+                Ok(None) => {
+                    self.run_batch(std::mem::take(&mut batch)).await;
+                    if self.unbatched.is_empty() {
+                        return false;
+                    }
+                }
+                // The rest of the input cannot be parsed. Answer the commands before it, and close.
+                Err(malformed) => {
+                    self.run_batch(std::mem::take(&mut batch)).await;
+                    while let Some(command) = self.unbatched.pop_front()
+                        && self.is_open()
+                    {
+                        self.run_and_reply(command).await;
+                    }
+                    self.close_with_error(err_reply(malformed));
                 }
             }
         }
@@ -94,76 +97,88 @@ impl RedisSession {
         false
     }
 
-    /// Returns whether `command` can be added to a batch that has `batch` commands so far.
-    fn may_join_batch(&self, command: &RedisCommand, batch: usize) -> bool {
+    /// Returns whether `command` can be added to a batch that has `batch_len` commands so far.
+    fn may_join_batch(&self, command: &RedisCommand, batch_len: usize) -> bool {
         let is_plain = self.is_authenticated()
             && self.multi.is_none()
             && self.subscriptions.is_empty()
             && !self.is_refusing_pipeline();
-        let fits = match command.kind.needs_lua() {
-            true => batch < SCRIPT_POSITION_IN_BATCH_MAX && self.current_database().runs_scripts(),
-            false => batch < BATCH_COMMANDS_MAX,
+        let fits = if command.kind.needs_lua() {
+            batch_len < SCRIPT_POSITION_IN_BATCH_MAX && self.current_database().runs_scripts()
+        } else {
+            batch_len < BATCH_COMMANDS_MAX
         };
 
         is_plain && command.kind.runs_in_transaction_draft() && fits
     }
 
     /// Executes a batch in one transaction, and writes the replies. A batch of one command, or one whose transaction is
-    /// rejected, is queued in `singly` instead, to run command by command.
+    /// rejected, is queued in `unbatched` instead, to run command by command.
     async fn run_batch(&mut self, commands: Vec<RedisCommand>) {
-        let replies = match commands.len() {
-            ..2 => None,
-            count => match self.current_database().execute_batch(&commands, self.end).await {
-                Ok(replies) => Some(replies),
-                Err(
-                    Error::TooLarge(_)
-                    | Error::Undone(_)
-                    | Error::Unsupported(_)
-                    | Error::QuotaExceeded { .. }
-                    | Error::NoSpace,
-                ) if !self.is_too_late_to_commit() => None,
-                Err(error) => {
-                    let refusal = ErrorReply::from(error);
-                    self.refuse_pipeline_if_timeout(&refusal);
-                    Some(vec![RespReply::Error(refusal); count])
-                }
-            },
+        if commands.len() < 2 {
+            self.unbatched.extend(commands.into_iter().map(Ok));
+            return;
+        }
+
+        let outcome = self.current_database().execute_batch(&commands, self.reply_by).await;
+        let replies = match outcome {
+            Ok(replies) => replies,
+            Err(error) if may_spare_some_commands(&error) && !self.is_too_late_to_commit() => {
+                self.unbatched.extend(commands.into_iter().map(Ok));
+                return;
+            }
+            Err(error) => {
+                let refusal = ErrorReply::from(error);
+                self.refuse_pipeline_if_timeout(&refusal);
+                vec![RespReply::Error(refusal); commands.len()]
+            }
         };
-        let Some(replies) = replies else { return self.singly.extend(commands.into_iter().map(Ok)) };
 
         self.reply_all(replies);
-        self.end = Instant::now() + self.current_database().deadline;
+        self.reply_by = Instant::now() + self.current_database().deadline;
     }
 
     /// Returns whether the next reply is due so soon that no commit would be started for it.
     fn is_too_late_to_commit(&self) -> bool {
-        Instant::now() + TIME_LEFT_TO_COMMIT_MIN > self.end
+        Instant::now() + TIME_LEFT_TO_COMMIT_MIN > self.reply_by
     }
 
     /// Starts refusing the rest of the pipeline if the failure is a timeout, and has the quorum checked. A failure
     /// counts as a timeout if it is of the right kind, and the command's time is nearly or fully used up.
     pub(super) fn refuse_pipeline_if_timeout(&mut self, error: &ErrorReply) {
         if self.is_too_late_to_commit() && error.may_be_timeout() {
-            self.late_until = Some(Instant::now() + PIPELINE_REFUSAL_TIME_MAX);
+            self.refusing_until = Some(Instant::now() + PIPELINE_REFUSAL_TIME_MAX);
             self.server.health.request_check();
         }
     }
 
     /// Returns whether commands that need the cluster are being refused, because an earlier command has timed out.
     pub(in crate::redis) fn is_refusing_pipeline(&self) -> bool {
-        self.late_until.is_some_and(|until| Instant::now() < until)
+        self.refusing_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Ends the refusal. The connection calls this once all input that has arrived is answered.
     pub(in crate::redis) fn stop_refusing_pipeline(&mut self) {
-        self.late_until = None;
+        self.refusing_until = None;
     }
 
     /// Returns the selected database for a command that needs the cluster, or `TRYAGAIN` while the pipeline is refused.
     pub(super) fn database_unless_refusing_pipeline(&self) -> Result<&RedisDatabaseStore, ErrorReply> {
-        match self.is_refusing_pipeline() {
-            true => Err(ErrorReply::try_again("an earlier command of this pipeline timed out")),
-            false => Ok(self.current_database()),
+        if self.is_refusing_pipeline() {
+            return Err(ErrorReply::try_again("an earlier command of this pipeline timed out"));
         }
+        Ok(self.current_database())
     }
+}
+
+/// Returns whether a batch that has failed with `error` had no effect, and some of its commands may succeed alone.
+fn may_spare_some_commands(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::TooLarge(_)
+            | Error::Undone(_)
+            | Error::Unsupported(_)
+            | Error::QuotaExceeded { .. }
+            | Error::NoSpace
+    )
 }

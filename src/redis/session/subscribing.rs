@@ -25,7 +25,11 @@ impl RedisSession {
             Ok(_) => self.subscriptions.subscribe(&self.server.stores[0].clerk, topic, names).await,
             Err(refusal) => Err(refusal),
         };
-        match added.inspect_err(|refusal| self.refuse_pipeline_if_timeout(refusal)) {
+
+        if let Err(refusal) = &added {
+            self.refuse_pipeline_if_timeout(refusal);
+        }
+        match added {
             Ok(confirmations) => self.reply_all(confirmations),
             // After a timeout, close. Client libraries subscribe again after a lost connection, but not after an error.
             Err(_) if self.is_refusing_pipeline() => self.close_after_replies(),
@@ -52,14 +56,16 @@ impl RedisSession {
             Err(_) => return self.push_published(Err(MissedMessages)),
         };
 
-        let end = Instant::now() + self.current_database().deadline + SUBSCRIBER_CATCH_UP_TIMEOUT;
-        while self.is_open()
-            && let Some(published) = timeout_at(end, self.subscriptions.next_published_until(index))
-                .await
-                .unwrap_or(Err(MissedMessages))
-                .transpose()
-        {
-            self.push_published(published);
+        let give_up_at = Instant::now() + self.current_database().deadline + SUBSCRIBER_CATCH_UP_TIMEOUT;
+        while self.is_open() {
+            let next = timeout_at(give_up_at, self.subscriptions.next_published_until(index)).await;
+            match next {
+                Ok(Ok(Some(published))) => self.push_published(Ok(published)),
+                // Everything up to `index` is delivered.
+                Ok(Ok(None)) => return,
+                // A watch has a gap, or the time is up.
+                Ok(Err(MissedMessages)) | Err(_) => self.push_published(Err(MissedMessages)),
+            }
         }
     }
 

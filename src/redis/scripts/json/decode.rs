@@ -15,6 +15,9 @@ use mlua::prelude::{Lua, LuaTable, LuaValue};
 use super::{JSON_DEPTH_MAX, LuaCjsonError, SCRIPT_STEPS_PER_JSON_VALUE, number};
 use crate::redis::scripts::budget::{BYTES_PER_SCRIPT_STEP, ScriptBudget};
 
+/// The length of an escape `\uXXXX`.
+const UNICODE_ESCAPE_BYTES: usize = 6;
+
 /// The smallest unit of JSON text.
 enum JsonToken {
     /// A punctuation mark: one of `{}[]:,`.
@@ -106,13 +109,12 @@ impl LuaJsonDecoder<'_> {
 
             // Store the value in the innermost table. If that ends the table, the table is the next value to store.
             while let Some(mut innermost) = open.pop() {
-                let Some(ended) =
-                    self.store_and_read_separator(&mut innermost, std::mem::take(&mut value))?
-                else {
+                let finished = self.store_and_read_separator(&mut innermost, std::mem::take(&mut value))?;
+                let Some(finished) = finished else {
                     open.push(innermost);
                     break;
                 };
-                value = LuaValue::Table(ended);
+                value = LuaValue::Table(finished);
             }
 
             if open.is_empty() {
@@ -144,7 +146,8 @@ impl LuaJsonDecoder<'_> {
                 match self.next_token()? {
                     JsonToken::Mark(b'}') => return Ok(Some(table.clone())),
                     JsonToken::Mark(b',') => {
-                        *key = self.next_token().and_then(|token| self.read_object_key(token))?
+                        let token = self.next_token()?;
+                        *key = self.read_object_key(token)?;
                     }
                     other => return Err(self.unexpected_token_error("comma or object end", &other)),
                 }
@@ -179,23 +182,24 @@ impl LuaJsonDecoder<'_> {
             _ if rest.starts_with(b"true") => (JsonToken::Value(LuaValue::Boolean(true)), 4),
             _ if rest.starts_with(b"false") => (JsonToken::Value(LuaValue::Boolean(false)), 5),
             _ if rest.starts_with(b"null") => (JsonToken::Value(LuaValue::NULL), 4),
-            [first, ..] => {
-                let is_usual = matches!(first, b'-' | b'0'..=b'9');
-                let is_beyond = number::is_non_json_number(rest);
-                match number::strtod(rest)
-                    .filter(|_| if is_beyond { self.takes_any_number } else { is_usual })
-                {
-                    Some((number, length)) => (JsonToken::Value(LuaValue::Number(number)), length),
-                    None if is_usual || is_beyond && self.takes_any_number => {
-                        (JsonToken::Invalid("invalid number"), 0)
-                    }
-                    None => (JsonToken::Invalid("invalid token"), 0),
-                }
-            }
+            _ => self.number_token(rest),
         };
 
         self.at += length;
         Ok(token)
+    }
+
+    /// Returns the number at the start of `text` and its length in bytes, or else an invalid token of length 0.
+    fn number_token(&self, text: &[u8]) -> (JsonToken, usize) {
+        let starts_like_json = matches!(text, [b'-' | b'0'..=b'9', ..]);
+        let is_allowed =
+            if number::is_non_json_number(text) { self.takes_any_number } else { starts_like_json };
+
+        match number::strtod(text) {
+            Some((number, length)) if is_allowed => (JsonToken::Value(LuaValue::Number(number)), length),
+            _ if is_allowed || starts_like_json => (JsonToken::Invalid("invalid number"), 0),
+            _ => (JsonToken::Invalid("invalid token"), 0),
+        }
     }
 
     /// Reads a string, whose opening quote is at `self.at`.
@@ -216,14 +220,14 @@ impl LuaJsonDecoder<'_> {
                     self.at += 1;
                     return Ok(JsonToken::Value(LuaValue::String(self.lua.create_string(bytes)?)));
                 }
-                [b'\\', own @ (b'"' | b'/' | b'\\'), ..] => (char::from(*own), 2),
+                [b'\\', escaped @ (b'"' | b'/' | b'\\'), ..] => (char::from(*escaped), 2),
                 [b'\\', b'b', ..] => ('\x08', 2),
                 [b'\\', b'f', ..] => ('\x0c', 2),
                 [b'\\', b't', ..] => ('\t', 2),
                 [b'\\', b'n', ..] => ('\n', 2),
                 [b'\\', b'r', ..] => ('\r', 2),
                 escape @ [b'\\', b'u', ..] => match decode_unicode_escape(escape) {
-                    Some(character) => (character, 6 * character.len_utf16()),
+                    Some(character) => (character, UNICODE_ESCAPE_BYTES * character.len_utf16()),
                     None => break "invalid unicode escape code",
                 },
                 [b'\\', ..] => break "invalid escape code",
@@ -264,5 +268,5 @@ fn decode_unicode_escape(text: &[u8]) -> Option<char> {
         let digits = escape.strip_prefix(b"\\u")?;
         digits.iter().try_fold(0, |unit, digit| Some(unit << 4 | char::from(*digit).to_digit(16)? as u16))
     };
-    char::decode_utf16(text.chunks_exact(6).map_while(unit)).next()?.ok()
+    char::decode_utf16(text.chunks_exact(UNICODE_ESCAPE_BYTES).map_while(unit)).next()?.ok()
 }

@@ -14,16 +14,10 @@ use crate::redis::scripts::sandbox::LUA_MEMORY_BYTES_MAX;
 
 /// A table whose closing bracket has not been written yet.
 enum TableBeingEncoded {
-    Array {
-        table: LuaTable,
-        written: usize,
-        length: usize,
-    },
-    /// `key` is the latest that was written, and nil at first.
-    Object {
-        table: LuaTable,
-        key: LuaValue,
-    },
+    /// An array of `length` items, of which `written` have been begun.
+    Array { table: LuaTable, written: usize, length: usize },
+    /// An object. `key` is the latest key that was written, or nil before the first.
+    Object { table: LuaTable, key: LuaValue },
 }
 
 /// The state of one call of `cjson.encode`.
@@ -52,9 +46,9 @@ pub(super) fn encode_lua_as_json(
 
     let mut open = Vec::new();
     // The value to write next, or `None` if the innermost table has just ended.
-    let mut due = Some(value);
+    let mut next_value = Some(value);
     loop {
-        match due {
+        match next_value {
             Some(LuaValue::Table(_)) if open.len() == depth_max => {
                 return Err(LuaCjsonError::Invalid(format!(
                     "Cannot serialise, excessive nesting ({})",
@@ -68,7 +62,7 @@ pub(super) fn encode_lua_as_json(
         let Some(innermost) = open.last_mut() else {
             return Ok(LuaValue::String(lua.create_string(encoder.text)?));
         };
-        due = encoder.next_table_value(innermost)?;
+        next_value = encoder.next_table_value(innermost)?;
     }
 }
 
@@ -89,9 +83,11 @@ impl LuaJsonEncoder<'_> {
             LuaValue::String(text) => self.write_string(&text.as_bytes())?,
             LuaValue::Boolean(truth) => self.write(if truth { b"true" } else { b"false" })?,
             value if value.is_nil() || value.is_null() => self.write(b"null")?,
-            value => self.write_number(
-                as_number(&value).ok_or_else(|| cannot_serialise_error(&value, "type not supported"))?,
-            )?,
+            value => {
+                let number =
+                    as_number(&value).ok_or_else(|| cannot_serialise_error(&value, "type not supported"))?;
+                self.write_number(number)?;
+            }
         }
         Ok(None)
     }
@@ -110,14 +106,15 @@ impl LuaJsonEncoder<'_> {
             }
             TableBeingEncoded::Object { table, key } => {
                 let is_first = key.is_nil();
-                let value = self.next.call::<(LuaValue, LuaValue)>((&*table, &*key))?;
-                *key = value.0;
+                let (next_key, value) = self.next.call::<(LuaValue, LuaValue)>((&*table, &*key))?;
+                *key = next_key;
                 if key.is_nil() {
                     return self.write(b"}").map(|()| None);
                 }
 
                 self.write(if is_first { b"" } else { b"," })?;
-                self.write_key(key).map(|()| Some(value.1))
+                self.write_key(key)?;
+                Ok(Some(value))
             }
         }
     }
@@ -129,7 +126,8 @@ impl LuaJsonEncoder<'_> {
         let mut items = 0_usize;
         for pair in table.pairs::<LuaValue, LuaValue>() {
             self.budget.spend_steps(SCRIPT_STEPS_PER_JSON_VALUE / 2)?;
-            match as_number(&pair?.0) {
+            let (key, _) = pair?;
+            match as_number(&key) {
                 Some(key) if key.fract() == 0.0 && (1.0..=f64::from(i32::MAX)).contains(&key) => {
                     length = length.max(key as usize);
                     items += 1;
@@ -144,12 +142,17 @@ impl LuaJsonEncoder<'_> {
 
         // The array has gaps, each of which would be written as `null`.
         let ratio: usize = self.settings.raw_get("sparse_ratio")?;
-        let safe: usize = self.settings.raw_get("sparse_safe")?;
-        match ratio > 0 && length > items.saturating_mul(ratio) && length > safe {
-            false => Ok(length),
-            true if self.settings.raw_get("sparse_convert")? => Ok(0),
-            true => Err(LuaCjsonError::Invalid("Cannot serialise table: excessively sparse array".into())),
+        let safe_length: usize = self.settings.raw_get("sparse_safe")?;
+        let is_too_sparse = ratio > 0 && length > items.saturating_mul(ratio) && length > safe_length;
+        if !is_too_sparse {
+            return Ok(length);
         }
+
+        let converts_to_object: bool = self.settings.raw_get("sparse_convert")?;
+        if converts_to_object {
+            return Ok(0);
+        }
+        Err(LuaCjsonError::Invalid("Cannot serialise table: excessively sparse array".into()))
     }
 
     /// Writes an object's key and the colon. A number is put in quotes, because JSON's keys are strings.

@@ -34,15 +34,17 @@ pub(super) fn is_non_json_number(text: &[u8]) -> bool {
 /// Reads the number at the start of `text`, as C's `strtod` does. Returns its value and its length in bytes, or `None`
 /// if there is no number.
 pub(super) fn strtod(text: &[u8]) -> Option<(f64, usize)> {
-    let sign = usize::from(matches!(text, [b'+' | b'-', ..]));
-    let unsigned = &text[sign..];
-    let (size, length) =
-        match ["infinity", "inf", "nan"].into_iter().find(|word| starts_with_ignoring_case(unsigned, word)) {
-            Some(word) => (word.parse().ok()?, word.len()),
-            None => read_hexadecimal(unsigned).or_else(|| read_decimal(unsigned))?,
-        };
+    let sign_length = usize::from(matches!(text, [b'+' | b'-', ..]));
+    let unsigned = &text[sign_length..];
 
-    Some((if text.starts_with(b"-") { -size } else { size }, sign + length))
+    let special =
+        ["infinity", "inf", "nan"].into_iter().find(|word| starts_with_ignoring_case(unsigned, word));
+    let (magnitude, length) = match special {
+        Some(word) => (word.parse().ok()?, word.len()),
+        None => read_hexadecimal(unsigned).or_else(|| read_decimal(unsigned))?,
+    };
+
+    Some((if text.starts_with(b"-") { -magnitude } else { magnitude }, sign_length + length))
 }
 
 fn starts_with_ignoring_case(text: &[u8], word: &str) -> bool {
@@ -68,13 +70,17 @@ fn read_hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
     let (whole, fraction) = mantissa_lengths(text, u8::is_ascii_hexdigit)?;
     let (digits, rest) = text.split_at(whole + fraction);
     let digits = digits.iter().filter_map(|digit| char::from(*digit).to_digit(16));
-    let size = digits.fold(0.0, |size, digit| size * 16.0 + f64::from(digit));
+    let magnitude = digits.fold(0.0, |magnitude, digit| magnitude * 16.0 + f64::from(digit));
 
     let exponent = exponent_length(rest, "p");
     let power: f64 =
         rest.get(1..exponent).and_then(|power| str::from_utf8(power).ok()?.parse().ok()).unwrap_or(0.0);
-    let scale = (power - 4.0 * fraction.saturating_sub(1) as f64).exp2();
-    Some((if size == 0.0 { size } else { size * scale }, 2 + whole + fraction + exponent))
+
+    // Each digit after the point divides by 2⁴. Zero stays zero even if the scale is infinite.
+    let fraction_digits = fraction.saturating_sub(1);
+    let scale = (power - 4.0 * fraction_digits as f64).exp2();
+    let value = if magnitude == 0.0 { magnitude } else { magnitude * scale };
+    Some((value, "0x".len() + whole + fraction + exponent))
 }
 
 /// Measures the digits at the start of `text`. Returns the length of the whole part, and the length of the fraction
@@ -89,7 +95,7 @@ fn mantissa_lengths(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(usize, us
 /// Returns the length of the exponent at the start of `text`, including its `letter` and sign, or 0 if there is no
 /// exponent.
 fn exponent_length(text: &[u8], letter: &str) -> usize {
-    let head = 1 + usize::from(matches!(text, [_, b'+' | b'-', ..]));
-    let digits = text.iter().skip(head).take_while(|byte| byte.is_ascii_digit()).count();
-    if starts_with_ignoring_case(text, letter) && digits > 0 { head + digits } else { 0 }
+    let prefix_length = 1 + usize::from(matches!(text, [_, b'+' | b'-', ..]));
+    let digits = text.iter().skip(prefix_length).take_while(|byte| byte.is_ascii_digit()).count();
+    if starts_with_ignoring_case(text, letter) && digits > 0 { prefix_length + digits } else { 0 }
 }
