@@ -15,7 +15,7 @@ mod parts;
 
 use raftmap_sim::seeds::{random_setup, run_seeds};
 
-/// The first worlds of `random_worlds` in `tests/sim.rs`, so a failure is replayed by that name.
+/// The first worlds of `random_worlds` in `tests/sim/random_tests.rs`, so a failure is replayed by that name.
 #[test]
 fn a_sample_of_random_simulations_keeps_all_invariants() {
     run_seeds("random_worlds", 2, random_setup).print();

@@ -3,14 +3,17 @@
 mod counting;
 mod damage;
 mod failed_reads;
+mod failed_writes;
 mod foreign;
 mod forged;
 mod os;
+mod purging;
 mod rebinding;
 mod reclaim;
 mod recovery;
 mod recycling;
 mod sealed;
+mod segment_sizes;
 mod shortages;
 mod spans;
 mod spares;

@@ -98,7 +98,7 @@ fn every_public_method_has_a_row_or_an_exemption() {
     }
 
     let missing = Vec::from_iter(methods.difference(&covered));
-    assert!(missing.is_empty(), "give each of these a row in calls.rs, or an exemption: {missing:?}");
+    assert!(missing.is_empty(), "give each of these a row in calls/, or an exemption: {missing:?}");
 }
 
 #[test]

@@ -1,0 +1,99 @@
+//! The seeds that once found a bug.
+
+use super::*;
+
+/// In order: a leader's limit on its trailing log falls; a flush that waits for room keeps merged tables open; a member
+/// crashes after it has dropped its tables; a slow leader's merge fills its disk for a moment; a log keeps the bound of a
+/// disk that was full at its start; each stream ends after the log that follows it is gone; a joiner
+/// moves to tables while its log shows another node alone.
+#[test]
+fn seeds_that_once_found_faults_of_tight_disks_still_pass() {
+    for seed in [3_000_067, 4_000_795, 4_001_003, 5_000_603, 6_005_827, 6_007_067, 6_005_163] {
+        World::new(Setup::draw(seed)).run_to_end();
+    }
+}
+
+/// The leader kept the stream, and with it the tables that merges had replaced since.
+#[test]
+fn an_interrupted_stream_is_dropped_once_its_member_has_gone_on_without_it() {
+    World::new(Setup::draw(20_000_315)).run_to_end();
+}
+
+/// Three followers lag, and the leader reads many ranges of its log for them within a few milliseconds.
+#[test]
+fn reads_of_different_ranges_of_the_log_are_no_repeated_job() {
+    World::new(Setup::draw(20_001_065)).run_to_end();
+}
+
+/// In order: a member's id goes to another machine before that member hears of its removal; the same with a member of version
+/// 0.2.0; a copy's branch sends a snapshot of an earlier term; an empty node has met a member's earlier directory; an initial
+/// member bootstraps again at level 1; a sole voter is upgraded before the others have joined.
+#[test]
+fn seeds_that_once_found_membership_bugs_still_pass() {
+    let found = [
+        (1_000_445, "a member that was replaced or removed was told so"),
+        (2_001_518, "a member that was replaced or removed was told so"),
+        (2_001_800, "a node was fenced because a leader lacked a committed entry"),
+        (2_000_962, "a second machine was started under a member's id"),
+        (1_000_447, "a node that had bootstrapped again was given a new directory"),
+        (100_205, "a node that had bootstrapped again was given a new directory"),
+        (103_495, "a member removed by an administrator could not rejoin"),
+        (100_022, "a damaged directory was quarantined for a rebuild"),
+        (52_881_246_096, "a joiner was upgraded to its cluster's version"),
+    ];
+    for (seed, met) in found {
+        let report = World::new(Setup::draw(seed)).run_to_end();
+        assert!(report.marks.contains_key(met), "seed {seed} makes another world by now");
+    }
+}
+
+/// In order: three of four voters have damaged tables; a copy meets two processes of the voter that refuses it; a node gets the
+/// snapshot of a history that has reused the term of its commit mark.
+#[test]
+fn seeds_that_once_found_faults_of_repairs_and_copies_still_pass() {
+    let found = [
+        (8_100_035, "a damaged leader began a leadership transfer"),
+        (6_009_208, "a voter connected to the original refused its copy"),
+        (7_211_072, "a node that had applied its commit mark followed a leader of another history"),
+    ];
+    for (seed, met) in found {
+        let report = World::new(Setup::draw(seed)).run_to_end();
+        assert!(report.marks.contains_key(met), "seed {seed} makes another world by now");
+    }
+}
+
+/// Seeds of long runs that found a bug, or a neighbour if the seed now gives another world, each with a mark that it must still
+/// reach. The bugs: late rejections that reported a healthy follower as regressed (again when they came seconds late), or kept
+/// it waiting; a client that never left a silent server; leaders without space that did not notice their hung disk; a full
+/// follower that was sent little; damage found after the last fault; a maintenance failure noticed late; a session table that
+/// stayed full. The long worlds run only in part.
+#[test]
+fn seeds_that_once_found_bugs_still_pass() {
+    const REGRESSION_SEEDS: [(u64, Option<u64>, &str); 12] = [
+        (183, Some(2_000), "a rejected append made a leader suspect data loss"),
+        (1_001_317, None, "a clerk left a server that was silent to all its calls"),
+        (1_001_591, None, "a clerk left a server that was silent to all its calls"),
+        (1_002_892, None, "a leader probed its idle disk"),
+        (1_006_094, None, "a leader probed its idle disk"),
+        (1_015_906, Some(4_000), "a leader probed its idle disk"),
+        (4_012_548, Some(1_000), "a follower said that it has room again"),
+        (4_012_871, None, "a damaged node refused to start and named the file"),
+        (8_031_793, None, "a node stopped by itself"),
+        (8_084_232, None, "a session was refused at the session limit"),
+        (9_543_808, None, "a rejected append made a leader suspect data loss"),
+        (10_001_906, Some(2_000), "a rejected append made a leader suspect data loss"),
+    ];
+    let others = REGRESSION_SEEDS.iter().filter(|(seed, until, met)| {
+        // At that time links and bounds were uniform, connections did not break at random, inboxes had room, and there were no
+        // graceful stops.
+        let without = ["uneven", "broken", "inbox", "bounds", "leaving"].map(str::to_owned).into();
+        let reduction = Reduction { until_ms: *until, disabled_kinds: without, ..Reduction::default() };
+        let report = World::new(reduction.apply_to(Setup::draw_with_static_members(*seed))).run_to_end();
+        !report.marks.contains_key(met)
+    });
+    let others: Vec<_> = others.collect();
+    assert!(
+        others.is_empty(),
+        "these are other worlds by now: others are to be found that meet it: {others:?}"
+    );
+}
