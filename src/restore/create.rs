@@ -89,18 +89,20 @@ impl<F: Fs> Found<F> {
             cluster: identity.cluster,
             guard: Some(&wal.guard()),
         };
-        let header = (map.applied(), &configuration);
+        let position = map.applied();
         let writing = |bytes| progress.byte_counter(Step::Writing, bytes);
         let written = match &in_file {
             Some(file) => save::write_chunks(
                 target,
-                header,
+                position,
+                &configuration,
                 file.content_with_replaced_head(&map),
                 writing(file.content_bytes()),
             ),
             None => save::write_chunks(
                 target,
-                header,
+                position,
+                &configuration,
                 map.snapshot_image().into_chunks(),
                 writing(map.pair_records_bytes()),
             ),

@@ -43,7 +43,7 @@ fn member(parent: &Path, id: u64) -> PathBuf {
         }
         map.freeze();
         let target = save::SnapshotWriteDestination { fs: &OsFs, dir: &dir, cluster: CLUSTER, guard: None };
-        save::run_snapshot_job(target, &tables, (map.snapshot_image(), &first()), drop, |input| {
+        save::run_snapshot_job(target, &tables, map.snapshot_image(), &first(), drop, |input| {
             if let ReplicaInput::Tables(TableEvent::Flushed(table)) = &input {
                 map.replace_frozen(table).unwrap();
             } else if let ReplicaInput::SnapshotWritten(written) = input {

@@ -296,7 +296,7 @@ impl<F: Fs> JobRunner<F> {
         let pause_after_chunk = |bytes| std::thread::sleep(pace.pause_after(bytes, Instant::now()));
         let report = |input| _ = shared.inbox.push(InboxLane::Internal, input);
         let target = SnapshotWriteDestination { fs, dir, cluster: cluster.settle(), guard: Some(guard) };
-        run_snapshot_job(target, tables, (image, configuration), pause_after_chunk, report);
+        run_snapshot_job(target, tables, image, configuration, pause_after_chunk, report);
     }
 
     /// Hashes `image`, and returns the response for the client that has asked for the digest.

@@ -224,14 +224,14 @@ impl TableCluster {
         match job {
             BackgroundJob::WriteSnapshot { image, configuration } => {
                 let target = SnapshotWriteDestination { fs: &fs, dir, cluster: CLUSTER, guard: None };
-                save::run_snapshot_job(target, &tables, (image, &configuration), drop, |input| {
+                save::run_snapshot_job(target, &tables, image, &configuration, drop, |input| {
                     inputs.push(input)
                 });
             }
             BackgroundJob::Tables(job) => inputs.extend(job.run(&tables, &NoReadAhead)),
             BackgroundJob::SendSnapshot { peer, term, snapshot, tables, stream: None, configuration } => {
                 let own = SnapshotFileReader::open(&fs, dir, &snapshot).unwrap();
-                let sent = snapshot_with_all_pairs((&fs, dir), own, tables, || false).unwrap().unwrap();
+                let sent = snapshot_with_all_pairs(&fs, dir, own, tables, || false).unwrap().unwrap();
                 let (from, map) = (member_at(at).id, load::read_map_from_snapshot(&sent).unwrap());
                 let arrived = ReceivedSnapshot {
                     from,

@@ -104,7 +104,7 @@ impl TableJobs {
         let target =
             SnapshotWriteDestination { fs: &node.disk, dir: node.dir(), cluster: CLUSTER, guard: None };
         let mut inputs = Vec::new();
-        save::run_snapshot_job(target, &self.dir, (image, configuration), drop, |input| inputs.push(input));
+        save::run_snapshot_job(target, &self.dir, image, configuration, drop, |input| inputs.push(input));
         inputs
     }
 }

@@ -154,7 +154,7 @@ impl World {
         if self.setup.tables.is_none() {
             return Some(own);
         }
-        match snapshot_with_all_pairs((&node.disk, node.dir()), own, tables, || false) {
+        match snapshot_with_all_pairs(&node.disk, node.dir(), own, tables, || false) {
             Ok(whole) => {
                 let whole = whole.expect("nothing cancels it");
                 if self.setup.checks_invariants {

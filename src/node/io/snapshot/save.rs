@@ -55,7 +55,8 @@ pub fn write_snapshot<F: Fs>(
 ) -> Result<SnapshotId, SnapshotError> {
     write_chunks(
         SnapshotWriteDestination { fs, dir, cluster, guard },
-        (image.applied(), configuration),
+        image.applied(),
+        configuration,
         image.chunks(),
         drop,
     )
@@ -68,7 +69,8 @@ pub fn write_snapshot<F: Fs>(
 pub fn run_snapshot_job<F: Fs>(
     target: SnapshotWriteDestination<'_, F>,
     tables: &TableDir<F>,
-    (image, configuration): (SnapshotImage, &Configuration),
+    image: SnapshotImage,
+    configuration: &Configuration,
     wrote: impl FnMut(usize),
     mut report: impl FnMut(ReplicaInput),
 ) {
@@ -87,7 +89,7 @@ pub fn run_snapshot_job<F: Fs>(
         None => {}
     }
 
-    let mut result = write_chunks(target, (position, configuration), chunks, wrote);
+    let mut result = write_chunks(target, position, configuration, chunks, wrote);
     if !has_tables {
         result = result.and_then(|id| check_file_has_pairs(fs, dir, id));
     }
@@ -110,7 +112,8 @@ fn check_file_has_pairs<F: Fs>(fs: &F, dir: &Path, id: SnapshotId) -> Result<Sna
 /// with the length of each chunk.
 pub(crate) fn write_chunks<F: Fs>(
     SnapshotWriteDestination { fs, dir, cluster, guard }: SnapshotWriteDestination<'_, F>,
-    (position, configuration): (Position, &Configuration),
+    position: Position,
+    configuration: &Configuration,
     chunks: impl Iterator<Item = Result<impl AsRef<[u8]>, impl Into<SnapshotError>>>,
     mut wrote: impl FnMut(usize),
 ) -> Result<SnapshotId, SnapshotError> {
@@ -181,7 +184,7 @@ mod tests {
         let write = |map: &StateMachine| {
             let mut inputs = Vec::new();
             let target = SnapshotWriteDestination { fs: &fs, dir, cluster, guard: None };
-            run_snapshot_job(target, &tables, (map.snapshot_image(), &configuration), drop, |input| {
+            run_snapshot_job(target, &tables, map.snapshot_image(), &configuration, drop, |input| {
                 inputs.push(input)
             });
             inputs.pop().unwrap()

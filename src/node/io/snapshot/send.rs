@@ -183,7 +183,7 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         tables: Vec<Table>,
     ) -> Result<(SnapshotTransferOffer, OutgoingSnapshotBody<F>), StreamSendError> {
         let Self { fs, dir, threads, announcement, .. } = &**self;
-        let file = snapshot_with_all_pairs((fs, dir), own_file, tables, || threads.is_cancelled())?;
+        let file = snapshot_with_all_pairs(fs, dir, own_file, tables, || threads.is_cancelled())?;
         let Some(file) = file else { return Err(StreamSendError::Cancelled) };
 
         // A temporary file has another id than this node's own file.

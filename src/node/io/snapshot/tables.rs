@@ -172,7 +172,8 @@ impl<F: Fs> TableConverter<F> {
 /// # Errors
 /// See [`SnapshotLoadError`].
 pub fn snapshot_with_all_pairs<F: Fs>(
-    (fs, dir): (&F, &Path),
+    fs: &F,
+    dir: &Path,
     reader: SnapshotFileReader,
     tables: Vec<Table>,
     is_cancelled: impl Fn() -> bool,

@@ -62,7 +62,7 @@ fn a_snapshot_file_that_finds_no_room_is_tried_again_without_another_table() {
         full.create_dir_all(dir).unwrap();
         full.set_quota(Some(0));
         let target = SnapshotWriteDestination { fs: &full, dir, cluster: CLUSTER, guard: None };
-        save::run_snapshot_job(target, &cluster.disks[0].1, (image, &configuration), drop, |input| {
+        save::run_snapshot_job(target, &cluster.disks[0].1, image, &configuration, drop, |input| {
             inputs.push(input)
         });
         inputs.into_iter().for_each(|input| cluster.cluster.step(0, input));

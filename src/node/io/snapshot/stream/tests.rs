@@ -75,7 +75,7 @@ impl TestMember {
             SnapshotWriteDestination { fs: &self.fs, dir: Path::new("/d"), cluster: CLUSTER, guard: None },
             None,
         );
-        run_snapshot_job(target, &self.dir, (self.map.snapshot_image(), &configuration()), drop, |input| {
+        run_snapshot_job(target, &self.dir, self.map.snapshot_image(), &configuration(), drop, |input| {
             match input {
                 ReplicaInput::Tables(TableEvent::Flushed(table)) => drop(self.map.replace_frozen(&table)),
                 ReplicaInput::SnapshotWritten(written) => id = written.ok(),
@@ -211,7 +211,7 @@ fn a_map_in_memory_does_not_reuse_a_late_streams_file_without_pairs_as_its_snaps
         SnapshotWriteDestination { fs: &member.fs, dir: Path::new("/d"), cluster: CLUSTER, guard: None },
         Vec::new(),
     );
-    run_snapshot_job(target, &member.dir, (member.map.snapshot_image(), &configuration()), drop, |input| {
+    run_snapshot_job(target, &member.dir, member.map.snapshot_image(), &configuration(), drop, |input| {
         inputs.push(input)
     });
     assert!(
