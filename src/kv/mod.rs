@@ -75,7 +75,6 @@ pub(crate) use self::query::visit::{Visit, VisitEnd};
 pub use self::query::watch::{KeyChange, MirrorLoadProgress, WatchRequest, WatchResponse};
 pub(crate) use self::read_ahead::ReadAheadKeys;
 pub(crate) use self::snapshot::outline::SnapshotWithoutPairs;
-pub(crate) use self::snapshot::read::FootprintEstimate;
 pub use self::snapshot::read::{SnapshotDecodeError, SnapshotDecoder};
 pub use self::snapshot::write::{SnapshotChunks, SnapshotImage};
 pub(crate) use self::span::SpanBuilder;

@@ -272,9 +272,9 @@ impl PersistedRaftState {
         self.check_tail()
     }
 
+    /// Checks that the terms in the log never decrease and do not exceed the node's term, and that the log ends
+    /// with a whole entry.
     fn check_terms(&self) -> Result<(), RaftConfigError> {
-        /// Checks that the terms in the log never decrease and do not exceed the node's term, and that the log ends
-        /// with a whole entry.
         let mut at = self.position_before_first_entry();
         for meta in &self.log {
             let next = Position { index: at.index.next(), term: meta.term };

@@ -4,7 +4,7 @@
 //! whether it may sleep, or whether the node can stop without harming the cluster. The methods that change the state
 //! are in the parent module.
 
-use raftmap_storage::types::{Index, NodeId, Position};
+use raftmap_storage::types::{Index, Position};
 
 use super::log::EntryBatchLimits;
 use super::{EvictedEntries, EvictedReadError, PeerStatus, Raft, RaftRole, RaftStatus, RoleKind, SoftState};

@@ -23,7 +23,8 @@ const ELECTION_RESERVE_BYTES: u64 = 1_024;
 /// A growing log expects to write this many times the bytes that it has recently written.
 const EXPECTED_WRITES_FACTOR: u64 = 2;
 
-/// A new spare takes at most the free disk space divided by this number, unless the queued frames need more.
+/// A new spare takes at most the free disk space divided by this number, unless the queued frames need more,
+/// or even the smallest size that a segment may have is larger.
 const FREE_SPACE_DIVISOR: u64 = 4;
 
 /// The state of a growing log.
