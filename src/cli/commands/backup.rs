@@ -1,4 +1,13 @@
-//! `raftmap backup`: copies a running cluster's map into one file, or verifies such a file.
+//! `raftmap backup`: copies a map into one file, or verifies a backup file.
+//!
+//! The map belongs to a running cluster or, with `--dir`, is a *private map*: a map without a network in a local
+//! directory. The library's `backup` module does the work. This module chooses one of three modes, shows progress and
+//! prints a summary:
+//!
+//! - `--out FILE` writes the backup to a file.
+//! - `--out -` writes the backup to a temporary file without a name, verifies it there, and only then copies it to
+//!   stdout.
+//! - `--check FILE` verifies an existing backup, and contacts no server.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -58,18 +67,22 @@ pub(crate) struct BackupArgs {
 }
 
 impl BackupArgs {
-    /// Whether standard output carries the backup, and so must carry nothing else.
+    /// Returns whether stdout carries the backup, and so must carry nothing else.
     pub(in crate::cli) fn writes_backup_to_stdout(&self) -> bool {
         self.out.as_deref().is_some_and(is_standard_stream)
     }
 }
 
+/// The map from which a backup is taken.
 enum BackupSource {
+    /// A cluster, given by the addresses of its servers.
     Servers(Vec<SocketAddr>),
+    /// The private map in `--dir`, given by a client that has opened it.
     PrivateMap(Clerk),
 }
 
 impl BackupSource {
+    /// Opens the private map in `--dir`, or else resolves the addresses of the servers.
     async fn of(args: &MapArgs) -> Result<Self, CliFailure> {
         Ok(match args.dir {
             Some(_) => Self::PrivateMap(args.open(MapUse::Read).await?),
@@ -77,6 +90,7 @@ impl BackupSource {
         })
     }
 
+    /// Writes a backup to `file`. Returns its summary, and the cluster id if the cluster has one.
     async fn create(
         &self,
         args: &MapArgs,
@@ -93,6 +107,8 @@ impl BackupSource {
         }
     }
 
+    /// Writes a backup to a file without a name in `dir`, which disappears when this process ends. Returns the open,
+    /// verified backup, and the cluster id if the cluster has one.
     async fn create_unnamed(
         &self,
         args: &MapArgs,
@@ -108,15 +124,18 @@ impl BackupSource {
     }
 }
 
+/// Takes or verifies a backup, and prints its summary.
 pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> CliCommandResult {
     let steps = LatestBackupProgress::default();
     let reporter = steps.progress_callback();
     let doing = async || steps.to_text("waiting for a member to send a snapshot");
+
     let is_for_stdout = args.writes_backup_to_stdout();
     let cluster = args.cluster;
     let backup = match (args.out, args.check) {
         (Some(_), _) if is_for_stdout => {
             spool::check_stdout_takes_backup()?;
+
             let dir = std::env::temp_dir();
             let source = BackupSource::of(&cluster).await?;
             let create = source.create_unnamed(&cluster, &dir, reporter);
@@ -125,6 +144,7 @@ pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> CliCommandResul
                     BackupError::Disk(_) => spool::temp_file_failure(&error),
                     error => to_failure(error),
                 })?;
+
             let summary = verified.summary();
             spool::copy_to_stdout(verified).await?;
             Ok((summary, id))
@@ -141,11 +161,14 @@ pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> CliCommandResul
         (None, None) => return Err(CliFailure::usage("say --out FILE or --check FILE")),
     };
     let (Backup { index, pairs, bytes, .. }, id) = backup.map_err(to_failure)?;
+
     let id = id.map(|id| id.to_string());
     let of = id.as_ref().map_or(String::new(), |id| format!("; cluster id {id}"));
     let message =
         || format!("everything up to entry {index}: {pairs} pairs, {}{of}", size::format_bytes(bytes));
     let object = || json!({ "index": index, "pairs": pairs, "bytes": bytes, "cluster_id": id });
+
+    // If stdout carries the backup, the summary goes to stderr.
     match (is_for_stdout, style) {
         (true, OutputStyle::Json) => output::print_note(&object().to_string()),
         (true, _) => output::print_note(&format!("raftmap: {}", message())),
@@ -154,7 +177,8 @@ pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> CliCommandResul
     Ok(CliExitCode::Done)
 }
 
-/// An invalid backup is a negative result of `--check` (exit code 1). One that was not checked is a storage error (exit code 5).
+/// Gives a backup error its exit code. An invalid backup is a negative result (exit code 1), whereas a file that could
+/// not be read or written is a storage error (exit code 5).
 pub(in crate::cli) fn to_failure(error: BackupError) -> CliFailure {
     let exit = match error {
         BackupError::Cluster(error) => return error.into(),

@@ -1,4 +1,11 @@
-//! Single calls on the map: `put`, `append`, `add`, `touch`, `get`, `delete`, `cas`.
+//! The subcommands that make a single call on the map: `put`, `append`, `add`, `touch`, `get`, `delete` and `cas`.
+//!
+//! Each connects to the cluster (or opens the local map in `--dir`), makes its call through [`call_once`], and prints
+//! the result. A write opens a *session*, the cluster's record of a client's writes by which it detects retries. The
+//! cluster keeps only a limited number of sessions, so a command closes its session before it exits.
+//!
+//! Scripts rely on the exit code to learn whether a write has happened. A failure after the write, in closing the
+//! session or in printing, therefore never changes the exit code.
 
 use std::ffi::OsString;
 use std::io::Read;
@@ -21,6 +28,7 @@ const STDIN_VALUE_BYTES_MAX: u64 = 1 << 20;
 /// A client for one command, and the command's deadline.
 struct OneShotClient {
     clerk: Clerk,
+    /// The time at which the command's `--timeout` runs out.
     end: Instant,
 }
 
@@ -34,7 +42,7 @@ impl OneShotClient {
         self.end.saturating_duration_since(Instant::now())
     }
 
-    /// Closes the session (best effort), so that one-shot commands do not fill the session table.
+    /// Tries to close the session, so that short-lived commands do not fill the cluster's table of sessions.
     async fn close(self) {
         let most = self.time_left().min(SESSION_CLOSE_TIMEOUT);
         if !most.is_zero() {
@@ -44,7 +52,8 @@ impl OneShotClient {
     }
 }
 
-/// Connects, makes one call, and closes the session. Only the call's result decides the exit code.
+/// Connects, makes the call that `make` returns, and closes the session. Returns the call's result, whether or not the
+/// session could be closed.
 pub(in crate::cli) async fn call_once<T, F>(
     cluster: &MapArgs,
     map_use: MapUse,
@@ -59,7 +68,8 @@ where
     Ok(result?)
 }
 
-/// Returns `exit` even if the result could not be printed, because the operation has already taken effect.
+/// Returns `exit` for an operation that has already taken effect. If `printed` is an error, the user gets a note, but
+/// the exit code still tells the operation's outcome.
 pub(in crate::cli) fn exit_after_effect(printed: std::io::Result<()>, exit: CliExitCode) -> CliCommandResult {
     if let Err(error) = printed {
         output::print_note(&format!("raftmap: done, but the result cannot be printed: {error}"));
@@ -84,6 +94,7 @@ struct ValueArgs {
 }
 
 impl ValueArgs {
+    /// Returns the value, which is read from stdin if the positional argument is `-`.
     fn bytes(self) -> Result<Vec<u8>, CliFailure> {
         match (self.exact, self.typed) {
             (Some(exact), _) => Ok(exact.into_vec()),
@@ -93,12 +104,15 @@ impl ValueArgs {
     }
 }
 
+/// Reads a value from stdin, and refuses one that no cluster would accept.
 fn read_stdin() -> Result<Vec<u8>, CliFailure> {
+    // Read one byte beyond the limit, to tell a value at the limit from a longer one.
     let mut bytes = Vec::new();
     let read = std::io::stdin().lock().take(STDIN_VALUE_BYTES_MAX + 1).read_to_end(&mut bytes);
     read.map_err(|error| {
         CliFailure::not_done(format!("cannot read the value from standard input: {error}"))
     })?;
+
     if bytes.len() as u64 > STDIN_VALUE_BYTES_MAX {
         return Err(CliFailure::not_done(format!(
             "standard input holds more than {STDIN_VALUE_BYTES_MAX} bytes, the maximum size of a value"
@@ -135,6 +149,7 @@ impl PutArgs {
         let key = key_bytes(self.key);
         let value = self.value.bytes()?;
         let ttl = self.ttl;
+
         let version = call_once(&self.cluster, MapUse::Write, |clerk| async move {
             match ttl {
                 Some(ttl) => clerk.put_for(&key, &value, ttl).await,
@@ -168,6 +183,7 @@ impl AppendArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let key = key_bytes(self.key);
         let value = self.value.bytes()?;
+
         let version =
             call_once(&self.cluster, MapUse::Write, |clerk| async move { clerk.append(&key, &value).await })
                 .await?;
@@ -197,6 +213,8 @@ impl AddArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let key = key_bytes(self.key);
         let by = self.by;
+
+        // The inner result holds the reason for which the map refused the addition, such as a value that is no number.
         let sum = call_once(&self.cluster, MapUse::Write, |clerk| async move {
             match clerk.add(&key, by).await {
                 Err(raftmap::Error::Undone(undone)) => Ok(Err(undone.why)),
@@ -204,6 +222,7 @@ impl AddArgs {
             }
         });
         let sum = sum.await?.map_err(|why| CliFailure::not_done(format!("nothing was added: {why}")))?;
+
         exit_after_effect(style.print(|| sum.to_string(), || json!({ "sum": sum })), CliExitCode::Done)
     }
 }
@@ -225,9 +244,11 @@ impl TouchTtlArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let key = key_bytes(self.key);
         let ttl = self.ttl;
+
         let existed =
             call_once(&self.cluster, MapUse::Write, |clerk| async move { clerk.touch(&key, ttl).await })
                 .await?;
+
         let message = || if existed { "touched" } else { "was absent" }.to_owned();
         let printed = style.print(message, || json!({ "existed": existed }));
         exit_after_effect(printed, if existed { CliExitCode::Done } else { CliExitCode::No })
@@ -260,6 +281,7 @@ pub(crate) struct GetArgs {
     cluster: MapArgs,
 }
 
+/// Parses the value of `--reads`.
 fn parse_read_consistency(text: &str) -> Result<Reads, String> {
     match (text, text.strip_prefix("within=")) {
         ("newest", _) => Ok(Reads::Newest),
@@ -274,12 +296,14 @@ impl GetArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let key = key_bytes(self.key);
         let reads = if self.stale { Reads::Any } else { self.reads };
+
         let wanted = key.clone();
         let found = call_once(&self.cluster, MapUse::Read, |clerk| async move {
             clerk.saw(self.seen);
             clerk.with_reads(reads).get(&wanted).await
         });
         let found = found.await?;
+
         match (style, &found) {
             (OutputStyle::Human, Some(found)) => output::print_bytes(&found.value)?,
             (OutputStyle::Human, None) => {
@@ -321,6 +345,8 @@ impl DeleteArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let Some(key) = self.key.map(key_bytes) else {
             let prefix = self.prefix.map(key_bytes).unwrap_or_default();
+
+            // An unset shell variable makes an empty prefix, which must not delete every key by accident.
             if prefix.is_empty() && !self.all {
                 return Err(CliFailure::usage(
                     "the prefix is empty, which would remove every key: if that is meant, say --all",
@@ -328,19 +354,24 @@ impl DeleteArgs {
             }
             return delete_keys_with_prefix(&self.cluster, &prefix, style).await;
         };
+
         let existed =
             call_once(&self.cluster, MapUse::Write, |clerk| async move { clerk.delete(&key).await }).await?;
+
         let message = || if existed { "deleted" } else { "was absent" }.to_owned();
         let printed = style.print(message, || json!({ "existed": existed }));
         exit_after_effect(printed, if existed { CliExitCode::Done } else { CliExitCode::No })
     }
 }
 
+/// Deletes all keys with `prefix`. This takes many transactions, so a failure may leave only some of the keys deleted.
 async fn delete_keys_with_prefix(cluster: &MapArgs, prefix: &[u8], style: OutputStyle) -> CliCommandResult {
     let clerk = cluster.open(MapUse::Write).await?;
     let mut deleted = 0;
     let result = clerk.delete_all_counting(Keys::prefix(prefix), &mut deleted).await;
     let _expires = clerk.with_deadline(SESSION_CLOSE_TIMEOUT).close_session().await;
+
+    // Exit code 4 promises that nothing has changed, so a partial deletion exits with 3.
     result.map_err(|error| match error {
         raftmap::Error::Unknown(_) | raftmap::Error::SessionExpired => CliFailure::new(
             CliExitCode::Unknown,
@@ -351,6 +382,7 @@ async fn delete_keys_with_prefix(cluster: &MapArgs, prefix: &[u8], style: Output
             .with_exit(CliExitCode::Unknown),
         error => error.into(),
     })?;
+
     let printed = style.print(|| format!("{deleted} keys deleted"), || json!({ "deleted": deleted }));
     exit_after_effect(printed, if deleted > 0 { CliExitCode::Done } else { CliExitCode::No })
 }
@@ -380,9 +412,11 @@ impl CasArgs {
         let key = key_bytes(self.key);
         let version = self.version;
         let value = self.value.bytes()?;
+
         let compared = call_once(&self.cluster, MapUse::Write, |clerk| async move {
             clerk.compare_and_put(&key, version, &value).await
         });
+
         match compared.await? {
             Compared::Swapped { version } => {
                 let json = || json!({ "swapped": true, "version": version });

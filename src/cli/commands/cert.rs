@@ -1,4 +1,14 @@
-//! `raftmap cert`: a cluster's certificate authority (CA), and the identities that it signs.
+//! `raftmap cert`: manages the certificates with which members and clients authenticate each other (mutual TLS).
+//!
+//! - The *secret*, or *authority*, is the directory of a cluster's certificate authority (CA), including the CA's
+//!   private key.
+//! - An *identity* is a directory with a certificate that the CA has signed, its key, and the trusted CAs in `ca.pem`.
+//!   The secret can serve as an identity too: its holder then issues its own certificate.
+//! - The *cluster name* is the id that the secret gives to all its certificates.
+//! - A *fingerprint* is the hash by which a key is named when it is revoked.
+//! - A *rotation* replaces the CA in two steps, between which both the old and the new CA are trusted.
+//!
+//! The library's `net::identity` module reads and writes the files. Only `cert revoke` contacts the cluster.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -128,6 +138,7 @@ without a response may apply on only some members, and separate them from a memb
 
 Example: raftmap cert revoke secrets/app --identity secrets/operator";
 
+/// Runs a `cert` subcommand.
 pub(crate) async fn run(command: CertSubcommand, style: OutputStyle) -> CliCommandResult {
     match command {
         CertSubcommand::NewCluster { name, for_dir, out } => {
@@ -175,7 +186,8 @@ pub(crate) async fn run(command: CertSubcommand, style: OutputStyle) -> CliComma
     }
 }
 
-/// `None`: the client is not restricted.
+/// Returns the key prefixes to which `--read` and `--write` restrict the client `name`, or `None` if the client may
+/// access every key.
 fn client_rights(
     name: &str,
     read: Vec<OsString>,
@@ -184,21 +196,23 @@ fn client_rights(
     if read.is_empty() && write.is_empty() {
         return Ok(None);
     }
+
     if name == "operator" || name.starts_with("operator-") {
         return Err(CliFailure::usage(
             "an operator can back up every key, so it cannot be restricted: choose another --name",
         ));
     }
+
     let bytes = |prefixes: Vec<OsString>| prefixes.into_iter().map(OsString::into_encoded_bytes).collect();
     Rights::new(bytes(read), bytes(write)).map(Some).map_err(CliFailure::usage)
 }
 
-/// Revokes the key that `named` stands for, which is a path or a fingerprint.
+/// Asks the cluster to revoke a key. `named` is the path of a certificate or an identity, or a fingerprint.
 async fn revoke(named: &str, cluster: &ClusterConnectionArgs, style: OutputStyle) -> CliCommandResult {
     let key = resolve_fingerprint(named, cluster.options().identity.as_deref())?;
     cluster.connect()?.revoke_key(key.0).await.map_err(member::to_failure)?;
 
-    // In two cases the key is revoked, and yet its holder may not be shut out.
+    // The revocation may not shut anybody out: a fingerprint may be mistyped, and a directory may also hold the secret.
     let path = Path::new(named);
     if !path.exists() {
         output::print_note(
@@ -214,13 +228,18 @@ async fn revoke(named: &str, cluster: &ClusterConnectionArgs, style: OutputStyle
     print_text_or_json(style, || format!("key {key} is revoked"), || json!({ "revoked": key.to_string() }))
 }
 
-/// Returns the identity that this command connects with: the one in `own`, or the development identity.
+/// Returns the identity with which this command connects: the one in the directory `own`, or else the development
+/// identity that is used on loopback. Returns `None` if it cannot be loaded.
 fn own_identity(own: Option<&Path>) -> Option<Identity> {
     let role = CertificateRole::Client("operator".into());
     Identity::resolve(own, (Ipv4Addr::LOCALHOST, 0).into(), &role).ok()
 }
 
-/// The fingerprint of the certificate or identity at the path `key`, or else `key` parsed as a fingerprint.
+/// Returns the fingerprint to revoke: that of the certificate or identity at the path `key`, or else `key` parsed as a
+/// fingerprint.
+///
+/// Refuses the key of a CA, and a certificate of another cluster. To recognize them, it loads this command's own
+/// identity from the directory `own`.
 fn resolve_fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, CliFailure> {
     let own = own_identity(own);
     let refuse =
@@ -232,6 +251,7 @@ fn resolve_fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, Cli
         if shown.is_secret {
             return refuse(is_the_secret);
         }
+
         // A certificate of another cluster is a mix-up: revoking it would leave the intended key valid.
         if own.is_some_and(|own| own.cluster() != shown.name.cluster) {
             return refuse("is of another cluster");
@@ -239,7 +259,8 @@ fn resolve_fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, Cli
         return Ok(shown.fingerprint);
     }
 
-    // The leader refuses a CA's key too, unless it runs an earlier release, or has not loaded that CA yet.
+    // `key` must be a fingerprint. The leader refuses a CA's fingerprint too, but not if the leader runs an earlier
+    // release, or has not loaded that CA yet.
     let fingerprint =
         key.parse().map_err(|why| CliFailure::usage(format!("there is no file {key:?}, and {why}")))?;
     if own.is_some_and(|own| own.trusted_fingerprints().contains(&fingerprint)) {
@@ -248,6 +269,7 @@ fn resolve_fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, Cli
     Ok(fingerprint)
 }
 
+/// Formats the output of `cert show`: the owner, the fingerprint, and which of the trusted CAs signed the certificate.
 fn identity_text(shown: &CertificateSummary) -> String {
     let CertificateSummary { name, fingerprint, authorities, signed_by, .. } = shown;
     let signed_by = match (authorities, signed_by) {
@@ -271,6 +293,7 @@ fn identity_json(shown: &CertificateSummary) -> serde_json::Value {
     })
 }
 
+/// Gives a failed step of a CA rotation its exit code: 1 if the step was refused, unless the files are the cause.
 fn ca_rotation_failure(error: ExchangeError) -> CliFailure {
     match error {
         ExchangeError::Files(error) => to_failure(error),
@@ -278,7 +301,7 @@ fn ca_rotation_failure(error: ExchangeError) -> CliFailure {
     }
 }
 
-/// An invalid name or a missing directory is a usage error. The other errors concern the files themselves.
+/// Gives an error of the certificate files its exit code. An invalid name or a missing directory is a usage error.
 fn to_failure(error: IdentityError) -> CliFailure {
     let message = chain(&error);
     match error {
@@ -311,16 +334,19 @@ fn print_new_secret(style: OutputStyle, cluster: ClusterId, dir: &Path) -> CliCo
     )
 }
 
+/// Reports that the identity that `made` describes was written to `dir`.
 fn print_issued_certificate(style: OutputStyle, made: &str, dir: &Path) -> CliCommandResult {
     let human = || format!("{made} is in {}; keep its key to yourself", dir.display());
     print_text_or_json(style, human, || json!({ "made": made, "dir": dir }))
 }
 
+/// Reports a step of a CA rotation: what the step has `made` in `dir`, and what the operator must do `next`.
 fn print_ca_rotation_step(style: OutputStyle, made: &str, dir: &Path, next: &str) -> CliCommandResult {
     let human = || format!("{made} is in {}; {next}", dir.display());
     print_text_or_json(style, human, || json!({ "made": made, "dir": dir, "next": next }))
 }
 
+/// Prints the result of a subcommand that has taken effect, and so succeeds even if it cannot print.
 fn print_text_or_json(
     style: OutputStyle,
     human: impl FnOnce() -> String,

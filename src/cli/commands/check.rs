@@ -1,4 +1,8 @@
-//! `raftmap check`: checks a recorded history for consistency, with the checkers that `demo` and `torture` use.
+//! `raftmap check`: checks whether a recorded history is linearizable.
+//!
+//! A *history* lists the operations of all clients, each with its result and the times at which it began and ended.
+//! `raftmap demo` and `raftmap torture` record such files, and run the same checkers (the library's `check` module).
+//! This subcommand lets a user check a file afterwards, or one that another program has recorded.
 
 use std::path::PathBuf;
 
@@ -50,20 +54,26 @@ pub(crate) struct CheckHistoryArgs {
     file: PathBuf,
 }
 
+/// Reads and checks the history, and prints the verdict.
 pub(crate) fn run(args: &CheckHistoryArgs, style: OutputStyle) -> CliCommandResult {
     let input = files::open_text_file(&args.file)
         .map_err(|error| CliFailure::usage(format!("cannot open {}: {error}", args.file.display())))?;
     let history = lines::read_history(input).map_err(|error| {
         CliFailure::usage(format!("{} is not a valid history: {error}", args.file.display()))
     })?;
+
+    // An empty history would pass every check, and is more likely a mistake.
     if history.is_empty() {
         return Err(CliFailure::usage(format!("{} holds no operation", args.file.display())));
     }
+
     let verdict = check::run_linearizability_checkers(&history);
     style.print(|| verdict.to_string(), || verdict_json(&verdict))?;
     Ok(if verdict.is_clean_and_conclusive() { CliExitCode::Done } else { CliExitCode::No })
 }
 
+/// Returns the verdict as JSON. Its field `found` has an object for each checker, which counts that checker's
+/// violations by kind.
 fn verdict_json(verdict: &LinearizabilityVerdict) -> Value {
     let mut found = Map::new();
     for (name, findings) in verdict.violations_by_checker() {
@@ -73,6 +83,7 @@ fn verdict_json(verdict: &LinearizabilityVerdict) -> Value {
             .collect();
         found.insert(name.into(), kinds.into());
     }
+
     json!({
         "passed": verdict.is_clean_and_conclusive(),
         "operations": verdict.operations,

@@ -1,4 +1,5 @@
-//! `raftmap completions`: prints a shell completion script.
+//! `raftmap completions`: prints a completion script for a shell, which clap generates from the definition of the
+//! command line.
 
 use clap_complete::Shell;
 use serde_json::json;
@@ -19,6 +20,7 @@ pub(crate) struct ShellCompletionsArgs {
     shell: Shell,
 }
 
+/// Prints the completion script for `command`, the definition of the whole `raftmap` command line.
 pub(crate) fn run(
     args: &ShellCompletionsArgs,
     mut command: clap::Command,
@@ -27,6 +29,7 @@ pub(crate) fn run(
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, "raftmap", &mut script);
     let script = String::from_utf8_lossy(&script);
+
     style.print(|| script.trim_end().to_owned(), || json!({ "completions": script }))?;
     Ok(CliExitCode::Done)
 }

@@ -1,4 +1,19 @@
-//! `raftmap export`: every pair as a JSON line, of a running cluster, a backup or a stopped node.
+//! `raftmap export`: prints every pair of a map as a line of JSON, in the format that `raftmap import` reads.
+//!
+//! The pairs come from an [`ExportSource`]:
+//!
+//! | flags | source | of one point in time |
+//! |---|---|---|
+//! | none, or `--servers` | a running cluster, scanned page by page | no |
+//! | `--dir` | a temporary backup of a *private map*, a local map without a network | yes, unless the copy is skipped |
+//! | `--from FILE` | a backup | yes |
+//! | `--from DIR` | the data directory of a stopped node | yes |
+//!
+//! The last line, the *trailer*, holds the number of pairs and a log index. It is printed only if the export is
+//! complete, which lets `import` recognize a file that was cut short.
+//!
+//! A large map is stored in *tables*, the sorted files of an LSM tree. With `--skip-damaged`, a directory with damaged
+//! tables still gives the pairs that are *certain*: those that no unreadable block can have overwritten or deleted.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,7 +36,8 @@ use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, ListOutputStyle, ListPrinter};
 use crate::cli::terminal::progress::{self, LatestBackupProgress, StatusLine, ThrottledProgressPrinter};
 
-/// The largest map that is copied whole for the export of a prefix, which may be a tiny part of it.
+/// The size of the largest private map that is copied for an export with `--prefix`. The copy holds the whole map, of
+/// which the prefix may be a tiny part.
 const COPIED_FOR_PREFIX_BYTES_MAX: u64 = 256 << 20;
 
 const EXPORT_HELP: &str = "\
@@ -66,21 +82,25 @@ pub(crate) struct ExportArgs {
     cluster: MapArgs,
 }
 
+/// Where the exported pairs come from.
 enum ExportSource {
+    /// A running map, which is scanned page by page.
     Cluster(Clerk),
-    /// A backup, and the time that has passed for its TTLs since it was taken.
+    /// A backup, and the time to subtract from each of its TTLs because it has already passed.
     Backup(Box<VerifiedBackup>, Duration),
+    /// The data directory of a stopped node.
     Directory(Box<Found>),
+    /// A data directory that is read with `--skip-damaged`.
     DamagedDirectory(Box<Remains>),
 }
 
-/// What a source gives.
+/// One item that an [`ExportSource`] yields.
 enum ExportItem {
-    /// The line of a pair, and the bytes of its key and its value.
+    /// A pair as a JSON object, and the size of its key and value in bytes, for the progress report.
     Line(Value, usize),
-    /// A pair without the prefix.
+    /// A pair that lacks the requested prefix. It is not printed, but gives the progress report a chance to run.
     Skipped,
-    /// A description of keys that may be left out.
+    /// A description of keys that may be missing from the export because of damage.
     Lost(String),
 }
 
@@ -105,8 +125,9 @@ impl From<ExportedItem<'_>> for ExportItem {
     }
 }
 
-/// Whether `--skip-damaged` would export anything from `dir`.
+/// Returns whether `--skip-damaged` would export at least one pair from `dir`.
 pub(super) fn has_certain_pair(dir: &Path) -> bool {
+    // The callback ends the iteration at the first pair, by returning an error.
     let stop_at_pair =
         |item: ExportedItem<'_>| if matches!(item, ExportedItem::Pair { .. }) { Err(()) } else { Ok(()) };
     restore::look_past_damage(dir).is_ok_and(|remains| {
@@ -115,7 +136,8 @@ pub(super) fn has_certain_pair(dir: &Path) -> bool {
 }
 
 impl ExportSource {
-    /// Reads a backup or a data directory. An export claims to be complete, so a damaged directory gives none.
+    /// Opens the backup or the data directory at `path`. An export claims to be complete, so a damaged directory is
+    /// refused, unless `skip_damaged` is set and the damage lies in its tables.
     fn read(
         path: PathBuf,
         skip_damaged: bool,
@@ -126,12 +148,15 @@ impl ExportSource {
                 .map(|checked| Self::Backup(checked.into(), Duration::ZERO))
                 .map_err(backup::to_failure);
         }
+
+        // Give up the directory's lock, so that a slow reader of the export does not keep the node from starting.
         let source = match skip_damaged {
             true => restore::look_past_damage_with_progress(&path, progress)
                 .map(|it| Self::DamagedDirectory(it.unlocked().into())),
             false => restore::look_with_progress(std::slice::from_ref(&path), progress)
                 .map(|it| Self::Directory(it.unlocked().into())),
         };
+
         let source = source.map_err(|error| match error {
             RestoreError::Damaged { what, is_in_tables, .. } => {
                 let advice = match is_in_tables && has_certain_pair(&path) {
@@ -149,6 +174,8 @@ impl ExportSource {
             }
             error => super::restore::to_failure(error),
         })?;
+
+        // With damage elsewhere, such as in the log, any pair may be older than the node's.
         match source.damage_outside_tables() {
             Some(damage) => Err(CliFailure::new(CliExitCode::No, damage).append_message(
                 "keep the directory; raftmap restore copies what is intact, and the copy can be exported",
@@ -157,8 +184,11 @@ impl ExportSource {
         }
     }
 
-    /// Copies a private map, so that its export is of one moment. A read snapshot would not do: it has no TTLs, and it ends with
-    /// its host, when the lines that were printed cannot be taken back.
+    /// Copies a private map to a temporary backup, so that its export is of one point in time. Falls back to a scan if
+    /// the copy fails, or would be much work for a prefix.
+    ///
+    /// A read snapshot, which the map holds for a client, would not do. It has no TTLs, and it ends if the process that
+    /// hosts the map exits, by which time the printed lines cannot be taken back.
     async fn copy_private_map(clerk: Clerk, has_prefix: bool) -> Result<Self, CliFailure> {
         if has_prefix && clerk.quota().await?.used > COPIED_FOR_PREFIX_BYTES_MAX {
             return Ok(Self::Cluster(clerk));
@@ -172,6 +202,7 @@ impl ExportSource {
                 let passed = time_since_last_entry(&copy, &clerk).await?;
                 Ok(Self::Backup(copy.into(), passed))
             }
+            // A map that does not answer would not answer a scan either.
             Err(BackupError::Cluster(silence @ raftmap::Error::NoAnswer { .. })) => Err(silence.into()),
             Err(error) => {
                 output::print_note(&format!(
@@ -185,6 +216,7 @@ impl ExportSource {
         }
     }
 
+    /// Returns a description of a data directory's damage outside its tables, if there is any.
     fn damage_outside_tables(&self) -> Option<&str> {
         match self {
             Self::Cluster(_) | Self::Backup(..) => None,
@@ -193,10 +225,10 @@ impl ExportSource {
         }
     }
 
-    /// A log index: later pages hold everything written up to it, unless that was changed since.
+    /// Returns the log index for the trailer. The export holds every write up to this index, unless a later write has
+    /// replaced it.
     async fn read_log_index(&self) -> raftmap::Result<u64> {
         match self {
-            // Any key will do, even an absent one: only the index matters.
             Self::Cluster(clerk) => Ok(clerk.read_index().await?),
             Self::Backup(checked, _) => Ok(checked.summary().index),
             Self::Directory(found) => Ok(found.index()),
@@ -204,7 +236,7 @@ impl ExportSource {
         }
     }
 
-    /// Passes what the source has under this prefix to `take`.
+    /// Passes each item of the source under `prefix` to `take`, in key order. Stops at the first error of either.
     async fn export(
         &self,
         prefix: &[u8],
@@ -216,10 +248,13 @@ impl ExportSource {
                 while let Some(scan) = rest {
                     let failed = |error| scan_failure(error, scan.after.as_deref());
                     let page = clerk.scan(scan.clone()).await.map_err(failed)?;
+
+                    // The bytes of the whole page are reported with its first line.
                     let mut bytes = page.pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
                     for line in page_as_json_lines(clerk, &page).await.map_err(failed)? {
                         take(ExportItem::Line(line, std::mem::take(&mut bytes)))?;
                     }
+
                     rest = scan.next(&page);
                 }
             }
@@ -243,25 +278,30 @@ impl ExportSource {
     }
 }
 
-/// The time by which the TTLs in `copy` are too long. They count from the map's last log entry, which is old if the map is idle.
-/// Zero if the map has changed since the copy.
+/// Returns the time by which the TTLs in `copy`, a fresh backup of the map behind `clerk`, are too long.
+///
+/// The TTLs in a backup count from the map's last log entry, which is old if the map is idle. Returns zero if the map
+/// has changed since the copy.
 async fn time_since_last_entry(copy: &VerifiedBackup, clerk: &Clerk) -> Result<Duration, CliFailure> {
     if !copy.has_ttls() {
         return Ok(Duration::ZERO);
     }
+
+    // Find a key with a TTL. The callback ends the iteration by returning that key as an error.
     let first_with_ttl = copy.for_each(|pair, ttl| ttl.map_or(Ok(()), |ttl| Err((pair.key.to_vec(), ttl))));
     let Err((key, copied)) = first_with_ttl.map_err(backup::to_failure)? else { return Ok(Duration::ZERO) };
 
-    // Any one key shows how far the clock has run on, unless a later entry may have changed its TTL.
+    // The key's TTL in the live map shows how far the clock has run on, unless a later entry may have changed that TTL.
     let left = clerk.get_with_ttl([key]).await?.pop().flatten().and_then(|found| found.left);
     let is_unchanged = clerk.read_index().await? == copy.summary().index;
     Ok(left.filter(|_| is_unchanged).map_or(Duration::ZERO, |left| copied.saturating_sub(left)))
 }
 
-/// The JSON lines of a page, with TTLs, which takes a second read. Keys that were deleted or expired since are omitted.
+/// Returns the JSON lines for the pairs of `page`. A scan returns no TTLs, so this reads the keys a second time, and
+/// omits those that were deleted or have expired meanwhile.
 pub(in crate::cli) async fn page_as_json_lines(clerk: &Clerk, page: &Page) -> raftmap::Result<Vec<Value>> {
     let found = match clerk.ttls_of(&page.pairs).await {
-        // Version 0.1.0 has no TTLs.
+        // Release 0.1.0 has no TTLs.
         Err(raftmap::Error::Unsupported(_)) => {
             return Ok(page
                 .pairs
@@ -271,12 +311,14 @@ pub(in crate::cli) async fn page_as_json_lines(clerk: &Clerk, page: &Page) -> ra
         }
         found => found?,
     };
+
     let line = |(pair, now): (&Pair, Option<WithTtl>)| {
         now.map(|now| pairs::pair_to_json(&pair.key, &now.found.value, now.found.version, now.left))
     };
     Ok(page.pairs.iter().zip(found).filter_map(line).collect())
 }
 
+/// Prints the export on stdout, and its progress on stderr.
 pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
     let prefix = args.prefix.unwrap_or_default();
     let source = match args.from {
@@ -295,12 +337,14 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
             }
         }
     };
+
     let mut list = ListPrinter::new(ListOutputStyle::JsonLines, "pairs");
     let index = source.read_log_index().await?;
     let mut progress = ThrottledProgressPrinter::new(StatusLine::unless_stdout_is_terminal());
     let mut count = 0;
     let mut bytes = 0;
     let mut losses = 0;
+
     let take = |item| {
         match item {
             ExportItem::Line(line, length) => {
@@ -318,6 +362,8 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
         Ok(())
     };
     let exported = source.export(prefix.as_encoded_bytes(), take).await;
+
+    // An incomplete export gets no trailer.
     let incomplete = (losses > 0).then(|| {
         CliFailure::new(CliExitCode::No, format!("the export has {count} pairs, and is incomplete"))
             .append_message("import it with --partial, and take the keys named above from a backup")
@@ -326,6 +372,7 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
         list.abandon();
         return Err(failure);
     }
+
     list.push(String::new, || pairs::export_trailer_json(count, index))?;
     list.end(&[])?;
     Ok(CliExitCode::Done)

@@ -1,4 +1,9 @@
-//! `raftmap init`: bootstraps a cluster, once.
+//! `raftmap init`: bootstraps a new cluster on nodes that are already running.
+//!
+//! A node that was started with `--join` never forms a cluster by itself, because it cannot know whether one exists
+//! already. This subcommand asks all initial members, and bootstraps the cluster only if each of them is empty. The
+//! protocol is in the library's `admin` module. This module shows its progress, and turns its outcome into an exit
+//! code.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -50,18 +55,22 @@ pub(crate) struct InitArgs {
     timeout: Duration,
 }
 
+/// Bootstraps the cluster unless it exists, and waits until it serves.
 pub(crate) async fn run(
     InitArgs { peers, identity, timeout }: InitArgs,
     style: OutputStyle,
 ) -> CliCommandResult {
     let peers = peers.concat();
     let options = ConnectOptions { identity };
+
+    // The library reports what it is waiting for, and the progress line shows the latest report.
     let state = watch::Sender::new("waiting for all nodes to answer".to_owned());
     let init = admin::init_with_progress(&peers, &options, timeout, |message| {
         state.send_replace(message.into());
     });
     let cluster =
         progress::show_progress_during(init, async || state.borrow().clone()).await.map_err(to_failure)?;
+
     let id = cluster.cluster_id;
     let created = cluster.created;
     let message = || match created {
@@ -72,6 +81,7 @@ pub(crate) async fn run(
     Ok(CliExitCode::Done)
 }
 
+/// Gives a failed bootstrap its exit code, as `INIT_HELP` lists them.
 fn to_failure(error: InitError) -> CliFailure {
     let exit = match error {
         InitError::Members(_) | InitError::Connect(_) => CliExitCode::Usage,

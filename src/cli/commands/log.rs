@@ -1,4 +1,11 @@
-//! `raftmap log`: inspects the data directory of a stopped node, read-only. It takes no lock, so the node can start meanwhile.
+//! `raftmap log`: verifies or dumps the data directory of a stopped node, without changing it.
+//!
+//! A data directory holds the write-ahead log, snapshots and, for a large map, LSM tables. The log is a series of
+//! *segment* files, each a series of checksummed records called *frames*. A snapshot or table is *in force* if the node
+//! would load it at its next start. A file is *superfluous* if the node no longer needs it.
+//!
+//! The library reads the files, and this module formats what it finds. The subcommand does not lock the directory, so
+//! that it never keeps the node from starting. It reports an error instead if a node starts while it reads.
 
 use std::path::{Path, PathBuf};
 
@@ -35,6 +42,7 @@ pub(crate) enum LogSubcommand {
     },
 }
 
+/// Runs a `log` subcommand.
 pub(crate) fn run(command: LogSubcommand, style: OutputStyle) -> CliCommandResult {
     match command {
         LogSubcommand::Verify { dir } => verify_data_directory(&dir, style),
@@ -42,9 +50,11 @@ pub(crate) fn run(command: LogSubcommand, style: OutputStyle) -> CliCommandResul
     }
 }
 
+/// Verifies every file in `dir`, and lists the files if all are intact.
 fn verify_data_directory(dir: &Path, style: OutputStyle) -> CliCommandResult {
     let mut findings = Vec::new();
     let mut tables = Vec::new();
+
     let summary = read_without_lock(dir, |fs| {
         raftmap::verify_directory(
             fs,
@@ -55,13 +65,14 @@ fn verify_data_directory(dir: &Path, style: OutputStyle) -> CliCommandResult {
             },
         )
     })?;
+
     findings.append(&mut tables);
     style.print(|| intact_files_text(&findings, &summary), || intact_files_json(&findings, &summary))?;
     Ok(CliExitCode::Done)
 }
 
-/// Calls `read` on the files of `dir`. Its result is void if a program has opened the directory meanwhile: what looks like damage
-/// may be that program's work.
+/// Calls `read` on the files of `dir`, without locking the directory. Fails if a program has opened the directory
+/// meanwhile, because what looks like damage may be that program's writes.
 fn read_without_lock<T>(
     dir: &Path,
     read: impl FnOnce(PinnedDirFs) -> Result<T, OpenError>,
@@ -79,7 +90,8 @@ fn read_without_lock<T>(
     result.map_err(to_failure)
 }
 
-/// Corruption is a negative result (exit code 1). Any other error prevented the check (exit code 5).
+/// Gives an error its exit code. Corruption is a negative result (exit code 1). Any other error has prevented the check
+/// (exit code 5).
 fn to_failure(error: OpenError) -> CliFailure {
     let message = crate::cli::exit::chain(&error);
     let exit = match error {
@@ -98,7 +110,8 @@ fn to_failure(error: OpenError) -> CliFailure {
     CliFailure::new(exit, message)
 }
 
-/// The location of the corruption. `index` and `term` are `null` if the entry cannot be identified.
+/// Returns the JSON fields that locate the corruption. `index` and `term` are `null` if the damaged entry cannot be
+/// identified.
 fn damage_json_fields(damage: &Damage) -> Map<String, Value> {
     let fields = [
         ("sound", false.into()),
@@ -111,7 +124,7 @@ fn damage_json_fields(damage: &Damage) -> Map<String, Value> {
     fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// An intact file, and what it is.
+/// The path of an intact file, and a description of its role in the directory.
 type IntactFile = (PathBuf, &'static str);
 
 fn describe_intact_file(finding: VerifiedLogFile) -> IntactFile {
@@ -125,9 +138,11 @@ fn describe_intact_file(finding: VerifiedLogFile) -> IntactFile {
     }
 }
 
+/// Formats a line for each file, and a last line that summarizes the log.
 fn intact_files_text(findings: &[IntactFile], summary: &VerifiedDirectorySummary) -> String {
     let mut lines: Vec<String> =
         findings.iter().map(|(path, what)| format!("{}: {what}, sound", path.display())).collect();
+
     let snapshot = summary.snapshot.map_or("none".into(), |snapshot| snapshot.position.to_string());
     lines.push(format!(
         "sound: node {}, {} frames, last entry {}, term {}, snapshot {snapshot}, {} bytes never acknowledged",
@@ -139,6 +154,7 @@ fn intact_files_text(findings: &[IntactFile], summary: &VerifiedDirectorySummary
 fn intact_files_json(findings: &[IntactFile], summary: &VerifiedDirectorySummary) -> Value {
     let files: Vec<Value> =
         findings.iter().map(|(path, what)| json!({ "path": path, "what": what })).collect();
+
     json!({
         "sound": true,
         "node": summary.identity.node.0,
@@ -154,9 +170,11 @@ fn intact_files_json(findings: &[IntactFile], summary: &VerifiedDirectorySummary
     })
 }
 
-/// Frames are printed as they are read: a log may be larger than memory.
+/// Prints every frame of the log. Frames are printed as they are read, because a log may be larger than memory.
 fn dump_log(dir: &Path, style: OutputStyle) -> CliCommandResult {
     let mut list = ListPrinter::new(style.into(), "lines");
+
+    // The callback cannot stop the dump, so it keeps the first error in printing, and prints nothing after it.
     let mut printed = Ok(());
     let read = read_without_lock(dir, |fs| {
         storage::dump(fs, dir, |line| {
@@ -165,10 +183,12 @@ fn dump_log(dir: &Path, style: OutputStyle) -> CliCommandResult {
             }
         })
     });
+
     if let Err(failure) = read {
         list.abandon();
         return Err(failure);
     }
+
     printed.and_then(|()| list.end(&[]))?;
     Ok(CliExitCode::Done)
 }

@@ -1,4 +1,5 @@
-//! `raftmap man`: writes a man page for the command and for each subcommand.
+//! `raftmap man`: writes a man page for `raftmap` and for each subcommand, which clap generates from the `--help`
+//! texts.
 
 use std::path::PathBuf;
 
@@ -15,6 +16,7 @@ pub(crate) struct ManPagesArgs {
     out: PathBuf,
 }
 
+/// Writes the pages for `command`, the definition of the whole `raftmap` command line.
 pub(crate) fn run(
     ManPagesArgs { out }: &ManPagesArgs,
     command: clap::Command,
@@ -24,6 +26,7 @@ pub(crate) fn run(
     written.map_err(|error| {
         CliFailure::new(CliExitCode::Storage, format!("cannot write to {}: {error}", out.display()))
     })?;
+
     style.print(
         || format!("the man pages are in {}", out.display()),
         || json!({ "dir": out.to_string_lossy() }),

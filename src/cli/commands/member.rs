@@ -1,4 +1,12 @@
-//! `raftmap member`: shows and changes the cluster's membership.
+//! `raftmap member`: shows and changes the membership of a cluster.
+//!
+//! The leader carries out every change. This module sends the request, shows what the leader is waiting for meanwhile,
+//! and formats the resulting list of members. There is no subcommand for adding a member, because a node joins by
+//! itself when it is started with `--join`.
+//!
+//! Several messages depend on the *cluster version*, the set of features that all members have agreed on. It rises by
+//! itself once every member supports a later version, and never falls. At version 1 the membership is fixed.
+//! [`Members::level`] reports 1 for that version, and 2 for all later ones.
 
 use std::time::Duration;
 
@@ -73,6 +81,7 @@ pub(crate) struct LeadershipTransferArgs {
     cluster: ClusterConnectionArgs,
 }
 
+/// Runs a `member` subcommand.
 pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCommandResult {
     match command {
         MemberSubcommand::List(MemberListArgs { cluster }) => {
@@ -85,14 +94,17 @@ pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCom
             let clerk = cluster.connect()?;
             let remove = async {
                 let was_member = clerk.members().await?.get(id).is_some();
+                // This gauge names the member that alone keeps the cluster version from rising.
                 let is_holder = read_gauge(&clerk, "raft_version_held_by_now").await == Some(id);
                 let members = clerk.remove_member(id).await.map_err(to_failure)?;
+
                 if is_holder {
                     output::print_note(&format!(
                         "raftmap: node {id} was the last member with an earlier release or --max-protocol: the cluster version \
                          rises, and no member can then be downgraded to that release"
                     ));
                 }
+
                 Ok::<_, CliFailure>((
                     if was_member { "is out".into() } else { removed_non_member_message(id, &members) },
                     members,
@@ -101,6 +113,7 @@ pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCom
             let (state, members) =
                 progress::show_progress_during(remove, async || member_change_waiting_text(&clerk).await)
                     .await?;
+
             style.print(
                 || format!("node {id} {state}; {}", fault_tolerance_text(&members)),
                 || members_json(&members, clerk.cluster_id()),
@@ -122,12 +135,14 @@ pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCom
     Ok(CliExitCode::Done)
 }
 
-/// A gauge of the server that has answered last, if it reports that one at once.
+/// Returns the gauge `name` from the metrics of the server that answered `clerk` last. Returns `None` if that server
+/// has no such gauge, or does not answer promptly.
 pub(super) async fn read_gauge(clerk: &Clerk, name: &str) -> Option<u64> {
     clerk.with_deadline(Duration::from_secs(2)).server_metrics().await.ok()?.counters.get(name).copied()
 }
 
-/// At cluster version 1, the cluster keeps no list of removed ids.
+/// Describes the result of removing `id`, which was not a member. The cluster still records the id as removed, except
+/// at cluster version 1, which keeps no such list.
 fn removed_non_member_message(id: u64, members: &Members) -> String {
     match members.level > 1 {
         true => format!("was no member, and stays out until: raftmap member allow {id}"),
@@ -135,6 +150,7 @@ fn removed_non_member_message(id: u64, members: &Members) -> String {
     }
 }
 
+/// Asks the cluster what its membership change is waiting for, and returns that as a progress message.
 async fn member_change_waiting_text(clerk: &Clerk) -> String {
     let members = clerk.with_deadline(Duration::from_millis(500)).members().await;
     format!(
@@ -143,10 +159,11 @@ async fn member_change_waiting_text(clerk: &Clerk) -> String {
     )
 }
 
-/// A transfer that was requested may succeed unseen, for instance if this client cannot reach the new leader.
+/// Transfers leadership to the member `to`, or to any other voter if `to` is `None`. Returns the id of the new leader.
 async fn transfer_leadership(clerk: &Clerk, to: Option<u64>) -> Result<u64, CliFailure> {
     let transfer = async {
         clerk.transfer_leadership(to).await.map_err(|error| match error {
+            // A requested transfer may succeed unseen, for instance if this client cannot reach the new leader.
             MemberError::Unfinished { waits_for } => CliFailure::new(
                 CliExitCode::Unknown,
                 format!(
@@ -156,9 +173,12 @@ async fn transfer_leadership(clerk: &Clerk, to: Option<u64>) -> Result<u64, CliF
             error => to_failure(error),
         })
     };
+
     progress::show_progress_during(transfer, async || member_change_waiting_text(clerk).await).await
 }
 
+/// Gives a failed administrative change its exit code: 3 if the change may still happen, and 1 if the leader refused
+/// it.
 pub(in crate::cli) fn to_failure(error: MemberError) -> CliFailure {
     match error {
         MemberError::Call(error) => error.into(),
@@ -167,7 +187,7 @@ pub(in crate::cli) fn to_failure(error: MemberError) -> CliFailure {
     }
 }
 
-/// Formats how many more voters may fail.
+/// Formats how many more voters may fail while writes go on, as in `of 3 voters 1 may fail`.
 pub(in crate::cli) fn fault_tolerance_text(members: &Members) -> String {
     let voters = match members.voters() {
         1 => "the only voter".into(),
@@ -182,21 +202,24 @@ pub(in crate::cli) fn fault_tolerance_text(members: &Members) -> String {
     }
 }
 
-/// Entries of the leader's log that are not on the member's disk yet, as far as the leader knows.
+/// Returns the number of entries in the leader's log that are not yet on the disk of `member`, as far as the leader
+/// knows. Returns `None` if no leader is known.
 fn replication_lag(members: &Members, member: &MemberStatus) -> Option<u64> {
     let leader = members.get(members.leader?)?;
     Some(leader.matched.saturating_sub(member.matched))
 }
 
-/// Whether the leader has heard from the member within the last second, which is many heartbeats.
+/// Returns whether the leader has heard from `member` within the last second, which spans many heartbeats.
 fn is_reachable(member: &MemberStatus) -> bool {
     member.heard_ms.is_some_and(|ms| ms < 1_000)
 }
 
+/// Formats the output of `member list`: a row for each member, and below them the state of the cluster.
 fn members_table(members: &Members, cluster_id: Option<ClusterUuid>) -> String {
     let rows: Vec<Vec<String>> =
         members.members.iter().map(|member| member_row_cells(members, member)).collect();
     let table = output::format_text_table(&["id", "role", "address", "disk", "heard", "lag"], &rows, 4);
+
     let mut lines = vec![table, fault_tolerance_text(members)];
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     if members.level == 1 {
@@ -206,23 +229,27 @@ fn members_table(members: &Members, cluster_id: Option<ClusterUuid>) -> String {
     lines.join("\n")
 }
 
+/// Returns the cells of a member's row: id, role, address, disk, heard and lag.
 fn member_row_cells(members: &Members, member: &MemberStatus) -> Vec<String> {
     let mark = match members.leader == Some(member.id) {
         true => ", leads",
         false if is_reachable(member) => "",
         false => ", unreachable",
     };
+
     let unknown = || "?".to_owned();
     vec![
         member.id.to_string(),
         format!("{}{mark}", membership_role_name(member)),
         member.address.as_ref().map_or_else(unknown, ToString::to_string),
+        // The disk id identifies the member's data directory. Without one, any directory is accepted.
         member.disk.map_or_else(|| "any".into(), |disk| disk.to_string().chars().take(8).collect()),
         member.heard_ms.map_or_else(|| "never".into(), last_heard_text),
         replication_lag(members, member).map_or_else(unknown, |lag| lag.to_string()),
     ]
 }
 
+/// Formats the time since the leader last heard from a member, which is `ms` milliseconds.
 fn last_heard_text(ms: u64) -> String {
     match ms {
         0..1_000 => "now".into(),
@@ -243,6 +270,7 @@ fn members_json(members: &Members, cluster_id: Option<ClusterUuid>) -> Value {
             "lag": replication_lag(members, member),
         })
     };
+
     json!({
         "cluster_id": cluster_id.map(|id| id.to_string()),
         "leader": members.leader,

@@ -1,4 +1,11 @@
-//! The subcommands. Each has its arguments, and one function that runs it.
+//! The subcommands of `raftmap`.
+//!
+//! Each module declares the arguments of a subcommand as a clap struct or enum, whose doc comments are the `--help`
+//! text, and has a `run` function that `cli::dispatch` calls. `calls` holds all the subcommands that make a single call
+//! on the map, such as `put` and `get`.
+//!
+//! A subcommand prints its result on stdout, as text or with `--json` as JSON, and prints notes and progress on stderr.
+//! It returns an exit code, or a `CliFailure` that the caller prints.
 
 pub(super) mod backup;
 pub(super) mod bench;

@@ -1,4 +1,11 @@
-//! `raftmap quota`: how large the map is, and how large it may become.
+//! `raftmap quota`: shows how large the map is and how large it may become, and sets that limit.
+//!
+//! At the *quota*, the cluster refuses writes that would grow the map. By default the leader derives an *automatic*
+//! quota from the voters' disks and memory. An operator may *set* a quota instead, and this subcommand then warns of
+//! consequences that are easy to overlook.
+//!
+//! Two warnings depend on the *cluster version*, the set of features that all members have agreed on. Quotas came with
+//! version 3 (release 0.3.0). Version 4 lets a map outgrow memory, by keeping it in LSM tables on disk.
 
 use raftmap::cluster::{Quota, QuotaSource};
 use serde_json::json;
@@ -58,6 +65,7 @@ pub(crate) struct QuotaArgs {
     cluster: MapArgs,
 }
 
+/// Parses the new quota. `auto` gives no limit of its own, and `1` is the only tiny size that needs no unit.
 fn parse_quota(text: &str) -> Result<SizeLimit, String> {
     match text {
         "auto" => Ok(SizeLimit(None)),
@@ -72,8 +80,10 @@ pub(crate) async fn run(QuotaArgs { set, cluster }: QuotaArgs, style: OutputStyl
     if let Some(SizeLimit(bytes)) = set {
         clerk.set_quota(bytes).await.map_err(to_failure)?;
     }
+
     let has_set = matches!(set, Some(SizeLimit(Some(_))));
     let Quota { used, limit, set, automatic, set_by, .. } = clerk.quota().await?;
+
     style.print(
         || quota_usage_text(used, limit, set_by),
         || {
@@ -81,6 +91,7 @@ pub(crate) async fn run(QuotaArgs { set, cluster }: QuotaArgs, style: OutputStyl
             json!({ "used_bytes": used, "quota_bytes": limit, "set_bytes": set, "automatic_bytes": automatic, "set_by": set_by })
         },
     )?;
+
     if let Some(bytes) = set.filter(|bytes| has_set && (*bytes <= used || *bytes == 1)) {
         output::print_note(&format!(
             "raftmap: a quota of {} leaves no room, so writes that grow the map are refused from now on; \
@@ -88,11 +99,14 @@ pub(crate) async fn run(QuotaArgs { set, cluster }: QuotaArgs, style: OutputStyl
             size::format_bytes(bytes)
         ));
     }
+
     if has_set && read_gauge(&clerk, "raft_cluster_version").await.is_some_and(|version| version < 3) {
         output::print_note(
             "raftmap: the cluster has a quota, so no member can be downgraded to release 0.2.0 any more",
         );
     }
+
+    // The set quota is larger than the automatic one, which is what the members are known to have capacity for.
     if let Some(automatic) = automatic.filter(|automatic| set > Some(*automatic)) {
         let fits = size::format_bytes(automatic);
         let allows_tables =
@@ -110,11 +124,12 @@ pub(crate) async fn run(QuotaArgs { set, cluster }: QuotaArgs, style: OutputStyl
     Ok(CliExitCode::Done)
 }
 
-/// Formats the map's size against its quota.
+/// Formats the map's size, `used` bytes, against its `quota`. `set_by` says what determines the quota.
 pub(in crate::cli) fn quota_usage_text(used: u64, quota: Option<u64>, set_by: Option<QuotaSource>) -> String {
     let Some(quota) = quota else {
         return format!("the map uses {}, and has no quota", size::format_bytes(used));
     };
+
     let percent = u128::from(used) * 100 / u128::from(quota.max(1));
     let source = set_by.map(|source| format!(", set by {source}")).unwrap_or_default();
     format!(

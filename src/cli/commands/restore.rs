@@ -1,4 +1,19 @@
-//! `raftmap restore`: disaster recovery. Bootstraps a new cluster from what is left of one that has lost its quorum.
+//! `raftmap restore`: disaster recovery. Builds the first member of a new cluster from what is left of a cluster that
+//! has lost its quorum.
+//!
+//! The *sources* are backups and the data directories of stopped members, which may be damaged. The library's `restore`
+//! module combines them, and this module guides the operator:
+//!
+//! 1. Read the sources. The result, a [`Found`], describes each source and the most up-to-date log that they yield
+//!    together.
+//! 2. Without `--accept-lost-writes`, only report what would be restored. The operator must consent, because a write
+//!    that reached none of the sources is lost, even if it was acknowledged.
+//! 3. Write the new data directory. It gets a new cluster id and a higher *restore epoch* (`era`), which tell the new
+//!    cluster from its predecessor.
+//!
+//! A node that finds its own directory corrupt or stale *quarantines* the files, by moving them to a folder `damaged`.
+//! Such a folder may hold writes that no other source has, so the command points out any that the operator did not
+//! list.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -68,6 +83,7 @@ Examples:
   raftmap serve --id 1 --dir data/new --listen 10.0.0.1:7001 --identity secrets/node-1 \\
     --join 10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001";
 
+/// The loss to which `--accept-lost-writes` consents.
 const LOST_WRITES_WARNING: &str = "revocations of keys and writes acknowledged later, or only by members that are not listed here, are lost";
 
 #[derive(Debug, clap::Args)]
@@ -99,7 +115,8 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
         return Err(CliFailure::usage("--from names `-` twice, and standard input holds one backup"));
     }
     args.from = args.from.into_iter().map(spool::backup_source_path).collect();
-    // Reported first, because adding such a folder may also fix a refusal.
+
+    // Report quarantined logs before the sources are read, because adding one may also fix a refusal.
     let unlisted = restore::unlisted_damaged(&args.from);
     for folder in &unlisted {
         let folder = folder.display();
@@ -107,6 +124,7 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
             "raftmap: {folder} holds a quarantined log and is not a source: add it to --from"
         ));
     }
+
     let steps = LatestBackupProgress::default();
     let reporter = steps.progress_callback();
     let look = move || {
@@ -114,11 +132,13 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
             .map_err(|error| to_failure_of_sources(error, &args.from))
     };
     let found = steps.run_blocking("reading the sources", look).await?;
+
     let options = NodeOptions::of(NodeConfig::new(args.id, &args.dir, args.listen));
     let options = match args.advertise {
         Some(address) => options.advertise(address),
         None => options,
     };
+
     if !args.accept_lost_writes {
         if style == OutputStyle::Human {
             style.print(|| restore_dry_run_text(&found), || Value::Null)?;
@@ -131,9 +151,12 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
         };
         return Err(failure.with_details(restore_json_fields(&found, &unlisted)));
     }
+
+    // The restore consumes `found`, so take what the report needs from it first.
     let mut fields = restore_json_fields(&found, &unlisted);
     let losses = data_loss_warnings(&found);
     let owner = ChownTargetUser::of(&args.dir);
+
     let doing = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
     let restored = steps
         .run_blocking(&doing, move || found.restore(&options, AcceptLostWrites))
@@ -142,6 +165,7 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
     if let Some(owner) = owner.as_ref() {
         chown_restored_directory(owner, &args.dir);
     }
+
     let id = args.id;
     let era = restored.era;
     let index = restored.index;
@@ -159,6 +183,7 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
         [("id", id), ("era", era.into()), ("index", index)].map(|(name, value)| (name.into(), value.into())),
     );
     fields.insert("cluster_id".into(), restored.cluster_id.to_string().into());
+
     for loss in losses.iter() {
         output::print_note(&format!("raftmap: {loss}"));
     }
@@ -166,7 +191,8 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
     Ok(CliExitCode::Done)
 }
 
-/// A service that runs as the owner could not open root's files. The restore is done even if this fails.
+/// Gives the files that root has restored to `owner`, since a service that runs as that user could not open them
+/// otherwise. A failure is only reported, because the restore itself is done.
 fn chown_restored_directory(owner: &ChownTargetUser, dir: &Path) {
     let dir = dir.display();
     output::print_note(&match owner.chown_created_files() {
@@ -177,6 +203,7 @@ fn chown_restored_directory(owner: &ChownTargetUser, dir: &Path) {
     });
 }
 
+/// Formats the report of a dry run: a line for each source, the warnings, and what would be restored.
 fn restore_dry_run_text(found: &Found) -> String {
     let id = format!("cluster id of the sources: {}", cluster_id_text(found.cluster_id()));
     let all = format!("to be restored: everything up to entry {}, {} pairs", found.index(), found.pairs());
@@ -194,18 +221,22 @@ fn cluster_id_text(id: Option<ClusterUuid>) -> String {
     id.map_or_else(|| "none".into(), |id| id.to_string())
 }
 
-/// The warnings that a user who skipped the dry run must still see.
+/// Returns the warnings that a user who skipped the dry run must still see: about damaged or unused sources, and about
+/// lost entries.
 fn data_loss_warnings(found: &Found) -> Vec<String> {
     let damaged = found.sources().iter().filter(|source| source.damage.is_some() || source.ignored);
     damaged.map(restore_source_text).chain(restore_warnings(found)).collect()
 }
 
+/// Formats how far the log of a source reaches, and whether the source is damaged or unused.
 fn restore_source_text(Source { path, index, term, damage, ignored, .. }: &Source) -> String {
     let damage = damage.as_ref().map_or(String::new(), |damage| format!("; damaged: {damage}"));
     let ignored = if *ignored { "; not used: nothing shows that it belongs to this cluster" } else { "" };
     format!("{}: up to entry {index} of term {term}{ignored}{damage}", path.display())
 }
 
+/// Returns warnings about log entries that are known to exist but cannot be restored: after a gap, or in a source that
+/// reaches further than the result.
 fn restore_warnings(found: &Found) -> Vec<String> {
     let missing =
         |entry| format!("entry {entry} is not intact in any source: it and all later entries are lost");
@@ -216,9 +247,12 @@ fn restore_warnings(found: &Found) -> Vec<String> {
             path.display()
         )
     };
+
     found.missing().map(missing).into_iter().chain(found.ends_below().into_iter().map(below)).collect()
 }
 
+/// Returns the JSON fields that a dry run and a restore have in common. `unlisted` holds the quarantine folders that
+/// are not among the sources.
 fn restore_json_fields(found: &Found, unlisted: &[PathBuf]) -> serde_json::Map<String, Value> {
     let id = |id: Option<ClusterUuid>| Value::from(id.map(|id| id.to_string()));
     let text = |path: &PathBuf| path.display().to_string();
@@ -228,6 +262,7 @@ fn restore_json_fields(found: &Found, unlisted: &[PathBuf]) -> serde_json::Map<S
             "ignored": ignored,
         })
     };
+
     let fields: [(_, Value); 7] = [
         ("sources", found.sources().iter().map(source).collect()),
         ("index", found.index().into()),
@@ -240,7 +275,8 @@ fn restore_json_fields(found: &Found, unlisted: &[PathBuf]) -> serde_json::Map<S
     fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// As [`to_failure`], with the advice to export a damaged source if that would give anything.
+/// Converts an error in reading `sources` like [`to_failure`]. If damaged tables are the cause and
+/// `export --skip-damaged` would save any pair, adds that advice.
 fn to_failure_of_sources(error: RestoreError, sources: &[PathBuf]) -> CliFailure {
     let is_in_tables = matches!(error, RestoreError::Damaged { is_in_tables: true, .. });
     let failure = to_failure(error);
@@ -250,6 +286,7 @@ fn to_failure_of_sources(error: RestoreError, sources: &[PathBuf]) -> CliFailure
     }
 }
 
+/// Gives an error of the library's `restore` module its exit code and advice.
 pub(super) fn to_failure(error: RestoreError) -> CliFailure {
     let exit = match &error {
         RestoreError::Node(error) if !error.is_storage() => CliExitCode::Usage,
@@ -257,6 +294,7 @@ pub(super) fn to_failure(error: RestoreError) -> CliFailure {
         _ => CliExitCode::Storage,
     };
     let failure = CliFailure::new(exit, chain(&error));
+
     match error {
         RestoreError::NoBeginning => {
             failure.append_message("raftmap backup --check and raftmap log verify show what each lacks")

@@ -1,4 +1,7 @@
-//! `raftmap scan`: prints the pairs with a prefix, page by page.
+//! `raftmap scan`: prints the pairs whose keys begin with a prefix, in key order.
+//!
+//! The result may be larger than memory, so it is requested and printed page by page. Each request continues after the
+//! last key of the page before. Every page is a separate read, so the output as a whole is not of one point in time.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -10,7 +13,7 @@ use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::{self, ListOutputStyle, ListPrinter, OutputStyle};
 
-/// Pairs per scan request.
+/// The most pairs that one request asks for.
 const SCAN_PAGE_PAIRS: u32 = 1_000;
 
 const SCAN_HELP: &str = "\
@@ -53,21 +56,24 @@ pub(crate) struct ScanArgs {
 }
 
 impl ScanArgs {
+    /// Prints pages until the prefix is exhausted or `--limit` is reached.
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let clerk = self.cluster.open(MapUse::Read).await?;
         let style = if self.json_lines { ListOutputStyle::JsonLines } else { style.into() };
         let mut list = ListPrinter::new(style, "pairs");
+
         let mut scan = raftmap::Scan {
             keys: Keys::Prefix(self.prefix.into_vec().into()),
             after: self.after.map(|key| key.into_vec().into()),
             limit: 0,
         };
         let mut left = self.limit.unwrap_or(u64::MAX);
+
         let more = loop {
             scan.limit = u32::try_from(left).unwrap_or(SCAN_PAGE_PAIRS).min(SCAN_PAGE_PAIRS);
             let read = async {
                 let page = clerk.scan(scan.clone()).await?;
-                // `import` takes these lines.
+                // JSON lines can be given to `import`, so they include the TTLs, as those of `export` do.
                 let lines = if self.json_lines {
                     Some(export::page_as_json_lines(&clerk, &page).await?)
                 } else {
@@ -82,6 +88,7 @@ impl ScanArgs {
                     return Err(scan_failure(error, scan.after.as_deref()));
                 }
             };
+
             left = left.saturating_sub(page.pairs.len() as u64);
             match lines {
                 Some(lines) => lines.into_iter().try_for_each(|line| list.push(String::new, || line))?,
@@ -91,11 +98,13 @@ impl ScanArgs {
                     .try_for_each(|pair| list.push(|| pair_text(pair), || pair_json(pair)))?,
             }
             list.flush()?;
+
             scan.after = page.pairs.last().map(|pair| pair.key.clone()).or(scan.after);
             if !page.more || left == 0 {
                 break page.more;
             }
         };
+
         list.end(&[("more", more.into())])?;
         if more && style != ListOutputStyle::Json {
             output::print_note("raftmap: there are more: raise --limit, or go on with --after");
@@ -104,7 +113,8 @@ impl ScanArgs {
     }
 }
 
-/// The failure of a scan that stopped part way, with the last key that was read.
+/// Returns the failure of a scan that stopped part way. Its message names `after`, the last key that was read, so that
+/// the user can resume there.
 pub(in crate::cli) fn scan_failure(error: raftmap::Error, after: Option<&[u8]>) -> CliFailure {
     let failure = CliFailure::from(error);
     match after {
@@ -114,6 +124,7 @@ pub(in crate::cli) fn scan_failure(error: raftmap::Error, after: Option<&[u8]>) 
     }
 }
 
+/// Formats a pair as its key, version and value, separated by tabs.
 fn pair_text(pair: &raftmap::Pair) -> String {
     format!(
         "{}\t{}\t{}",

@@ -1,4 +1,15 @@
 //! `raftmap transact`: runs a transaction that is given as a file of JSON lines.
+//!
+//! Each line is a *condition* on a key, such as its version, or a *step* that changes keys. The cluster checks all
+//! conditions and applies all steps atomically. There are three outcomes:
+//!
+//! - The transaction is *done*.
+//! - A condition is *unmet*, and nothing is changed.
+//! - A step cannot be applied, such as an `add` on a value that is no number. The transaction is *aborted*, and nothing
+//!   is changed.
+//!
+//! The cluster names a condition or a step by its position in the transaction, which this module translates back into a
+//! line of the file.
 
 use std::path::PathBuf;
 
@@ -12,7 +23,7 @@ use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::OutputStyle;
 
-/// Maximum number of conditions, and of steps.
+/// The most conditions that a transaction may have, and also the most steps.
 const CONDITIONS_OR_STEPS_MAX: usize = 4_096;
 
 const TRANSACT_HELP: &str = "\
@@ -46,6 +57,7 @@ pub(crate) struct TransactArgs {
 }
 
 impl TransactArgs {
+    /// Reads the file, commits the transaction, and prints its outcome.
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let refused = |what: String| CliFailure::usage(format!("{}: {what}", self.file.display()));
         let input = files::open_text_file(&self.file)
@@ -55,6 +67,7 @@ impl TransactArgs {
         if lines.is_empty() {
             return Err(refused("has no condition and no step".into()));
         }
+
         let (conditions, steps): (Vec<ClauseLine>, Vec<ClauseLine>) =
             lines.into_iter().partition(ClauseLine::is_condition);
         let condition_lines: Vec<usize> = conditions.iter().map(|line| line.line).collect();
@@ -62,12 +75,15 @@ impl TransactArgs {
         let step_lines: Vec<usize> = steps.iter().map(|line| line.line).collect();
         let transaction =
             conditions.into_iter().chain(steps).fold(Transaction::new(), add_line_to_transaction);
+
+        // The inner error is an aborted transaction, which gets a message of its own below.
         let outcome = call_once(&self.cluster, MapUse::Write, |clerk| async move {
             match clerk.commit(transaction).await {
                 Err(Error::Undone(aborted)) => Ok(Err(aborted)),
                 other => other.map(Ok),
             }
         });
+
         match outcome.await? {
             Ok(Transacted::Done { version, number }) => {
                 let message = || {
@@ -104,14 +120,18 @@ impl TransactArgs {
     }
 }
 
+/// Returns `transaction` with the condition or step of one line added.
 fn add_line_to_transaction(
     transaction: Transaction,
     ClauseLine { key, part, ttl, .. }: ClauseLine,
 ) -> Transaction {
     match (part, ttl) {
+        // Conditions.
         (Clause::At(version), _) => transaction.when(Condition::at(key, version)),
         (Clause::Present, _) => transaction.when(Condition::present(key)),
         (Clause::Holds(value), _) => transaction.when(Condition::holds(key, value)),
+
+        // Steps.
         (Clause::Put(value), Some(ttl)) => transaction.put_for(key, value, ttl),
         (Clause::Put(value), None) => transaction.put(key, value),
         (Clause::Append(value), _) => transaction.append(key, value),

@@ -1,4 +1,8 @@
 //! `raftmap watch`: prints each change of the keys with a prefix, as it happens.
+//!
+//! The library's watch reconnects by itself, and yields events in log order. An event is either the changes that one
+//! log entry made, or a *gap*: a range of log indexes whose changes may have been missed. This module prints a line for
+//! each change and for each gap.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -41,9 +45,12 @@ impl WatchArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let clerk = self.cluster.open(MapUse::Watch).await?;
         let mut watch = clerk.watch(Keys::prefix(self.prefix.into_vec()), self.after).await?;
+
+        // The output has no end, so `--json` prints an object per line instead of one array.
         let style =
             if style == OutputStyle::Json { ListOutputStyle::JsonLines } else { ListOutputStyle::Human };
         let mut list = ListPrinter::new(style, "changes");
+
         for _ in 0..self.limit.unwrap_or(u64::MAX) {
             match watch.next().await? {
                 Event::Changes { index, changes } => {
@@ -58,12 +65,14 @@ impl WatchArgs {
                     )?;
                 }
             }
+
             list.flush()?;
         }
         Ok(CliExitCode::Done)
     }
 }
 
+/// Returns the kind of a change. `Change::now` is the key's new value, or `None` if the key was removed.
 fn event_name(change: &Change) -> &'static str {
     match change.now {
         Some(_) => "put",
@@ -72,6 +81,7 @@ fn event_name(change: &Change) -> &'static str {
     }
 }
 
+/// Formats a change as its log index, kind and key and, for a put, the value, separated by tabs.
 fn change_text(index: u64, change: &Change) -> String {
     let value = change
         .now

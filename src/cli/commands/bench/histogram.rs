@@ -1,32 +1,37 @@
-//! A latency histogram with power-of-two buckets.
+//! The histogram of latencies that `raftmap bench` prints. Each bucket is twice as wide as the one before it.
 
 use serde_json::{Value, json};
 
-/// Characters of the longest bar.
+/// The length of the bar of the fullest bucket, in characters.
 const HISTOGRAM_BAR_WIDTH_MAX: u64 = 40;
 
-/// Each bucket's exclusive upper bound in microseconds, and its number of calls.
+/// The buckets in ascending order, from the first occupied bucket to the last. Each is a pair of its exclusive upper
+/// bound in microseconds, and the number of calls in it.
 #[derive(Debug, PartialEq)]
 pub(super) struct LatencyHistogram(Vec<(u64, u64)>);
 
 impl LatencyHistogram {
-    /// `sorted` holds latencies in microseconds, in ascending order.
+    /// Builds the histogram of `sorted`, which holds latencies in microseconds in ascending order.
     pub(super) fn of(sorted: &[u32]) -> Self {
         let mut buckets = Vec::new();
         let mut below = 1_u64;
         let mut rest = sorted;
+
         while !rest.is_empty() {
             let (here, above) = rest.split_at(rest.partition_point(|time| u64::from(*time) < below));
+            // Empty buckets are left out only before the first occupied one.
             if !(here.is_empty() && buckets.is_empty()) {
                 buckets.push((below, here.len() as u64));
             }
+
             below *= 2;
             rest = above;
         }
+
         Self(buckets)
     }
 
-    /// One line per bucket, each starting with a newline.
+    /// Draws the histogram as one line per bucket. Each line starts with a newline.
     pub(super) fn to_text(&self) -> String {
         let most = self.0.iter().map(|(_, calls)| *calls).max().unwrap_or(0).max(1);
         let line = |(below, calls): &(u64, u64)| {

@@ -1,4 +1,7 @@
-//! Which key each operation of a benchmark takes.
+//! Chooses the key for each operation of `raftmap bench`.
+//!
+//! The keys are numbered from 0 to `--keys` minus one. This module draws the numbers in the order that `--order`
+//! selects, and the benchmark's clients format them as keys.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,15 +20,19 @@ pub(super) enum BenchKeyOrder {
     Sequential,
 }
 
-/// The numbers of the keys. Clones share one sequence.
+/// A source of key numbers. Each client of the benchmark has a clone.
 #[derive(Clone)]
 pub(super) enum BenchKeyChooser {
+    /// Draws every number below `count` with equal probability.
     Uniform { count: u64 },
+    /// Holds a function that turns a random word into a number with a zipfian distribution.
     Zipfian(Arc<dyn Fn(u64) -> u64 + Send + Sync>),
+    /// Counts up to `count`. All clones share the counter `next`, so each number is drawn once.
     Sequential { count: u64, next: Arc<AtomicU64> },
 }
 
 impl BenchKeyChooser {
+    /// Creates a chooser among `count` keys.
     pub(super) fn new(order: BenchKeyOrder, count: u64) -> Self {
         match order {
             BenchKeyOrder::Uniform => Self::Uniform { count },
@@ -34,7 +41,7 @@ impl BenchKeyChooser {
         }
     }
 
-    /// `None` at the end of a sequence.
+    /// Returns the number of the next key, or `None` once a sequential run has used every key.
     pub(super) fn next(&self, random: &mut SplitMix64) -> Option<u64> {
         match self {
             Self::Uniform { count } => Some(random.scaled_below(*count)),
@@ -45,7 +52,8 @@ impl BenchKeyChooser {
         }
     }
 
-    /// Whether a failed operation is repeated on the same key, so that a load leaves no gap.
+    /// Returns whether a failed operation is repeated on its key. A sequential run does so, because it should leave no
+    /// key unwritten.
     pub(super) fn retries_same_key(&self) -> bool {
         matches!(self, Self::Sequential { .. })
     }

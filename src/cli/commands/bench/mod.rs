@@ -1,6 +1,13 @@
-//! `raftmap bench`: a closed-loop benchmark, in which each client has one operation in flight.
+//! `raftmap bench`: a closed-loop benchmark, in which each client starts an operation when its previous one has ended.
 //!
-//! Clients share `Clerk`s, and so sessions. Each client records its own latencies, which are merged at the end.
+//! A *client* here is a task of the benchmark. Several clients share one `Clerk`, the library's handle on the cluster,
+//! and so share its session. A run takes these steps:
+//!
+//! 1. Connect to the cluster, or start one in this process (`target`), and wait until it has a leader.
+//! 2. Start the clients. Each draws keys (`keys`) and values (`values`), and repeats the chosen operation (`recipes`).
+//! 3. After a warm-up, each client records its latencies for `--seconds`. This interval is the *measurement*.
+//! 4. Merge the clients' records, and print the throughput, the latencies (`histogram`), and where the leader spent the
+//!    time (`stages`).
 
 mod histogram;
 mod keys;
@@ -30,15 +37,17 @@ use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::random::random_stream;
 use crate::cli::terminal::output::{self, OutputStyle};
 
+/// The number of clients that share one `Clerk`, unless `--clerks` is given.
 const BENCH_CLIENTS_PER_CLERK: u32 = 8;
 /// How long to wait for a leader before the load begins.
 const BENCH_LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Unmeasured time at the start, in which connections and sessions are opened.
 const BENCH_WARM_UP_DEFAULT: Duration = Duration::from_secs(1);
+/// The longest `--warm-up`: one day.
 const BENCH_WARM_UP_MAX: Duration = Duration::from_secs(86_400);
 /// Backoff after an error, so that a tight retry loop does not inflate the error count.
 const ERROR_BACKOFF: Duration = Duration::from_millis(10);
-/// The TTL of `put-for`: no key expires during a usual run.
+/// The TTL of the keys that `--op put-for` writes. It is so long that no key expires during a usual run.
 const BENCH_PUT_FOR_OPERATION_TTL: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -62,6 +71,7 @@ pub(crate) enum BenchOperation {
 }
 
 impl BenchOperation {
+    /// Returns the operation's name, as `--op` spells it.
     fn name(self) -> &'static str {
         match self {
             Self::Put => "put",
@@ -144,6 +154,7 @@ fn parse_warm_up(text: &str) -> Result<Duration, String> {
     (warm_up <= BENCH_WARM_UP_MAX).then_some(warm_up).ok_or_else(|| format!("`{text}` is longer than a day"))
 }
 
+/// Runs the benchmark and prints its summary.
 pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult {
     let target = match args.embedded {
         true => BenchCluster::embedded(args.nodes, args.dir.as_deref()).await?,
@@ -151,6 +162,7 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
     };
     let clerks = connect(&args, &target)?;
     wait_for_leader(&clerks).await?;
+
     let works = BenchClientWorkload::for_each_client(
         args.op,
         args.clients,
@@ -158,11 +170,16 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
         &target.clerk()?.within(&args.prefix),
     )
     .await?;
+
+    // Sample the nodes' counters before and after the load, to learn where the leader spends its time.
     let before = target.counter_sums().await;
+
+    // A sequential run takes each key only once, so a warm-up would leave some keys unmeasured.
     let numbers = BenchKeyChooser::new(args.order, args.keys);
     let usual = if args.order == BenchKeyOrder::Sequential { Duration::ZERO } else { BENCH_WARM_UP_DEFAULT };
     let begin = Instant::now() + args.warm_up.unwrap_or(usual);
     let end = begin + Duration::from_secs(args.seconds);
+
     let values = BenchValues::new(args.value_bytes as usize, random_stream(args.seed, u64::MAX));
     let mut tasks = Vec::new();
     for ((number, clerk), work) in (0..).zip(clerks.iter().cycle()).zip(works) {
@@ -175,13 +192,15 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
         let client = BenchClient { clerk, work, keys, numbers, read_ratio, values, random };
         tasks.push(tokio::spawn(client.run(begin, end)));
     }
+
     let mut measurements = BenchMeasurements::default();
     for task in tasks {
         measurements
             .add(task.await.map_err(|error| CliFailure::not_done(format!("a client ended early: {error}")))?);
     }
 
-    // If a stall let no operation end in time, the measurement lasts until those that were under way have ended.
+    // The measurement ends at `end`, or earlier if a sequential run has used every key. But if a stall let no operation
+    // end in time, it lasts until the operations that were under way have ended.
     let mut measured_until = Instant::now();
     if measurements.microseconds.is_empty() {
         measurements.microseconds.append(&mut measurements.late_microseconds);
@@ -189,9 +208,11 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
         measured_until = measured_until.min(end);
     }
     let measured = measured_until.saturating_duration_since(begin);
+
     let stages = StageLatencies::between(&before, &target.counter_sums().await);
     close_sessions(clerks).await;
     target.shut_down().await?;
+
     let summary = BenchSummary::new(&args, measured, measurements, stages);
     style.print(|| summary.to_text(), || summary.json())?;
     for error in &summary.first_errors {
@@ -200,15 +221,17 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
     Ok(if summary.too_many_errors() { CliExitCode::NotDone } else { CliExitCode::Done })
 }
 
+/// Creates the clerks that the clients share, at most one for each client.
 fn connect(args: &BenchArgs, target: &BenchCluster) -> Result<Vec<Clerk>, CliFailure> {
     let clerks = args.clerks.unwrap_or(args.clients.div_ceil(BENCH_CLIENTS_PER_CLERK));
     (0..clerks.min(args.clients)).map(|_| Ok(target.clerk()?.within(&args.prefix))).collect()
 }
 
-/// A linearizable read succeeds only if there is a leader.
+/// Waits until the cluster has a leader, by retrying a linearizable read, which only a leader can confirm.
 async fn wait_for_leader(clerks: &[Clerk]) -> Result<(), CliFailure> {
     let Some(clerk) = clerks.first() else { return Ok(()) };
     let end = Instant::now() + BENCH_LEADER_WAIT_TIMEOUT;
+
     loop {
         let left = end.saturating_duration_since(Instant::now());
         match clerk.with_deadline(left).read_index().await {
@@ -219,6 +242,7 @@ async fn wait_for_leader(clerks: &[Clerk]) -> Result<(), CliFailure> {
     }
 }
 
+/// Closes the sessions of all clerks concurrently, and waits only briefly for each.
 async fn close_sessions(clerks: Vec<Clerk>) {
     let closing: Vec<_> = clerks
         .into_iter()
@@ -226,17 +250,23 @@ async fn close_sessions(clerks: Vec<Clerk>) {
             tokio::spawn(async move { clerk.with_deadline(Duration::from_millis(500)).close_session().await })
         })
         .collect();
+
     for close in closing {
         // If closing fails, the session expires.
         let _expires = close.await;
     }
 }
 
+/// One client of the benchmark.
 struct BenchClient {
     clerk: Clerk,
+    /// The operation that this client repeats.
     work: BenchClientWorkload,
+    /// The number of distinct keys.
     keys: u64,
+    /// Chooses the key of each operation.
     numbers: BenchKeyChooser,
+    /// The percentage of operations that are replaced by a read.
     read_ratio: u8,
     values: BenchValues,
     random: SplitMix64,
@@ -245,18 +275,23 @@ struct BenchClient {
 /// The latencies and errors of one or more clients during the measurement.
 #[derive(Debug, Default)]
 struct BenchMeasurements {
+    /// The latencies of the operations that succeeded during the measurement.
     microseconds: Vec<u32>,
     /// The latencies of the operations that ended after the measurement: at most one for each client.
     late_microseconds: Vec<u32>,
+    /// The number of operations that failed after the warm-up.
     errors: u64,
+    /// The message of each client's first error, without duplicates.
     first_errors: Vec<String>,
 }
 
 impl BenchClient {
+    /// Repeats the operation until `end`, and records the operations that end after `begin`.
     async fn run(mut self, begin: Instant, end: Instant) -> BenchMeasurements {
         let mut measurements = BenchMeasurements::default();
         let mut key = Vec::with_capacity(16);
         let mut repeated = None;
+
         while let Some(number) = repeated.take().or_else(|| self.numbers.next(&mut self.random)) {
             format_key(&mut key, number);
             let started = Instant::now();
@@ -264,6 +299,7 @@ impl BenchClient {
             if started >= end && measurements.has_result() {
                 break;
             }
+
             let result = self.perform_operation(&key).await;
             let ended = Instant::now();
             match result {
@@ -282,9 +318,12 @@ impl BenchClient {
         measurements
     }
 
+    /// Performs one operation on `key`: a read with the probability of `--read-ratio`, and otherwise the client's
+    /// workload.
     async fn perform_operation(&mut self, key: &[u8]) -> Result<(), Error> {
         let reads = self.read_ratio > 0 && self.random.scaled_below(100) < u64::from(self.read_ratio);
         let value = self.values.draw(&mut self.random);
+
         match &mut self.work {
             _ if reads => self.clerk.get(key).await.map(drop),
             BenchClientWorkload::Put => self.clerk.put(key, value).await.map(drop),
@@ -309,7 +348,7 @@ impl BenchClient {
     }
 }
 
-/// Writes `key-%012d` without the overhead of `format!`.
+/// Replaces the contents of `key` with `key-` and `number` in 12 digits, without the overhead of `format!`.
 fn format_key(key: &mut Vec<u8>, mut number: u64) {
     key.clear();
     key.extend_from_slice(b"key-000000000000");
@@ -324,6 +363,7 @@ fn microseconds(duration: Duration) -> u32 {
 }
 
 impl BenchMeasurements {
+    /// Returns whether any operation has been recorded, as a success or as an error.
     fn has_result(&self) -> bool {
         !self.microseconds.is_empty() || !self.late_microseconds.is_empty() || self.errors > 0
     }
@@ -335,6 +375,7 @@ impl BenchMeasurements {
         }
     }
 
+    /// Merges the records of another client into these.
     fn add(&mut self, other: Self) {
         self.microseconds.extend(other.microseconds);
         self.late_microseconds.extend(other.late_microseconds);
@@ -345,21 +386,30 @@ impl BenchMeasurements {
     }
 }
 
+/// The result of a benchmark, as it is printed.
 #[derive(Debug, PartialEq)]
 struct BenchSummary {
     op: BenchOperation,
     clients: u32,
     value_bytes: u32,
+    /// The number of operations that succeeded during the measurement.
     operations: u64,
+    /// The requested length of the measurement.
     seconds: u64,
-    /// `seconds`; less if a sequence ended earlier, and more if no operation ended in time.
+    /// The actual length of the measurement. It is less than `seconds` if a sequential run used every key sooner, and
+    /// more if no operation ended in time.
     measured: Duration,
+    /// The median latency, in microseconds.
     p50: u32,
+    /// The 99th percentile of the latencies, in microseconds.
     p99: u32,
+    /// The highest latency, in microseconds.
     max: u32,
     errors: u64,
+    /// The message of each client's first error, without duplicates.
     first_errors: Vec<String>,
     histogram: LatencyHistogram,
+    /// Where the leader spent the time of a write. `None` if nothing was written, or the nodes do not report it.
     stages: Option<StageLatencies>,
 }
 
@@ -372,6 +422,7 @@ impl BenchSummary {
     ) -> Self {
         measurements.microseconds.sort_unstable();
         let times = &measurements.microseconds;
+
         Self {
             op: args.op,
             clients: args.clients,
@@ -389,7 +440,7 @@ impl BenchSummary {
         }
     }
 
-    /// Whether more than 1% of the operations failed, or none succeeded.
+    /// Returns whether more than 1% of the operations failed, or none succeeded.
     fn too_many_errors(&self) -> bool {
         self.operations == 0 || self.errors * 100 > self.operations + self.errors
     }
@@ -397,7 +448,7 @@ impl BenchSummary {
     fn operations_per_second(&self) -> u64 {
         let rate = self.operations as f64 / self.measured.as_secs_f64().max(1e-6);
 
-        // A rate of 0 is kept for a run in which nothing succeeded.
+        // Report at least 1 if anything succeeded, so that a rate of 0 means that nothing did.
         (rate as u64).max(self.operations.min(1))
     }
 
@@ -435,7 +486,7 @@ impl BenchSummary {
     }
 }
 
-/// The `per_mille`/1000 quantile of `sorted`, or 0 if it is empty.
+/// Returns the `per_mille`/1000 quantile of `sorted`, or 0 if `sorted` is empty.
 fn quantile(sorted: &[u32], per_mille: usize) -> u32 {
     let last = sorted.len().saturating_sub(1);
     sorted.get(last * per_mille / 1_000).copied().unwrap_or(0)

@@ -1,4 +1,8 @@
-//! Per-client state and operations for the transaction, watch and lock benchmarks.
+//! The workloads of `raftmap bench`: the state that each client needs for the operation that `--op` selects.
+//!
+//! A plain put, append or get needs no state. Counters, locks and watched keys live under prefixes of their own, below
+//! `bench/`, so that they do not meet the values that other runs have stored. The two operations that take several
+//! calls, a transfer and a watched put, are implemented here too.
 
 use std::time::Duration;
 
@@ -10,19 +14,27 @@ use crate::cli::exit::CliFailure;
 /// The TTL of leases, and the timeout for a watch to report a change.
 const LEASE_TTL_AND_WATCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What one client does.
+/// The operation that one client repeats, with the state that the operation needs.
 pub(super) enum BenchClientWorkload {
     Put,
+    /// A put with a TTL.
     PutFor,
     Append,
     Get,
+    /// Increments a counter. The clerk is confined to the prefix of the counters.
     Add(Clerk),
+    /// Moves 1 between two counters in a transaction. The clerk is confined to the prefix of the counters.
     Transfer(Clerk),
+    /// Puts a key and waits until the watch reports it. The clerk and the watch cover a prefix that only this client
+    /// uses.
     Follow(Clerk, Box<Watch>),
+    /// Acquires and releases a lock under this lease.
     Lock(Lease),
 }
 
 impl BenchClientWorkload {
+    /// Prepares one workload for each of `clients` clients, which are assigned to `clerks` in rotation. All watches are
+    /// opened on `watcher`.
     pub(super) async fn for_each_client(
         op: BenchOperation,
         clients: u32,
@@ -51,9 +63,13 @@ impl BenchClientWorkload {
     }
 }
 
+/// Moves 1 from the first counter in `keys` to the second, in one transaction. A key that is absent or holds no number
+/// counts as 0.
 pub(super) async fn transfer_between_accounts(numbers: &Clerk, keys: [&[u8]; 2]) -> Result<(), Error> {
     let number = |found: Versioned| str::from_utf8(&found.value).ok()?.parse::<i64>().ok();
+
     let moved = numbers.transact(|t| async move {
+        // Both keys are drawn at random. If they are equal, nothing is moved.
         let amount = i64::from(keys[0] != keys[1]);
         for ((key, found), by) in keys.iter().zip(t.get_many(keys).await?).zip([-amount, amount]) {
             t.put(key, found.and_then(number).unwrap_or(0).saturating_add(by).to_string());
@@ -63,6 +79,7 @@ pub(super) async fn transfer_between_accounts(numbers: &Clerk, keys: [&[u8]; 2])
     moved.await
 }
 
+/// Puts a key, and waits until `watch` has reported that write.
 pub(super) async fn put_and_await_event(
     own: &Clerk,
     watch: &mut Watch,
@@ -70,9 +87,11 @@ pub(super) async fn put_and_await_event(
     value: &[u8],
 ) -> Result<(), Error> {
     let version = own.put(key, value).await?;
+
     loop {
         let next = tokio::time::timeout(LEASE_TTL_AND_WATCH_TIMEOUT, watch.next()).await;
         match next.map_err(|_| Error::NoAnswer { deadline: LEASE_TTL_AND_WATCH_TIMEOUT })?? {
+            // These changes are from an earlier write.
             Event::Changes { index, .. } if index < version => {}
             Event::Changes { .. } => return Ok(()),
             Event::Gap { .. } => return Err(Error::Busy("a watch has missed changes")),

@@ -1,10 +1,15 @@
-//! The latency of a put by stage, from the difference between two samples of the nodes' metrics.
+//! Breaks the latency of a write into the stages through which it passes on the leader.
+//!
+//! For each stage, a node counts the total time that requests have spent there, and the number of those requests.
+//! `raftmap bench` samples these counters before and after its run. The increase in time divided by the increase in
+//! requests is the stage's mean latency during the run.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-/// Each stage's name, the counter of its total time, and the counter of requests that passed through it.
+/// The stages in order. Each has its name, the counter of its total time in microseconds, and the counter of the
+/// requests that passed through it.
 const LATENCY_STAGE_COUNTERS: [(&str, &str, &str); 6] = [
     ("queue", "node_requests_us_queue", "node_requests"),
     ("propose", "node_writes_us_propose", "node_writes"),
@@ -19,24 +24,27 @@ const LATENCY_STAGE_COUNTERS: [(&str, &str, &str); 6] = [
 pub(super) struct NodeCounterSums(BTreeMap<String, u64>);
 
 impl NodeCounterSums {
+    /// Adds the counters of one node.
     pub(super) fn add(&mut self, counters: &BTreeMap<String, u64>) {
         for (name, count) in counters {
             *self.0.entry(name.clone()).or_default() += count;
         }
     }
 
+    /// Returns how much the counter `name` has grown since the sample `before`. A missing counter counts as 0.
     fn increase_since(&self, before: &Self, name: &str) -> u64 {
         let of = |counter_sums: &Self| counter_sums.0.get(name).copied().unwrap_or(0);
         of(self).saturating_sub(of(before))
     }
 }
 
-/// Mean microseconds at each stage.
+/// The name of each stage, with the mean time in microseconds that a write spent in it.
 #[derive(Debug, PartialEq)]
 pub(super) struct StageLatencies(Vec<(&'static str, u64)>);
 
 impl StageLatencies {
-    /// `None` if nothing was written, or the nodes run an old version without these counters.
+    /// Computes the means between two samples. Returns `None` if nothing was written, or if the nodes run an old
+    /// release without these counters.
     pub(super) fn between(before: &NodeCounterSums, after: &NodeCounterSums) -> Option<Self> {
         let mean = |(stage, time, count): &(&'static str, &str, &str)| {
             let calls = after.increase_since(before, count);
@@ -45,7 +53,7 @@ impl StageLatencies {
         LATENCY_STAGE_COUNTERS.iter().map(mean).collect::<Option<_>>().map(Self)
     }
 
-    /// One line, starting with a newline.
+    /// Formats the stages as one line, which starts with a newline.
     pub(super) fn to_text(&self) -> String {
         let stages: Vec<String> = self.0.iter().map(|(stage, mean)| format!("{stage} {mean}")).collect();
         format!("\non the leader, mean us of a write: {}", stages.join(", "))

@@ -1,4 +1,7 @@
-//! The cluster under test: an external one, or a temporary one in this process.
+//! The cluster that `raftmap bench` measures.
+//!
+//! Usually the cluster is already running, and is reached over the network. With `--embedded` the benchmark starts the
+//! nodes in its own process and calls the leader directly, as an application that embeds the leader would.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,32 +16,38 @@ use crate::cli::torture::cluster::directory::TortureRunDirectory;
 /// Timeout of a metrics request. Short, so that a node that is down does not delay the benchmark.
 const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The cluster under test.
 pub(super) enum BenchCluster {
+    /// A running cluster, given by the flags for connecting to it.
     External(ClusterConnectionArgs),
-    /// The leader first.
+    /// The nodes that run in this process, with the leader first, and the directory that holds their data.
     Embedded(Vec<Node>, TortureRunDirectory),
 }
 
 impl BenchCluster {
-    /// Starts a cluster, with its data below `dir` or in a temporary directory. A single node is opened as an application would.
+    /// Starts a cluster of `members` nodes, with its data below `dir` or in a temporary directory.
     pub(super) async fn embedded(members: u8, dir: Option<&Path>) -> Result<Self, CliFailure> {
         let directory = TortureRunDirectory::new(dir, "raftmap-bench-")?;
+
+        // A single node is opened as an application opens a private map, which has no network.
         if members == 1 {
             let node = Node::open(directory.path().join("1"))
                 .await
                 .map_err(|error| CliFailure::not_done(chain(&error)))?;
             return Ok(Self::Embedded(vec![node], directory));
         }
+
         let nodes = local_cluster(members.into(), directory.path()).await;
         let mut nodes = nodes.map_err(|error| CliFailure::not_done(chain(&error)))?;
+
+        // Move the leader to the front. The nodes are ordered by their ids, which begin at 1.
         let leader = nodes.first().and_then(Node::leader);
-        // Ids begin at 1, in this order.
         let at = leader.and_then(|id| usize::try_from(id).ok()).unwrap_or(1).saturating_sub(1);
         nodes.rotate_left(at.min(usize::from(members) - 1));
         Ok(Self::Embedded(nodes, directory))
     }
 
-    /// A new client, or for an embedded cluster the leader's own client, which all callers share.
+    /// Returns a new client of an external cluster, or the embedded leader's own client, which all callers share.
     pub(super) fn clerk(&self) -> Result<Clerk, CliFailure> {
         match self {
             Self::External(cluster) => cluster.connect(),
@@ -49,7 +58,7 @@ impl BenchCluster {
         }
     }
 
-    /// The sum of the nodes' counters. A node that does not respond, or runs an old version, adds nothing.
+    /// Returns the sums of the nodes' counters. A node that does not respond, or runs an old release, adds nothing.
     pub(super) async fn counter_sums(&self) -> NodeCounterSums {
         let mut counter_sums = NodeCounterSums::default();
         match self {
@@ -72,13 +81,16 @@ impl BenchCluster {
         counter_sums
     }
 
-    /// Shuts down the embedded cluster, if there is one.
+    /// Shuts down an embedded cluster, and deletes its directory if that is temporary. An external cluster keeps
+    /// running.
     pub(super) async fn shut_down(self) -> Result<(), CliFailure> {
         let Self::Embedded(nodes, directory) = self else { return Ok(()) };
-        // Followers first: the leader then has no target for a leadership transfer, and does not wait for one.
+
+        // Stop the followers first. The leader then has no target for a leadership transfer, and does not wait for one.
         for node in nodes.into_iter().rev() {
             node.shutdown().await.map_err(|fault| CliFailure::not_done(chain(&fault)))?;
         }
+
         directory.keep_or_delete(true);
         Ok(())
     }

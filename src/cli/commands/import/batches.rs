@@ -1,4 +1,9 @@
-//! Puts one batch of an import concurrently.
+//! Writes one batch of an import to the cluster.
+//!
+//! The keys in a batch are distinct, so its pairs can be written concurrently and in any order. *Plain* pairs, which
+//! have no TTL and overwrite whatever is there, go together in one `Clerk::put_many`. Every other pair needs a call of
+//! its own. Any of the writes may fail, so the caller is told the earliest line that failed, from which the user can
+//! resume.
 
 use raftmap::lines::pairs::ImportedPair;
 use raftmap::{Clerk, Compared, Condition, PutManyError, Transacted, Transaction};
@@ -6,7 +11,9 @@ use tokio::task::JoinSet;
 
 use super::{ImportBatch, ImportCounts};
 
-/// Puts a batch concurrently. On failure, returns the first line whose pair may be missing, and the error.
+/// Writes the pairs of `batch`, and adds the outcomes to `done`. With `if_absent`, existing keys keep their values.
+///
+/// On failure, returns the first line whose pair may be missing, and its error.
 pub(super) async fn put_batch(
     clerk: &Clerk,
     batch: ImportBatch,
@@ -16,11 +23,13 @@ pub(super) async fn put_batch(
     let (mut plain, others): (Vec<ImportedPair>, Vec<ImportedPair>) =
         batch.into_values().partition(|pair| pair.ttl.is_none() && !if_absent);
     plain.sort_unstable_by_key(|pair| pair.line);
+
     let mut puts = JoinSet::new();
     for pair in others {
         let clerk = clerk.clone();
         puts.spawn(async move { (pair.line, put_imported_pair(&clerk, &pair, if_absent).await) });
     }
+
     let mut failed: Option<(usize, raftmap::Error)> = None;
     match clerk.put_many(plain.iter().map(|pair| (&pair.key, &pair.value))).await {
         Ok(versions) => done.put += versions.len() as u64,
@@ -29,6 +38,8 @@ pub(super) async fn put_batch(
             failed = plain.iter().zip(results).find_map(|(pair, result)| Some((pair.line, result.err()?)));
         }
     }
+
+    // Wait for every write even after a failure, so that the counts are complete and the earliest failure is found.
     while let Some(ended) = puts.join_next().await {
         match ended {
             Ok((_, Ok(true))) => done.put += 1,
@@ -40,16 +51,21 @@ pub(super) async fn put_batch(
             Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
         }
     }
+
     failed.map_or(Ok(()), Err)
 }
 
-/// A put that was in flight when the cluster changed reports only an expired session. The next call reveals the cause.
+/// Returns whether `error` arose because the servers now belong to another cluster, as after a restore.
+///
+/// A put that was in flight during the change reports only an expired session, so this makes one more call, which
+/// reveals the cause.
 pub(super) async fn is_cluster_change(clerk: &Clerk, error: &raftmap::Error) -> bool {
     use raftmap::Error::{ClusterChanged, SessionExpired};
     matches!(error, ClusterChanged | SessionExpired) && matches!(clerk.len().await, Err(ClusterChanged))
 }
 
-/// Puts a pair that has a TTL, or must be absent. Returns `false` if `if_absent` is set and the key exists.
+/// Writes a pair that has a TTL, or whose key must be absent. Returns `false` if nothing was stored because `if_absent`
+/// is set and the key exists.
 async fn put_imported_pair(
     clerk: &Clerk,
     ImportedPair { key, value, ttl, .. }: &ImportedPair,
@@ -60,5 +76,7 @@ async fn put_imported_pair(
         let put = condition.into_iter().fold(Transaction::new().put_for(key, value, *ttl), Transaction::when);
         return Ok(matches!(clerk.commit(put).await?, Transacted::Done { .. }));
     }
+
+    // Without a TTL, the pair is here because of `if_absent`. Version 0 stands for an absent key.
     Ok(matches!(clerk.compare_and_put(key, 0, value).await?, Compared::Swapped { .. }))
 }

@@ -1,4 +1,24 @@
-//! Pairs in a table, as people and spreadsheets save it: which delimiter it has, and which columns hold the pairs.
+//! Reads pairs from a table (CSV, TSV and the like), as people and spreadsheets save it.
+//!
+//! `rows` splits the text into cells. This module works out what the cells mean:
+//!
+//! 1. Find the [`CsvDialect`] in the *head*, the first bytes of the file. Each delimiter is tried on the first lines,
+//!    until one splits a line into a header with the key's and the value's column.
+//! 2. Skip what stands above the header, and find the [`CsvColumns`] in it. With `--no-header`, the flags give the
+//!    columns by number.
+//! 3. Turn each further row into a pair.
+//!
+//! ```text
+//! sep=;                       Excel's declaration of the delimiter
+//! Settings of May             a title: skipped, with a note
+//! Key;Value;for_ms;comment    the header: `comment` is left out, with a note
+//! color;green;;ask Ada        a pair
+//! token;abc;60000;            a pair with a TTL of a minute
+//! ```
+//!
+//! An import must not change data silently. A row that could be read in two ways is therefore refused, and anything
+//! that is left out or looks accidental gets a *note*, a warning to the user. An error is a phrase that the caller
+//! prints after the file's name.
 
 use std::io::{self, BufRead, Read};
 use std::num::{NonZeroU64, NonZeroUsize};
@@ -9,10 +29,12 @@ use raftmap::lines::pairs::ImportedPair;
 use super::formats::{FORMAT_DETECTION_BYTES, ImportFileSummary, PairSink};
 use super::rows::{CsvCell, CsvRow, CsvRowReader};
 
+/// The delimiters that are detected, in the order in which they are tried.
 const CSV_DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
 /// Maximum number of lines with text above the header, such as a title or Excel's `sep=;`.
 const LINES_ABOVE_CSV_HEADER_MAX: usize = 10;
-/// A column with a word that starts so changes what a pair means.
+/// The beginnings of words that mark a column as changing what a pair means, by a TTL or an encoding. Such a column is
+/// not left out unless the user names the columns to import.
 const UNIGNORABLE_CSV_COLUMN_PREFIXES: [&str; 5] = ["ttl", "expir", "lease", "timeout", "base64"];
 
 /// What the user says about a table.
@@ -33,6 +55,7 @@ pub(super) struct CsvLayoutArgs {
     pub(super) delimiter: Option<u8>,
 }
 
+/// Parses the value of `--delimiter`.
 fn parse_delimiter(text: &str) -> Result<u8, &'static str> {
     match text.as_bytes() {
         b"tab" | b"\\t" => Ok(b'\t'),
@@ -41,53 +64,61 @@ fn parse_delimiter(text: &str) -> Result<u8, &'static str> {
     }
 }
 
-/// The form in which names of columns are compared.
+/// Returns the form in which names of columns are compared: in lower case, without a byte order mark, surrounding
+/// blanks or quotes.
 fn normalize_column_name(text: &str) -> String {
     text.trim_start_matches('\u{feff}').trim().trim_matches('"').to_lowercase()
 }
 
-/// The delimiter that Excel's first line `sep=;` announces.
+/// Returns the delimiter that the first line of `head` declares, if that line is Excel's `sep=;`. A spreadsheet may
+/// have padded the line with further delimiters.
 fn declared_delimiter(head: &str) -> Option<u8> {
     let first = head.split(['\r', '\n']).next()?.trim_matches('"');
     let (word, rest) = first.split_once('=')?;
     let (delimiter, padding) = rest.as_bytes().split_first()?;
+
     let is_announcement = word.eq_ignore_ascii_case("sep") && padding.iter().all(|byte| byte == delimiter);
     (is_announcement && CSV_DELIMITERS.contains(delimiter)).then_some(*delimiter)
 }
 
-/// Whether a file that starts with `head` is a table, even if its first line looks like an assignment.
+/// Returns whether `head` has a `sep=` line and a header. Such a file is a table, although its first line looks like an
+/// assignment in a `.env` file.
 pub(super) fn has_declared_header(head: &str) -> bool {
     declared_delimiter(head).is_some() && has_csv_header(head)
 }
 
-/// Whether `line` may be a row.
+/// Returns whether `line` contains any delimiter, and so may be a row of a table.
 pub(super) fn may_be_csv_row(line: &str) -> bool {
     line.bytes().any(|byte| CSV_DELIMITERS.contains(&byte))
 }
 
+/// Returns whether one of the first lines of `head` is a header with the columns `key` and `value`.
 pub(super) fn has_csv_header(head: &str) -> bool {
     CsvLayoutArgs::default().dialect(head).is_ok()
 }
 
-/// How the cells are separated.
+/// How the cells of a table are separated.
 struct CsvDialect {
     delimiter: u8,
-    /// The header has spaces after its delimiters, so those of the other rows are padding too.
+    /// Whether spaces at the start of a cell are padding, because the header has spaces after its delimiters.
     is_padded: bool,
-    /// The header has blanks around a name, so blanks at the end of a cell may or may not be meant.
+    /// Whether the header has blanks around a name. Blanks at the end of a cell may then be either padding or data.
     is_aligned: bool,
 }
 
 impl CsvLayoutArgs {
+    /// Returns whether the user gave any of these flags, which implies that the file is a table.
     pub(super) fn is_given(&self) -> bool {
         *self != Self::default()
     }
 
+    /// Returns whether the user has named the key's or the value's column, and so expects other columns to be left out.
     fn has_known_column(&self) -> bool {
         self.key_column.is_some() || self.value_column.is_some()
     }
 
-    /// The names of the key's and the value's column.
+    /// Returns the normalized names of the key's and the value's column. With `--no-header` the flags hold numbers, so
+    /// the default names are returned.
     fn column_names(&self) -> [String; 2] {
         [(&self.key_column, "key"), (&self.value_column, "value")].map(|(given, usual)| match given {
             Some(given) if !self.no_header => normalize_column_name(given),
@@ -95,7 +126,7 @@ impl CsvLayoutArgs {
         })
     }
 
-    /// Finds the dialect in the file's first bytes.
+    /// Finds the dialect in `head`, the first bytes of the file.
     fn dialect(&self, head: &str) -> Result<CsvDialect, String> {
         let mut lines = head.split(['\r', '\n']).filter(|line| !line.trim().is_empty());
         let declared = declared_delimiter(head);
@@ -103,17 +134,20 @@ impl CsvLayoutArgs {
             // The line `sep=` is no row.
             lines.next();
         }
+
         let known = self.delimiter.or(declared);
         if !self.no_header {
             return self.dialect_of_header(lines, known);
         }
+
         let delimiter = known
             .or_else(|| delimiter_of_row(lines.next().unwrap_or_default()))
             .ok_or("its first row does not show the delimiter: name it with --delimiter")?;
         Ok(CsvDialect { delimiter, is_padded: false, is_aligned: false })
     }
 
-    /// Searches the first lines for a header with both columns.
+    /// Searches the first `lines` for a header with both columns, and returns its dialect. Tries only the `known`
+    /// delimiter if there is one.
     fn dialect_of_header<'a>(
         &self,
         lines: impl Iterator<Item = &'a str>,
@@ -121,9 +155,11 @@ impl CsvLayoutArgs {
     ) -> Result<CsvDialect, String> {
         let delimiters = if known.is_some() { known.as_slice() } else { &CSV_DELIMITERS };
         let names = self.column_names();
+
         let dialect = lines.take(LINES_ABOVE_CSV_HEADER_MAX + 1).find_map(|line| {
             delimiters.iter().find_map(|delimiter| CsvDialect::of_header(line, *delimiter, &names))
         });
+
         dialect.ok_or_else(|| {
             let [key, value] = names;
             format!(
@@ -134,11 +170,14 @@ impl CsvLayoutArgs {
     }
 }
 
-/// The only delimiter that `row` has outside quotes. `None`: it has none, or several.
+/// Returns the only delimiter that `row` has outside quotes, or `None` if it has none or several.
 fn delimiter_of_row(row: &str) -> Option<u8> {
+    // The file has no rows, so any delimiter will do.
     if row.is_empty() {
         return Some(b',');
     }
+
+    // Splitting at quotes gives pieces that lie outside and inside quotes in turn.
     let outside_quotes: String = row.split('"').step_by(2).collect();
     let mut found = CSV_DELIMITERS.into_iter().filter(|byte| outside_quotes.as_bytes().contains(byte));
     let first = found.next()?;
@@ -146,12 +185,16 @@ fn delimiter_of_row(row: &str) -> Option<u8> {
 }
 
 impl CsvDialect {
-    /// `None` unless `line` has both `names`.
+    /// Returns the dialect in which `line` is a header, or `None` unless `delimiter` splits it into cells with both
+    /// `names`.
     fn of_header(line: &str, delimiter: u8, names: &[String; 2]) -> Option<Self> {
         let cells = |is_padded| {
             Some(CsvRowReader::new(line.as_bytes(), delimiter, is_padded).next_row().ok()??.cells)
         };
         let unpadded = cells(delimiter != b' ').filter(|cells| is_header(cells, names))?;
+
+        // Read the line again with its leading spaces. If that fails, a space stands before a quote, which is padding
+        // too.
         let starts_with_space =
             |cell: &CsvCell| !cell.is_quoted && !cell.is_blank() && cell.text.starts_with(' ');
         let is_padded = cells(false).is_none_or(|cells| cells.iter().any(starts_with_space));
@@ -159,8 +202,9 @@ impl CsvDialect {
     }
 }
 
+/// Returns whether `cells` include both `names`.
 fn is_header(cells: &[CsvCell], names: &[String; 2]) -> bool {
-    // The length spares large values a copy.
+    // Normalizing copies the text, so first rule out the cells that are too long to be a name.
     let has = |wanted: &String| {
         cells.iter().any(|cell| {
             cell.text.trim().len() < 4 * wanted.len() + 8 && normalize_column_name(&cell.text) == *wanted
@@ -169,18 +213,21 @@ fn is_header(cells: &[CsvCell], names: &[String; 2]) -> bool {
     names.iter().all(has)
 }
 
+/// Returns whether `cell` may be part of the line below the header of a Markdown table, as `|---|:-:|`.
 fn is_markdown_rule(cell: &CsvCell) -> bool {
     !cell.is_quoted && cell.text.chars().all(|char| " :-".contains(char))
 }
 
+/// Returns whether `cell` is unquoted and ends with a space or a tab.
 fn ends_with_blank(cell: &CsvCell) -> bool {
     !cell.is_quoted && cell.text.ends_with([' ', '\t'])
 }
 
-/// Where the parts of a pair are in a row, counted from 0.
+/// The positions of a pair's parts in a row, counted from 0.
 struct CsvColumns {
     key: usize,
     value: usize,
+    /// The position of the column `for_ms`, if the table has one.
     ttl: Option<usize>,
     /// The number of columns, without unnamed ones at the end.
     count: usize,
@@ -191,7 +238,8 @@ struct CsvColumns {
 }
 
 impl CsvColumns {
-    /// Adds a note about the columns that are not imported.
+    /// Finds the columns in the `header` row. Refuses to leave out a column that changes what a pair means, and adds a
+    /// note to `notes` about the other columns that are left out.
     fn of_header(
         header: &CsvRow,
         layout: &CsvLayoutArgs,
@@ -203,11 +251,13 @@ impl CsvColumns {
             0 | 1 => Ok(names.iter().position(|name| name == wanted)),
             _ => Err(format!("two columns are named `{wanted}`")),
         };
+
         let [key, value] = layout.column_names();
         let (Some(key), Some(value)) = (find(&key)?, find(&value)?) else {
             return Err("has several cells, and stands above the header: move the header to the top".into());
         };
         let ttl = find("for_ms")?.filter(|ttl| ![key, value].contains(ttl));
+
         let used = [Some(key), Some(value), ttl];
         let count = names.iter().rposition(|name| !name.is_empty()).unwrap_or(0).max(key).max(value) + 1;
         let others: Vec<usize> = (0..count).filter(|at| !used.contains(&Some(*at))).collect();
@@ -219,6 +269,7 @@ impl CsvColumns {
                     || UNIGNORABLE_CSV_COLUMN_PREFIXES.iter().any(|start| word.starts_with(start))
             })
         };
+
         if let Some(at) = others.iter().find(is_essential)
             && !layout.has_known_column()
         {
@@ -228,6 +279,7 @@ impl CsvColumns {
                 names[*at]
             ));
         }
+
         if !others.is_empty() && !layout.has_known_column() {
             let label = |at: &usize| match names[*at].as_str() {
                 "" => format!("number {}", at + 1),
@@ -236,13 +288,16 @@ impl CsvColumns {
             let labels: Vec<String> = others.iter().map(label).collect();
             notes.push(format!("columns that are not imported: {}", labels.join(", ")));
         }
-        // In a short row, any cell may be the missing one. If that can be another column's, the pair may have moved.
+
+        // A short row does not show which cell it lacks. If an unused column precedes a used one, a missing cell could
+        // shift the pair, so every row must be complete.
         let last = key.max(value);
         let count_min =
             if others.iter().any(|at| *at < last.max(ttl.unwrap_or(0))) { count } else { last + 1 };
         Ok(Self { key, value, ttl, count, count_min, is_aligned })
     }
 
+    /// Takes the columns of a table without a header from the flags. `row` is the table's first row.
     fn from_headerless_row(row: &CsvRow, layout: &CsvLayoutArgs) -> Result<Self, String> {
         let position = |given: &Option<String>, usual| match given {
             None => Ok(usual),
@@ -252,16 +307,20 @@ impl CsvColumns {
         };
         let key = position(&layout.key_column, 0)?;
         let value = position(&layout.value_column, 1)?;
+
+        // Unless the user has chosen columns, a third cell is probably part of a value that lacks its quotes.
         let count = if layout.has_known_column() { row.cells.len() } else { 2 };
         Ok(Self { key, value, ttl: None, count, count_min: count, is_aligned: false })
     }
 
-    /// Whether the key or value has a blank at either end that no quotes show to be meant.
+    /// Returns whether the key or the value of `row` begins or ends with a blank, without quotes to show that the blank
+    /// is intended.
     fn has_unquoted_edge_blank(&self, row: &CsvRow) -> bool {
         let mut cells = [self.key, self.value].into_iter().filter_map(|at| row.cells.get(at));
         cells.any(|cell| !cell.is_quoted && cell.text.trim_ascii().len() < cell.text.len())
     }
 
+    /// Turns a row into a pair, or says why the row is ambiguous or invalid.
     fn row_to_pair(&self, CsvRow { line, cells }: CsvRow) -> Result<ImportedPair, String> {
         if !cells.iter().skip(self.count).all(CsvCell::is_blank) {
             return Err(format!(
@@ -269,6 +328,7 @@ impl CsvColumns {
                 self.count
             ));
         }
+
         let key = cells.get(self.key).ok_or("has no key")?;
         let value = cells.get(self.value).ok_or("has no value")?;
         if cells.len() < self.count_min {
@@ -278,6 +338,7 @@ impl CsvColumns {
                 self.count
             ));
         }
+
         if self.is_aligned && (ends_with_blank(key) || ends_with_blank(value)) {
             return Err(
                 "has a blank at the end of a cell, which may be padding as in the header: remove it, or put the cell in double \
@@ -288,18 +349,21 @@ impl CsvColumns {
         if cells.first().is_some_and(|cell| cell.text.starts_with('\u{feff}')) {
             return Err("starts with a byte order mark, as where two files were joined: remove it".into());
         }
+
         let ttl = self.ttl.and_then(|at| cells.get(at)).filter(|cell| !cell.is_blank()).map(|cell| {
             let millis = cell.text.trim().parse::<NonZeroU64>();
             let millis =
                 millis.map_err(|_| format!("`for_ms` is `{}`: write whole milliseconds", cell.text))?;
             Ok::<_, String>(Duration::from_millis(millis.get()))
         });
+
         let key = key.text.as_str().into();
         let value = value.text.as_str().into();
         Ok(ImportedPair { line, key, value, ttl: ttl.transpose()?, version: 0 })
     }
 }
 
+/// Reads a table from `input`, and passes each of its pairs to `sink`.
 pub(super) fn read_csv_pairs(
     mut input: impl BufRead,
     layout: &CsvLayoutArgs,
@@ -311,6 +375,8 @@ pub(super) fn read_csv_pairs(
     let head = head.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&head);
     let text = String::from_utf8_lossy(head);
     let CsvDialect { delimiter, is_padded, is_aligned } = layout.dialect(&text)?;
+
+    // Read the rows from the start, with the head put back in front of the input.
     let mut rows = CsvRowReader::new(io::BufReader::new(head.chain(input)), delimiter, is_padded);
     if declared_delimiter(&text).is_some() {
         rows.next_row()?;
@@ -319,6 +385,7 @@ pub(super) fn read_csv_pairs(
     let names = layout.column_names();
     let mut notes = Vec::new();
     let mut columns = None::<CsvColumns>;
+    // The first line with blanks around a key or value, and the first with a quoted cell that seems to contain rows.
     let mut first_blank = None;
     let mut first_with_rows = None;
     while let Some(row) = rows.next_row()? {
@@ -326,9 +393,11 @@ pub(super) fn read_csv_pairs(
         let filled = row.cells.iter().filter(|cell| !cell.is_blank()).count();
         let at_line = |why: String| format!("line {line}: {why}");
         let is_header = is_header(&row.cells, &names);
+
         if columns.is_none() && filled > 0 && layout.no_header {
             columns = Some(CsvColumns::from_headerless_row(&row, layout).map_err(at_line)?);
         }
+
         match &columns {
             _ if filled == 0 => {}
             None if filled == 1 && !is_header => {
@@ -354,15 +423,20 @@ pub(super) fn read_csv_pairs(
                 sink(columns.row_to_pair(row).map_err(at_line)?)?;
             }
         }
+
+        // Before the header, each note stands for one skipped line.
         if columns.is_none() && notes.len() > LINES_ABOVE_CSV_HEADER_MAX {
             break;
         }
     }
+
+    // The dialect was found in a header line, so a missing header row must lie inside a quoted cell.
     if columns.is_none() && !layout.no_header {
         return Err(
             "line 1: starts a quoted cell that swallows the header: remove the lines above the header".into(),
         );
     }
+
     notes.extend(
         first_blank.map(|line| format!("blanks around a key or value are kept, first in line {line}")),
     );

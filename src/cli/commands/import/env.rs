@@ -1,7 +1,8 @@
-//! `.env` files, in the grammar that Docker Compose, python-dotenv and Node's dotenv have in common.
+//! Reads `.env` files, in the grammar that Docker Compose, python-dotenv and Node's dotenv have in common.
 //!
-//! The format has no specification, and nothing in a file says which of these readers it was written for. So a line on which they
-//! differ is refused. `tests/imports` compares this module with all three.
+//! The format has no specification, and nothing in a file says which of these *three readers* it was written for. A
+//! line on which they differ is therefore refused as a [`DotenvAmbiguity`], with advice on how to rewrite it.
+//! `tests/imports` compares this module with all three. These are some of the differences:
 //!
 //! | line | Compose | python-dotenv | Node's dotenv |
 //! |---|---|---|---|
@@ -12,6 +13,9 @@
 //! | `A="x\"y"` | `x"y` | `x"y` | `x\"y` |
 //! | `A='x\\y'` | `x\\y` | `x\y` | `x\\y` |
 //! | `A: x` | `x` | ignored | `x` |
+//!
+//! [`read_dotenv_pairs`] takes each assignment through three steps: [`split_assignment`] finds the key, further lines
+//! are appended while a quote is open, and [`parse_value`] decodes the value.
 
 use std::io::BufRead;
 
@@ -20,26 +24,30 @@ use raftmap::lines::pairs::ImportedPair;
 use super::formats::{ImportFileSummary, PairSink};
 use super::text::RecordLineReader;
 
-/// The white space that all three skip after `export` and around `=`.
+/// The white space that all three readers skip after `export` and around `=`.
 const DOTENV_BLANKS: [char; 5] = [' ', '\t', '\u{b}', '\u{c}', '\u{a0}'];
-/// Each of these ends a line for some of the three.
+/// The characters that end a line for at least one of the three readers.
 const DOTENV_LINE_ENDS: [char; 4] = ['\n', '\r', '\u{2028}', '\u{2029}'];
 const DOTENV_QUOTES: [char; 2] = ['\'', '"'];
 /// The advice for a pair that no line of a `.env` file expresses.
 const DOTENV_USE_OTHER_FORMAT_ADVICE: &str = "import this pair from CSV or JSON";
 
-/// Whether `line`, the first that is neither empty nor a comment, is meant as an assignment.
+/// Returns whether `line`, a file's first line that is neither empty nor a comment, is meant as an assignment.
+/// Punctuation before the `=` suggests another format.
 pub(super) fn looks_like_dotenv_assignment(line: &str) -> bool {
     line.split_once('=').is_some_and(|(name, _)| !name.contains([',', ';', '|', '"', ':', '<']))
 }
 
-/// Whether all three readers take `line` for one assignment.
+/// Returns whether all three readers take `line` for one assignment, with the same key and value.
 pub(super) fn is_unambiguous_dotenv_assignment(line: &str) -> bool {
     split_assignment(line).is_ok_and(|parts| parts.is_some_and(|(_, rest)| parse_value(rest).is_ok()))
 }
 
-/// `is_guessed`: the file may as well be Java properties, TOML or INI. A line with escapes that those read otherwise is then
-/// refused, and one with quotes or a comment gets a note.
+/// Reads a `.env` file from `input`, and passes each of its pairs to `sink`.
+///
+/// `is_guessed` means that only its `KEY=VALUE` lines suggest the format, so the file may also be Java properties, TOML
+/// or INI. A line with escapes that those formats read differently is then refused, and quotes or a comment cause a
+/// warning.
 pub(super) fn read_dotenv_pairs(
     input: impl BufRead,
     is_guessed: bool,
@@ -48,10 +56,13 @@ pub(super) fn read_dotenv_pairs(
     let mut first_unlike_properties = None;
     let mut lines = RecordLineReader::new(input);
     let mut text = String::new();
+
     while let Some(line) = lines.start_record(&mut text)? {
         let refused = |doubt: DotenvAmbiguity| format!("line {line}: {}", doubt.to_text());
         let Some((key, rest)) = split_assignment(&text).map_err(refused)? else { continue };
         let key = key.into();
+
+        // A quoted value may span lines, so read on until its quote is closed.
         let start = text.len() - rest.len();
         if let Some(quote) = rest.chars().next().filter(|first| DOTENV_QUOTES.contains(first)) {
             let mut searched = start + 1;
@@ -62,6 +73,7 @@ pub(super) fn read_dotenv_pairs(
                 }
             }
         }
+
         let written = &text[start..];
         if is_guessed && has_foreign_escape(written) {
             return Err(format!(
@@ -69,19 +81,22 @@ pub(super) fn read_dotenv_pairs(
                  --format env or --format properties, or convert TOML to a JSON object"
             ));
         }
+
         let value = parse_value(written).map_err(refused)?;
         if is_guessed && (value != written.trim_end_matches(['\r', '\n']) || value.contains(" ;")) {
             first_unlike_properties.get_or_insert(line);
         }
         sink(ImportedPair { line, key, value: value.into(), ttl: None, version: 0 })?;
     }
+
     let note = first_unlike_properties.map(|line| {
         format!("is read as a .env file, and Java properties or INI would have another value in line {line}; --format says which is meant")
     });
     Ok(ImportFileSummary { lines: lines.line_count(), index: 0, notes: note.into_iter().collect() })
 }
 
-/// TOML agrees with a `.env` file on single quotes, and on `\n` and `\r` in double quotes.
+/// Returns whether `written`, a value with its quotes, has a backslash that TOML or Java properties may read
+/// differently. TOML agrees with a `.env` file on single quotes, and on `\n` and `\r` in double quotes.
 fn has_foreign_escape(written: &str) -> bool {
     let mut escaped = written.match_indices('\\').map(|(at, _)| &written[at + 1..]);
     match written.chars().next() {
@@ -91,24 +106,37 @@ fn has_foreign_escape(written: &str) -> bool {
     }
 }
 
-/// What the three readers disagree on. A `String` is the value that the author is likely to have meant.
+/// A construct on which the three readers disagree. A variant's `String` is the value that the author probably meant,
+/// from which the advice is chosen.
 enum DotenvAmbiguity {
+    /// A line that is neither an assignment nor a comment.
     NoEqualsSign,
+    /// `KEY: VALUE`.
     Colon,
+    /// A key that is empty or has unusual characters.
     Name,
+    /// A byte order mark after the first line.
     ByteOrderMark,
+    /// A character inside a line that some readers take for a line end.
     LineEnd,
     CarriageReturnInQuotes,
+    /// A `#` in an unquoted value, without a space before it.
     Hash(String),
+    /// A `$` that some readers expand.
     Dollar(String),
+    /// A backslash between quotes that only some readers take for an escape.
     Backslash(String),
+    /// A value that starts with a backtick, which some readers take for a quote.
     Backtick(String),
+    /// A character at either end of an unquoted value that only some readers trim.
     Space(String),
+    /// Text after the closing quote.
     AfterQuote(String),
 }
 
 impl DotenvAmbiguity {
-    /// Quotes no value: these files hold passwords, and messages end up in logs.
+    /// Returns the error message, with advice on rewriting the line. It never quotes the value, because these files
+    /// hold passwords, and messages end up in logs.
     fn to_text(&self) -> String {
         let (what, advice) = match self {
             Self::NoEqualsSign => {
@@ -161,11 +189,13 @@ impl DotenvAmbiguity {
                 ),
             ),
         };
+
         format!("Docker Compose, python-dotenv and Node's dotenv disagree on {what}: {advice}")
     }
 }
 
-/// How to write `meant` so that all three read it. Each way is tried before it is recommended.
+/// Returns advice on how to write the value `meant` so that all three readers agree on it. A way of quoting is
+/// recommended only if parsing it gives `meant` back.
 fn quoting_advice(meant: &str) -> &'static str {
     let ways = [
         (format!("'{meant}'"), "put the value in single quotes"),
@@ -177,7 +207,8 @@ fn quoting_advice(meant: &str) -> &'static str {
     working.next().map_or(DOTENV_USE_OTHER_FORMAT_ADVICE, |(_, advice)| advice)
 }
 
-/// Splits a line into its key, and the text from the value's first character on. `None`: an empty line, or a comment.
+/// Splits a line into its key, and the text from the value's first character on. Returns `None` for an empty line or a
+/// comment.
 fn split_assignment(line: &str) -> Result<Option<(&str, &str)>, DotenvAmbiguity> {
     let line = line.trim_start_matches(is_space);
     if is_comment_or_empty(line)? {
@@ -186,11 +217,14 @@ fn split_assignment(line: &str) -> Result<Option<(&str, &str)>, DotenvAmbiguity>
     if line.starts_with('\u{feff}') {
         return Err(DotenvAmbiguity::ByteOrderMark);
     }
+
     let exported = line.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t']));
     let line = exported.map_or(line, |rest| rest.trim_start_matches(DOTENV_BLANKS));
+
     let is_in_key = |char: char| char.is_ascii_alphanumeric() || "_.-".contains(char);
     let (key, rest) = line.split_at(line.find(|char| !is_in_key(char)).unwrap_or(line.len()));
     let rest = rest.trim_start_matches(DOTENV_BLANKS);
+
     match rest.strip_prefix('=') {
         // JavaScript drops the key `__proto__`.
         Some(_) if key.is_empty() || key == "__proto__" => Err(DotenvAmbiguity::Name),
@@ -201,47 +235,56 @@ fn split_assignment(line: &str) -> Result<Option<(&str, &str)>, DotenvAmbiguity>
     }
 }
 
-/// The white space that all three skip at the start of a line, and after a value.
+/// Returns whether all three readers skip `char` at the start of a line, and after a value.
 fn is_space(char: char) -> bool {
     char.is_whitespace() && char != '\u{85}' && !DOTENV_LINE_ENDS.contains(&char)
 }
 
+/// Returns whether `text`, the rest of a line, is empty or a comment. Fails for a comment that some readers would end
+/// early.
 fn is_comment_or_empty(text: &str) -> Result<bool, DotenvAmbiguity> {
     let text = text.trim_end_matches(['\r', '\n']);
     if text.starts_with('#') { strip_line_end(text).map(|_| true) } else { Ok(text.is_empty()) }
 }
 
-/// `text` without its line end.
+/// Returns `text` without its line end. Fails if another character in `text` ends the line for some reader.
 fn strip_line_end(text: &str) -> Result<&str, DotenvAmbiguity> {
     let text = text.trim_end_matches(['\r', '\n']);
     if text.contains(DOTENV_LINE_ENDS) { Err(DotenvAmbiguity::LineEnd) } else { Ok(text) }
 }
 
-/// `text` reaches from the value's first character to the end of its last line.
+/// Decodes a value. `text` reaches from the value's first character to the end of its last line.
 fn parse_value(text: &str) -> Result<String, DotenvAmbiguity> {
     let Some(quote) = text.chars().next().filter(|first| DOTENV_QUOTES.contains(first)) else {
         return parse_unquoted(strip_line_end(text)?);
     };
+
     let whole = || DotenvAmbiguity::AfterQuote(text.trim_end().to_owned());
     let (inside, after) = text[1..].split_once(quote).ok_or_else(whole)?;
+
+    // The quote that was found is escaped, so the author probably meant the value to reach the last quote.
     if inside.ends_with('\\') {
         let (inside, _) = text[1..].rsplit_once(quote).ok_or_else(whole)?;
         return Err(DotenvAmbiguity::Backslash(without_escapes(inside, quote)));
     }
+
     if !is_comment_or_empty(after.trim_start_matches(is_space))? {
         return Err(whole());
     }
     if inside.contains('\r') {
         return Err(DotenvAmbiguity::CarriageReturnInQuotes);
     }
+
     if quote == '"' { parse_double_quoted(inside) } else { parse_single_quoted(inside) }
 }
 
+/// Decodes a value without quotes, which ends at a comment or at the end of the line.
 fn parse_unquoted(text: &str) -> Result<String, DotenvAmbiguity> {
     let uncommented = text.split_once(" #").map_or(text, |(value, _)| value);
     let value = uncommented.trim_end_matches(is_space);
     let is_space_to_some =
         |char: char| char.is_whitespace() || matches!(char, '\u{1c}'..='\u{1f}' | '\u{feff}');
+
     if value.starts_with('`') {
         Err(DotenvAmbiguity::Backtick(value.into()))
     } else if value.contains('#') {
@@ -255,6 +298,8 @@ fn parse_unquoted(text: &str) -> Result<String, DotenvAmbiguity> {
     }
 }
 
+/// Decodes the text between single quotes. It is literal, except that python-dotenv unescapes `\\` and expands
+/// `${NAME}`.
 fn parse_single_quoted(inside: &str) -> Result<String, DotenvAmbiguity> {
     if inside.contains("\\\\") {
         Err(DotenvAmbiguity::Backslash(inside.into()))
@@ -265,23 +310,27 @@ fn parse_single_quoted(inside: &str) -> Result<String, DotenvAmbiguity> {
     }
 }
 
-/// `\n` and `\r` are the escapes that all three know. A backslash that none of them takes for an escape is kept.
+/// Decodes the text between double quotes. `\n` and `\r` are the only escapes that all three readers know. A backslash
+/// that none of them takes for an escape is kept.
 fn parse_double_quoted(inside: &str) -> Result<String, DotenvAmbiguity> {
     let mut escaped = inside.match_indices('\\').map(|(at, _)| &inside[at + 1..]);
     if escaped.any(|rest| rest.starts_with(['\\', '\'', '$', '0', 'a', 'b', 'f', 't', 'v'])) {
         return Err(DotenvAmbiguity::Backslash(without_escapes(inside, '"')));
     }
+
     let value = inside.replace("\\n", "\n").replace("\\r", "\r");
     if has_variable_expansion(&value) { Err(DotenvAmbiguity::Dollar(value)) } else { Ok(value) }
 }
 
-/// Whether Compose expands something in `text`. Its names ignore case, so the long s and the Kelvin sign are letters too.
+/// Returns whether Compose would expand a variable in `text`. Compose matches names ignoring case, so the long s
+/// (U+017F) and the Kelvin sign (U+212A) count as letters too.
 fn has_variable_expansion(text: &str) -> bool {
     let begins_variable = |char: char| char.is_ascii_alphabetic() || "_{$\u{17f}\u{212a}".contains(char);
     text.match_indices('$').any(|(at, _)| text[at + 1..].starts_with(begins_variable))
 }
 
-/// What a shell's user means by `inside`. Only the choice of advice depends on it.
+/// Returns what a user of a shell would mean by `inside`, the text between two `quote` characters. Only the choice of
+/// advice depends on the result.
 fn without_escapes(inside: &str, quote: char) -> String {
     inside.replace(&format!("\\{quote}"), &quote.to_string()).replace("\\$", "$").replace("\\\\", "\\")
 }

@@ -1,4 +1,14 @@
-//! Pairs in one JSON document, read as a stream: an object, or an export of etcd or Consul.
+//! Reads pairs from a file that is one JSON document. Three shapes are known:
+//!
+//! ```text
+//! an object          {"color": "green", "size": 3}
+//! etcd's export      {"header": {…}, "kvs": [{"key": "…", "value": "…"}, …], "count": 2}
+//! Consul's export    [{"key": "…", "flags": 0, "value": "…"}, …]
+//! ```
+//!
+//! The document may be larger than memory, so it is never built as a value. Instead [`JsonPairReader`] is a serde
+//! visitor that passes each pair on as soon as it is parsed. The library's [`ForeignExportDecoder`] decodes the entries
+//! of etcd and Consul. Messages name a pair by its number, since the whole document may be one line.
 
 use std::cell::Cell;
 use std::fmt;
@@ -10,26 +20,30 @@ use serde_json::value::RawValue;
 
 use super::formats::{ImportFormat, ImportOptions, LimitedReader, PairSink};
 
-/// Reads the document, or a list of pairs in it.
+/// A serde visitor for the whole document, and also for the list `kvs` inside etcd's export.
 struct JsonPairReader<'a, 'b> {
     format: ImportFormat,
     options: &'a ImportOptions,
+    /// Decodes the entries of etcd's or Consul's list.
     export: ForeignExportDecoder,
+    /// Receives each pair.
     sink: PairSink<'b>,
-    /// See [`LimitedReader`].
+    /// The bytes that the [`LimitedReader`] has read since the last pair. It must be reset after each pair.
     read: &'a Cell<usize>,
+    /// The number of pairs read so far.
     pairs: usize,
-    /// The sink's error, kept separate from parse errors.
+    /// The error with which the sink stopped the reading. It is kept here so that it is not reported as a parse error.
     stopped: Option<String>,
 }
 
-/// Returns the number of pairs.
+/// Reads a JSON document in `format` from `input`, and passes each pair to `sink`. Returns the number of pairs.
 pub(super) fn read_json_pairs(
     format: ImportFormat,
     mut input: impl BufRead,
     options: &ImportOptions,
     sink: PairSink<'_>,
 ) -> Result<usize, String> {
+    // Skip a byte order mark.
     let mut head = Vec::new();
     let mark = "\u{feff}".as_bytes();
     input
@@ -38,6 +52,7 @@ pub(super) fn read_json_pairs(
         .read_to_end(&mut head)
         .map_err(|error| format!("cannot be read: {error}"))?;
     let input = head.strip_prefix(mark).unwrap_or(&head).chain(input);
+
     let read = Cell::new(0);
     let mut document =
         serde_json::Deserializer::from_reader(BufReader::new(LimitedReader { input, read: &read }));
@@ -54,10 +69,11 @@ pub(super) fn read_json_pairs(
         pairs: 0,
         stopped: None,
     };
+
     let (name, ended) = match format {
         ImportFormat::Consul => ("Consul's export", document.deserialize_seq(&mut reader)),
         ImportFormat::GuessedList => ("a list of pairs", document.deserialize_seq(&mut reader)),
-        // The whole document, or only its list `kvs`.
+        // The input is either etcd's whole document, or only its list `kvs`.
         ImportFormat::Etcd => ("etcd's export", document.deserialize_any(&mut reader)),
         ImportFormat::Json
         | ImportFormat::Jsonl
@@ -66,6 +82,7 @@ pub(super) fn read_json_pairs(
         | ImportFormat::GuessedEnv
         | ImportFormat::Properties => ("a JSON object", document.deserialize_map(&mut reader)),
     };
+
     match ended.and_then(|()| document.end()) {
         Ok(()) => options.reject_keys_only_export(reader.export.is_keys_only_export()).map(|()| reader.pairs),
         Err(error) => Err(reader.stopped.unwrap_or_else(|| format!("as {name}: {error}"))),
@@ -73,15 +90,19 @@ pub(super) fn read_json_pairs(
 }
 
 impl JsonPairReader<'_, '_> {
+    /// Passes the next pair to the sink. `pair` is the key and the value, or the reason why they could not be decoded.
     fn send_pair_to_sink<E: de::Error>(&mut self, pair: Result<(Vec<u8>, Vec<u8>), String>) -> Result<(), E> {
         self.read.set(0);
         self.pairs += 1;
         let (key, value) = pair.map_err(|why| E::custom(format!("pair {}: {why}", self.pairs)))?;
+
         self.stopped =
             (self.sink)(ImportedPair { line: self.pairs, key, value, ttl: None, version: 0 }).err();
         if self.stopped.is_some() { Err(E::custom("stopped")) } else { Ok(()) }
     }
 
+    /// Reads the outer object of etcd's export. Without `--partial`, it fails if the object shows that pairs are
+    /// missing.
     fn read_etcd_members<'de, A: MapAccess<'de>>(&mut self, mut members: A) -> Result<(), A::Error> {
         let mut count = None::<u64>;
         while let Some(name) = members.next_key::<String>()? {
@@ -101,6 +122,7 @@ impl JsonPairReader<'_, '_> {
                 other => return Err(de::Error::unknown_field(other, &["header", "kvs", "more", "count"])),
             }
         }
+
         match count.filter(|count| *count != self.pairs as u64 && !self.options.partial) {
             Some(count) => Err(de::Error::custom(format!(
                 "it counts {count} pairs, and has {}; --partial takes it as it is",
@@ -111,7 +133,8 @@ impl JsonPairReader<'_, '_> {
     }
 }
 
-/// A string is its text; a number or a boolean stays as it is written.
+/// Returns the bytes to store for the JSON `value` of `key`. A string gives its text, and a number or a boolean stays
+/// as it is written. Anything else is refused.
 fn json_value_bytes(key: &str, value: &RawValue) -> Result<Vec<u8>, String> {
     let what = match value.get().bytes().next() {
         Some(b'"') => {
@@ -124,6 +147,7 @@ fn json_value_bytes(key: &str, value: &RawValue) -> Result<Vec<u8>, String> {
         Some(b'n') => "null",
         _ => return Ok(value.get().into()),
     };
+
     Err(format!(
         "the value of `{key}` is {what}, and a value is bytes: make it a string, as `jq 'map_values(tostring)'` does"
     ))
@@ -144,6 +168,7 @@ impl<'de> Visitor<'de> for &mut JsonPairReader<'_, '_> {
         if self.format == ImportFormat::Etcd {
             return self.read_etcd_members(members);
         }
+
         while let Some((key, value)) = members.next_entry::<String, Box<RawValue>>()? {
             self.send_pair_to_sink(json_value_bytes(&key, &value).map(|value| (key.into(), value)))?;
         }
@@ -159,6 +184,7 @@ impl<'de> Visitor<'de> for &mut JsonPairReader<'_, '_> {
     }
 }
 
+/// Lets the reader visit the list `kvs` as the value of a field, without collecting it.
 impl<'de> DeserializeSeed<'de> for &mut JsonPairReader<'_, '_> {
     type Value = ();
 

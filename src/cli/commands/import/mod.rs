@@ -1,4 +1,15 @@
-//! `raftmap import`: puts the pairs of a file into a running cluster, in concurrent batches.
+//! `raftmap import`: puts the pairs of a file into a running map.
+//!
+//! 1. Detect the file's format (`formats`), and read the whole file once to validate it (`validate`), so that an
+//!    invalid file changes nothing. Only an export that arrives through a pipe skips this pass.
+//! 2. Read the file again on a thread of its own, which collects the pairs in batches.
+//! 3. Write one batch after another, and the pairs within a batch concurrently (`batches`).
+//! 4. Advance this cluster's log to the log index of the exporting cluster (`versions`). Key versions, fencing tokens
+//!    and the keys that `insert` creates are all made from log indexes, and would otherwise repeat. A batch with keys
+//!    of `insert` advances the log before it is written.
+//!
+//! An import is not atomic. If it fails or is interrupted after some pairs are written, it exits with code 3, and names
+//! the line from which `--from-line` can resume. In a JSON document, a "line" is the number of a pair.
 
 mod batches;
 mod csv;
@@ -32,9 +43,9 @@ use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress::{StatusLine, ThrottledProgressPrinter};
 use crate::cli::terminal::signals;
 
-/// Maximum pairs per batch.
+/// The most pairs in a batch.
 const IMPORT_BATCH_PAIRS_MAX: usize = 256;
-/// Bytes of keys and values at which a batch is sent.
+/// The total size of keys and values at which a batch is full, in bytes.
 const IMPORT_BATCH_BYTES: usize = 4 << 20;
 
 const IMPORT_HELP: &str = "\
@@ -136,29 +147,33 @@ pub(crate) struct ImportArgs {
     cluster: MapArgs,
 }
 
+/// The pairs that are written concurrently, by key. Each key occurs once, so the order of the writes does not matter.
 type ImportBatch = BTreeMap<Vec<u8>, ImportedPair>;
 
-/// The input, ready to be put.
+/// The input after validation, positioned at its start.
 struct ImportInput {
     format: ImportFormat,
     input: TextReader,
-    /// See [`duplicates::DuplicateKeyDetector::replaced`].
+    /// The lines to skip, because a later line sets their key again.
     replaced: BTreeSet<usize>,
 }
 
+/// The pairs that the import has dealt with so far.
 #[derive(Default)]
 struct ImportCounts {
+    /// The number of pairs that were stored.
     put: u64,
-    /// Existing keys skipped because of `--if-absent`.
+    /// The number of pairs that were skipped because of `--if-absent`.
     kept: u64,
 }
 
-/// Checks the file, then puts it batch by batch.
+/// Validates the file, and then writes it batch by batch until it ends or a stop signal arrives.
 pub(crate) async fn run(args: ImportArgs, style: OutputStyle) -> CliCommandResult {
     let clerk = args.cluster.open(MapUse::Write).await?;
     let mut versions =
         LogIndexAdvancer::new(&clerk, args.cluster.key_within_write_rights(), args.max_advance);
     let source = args.validate_and_reopen(&clerk, &mut versions).await?;
+
     let stop_signal = signals::stop_signal_future().map_err(CliFailure::not_done)?;
     let next_line = Cell::new(args.from_line);
     tokio::select! {
@@ -170,7 +185,8 @@ pub(crate) async fn run(args: ImportArgs, style: OutputStyle) -> CliCommandResul
     }
 }
 
-/// `next_line` follows the first line whose pair may not be in yet.
+/// Writes all pairs of `source`, and prints the result. Keeps `next_line` at the first line whose pair may not be
+/// stored yet, so that the caller can report it after a signal.
 async fn put_pairs(
     args: &ImportArgs,
     clerk: &Clerk,
@@ -183,18 +199,21 @@ async fn put_pairs(
     let (mut batches, end) = args.read_in_batches(source);
     let mut done = ImportCounts::default();
     let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
+
     while let Some(batch) = batches.recv().await {
-        // Before the pairs are put, so that no concurrent `insert` can replace one of them.
+        // Advance the log past the batch's `insert` keys before they are written, so that no concurrent `insert` can
+        // replace one of them.
         let inserted: Vec<u64> = batch.values().filter_map(pushed_key_version).collect();
         let passed = async {
             versions.reject_unreachable_insert_version(inserted.iter().copied().max()).await?;
             versions.advance_past(inserted, &mut progress).await.map_err(log_advance_failure)
         };
         passed.await.map_err(|failure| with_resume_hint(failure, &done, Some(next_line.get())))?;
+
         let last = batch.values().map(|pair| pair.line).max().unwrap_or(0);
         if let Err((line, error)) = put_batch(clerk, batch, args.if_absent, &mut done).await {
             if is_cluster_change(clerk, &error).await {
-                // No `--from-line`: the earlier lines went into the old cluster.
+                // Resuming would not help, because the earlier lines went into the old cluster.
                 let failure = CliFailure::from(raftmap::Error::ClusterChanged);
                 return Err(failure
                     .append_message("import the whole file again")
@@ -204,15 +223,20 @@ async fn put_pairs(
                 CliFailure::from(error).append_message(&format!("that is {} {line}", format.position_unit()));
             return Err(with_resume_hint(failure, &done, Some(line)));
         }
+
         next_line.set(next_line.get().max(last + 1));
         progress.report_if_due(|| format!("{} pairs", done.put + done.kept));
     }
+
     let end = end.await.unwrap_or_else(|_| Err("cannot be read: its reader has ended".into()));
     let end = end.map_err(|why| with_resume_hint(args.invalid_input(why), &done, Some(next_line.get())))?;
+
+    // Advance the log to the exporting cluster's index, which only the end of the file states.
     let inserts_behind = versions.is_log_behind();
     let passed = versions.advance_past(vec![end.index], &mut progress).await;
     passed.map_err(|error| with_resume_hint(log_advance_failure(error), &done, None))?;
     drop(progress);
+
     let missing = versions.missing_entries();
     if let Some(entries) = missing {
         let risk = match inserts_behind {
@@ -224,8 +248,10 @@ async fn put_pairs(
             versions::lag_advice(entries)
         ));
     }
+
     // If closing fails, the session expires.
     let _expires = clerk.close_session().await;
+
     let ImportCounts { put, kept } = done;
     let message = || match args.if_absent {
         true => format!("{put} pairs put, {kept} were there"),
@@ -239,7 +265,8 @@ async fn put_pairs(
     Ok(CliExitCode::Done)
 }
 
-/// The entries that advance the log change no key, so even an unknown outcome counts as not done.
+/// Returns the failure for an error in advancing the log. The entries that advance it change no key, so even an unknown
+/// outcome counts as not done.
 fn log_advance_failure(error: raftmap::Error) -> CliFailure {
     match error {
         raftmap::Error::Unknown(_) => {
@@ -252,11 +279,13 @@ fn log_advance_failure(error: raftmap::Error) -> CliFailure {
 }
 
 impl ImportArgs {
+    /// Returns the flags that the format readers need.
     fn options(&self) -> ImportOptions {
         let Self { partial, lossy, empty_values, .. } = *self;
         ImportOptions { partial, lossy, empty_values, layout: self.layout.clone() }
     }
 
+    /// Returns the format that the flags state or imply, or `None` if it must be detected.
     fn given_format(&self) -> Result<Option<ImportFormat>, CliFailure> {
         match self.format {
             format if !self.layout.is_given() => Ok(format),
@@ -271,6 +300,7 @@ impl ImportArgs {
         if self.file == Path::new("-") { "standard input".into() } else { self.file.display().to_string() }
     }
 
+    /// Returns a usage error that says `what` is wrong with the input, after the input's name.
     fn invalid_input(&self, what: impl std::fmt::Display) -> CliFailure {
         CliFailure::usage(format!("{}: {what}", self.input_display_name()))
     }
@@ -279,8 +309,10 @@ impl ImportArgs {
         output::print_note(&format!("raftmap: {}: {what}", self.input_display_name()));
     }
 
-    /// Reads on a separate thread, one batch ahead. Pairs between the last full batch and an error are dropped. If a batch has a
-    /// key twice, it keeps only the pair that sequential puts would leave in the map.
+    /// Starts a thread that reads the input, one batch ahead of the writes.
+    ///
+    /// Returns a channel of the batches, and one for the reader's final result. After a read error, the pairs since the
+    /// last full batch are dropped.
     fn read_in_batches(
         &self,
         ImportInput { format, input, replaced }: ImportInput,
@@ -290,35 +322,44 @@ impl ImportArgs {
         let options = self.options();
         let from_line = self.from_line;
         let if_absent = self.if_absent;
-        // Detached: the thread may still be blocked on a pipe when the command ends. If it cannot start, `ended` is dropped.
+
+        // The thread is never joined, because it may still be blocked on a pipe when the command ends. If it cannot
+        // start, `ended` is dropped, which the receiver reports as an error.
         let _detached = std::thread::Builder::new().name("raftmap-import".into()).spawn(move || {
             let mut batch = ImportBatch::new();
             let mut bytes = 0;
             let send = |batch| sender.blocking_send(batch).map_err(|_| "the import has stopped".to_owned());
+
             let end = format.read(input, &options, &mut |pair| {
+                // Of two pairs with one key, keep the one that sequential puts would leave in the map: the last, or
+                // with `--if-absent` the first.
                 let is_wanted = pair.line >= from_line && !replaced.contains(&pair.line);
                 if is_wanted && !(if_absent && batch.contains_key(&pair.key)) {
                     bytes += pair.key.len() + pair.value.len();
                     batch.insert(pair.key.clone(), pair);
                 }
+
                 if batch.len() < IMPORT_BATCH_PAIRS_MAX && bytes < IMPORT_BATCH_BYTES {
                     return Ok(());
                 }
                 bytes = 0;
                 send(std::mem::take(&mut batch))
             });
+
             let _command_has_ended = ended.send(end.and_then(|end| send(batch).map(|()| end)));
         });
         (batches, end)
     }
 }
 
-/// Adds the progress so far to the failure of a partial import. `line` is where to resume.
+/// Adds to `failure` how many pairs are already stored and the `line` from which to resume, and gives it exit code 3.
+/// Leaves `failure` unchanged if no pair is stored yet.
 fn with_resume_hint(failure: CliFailure, done: &ImportCounts, line: Option<usize>) -> CliFailure {
     let there = done.put + done.kept;
     if there == 0 {
         return failure;
     }
+
     let go_on = line.map(|line| format!(", go on with --from-line {line}")).unwrap_or_default();
     failure.append_message(&format!("{there} pairs are in{go_on}")).with_exit(CliExitCode::Unknown)
 }

@@ -1,7 +1,11 @@
-//! Java's `.properties` files, as `Properties.load` reads them. They look like `.env` files, but quotes, `#` and `$` are part of a
-//! value, and a backslash always escapes.
+//! Reads Java's `.properties` files, as `Properties.load` does.
 //!
-//! Only what Java's own writer never writes, and Java would read against its author's intent, is refused: `C:\temp`, or `\d`.
+//! These files look like `.env` files, but quotes, `#` and `$` are part of a value, and a backslash always escapes.
+//! Each pair is read in three steps: join the lines that a final backslash continues, split the result at the first
+//! unescaped separator or blank, and decode the escapes in both parts.
+//!
+//! The reader refuses only text that Java's own writer never produces, and that Java would read against its author's
+//! intent. In `C:\temp`, for example, Java reads a tab, and in `\d` it drops the backslash.
 
 use std::io::BufRead;
 use std::str::Chars;
@@ -11,17 +15,21 @@ use raftmap::lines::pairs::ImportedPair;
 use super::formats::{ImportFileSummary, PairSink};
 use super::text::RecordLineReader;
 
+/// The characters that Java takes for white space.
 const PROPERTIES_BLANKS: [char; 3] = [' ', '\t', '\u{c}'];
+/// The characters that may stand between a key and its value.
 const PROPERTIES_KEY_SEPARATORS: [char; 2] = ['=', ':'];
 
+/// Reads a properties file from `input`, and passes each of its pairs to `sink`.
 pub(super) fn read_java_properties(
     input: impl BufRead,
     sink: PairSink<'_>,
 ) -> Result<ImportFileSummary, String> {
-    // Java escapes all but ASCII in pairs, and writes comments in Latin-1.
+    // Java's writer escapes everything but ASCII in pairs, but writes comments in Latin-1.
     let mut lines = RecordLineReader::new(input).with_comments_in_any_encoding(b"#!");
     let mut first_unlike_env = None;
     let mut first_without_separator = None;
+
     while let Some((line, text)) = read_logical_line(&mut lines)? {
         let (key, rest) = split_after_key(&text);
         let rest = rest.trim_start_matches(PROPERTIES_BLANKS);
@@ -30,9 +38,12 @@ pub(super) fn read_java_properties(
             rest
         });
         let value = value.trim_start_matches(PROPERTIES_BLANKS);
+
+        // Java keeps these characters in the value, which surprises an author who had `.env` files in mind.
         if value.starts_with(['"', '\'']) || value.contains(" #") || value.ends_with(PROPERTIES_BLANKS) {
             first_unlike_env.get_or_insert(line);
         }
+
         let unescaped = |text| unescape(text).map_err(|why| format!("line {line}: {why}"));
         sink(ImportedPair {
             line,
@@ -42,6 +53,7 @@ pub(super) fn read_java_properties(
             version: 0,
         })?;
     }
+
     let notes = [
         first_unlike_env.map(|line| {
             format!("quotes, ` #` and blanks at the end stay in a value, as in Java, first in line {line}; --format env removes them")
@@ -56,7 +68,8 @@ pub(super) fn read_java_properties(
     })
 }
 
-/// Whether `text` has the comment with the date that `Properties.store` writes before its pairs.
+/// Returns whether `text` begins with the comment that `Properties.store` writes, such as
+/// `#Mon Jan 01 12:00:00 UTC 2024`. The date is recognized by the lengths of its words.
 pub(super) fn has_java_date(text: &str) -> bool {
     let is_date = |comment: &str| {
         let lengths: Vec<usize> = comment.split(' ').map(str::len).collect();
@@ -65,7 +78,8 @@ pub(super) fn has_java_date(text: &str) -> bool {
     text.lines().take_while(|line| line.starts_with('#')).any(is_date)
 }
 
-/// The next line that is neither empty nor a comment, joined with the lines that continue it, and its number.
+/// Reads the next line that is neither empty nor a comment, and joins it with the lines that continue it. Returns the
+/// number of its first line and its text, or `None` at the end of the input.
 fn read_logical_line(lines: &mut RecordLineReader<impl BufRead>) -> Result<Option<(usize, String)>, String> {
     let mut record = String::new();
     while let Some(line) = lines.start_record(&mut record)? {
@@ -73,12 +87,15 @@ fn read_logical_line(lines: &mut RecordLineReader<impl BufRead>) -> Result<Optio
         if text.starts_with(['#', '!']) {
             continue;
         }
+
+        // An odd number of backslashes at the end continues the line. An even number are escaped backslashes.
         while (text.len() - text.trim_end_matches('\\').len()) % 2 == 1 {
             text.pop();
             let start = record.len();
             lines.append_line(&mut record)?;
             text.push_str(trim_line(&record[start..], lines.line_count())?);
         }
+
         if !text.is_empty() {
             return Ok(Some((line, text)));
         }
@@ -86,6 +103,8 @@ fn read_logical_line(lines: &mut RecordLineReader<impl BufRead>) -> Result<Optio
     Ok(None)
 }
 
+/// Returns `text`, which is line number `line`, without its leading blanks and its line end. Refuses characters that
+/// indicate a wrong encoding.
 fn trim_line(text: &str, line: usize) -> Result<&str, String> {
     let text = text.trim_start_matches(PROPERTIES_BLANKS).trim_end_matches(['\r', '\n']);
     match text.contains(['\r', '\0', '\u{feff}']) {
@@ -96,6 +115,7 @@ fn trim_line(text: &str, line: usize) -> Result<&str, String> {
     }
 }
 
+/// Splits `text` before its first unescaped blank or separator, into the key and the rest.
 fn split_after_key(text: &str) -> (&str, &str) {
     let mut is_escaped = false;
     let end = text.find(|char| {
@@ -107,6 +127,7 @@ fn split_after_key(text: &str) -> (&str, &str) {
     text.split_at(end.unwrap_or(text.len()))
 }
 
+/// Decodes the escapes in a key or a value.
 fn unescape(text: &str) -> Result<String, &'static str> {
     if let [drive, b':', b'\\', next, ..] = text.as_bytes()
         && drive.is_ascii_alphabetic()
@@ -116,6 +137,8 @@ fn unescape(text: &str) -> Result<String, &'static str> {
             "has a backslash after a drive letter, which Java takes for an escape: double each backslash of the path",
         );
     }
+
+    // Collect UTF-16, because a `\u` escape is one code unit, and two of them may form one character.
     let mut chars = text.chars();
     let mut units = Vec::new();
     while let Some(char) = chars.next() {
@@ -135,9 +158,11 @@ fn unescape(text: &str) -> Result<String, &'static str> {
         };
         units.extend_from_slice(char.encode_utf16(&mut [0; 2]));
     }
+
     String::from_utf16(&units).map_err(|_| "has half of a surrogate pair, which is no character")
 }
 
+/// Reads the four hexadecimal digits of a `\u` escape.
 fn read_code_unit(chars: &mut Chars<'_>) -> Option<u16> {
     (0..4).try_fold(0, |unit, _| Some(unit << 4 | chars.next()?.to_digit(16)? as u16))
 }

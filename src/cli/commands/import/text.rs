@@ -1,16 +1,22 @@
-//! Numbered lines of UTF-8, of bounded length.
+//! Reads a text file line by line, for the readers of `.env` and Java properties files.
+//!
+//! In both formats one pair may span several lines, which together are a *record*. The caller starts a record, and
+//! appends lines to it until its grammar says that the record is complete. This module counts the lines for error
+//! messages, checks that they are UTF-8, and bounds a record's length, so that an unclosed quote cannot pull a whole
+//! file into memory.
 
 use std::io::{BufRead, Read};
 
 use super::formats::IMPORT_RECORD_BYTES_MAX;
 
-/// Reads records of one line or more.
+/// Reads records of one line or more. An error is a message for the user that starts with the line's number.
 pub(super) struct RecordLineReader<R> {
     input: R,
+    /// The number of lines read so far.
     count: usize,
-    /// The first line of the current record.
+    /// The number of the current record's first line, counted from 1.
     first: usize,
-    /// A record that begins with one of these is a comment, and may have any encoding.
+    /// The characters that start a comment in which invalid UTF-8 is tolerated.
     comment_starts: &'static [u8],
 }
 
@@ -19,25 +25,27 @@ impl<R: BufRead> RecordLineReader<R> {
         Self { input, count: 0, first: 1, comment_starts: b"" }
     }
 
+    /// Tolerates any encoding in a record that begins with one of the characters in `comment_starts`.
     pub(super) fn with_comments_in_any_encoding(self, comment_starts: &'static [u8]) -> Self {
         Self { comment_starts, ..self }
     }
 
-    /// The number of lines read.
+    /// Returns the number of lines read so far.
     pub(super) fn line_count(&self) -> usize {
         self.count
     }
 
-    /// Replaces `record` with the next line, and returns its number. `None` at the end of the input.
+    /// Replaces `record` with the next line, and returns that line's number. Returns `None` at the end of the input.
     pub(super) fn start_record(&mut self, record: &mut String) -> Result<Option<usize>, String> {
         record.clear();
         self.first = self.count + 1;
         Ok(self.append_line(record)?.then_some(self.first))
     }
 
-    /// Appends the next line to `record`, with its line end. `false` at the end of the input.
+    /// Appends the next line to `record`, with its line end. Returns `false` at the end of the input.
     pub(super) fn append_line(&mut self, record: &mut String) -> Result<bool, String> {
         let number = self.count + 1;
+
         let room = IMPORT_RECORD_BYTES_MAX.saturating_sub(record.len());
         let mut line = Vec::new();
         let read = self.input.by_ref().take(room as u64).read_until(b'\n', &mut line);
@@ -46,20 +54,25 @@ impl<R: BufRead> RecordLineReader<R> {
             0 => return Ok(false),
             _ => self.count = number,
         }
+
         let start = line.trim_ascii_start().first();
         let line = match record.is_empty() && start.is_some_and(|start| self.comment_starts.contains(start)) {
             true => String::from_utf8_lossy(&line).into_owned(),
             false => String::from_utf8(line).map_err(|_| not_utf8_message(number))?,
         };
+
+        // Drop a byte order mark at the start of the file.
         record.push_str(line.strip_prefix('\u{feff}').filter(|_| number == 1).unwrap_or(&line));
         Ok(true)
     }
 }
 
+/// Returns the error for a record that starts in `line`, and exceeds [`IMPORT_RECORD_BYTES_MAX`].
 pub(super) fn line_too_long_message(line: usize) -> String {
     format!("line {line}: is longer than {IMPORT_RECORD_BYTES_MAX} bytes: is a quote not closed?")
 }
 
+/// Returns the error for a `line` that is not valid UTF-8.
 pub(super) fn not_utf8_message(line: usize) -> String {
     format!(
         "line {line}: is not UTF-8: save the file with that encoding, or convert it, as with `iconv -f WINDOWS-1252 -t UTF-8`"

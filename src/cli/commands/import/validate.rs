@@ -1,4 +1,13 @@
-//! Reads the whole input before the first put, so that an invalid file changes nothing.
+//! The first pass of `raftmap import`: reads the whole input before anything is written, so that an invalid file
+//! changes nothing.
+//!
+//! Besides the syntax, this pass checks everything for which a pair could later be refused: repeated keys, the
+//! cluster's size limits, the rights of this client's certificate, and keys of `insert` whose versions the log cannot
+//! reach (see `versions`).
+//!
+//! The input is thus read twice, so a pipe is first copied to a temporary file (*spooled*). The exception is a piped
+//! export of raftmap, or piped JSON lines with `--partial`. Those are *streamed*: imported as they arrive, without this
+//! pass.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -17,20 +26,23 @@ use crate::cli::exit::{CliExitCode, CliFailure};
 use crate::cli::terminal::progress::{StatusLine, ThrottledProgressPrinter};
 
 impl ImportArgs {
-    /// Copies a pipe to a temporary file. `None`: its pairs are to be put as they arrive.
+    /// Copies a pipe, of which `head` is already read, to a temporary file. Returns `None` if the pipe is to be
+    /// streamed instead.
     fn spool_pipe(
         &self,
         format: ImportFormat,
         head: &[u8],
         rest: &mut TextReader,
     ) -> Result<Option<File>, CliFailure> {
-        // Only their end shows whether other JSON lines have the count that they need.
+        // JSON lines are streamed unless their end is likely to refuse them: for lacking a count of pairs, or for
+        // having only keys.
         if format == ImportFormat::Jsonl
             && (self.partial || formats::is_own_export(head))
             && (self.empty_values || !formats::may_be_keys_only(head))
         {
             return Ok(None);
         }
+
         let copy = tempfile::tempfile()
             .and_then(|mut file| io::copy(&mut head.chain(rest), &mut file).map(|_| Some(file)));
         copy.map_err(|error| {
@@ -41,7 +53,8 @@ impl ImportArgs {
         })
     }
 
-    /// Validates the whole input, then reopens it.
+    /// Detects the input's format, validates the whole input and prints any warnings. Returns the input, ready to be
+    /// read from its start.
     pub(super) async fn validate_and_reopen(
         &self,
         clerk: &Clerk,
@@ -53,23 +66,28 @@ impl ImportArgs {
         let head = formats::read_file_head(&mut input).map_err(unreadable)?;
         let format = ImportFormat::given_or_detected(given, &self.file, &head)
             .map_err(|why| self.invalid_input(why))?;
+
         let is_pipe = !self.file.is_file() || self.file == Path::new("-");
         let copy = if is_pipe { self.spool_pipe(format, &head, &mut input)? } else { None };
         if is_pipe && copy.is_none() {
             let input = Box::new(io::Cursor::new(head).chain(input));
             return Ok(ImportInput { format, input, replaced: BTreeSet::new() });
         }
+
         let again = || match &copy {
             Some(file) => file
                 .try_clone()
                 .and_then(|mut file| file.rewind().map(|()| Box::new(BufReader::new(file)) as TextReader)),
             None => files::open_text_file(&self.file),
         };
+
         let limits = match clerk.limits().await {
-            // Version 0.1.0 does not report its limits: a violation shows only when the pair is put.
+            // Release 0.1.0 does not report its limits, so a violation shows only when the pair is written.
             Err(raftmap::Error::Unsupported(_)) => Ok(Limits::WIDEST),
             limits => limits,
         };
+
+        // Validate even if the cluster did not answer, so that an error in the file is reported first.
         let input = again().map_err(unreadable)?;
         let mut duplicates = DuplicateKeyDetector::default();
         let checked =
@@ -77,13 +95,15 @@ impl ImportArgs {
         let (end, inserted) = checked?;
         limits?;
         versions.reject_unreachable_insert_version(inserted).await?;
+
         for note in end.notes.iter().chain(&duplicates.replaced_lines_warning()) {
             self.print_note_about_input(note);
         }
         Ok(ImportInput { format, input: again().map_err(unreadable)?, replaced: duplicates.replaced })
     }
 
-    /// Reads the whole file. Also returns the highest version in a key that was made by `insert`.
+    /// Reads and checks every pair from `--from-line` on. Returns the file's summary, and the highest version in any
+    /// key that `insert` created.
     fn validate_pairs(
         &self,
         format: ImportFormat,
@@ -94,25 +114,31 @@ impl ImportArgs {
         let unit = format.position_unit();
         let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
         let mut inserted = None;
+        // A restricted certificate may write only the keys with certain prefixes. A private map (`--dir`) has no
+        // certificates.
         let rights = if self.cluster.dir.is_none() { self.cluster.certificate_rights() } else { None };
         let mut exit = CliExitCode::Usage;
+
         let end = format.read(input, &self.options(), &mut |pair| {
             let ImportedPair { line, ref key, ref value, .. } = pair;
             progress.report_if_due(|| format!("checking {unit} {line}"));
             if line < self.from_line {
                 return Ok(());
             }
+
             duplicates.check(format, &pair)?;
             if rights.as_ref().is_some_and(|rights| !rights.writable().any(|prefix| key.starts_with(prefix))) {
                 exit = CliExitCode::NotDone;
                 let key = String::from_utf8_lossy(key);
                 return Err(format!("{unit} {line}: permission denied: this certificate does not allow writing the key {key:?}"));
             }
+
             inserted = inserted.max(pushed_key_version(&pair));
             let fits = limits.check_key(key).and(limits.check_value(value.len() as u64));
             fits.map_err(|error| format!("{unit} {line}: {error}"))
         });
         let end = end.map_err(|why| self.invalid_input(why).with_exit(exit))?;
+
         if self.from_line > end.lines + 1 {
             Err(self.invalid_input(format!("has no {unit} {}", self.from_line)))
         } else {

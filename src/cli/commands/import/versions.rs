@@ -1,8 +1,13 @@
-//! Advances a cluster's log past the versions of the cluster that an import comes from.
+//! Advances a cluster's log past the versions of the cluster from which an import comes.
 //!
-//! A version is a log index, and `insert` builds its key from one. In a cluster with a shorter log, `insert` would sort before
-//! imported keys and in time replace them. The state machine cannot avoid that, because released members must compute the same
-//! keys from the same log. A log index cannot be skipped either, so each one costs an entry.
+//! A key's *version* is the log index of its last change. The transaction step `insert` (`push` in the library) creates
+//! a key from a prefix and its own version, so that later keys sort after earlier ones. Suppose that a key was inserted
+//! at index 5,000, and is imported into a cluster whose log ends at 100. New keys would then sort before the imported
+//! key, and the one inserted at index 5,000 would replace it. Fencing tokens are log indexes too, and would repeat.
+//!
+//! The state machine cannot avoid this, because members of earlier releases must compute the same keys from the same
+//! log. A log index cannot be skipped either. So the import writes one *no-op entry*, a write that changes nothing, for
+//! each missing index. `--max-advance` limits their number, which is called the *allowance*.
 
 use raftmap::Clerk;
 use raftmap::lines::pairs::ImportedPair;
@@ -11,13 +16,14 @@ use tokio::task::JoinSet;
 use crate::cli::exit::CliFailure;
 use crate::cli::terminal::progress::ThrottledProgressPrinter;
 
-/// Maximum number of entries in flight.
+/// The most no-op entries that are written concurrently.
 const NO_OP_ENTRIES_IN_FLIGHT_MAX: u64 = 256;
 
-/// The most entries that an operator is advised to write. A restore skips 2^32 indexes, which would take days.
+/// The most no-op entries that an operator is advised to write. A restore skips 2^32 indexes, and writing that many
+/// entries would take days.
 const ADVISED_NO_OP_ENTRIES_MAX: u64 = 100_000_000;
 
-/// What to do about a log that is `entries` behind the versions of an import.
+/// Returns advice for an operator whose cluster's log is `entries` behind the versions of an import.
 pub(super) fn lag_advice(entries: u64) -> String {
     const RESTORE_TO_KEEP_VERSIONS_ADVICE: &str =
         "use `raftmap backup` and `raftmap restore`, which keep versions";
@@ -31,18 +37,18 @@ pub(super) fn lag_advice(entries: u64) -> String {
     }
 }
 
-/// Tracks the versions seen in an import, and the index that the log has reached.
+/// Tracks the versions in an import, and writes no-op entries until the log has reached them.
 pub(super) struct LogIndexAdvancer<'a> {
     clerk: &'a Clerk,
-    /// The key that the entries name. The client must have the right to write it.
+    /// The key that the no-op entries name. The client must have the right to write it.
     key: Vec<u8>,
-    /// Entries that may still be written.
+    /// The number of no-op entries that may still be written.
     allowance: u64,
-    /// Set by `--max-advance 0`: write no entries, and accept the risk.
+    /// Whether `--max-advance 0` was given, by which the user accepts the risk of a log that stays behind.
     is_off: bool,
     /// An index that the log is known to have reached.
     reached: u64,
-    /// The highest version that the log should pass.
+    /// The highest version seen so far, which the log should reach.
     wanted: u64,
 }
 
@@ -51,7 +57,8 @@ impl<'a> LogIndexAdvancer<'a> {
         Self { clerk, key, allowance, is_off: allowance == 0, reached: 0, wanted: 0 }
     }
 
-    /// Refuses a key that `insert` created at a version the log cannot be advanced to: a later `insert` could overwrite it.
+    /// Fails if the allowance does not suffice to reach `inserted`, the highest version in a key that `insert` created.
+    /// A later `insert` could overwrite that key.
     pub(super) async fn reject_unreachable_insert_version(
         &mut self,
         inserted: Option<u64>,
@@ -59,6 +66,7 @@ impl<'a> LogIndexAdvancer<'a> {
         let Some(version) = inserted.filter(|version| !self.is_off && *version > self.reached) else {
             return Ok(());
         };
+
         self.reached = self.clerk.read_index().await?;
         match version.saturating_sub(self.reached) {
             entries if entries <= self.allowance => Ok(()),
@@ -70,7 +78,8 @@ impl<'a> LogIndexAdvancer<'a> {
         }
     }
 
-    /// Advances the log to the highest of `versions` that the allowance is enough for.
+    /// Advances the log to the highest of `versions` that the allowance can reach. Higher versions are remembered for
+    /// [`Self::missing_entries`].
     pub(super) async fn advance_past(
         &mut self,
         versions: Vec<u64>,
@@ -80,9 +89,11 @@ impl<'a> LogIndexAdvancer<'a> {
         if !self.is_log_behind() || versions.is_empty() {
             return Ok(());
         }
+
         self.reached = self.clerk.read_index().await?;
         let limit = self.reached.saturating_add(self.allowance);
         let target = versions.into_iter().filter(|version| *version <= limit).max().unwrap_or(0);
+
         while self.reached < target {
             progress.report_if_due(|| format!("advancing the log, at entry {} of {target}", self.reached));
             let entries = (target - self.reached).min(NO_OP_ENTRIES_IN_FLIGHT_MAX);
@@ -90,21 +101,23 @@ impl<'a> LogIndexAdvancer<'a> {
             self.reached += entries;
             self.allowance -= entries;
         }
+
         Ok(())
     }
 
-    /// Whether any version seen so far is beyond the end of the log.
+    /// Returns whether any version seen so far lies beyond the known end of the log.
     pub(super) fn is_log_behind(&self) -> bool {
         self.missing_entries().is_some()
     }
 
-    /// How many more entries the log needs to pass every version seen so far.
+    /// Returns how many more entries the log needs to reach every version seen so far, or `None` if it needs none.
     pub(super) fn missing_entries(&self) -> Option<u64> {
         self.wanted.checked_sub(self.reached).filter(|entries| *entries > 0)
     }
 }
 
-/// Writes no-op entries: a compare-and-put with an impossible version takes an entry and changes nothing, in every release.
+/// Writes `entries` no-op entries concurrently. Each is a compare-and-put with an impossible version, which takes a log
+/// index and changes nothing, in every release.
 async fn write_no_op_entries(clerk: &Clerk, key: &[u8], entries: u64) -> raftmap::Result<()> {
     let mut writes = JoinSet::new();
     for _ in 0..entries {
@@ -115,18 +128,24 @@ async fn write_no_op_entries(clerk: &Clerk, key: &[u8], entries: u64) -> raftmap
     writes.join_all().await.into_iter().collect()
 }
 
-/// The version at which `insert` created this pair's key. A zero-padded number has the same form, but is rarely that low.
+/// Returns the version at which `insert` created the key of `pair`, or `None` if the key was not made by `insert`.
+///
+/// A key that ends in a zero-padded number has the same form. But read as a version, that number is rarely as low as
+/// the pair's own version.
 pub(super) fn pushed_key_version(pair: &ImportedPair) -> Option<u64> {
     parse_key_version(&pair.key).filter(|version| *version <= pair.version)
 }
 
-/// The version in a key of the form that `insert` makes: a prefix, the version in 16 hexadecimal digits, and the step in 3.
+/// Parses the version from a key of the form that `insert` makes: a prefix, the version in 16 hexadecimal digits, and
+/// the number of the transaction's step in 3.
 fn parse_key_version(key: &[u8]) -> Option<u64> {
     let digits = std::str::from_utf8(key.last_chunk::<19>()?).ok()?;
-    // No log reaches 2^48 entries, so keys that end in a hash are not mistaken for inserted ones.
+
+    // No log reaches 2^48 entries, so a version begins with four zeros. That rules out most keys that end in a hash.
     if !digits.starts_with("0000") || !digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
         return None;
     }
+
     u64::from_str_radix(digits.get(..16)?, 16).ok()
 }
 

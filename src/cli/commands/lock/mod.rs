@@ -1,4 +1,13 @@
-//! `raftmap lock`: a command that runs while a lock is held.
+//! `raftmap lock`: runs a command while it holds a lock in the map.
+//!
+//! The lock belongs to a *lease*, which the library renews in the background. If the renewals fail for the lease's TTL,
+//! the cluster releases the lock to the next client. This module must therefore end the command before that can happen:
+//!
+//! 1. Open a lease, and wait for the lock.
+//! 2. Start the command, as a [`ChildProcessTree`] that includes all its descendants, and forward signals to it.
+//! 3. Wait until all these processes have exited. If the lock is lost or about to expire first, send them SIGTERM, and
+//!    SIGKILL after a grace period.
+//! 4. Release the lock, and exit with the command's status.
 
 mod job;
 
@@ -20,7 +29,8 @@ use crate::cli::terminal::signals::{self, ForwardedSignalListener, Signal};
 
 /// The maximum delay between SIGTERM and SIGKILL, and the timeout for releasing the lock.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
-/// A longer wait is reported on stderr.
+/// How long a wait may last before it is reported on stderr: the wait for the lock, or for the processes that the
+/// command left behind.
 const LOCK_WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 const LOCK_HELP: &str = "\
@@ -66,6 +76,7 @@ pub(crate) struct LockArgs {
     cluster: MapArgs,
 }
 
+/// Parses the value of `--ttl`.
 fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl = duration::parse_positive_duration(text)?;
     (1_000..=86_400_000)
@@ -81,8 +92,10 @@ impl LockArgs {
         if name.is_empty() {
             return Err(CliFailure::usage("the lock's name is empty"));
         }
+
         let mut relay = ForwardedSignalListener::new()
             .map_err(|error| CliFailure::not_done(format!("cannot start: {error}")))?;
+
         let Some(lock) = self.acquire(&mut relay).await? else {
             output::print_note(&format!(
                 "raftmap: another client holds `{}`",
@@ -90,9 +103,12 @@ impl LockArgs {
             ));
             return Ok(CliExitCode::No.into());
         };
+
+        // If the release fails or takes too long, the lock expires with its lease.
         let ended = self.run_while_held(&lock, &mut relay).await;
         let _expires_otherwise =
             tokio::time::timeout(KILL_GRACE_PERIOD.min(lock.valid_for()), lock.release()).await;
+
         let program =
             output::escape_for_terminal(self.command.first().map_or(&[][..], |program| program.as_bytes()));
         match ended {
@@ -105,7 +121,8 @@ impl LockArgs {
         }
     }
 
-    /// Acquires the lock. `None` if another client holds it for longer than this command waits.
+    /// Acquires the lock. Returns `None` if another client holds it for longer than `--try` or `--wait` allow, and
+    /// fails if a stop signal arrives first.
     async fn acquire(&self, relay: &mut ForwardedSignalListener) -> Result<Option<Lock>, CliFailure> {
         let stopped = |signal: Signal| {
             CliFailure::not_done(format!(
@@ -113,44 +130,57 @@ impl LockArgs {
                 signals::signal_name(signal)
             ))
         };
+
         let clerk = self.cluster.open(MapUse::Lock).await?;
         let lease = tokio::select! {
             lease = clerk.lease(self.ttl) => lease?,
             signal = relay.next_stop() => return Err(stopped(signal)),
         };
+
         let given_up = tokio::select! {
             lock = self.wait_for_lock(&lease) => return Ok(lock?),
             () = tokio::time::sleep(self.wait.unwrap_or_default()), if self.wait.is_some() => Ok(None),
             signal = relay.next_stop() => Err(stopped(signal)),
         };
+
+        // Leave the lock's queue, so that the clients behind this one need not wait for the lease to expire.
         let _expires_otherwise = tokio::time::timeout(KILL_GRACE_PERIOD, lease.release_all()).await;
         given_up
     }
 
+    /// Waits for the lock without a time limit. With `--try` it does not wait, and returns `None` if another client
+    /// holds the lock.
     async fn wait_for_lock(&self, lease: &Lease) -> raftmap::Result<Option<Lock>> {
         let name = self.name.as_bytes();
         if self.at_once {
             return lease.try_lock(name).await;
         }
+
         let lock = lease.lock(name);
         tokio::pin!(lock);
         if let Ok(lock) = tokio::time::timeout(LOCK_WAIT_NOTICE_DELAY, &mut lock).await {
             return lock.map(Some);
         }
+
         output::print_note(&format!("raftmap: waiting for the lock `{}`", output::escape_for_terminal(name)));
         lock.await.map(Some)
     }
 
-    /// Returns the command's exit status, or `None` if the lock was lost first. All its processes have exited on return.
+    /// Runs the command, and returns once all its processes have exited. Returns the command's exit status, or `None`
+    /// if the command was ended because the lock was lost.
     async fn run_while_held(
         &self,
         lock: &Lock,
         relay: &mut ForwardedSignalListener,
     ) -> io::Result<Option<ExitStatus>> {
         let long_enough = tokio::time::sleep(self.at_least.unwrap_or_default());
-        // Before the command starts: an uncaught SIGTSTP would stop this process alone, and the command would outlive the lease.
+
+        // Catch SIGTSTP before the command starts. Uncaught, it would stop this process alone, and the command would
+        // outlive the lease.
         let suspends = ForwardedSignalListener::of(signals::SUSPEND_SIGNALS.into_iter())?;
         let mut job = ChildProcessTree::start(&self.command, lock.token())?;
+
+        // Give up one grace period before the lock can expire, so that even SIGKILL arrives while the lock is held.
         let grace = KILL_GRACE_PERIOD.min(self.ttl / 10);
         let ended = tokio::select! {
             ended = supervise_locked_command(&mut job, lock, relay, suspends) => Some(ended?),
@@ -166,6 +196,8 @@ impl LockArgs {
             }
             return Ok(None);
         };
+
+        // Keep the lock for the rest of `--at-least`, unless the user asks to stop or has done so.
         tokio::select! {
             () = long_enough, if !was_stopped => {}
             _ = relay.next_stop(), if !was_stopped => {}
@@ -175,7 +207,8 @@ impl LockArgs {
     }
 }
 
-/// Forwards signals until the command and all its descendants have exited. Returns its status, and whether it was told to stop.
+/// Forwards signals until the command and all its descendants have exited. Returns the command's status, and whether a
+/// signal asked the command to stop.
 async fn supervise_locked_command(
     job: &mut ChildProcessTree,
     lock: &Lock,
@@ -186,6 +219,7 @@ async fn supervise_locked_command(
     let mut last = None::<Signal>;
     let mut has_ended = false;
     let mut has_reported = false;
+
     loop {
         let waiting = async { if has_ended { job.wait_for_all().await } else { job.wait().await } };
         tokio::select! {
@@ -194,12 +228,15 @@ async fn supervise_locked_command(
                 if std::mem::replace(&mut has_ended, true) {
                     return Ok((status, stop.is_some()));
                 }
-                // A shell that is killed by the signal leaves its children running.
+
+                // A shell that a signal has killed leaves its children running, so pass the signal on to them.
                 stop = stop.or(last.filter(|signal| status.signal() == Some(signal.as_raw())));
                 stop.into_iter().for_each(|signal| job.signal_all(signal));
             }
             signal = relay.next() => {
                 (stop, last) = (signals::STOP_SIGNALS.contains(&signal).then_some(signal).or(stop), Some(signal));
+
+                // The terminal sends a keyboard signal to the whole process group, so the command has it already.
                 if has_ended {
                     job.signal_all(signal);
                 } else if !signals::came_from_keyboard(signal) {
@@ -208,6 +245,9 @@ async fn supervise_locked_command(
             }
             _ = suspends.next() => {
                 job.suspend_tree_and_self().await;
+
+                // This process has been resumed. If the lock expired meanwhile, the command must not run again: kill
+                // it, and let the caller notice the loss.
                 if lock.valid_for().is_zero() {
                     job.signal_all(Signal::KILL);
                     return std::future::pending().await;
@@ -223,9 +263,10 @@ async fn supervise_locked_command(
     }
 }
 
-/// Returns when the lock is lost, or will be within `time` unless a late renewal arrives. The lease's own margin covers clock
-/// drift.
+/// Waits until the lock is lost, or until it will expire within `time` unless a late renewal arrives. `Lock::valid_for`
+/// already leaves a margin for clock drift.
 async fn wait_until_expiry_within(lock: &Lock, time: Duration) {
+    // Each renewal extends the lock, so check again after every wait.
     while let Some(left) = lock.valid_for().checked_sub(time) {
         if tokio::time::timeout(left, lock.lost()).await.is_ok() {
             return;

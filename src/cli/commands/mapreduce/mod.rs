@@ -1,4 +1,13 @@
-//! `raftmap mapreduce`: parallel map, group and reduce with programs in any language. A job survives the crash of any process.
+//! `raftmap mapreduce`: maps, groups and reduces files in parallel, with programs in any language.
+//!
+//! A *job* consists of input files, a map command, a reduce command and an output directory. It is divided into
+//! *tasks*, which *workers* claim and run. The state of the tasks is kept in a replicated map, so the job survives the
+//! crash of any process. The library's `mapreduce` module implements all that, and this module is its command line:
+//!
+//! - `run` creates or resumes a job, and works on it. Without `--servers`, it keeps the job's state in a node of its
+//!   own (`node`).
+//! - `work` adds this machine's workers to a job in a cluster.
+//! - `status` prints the progress of jobs (`view`).
 
 mod node;
 mod view;
@@ -51,7 +60,7 @@ Examples:
   raftmap mapreduce run --map 'tr -cs A-Za-z \"\\n\"' --reduce 'uniq -c' --out results books/*.txt
   raftmap mapreduce run --map ./map.py --reduce ./reduce.py --reducers 4 --out results logs/*";
 
-/// How long to wait for a standalone node that was just started.
+/// How long to wait for a standalone node, this machine's `raftmap serve`, in case it was only just started.
 const STANDALONE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the workers get to release their tasks after a stop signal.
 const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -154,6 +163,7 @@ pub(crate) struct MapReduceStatusArgs {
     cluster: MapReduceClusterArgs,
 }
 
+/// Parses the value of `--memory`.
 fn parse_memory_size(text: &str) -> Result<u64, String> {
     match size::parse_byte_size(text)? {
         memory @ 0x10_0000..=0xffff_ffff => Ok(memory),
@@ -162,6 +172,8 @@ fn parse_memory_size(text: &str) -> Result<u64, String> {
 }
 
 impl MapReduceClusterArgs {
+    /// Connects to `--servers`, or else to the standalone node. The client's calls fail if the servers later belong to
+    /// another cluster.
     fn connect(&self) -> Result<Clerk, CliFailure> {
         let options = ConnectOptions { identity: self.identity.clone() };
         let servers = match self.servers.as_slice() {
@@ -173,7 +185,7 @@ impl MapReduceClusterArgs {
 }
 
 impl WorkerResourceArgs {
-    /// The workers, and the receiver of their progress.
+    /// Returns the settings of this process's workers, and a channel on which they report the job's progress.
     fn workers(&self) -> (Workers, watch::Receiver<Progress>) {
         let (sender, updates) = watch::channel(Progress::default());
         let mut workers = Workers::default();
@@ -184,16 +196,20 @@ impl WorkerResourceArgs {
     }
 }
 
+/// Runs a `mapreduce` subcommand.
 pub(crate) async fn run(command: MapReduceSubcommand, style: OutputStyle) -> CliCommandResult {
     match command {
         MapReduceSubcommand::Run(args) => args.run(style).await,
         MapReduceSubcommand::Work(args) => {
             let clerk = args.cluster.connect()?;
             let (workers, updates) = args.resources.workers();
+
+            // Without `--map` and `--reduce`, run whichever commands the job has recorded in the map.
             let program = match args.map.zip(args.reduce) {
                 Some((map, reduce)) => Program::commands(map, reduce),
                 None => mapreduce::commands_of(&clerk, &args.job).await.map_err(to_failure)?,
             };
+
             run_with_progress(updates, &workers, style, mapreduce::join(&clerk, &args.job, program, &workers))
                 .await
         }
@@ -207,6 +223,7 @@ pub(crate) async fn run(command: MapReduceSubcommand, style: OutputStyle) -> Cli
 }
 
 impl MapReduceRunArgs {
+    /// Creates or resumes the job, and works on it until it is done.
     async fn run(self, style: OutputStyle) -> CliCommandResult {
         let mut job = Job::new(self.files, self.out);
         job.name = self.job.unwrap_or(job.name);
@@ -215,6 +232,7 @@ impl MapReduceRunArgs {
         job.patience = self.task_timeout;
         let program = Program::commands(self.map, self.reduce);
         let (mut workers, updates) = self.resources.workers();
+
         if !self.cluster.servers.is_empty() {
             let clerk = self.cluster.connect()?;
             return run_with_progress(
@@ -225,11 +243,14 @@ impl MapReduceRunArgs {
             )
             .await;
         }
+
         if self.cluster.cluster_id.is_some() {
             return Err(CliFailure::usage(
                 "--cluster-id needs --servers: without them the job has a node of its own",
             ));
         }
+
+        // Without a cluster, the job's state lives in a node in this process, and no other workers take part.
         let node = EmbeddedJobNode::start(&job).await?;
         workers.alone = true;
         let ended = tokio::select! {
@@ -241,7 +262,8 @@ impl MapReduceRunArgs {
     }
 }
 
-/// Shows a job's progress until it finishes or a stop signal arrives.
+/// Runs `job` and shows its progress, until the job finishes or a stop signal arrives. Prints the summary of a finished
+/// job.
 async fn run_with_progress(
     updates: watch::Receiver<Progress>,
     workers: &Workers,
@@ -251,12 +273,15 @@ async fn run_with_progress(
     let stop_signal = signals::stop_signal_future().map_err(|error| CliFailure::not_done(chain(&error)))?;
     let begun = Instant::now();
     let status_line = StatusLine::new();
+
     let mut job = std::pin::pin!(job);
     let ended = tokio::select! {
         ended = &mut job => ended,
         never = view::show_progress(updates, status_line) => match never {},
         signal = stop_signal => {
             status_line.clear();
+
+            // Give the workers time to release their tasks. A second signal exits at once.
             signals::exit_on_stop_signal();
             workers.stop();
             let _cut_off = tokio::time::timeout(WORKER_STOP_TIMEOUT, job).await;
@@ -264,7 +289,10 @@ async fn run_with_progress(
         }
     };
     status_line.clear();
+
     let progress = ended.map_err(to_failure)?;
+
+    // Printing may block on the reader of stdout, so a signal must be able to end the process.
     signals::exit_on_stop_signal();
     style.print(
         || view::summary_text(&progress, begun.elapsed()),
@@ -273,6 +301,7 @@ async fn run_with_progress(
     Ok(CliExitCode::Done)
 }
 
+/// Gives a job's error its exit code, as `MAPREDUCE_RUN_HELP` lists them.
 fn to_failure(error: Error) -> CliFailure {
     let message = chain(&error);
     match error {

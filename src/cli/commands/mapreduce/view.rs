@@ -1,4 +1,9 @@
-//! A job's progress and results, as text and as JSON.
+//! Formats the progress and the results of MapReduce jobs, as text and as JSON.
+//!
+//! The library describes a job by a [`Progress`], which has a [`Tally`] of its map tasks and one of its reduce tasks. A
+//! tally counts `all` tasks, those that are `done` or `under_way`, and how often a task was reassigned to another
+//! worker (`given_again`). `raftmap mapreduce run` and `work` show each update and then a summary, and `status` shows a
+//! table of jobs.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -13,13 +18,16 @@ use crate::cli::terminal::progress::StatusLine;
 /// Minimum interval between progress lines when stderr is not a terminal.
 const JOB_PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Shows each update for as long as it is polled: as a bar on a terminal, otherwise as an occasional line.
+/// Shows each update of a job's progress: as a bar on a terminal, and otherwise as an occasional line. Never returns,
+/// so the caller drops the future when the job ends.
 pub(super) async fn show_progress(mut updates: Receiver<Progress>, status_line: StatusLine) -> Infallible {
     let mut printed = String::new();
     let mut printed_at = None::<Instant>;
+
     while updates.changed().await.is_ok() {
         let progress = updates.borrow_and_update().clone();
         let text = progress_text(&progress);
+
         if status_line.is_enabled {
             let maps = &progress.maps;
             let reduces = &progress.reduces;
@@ -34,9 +42,11 @@ pub(super) async fn show_progress(mut updates: Receiver<Progress>, status_line: 
             printed_at = Some(Instant::now());
         }
     }
+
     std::future::pending().await
 }
 
+/// Formats a job's progress, as in `map 8/8; reduce 3/10, 4 under way; 1 reassigned`.
 fn progress_text(progress: &Progress) -> String {
     let part = |name: &str, tally: &Tally| match tally.under_way {
         0 => format!("{name} {}/{}", tally.done, tally.all),
@@ -47,12 +57,14 @@ fn progress_text(progress: &Progress) -> String {
     format!("{}; {}{again}", part("map", &progress.maps), part("reduce", &progress.reduces))
 }
 
-/// The summary of a finished job.
+/// Formats the summary of a finished job: where its results are, and how long this run `took`.
 pub(super) fn summary_text(progress: &Progress, took: Duration) -> String {
     let results = match progress.reduces.all {
         1 => format!("{}/mr-out-0", progress.out),
         all => format!("{}/mr-out-0 … mr-out-{}", progress.out, all - 1),
     };
+
+    // An earlier run has finished the job. If the input has changed since, say how to run the job from scratch.
     if progress.before {
         let done = format!("the job `{}` is done already: {results}", progress.name);
         return match progress.changed {
@@ -62,9 +74,11 @@ pub(super) fn summary_text(progress: &Progress, took: Duration) -> String {
             }
         };
     }
+
     format!("{results}\n{} in {:.1} s", progress_text(progress), took.as_secs_f64())
 }
 
+/// Returns the summary of a finished job as JSON, with the time rounded to milliseconds.
 pub(super) fn summary_json(progress: &Progress, took: Duration) -> Value {
     let mut object = job_json(progress);
     object["before"] = progress.before.into();
@@ -73,7 +87,8 @@ pub(super) fn summary_json(progress: &Progress, took: Duration) -> Value {
     object
 }
 
-/// One row per job. For a single job, also lists the worker of each task.
+/// Formats a table with one row per job. For a single job, it also lists the worker of each running task, and the error
+/// of a failed job.
 pub(super) fn jobs_table(jobs: &[Progress]) -> String {
     let row = |job: &Progress| {
         let again = job.maps.given_again + job.reduces.given_again;
@@ -88,8 +103,10 @@ pub(super) fn jobs_table(jobs: &[Progress]) -> String {
             again.to_string(),
         ]
     };
+
     let heading = ["job", "state", "map", "reduce", "under way", "reassigned"];
     let mut text = output::format_text_table(&heading, &jobs.iter().map(row).collect::<Vec<_>>(), 2);
+
     if let [job] = jobs {
         for hand in &job.hands {
             text.push_str(&format!("\n{}: {}", hand.task, hand.by));
@@ -118,6 +135,7 @@ fn job_json(job: &Progress) -> Value {
     let tally = |tally: &Tally| json!({ "all": tally.all, "done": tally.done, "under_way": tally.under_way });
     let hands = job.hands.iter().map(|hand| json!({ "task": hand.task, "by": hand.by }));
     let error = if let Stage::Failed(error) = &job.stage { error.clone().into() } else { Value::Null };
+
     json!({
         "job": job.name,
         "state": stage_name(job),

@@ -1,4 +1,16 @@
-//! The flags of `raftmap serve`, and the node options that they stand for.
+//! The flags of `raftmap serve`, and their translation into the library's settings.
+//!
+//! [`ServeArgs`] yields three values, each validated before the node opens any file:
+//!
+//! - [`ServeArgs::node_config`]: the node's id, directory, address, timing and limits.
+//! - [`ServeArgs::options`]: that configuration, together with how the node finds its cluster and behaves in it.
+//! - [`ServeArgs::redis_options`]: the settings of the Redis listener, if there is one.
+//!
+//! A flag that is not given leaves the library's default in place. Without `--id`, the node runs *standalone*: as a
+//! cluster of one, at a default directory and address.
+//!
+//! A few limits are *fixed at bootstrap*, when the cluster is first formed, and can never be changed. A likely mistake
+//! in one of them, such as a forgotten unit, is therefore refused (see [`BootstrapSetting`]).
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -188,7 +200,8 @@ pub(in crate::cli) enum LogFormat {
     Json,
 }
 
-/// The variables that configure `serve`. A command that starts nodes of its own must not pass them on.
+/// Returns the names of the environment variables that configure `serve`. A command that starts nodes of its own must
+/// not pass them on.
 pub(in crate::cli) fn serve_environment_variables() -> Vec<OsString> {
     let command = <ServeArgs as clap::Args>::augment_args(clap::Command::new("serve"));
     command
@@ -198,16 +211,19 @@ pub(in crate::cli) fn serve_environment_variables() -> Vec<OsString> {
         .collect()
 }
 
-/// A setting that is fixed at bootstrap.
+/// The value of a flag that is fixed when the cluster is bootstrapped.
 #[derive(Clone, Debug)]
 struct BootstrapSetting<T> {
     value: T,
-    /// Why it is probably not what was meant.
+    /// The reason why the value is probably a mistake, if it is.
     objection: Option<String>,
 }
 
 impl<T: Copy> BootstrapSetting<T> {
-    /// Only a new data directory refuses a doubtful value: an existing one starts with no other.
+    /// Returns the value of `flag`, or refuses a doubtful value if the data directory `dir` is new.
+    ///
+    /// An existing directory, which has a file `NODE`, starts only with the value that it was created with, so that
+    /// value must be accepted.
     fn checked_limit(&self, flag: &str, dir: &Path) -> Result<T, CliFailure> {
         match self.objection.as_ref().filter(|_| !dir.join("NODE").exists()) {
             Some(objection) => Err(CliFailure::usage(format!("{flag}: {objection}"))),
@@ -216,6 +232,8 @@ impl<T: Copy> BootstrapSetting<T> {
     }
 }
 
+/// Parses a size limit. A number below `UNIT_BELOW` without a unit is doubtful, because the user has probably forgotten
+/// the unit.
 fn parse_u32_size<const UNIT_BELOW: u64>(text: &str) -> Result<BootstrapSetting<u32>, String> {
     let bytes = size::parse_byte_size(text)?;
     let value =
@@ -223,6 +241,7 @@ fn parse_u32_size<const UNIT_BELOW: u64>(text: &str) -> Result<BootstrapSetting<
     Ok(BootstrapSetting { value, objection: size::parse_size_with_unit::<UNIT_BELOW>(text).err() })
 }
 
+/// Parses the value of `--session-ttl`, which is doubtful below [`SESSION_TTL_MIN`].
 fn parse_session_ttl(text: &str) -> Result<BootstrapSetting<Duration>, String> {
     let value = duration::parse_positive_duration(text)?;
     let objection =
@@ -230,7 +249,7 @@ fn parse_session_ttl(text: &str) -> Result<BootstrapSetting<Duration>, String> {
     Ok(BootstrapSetting { value, objection: (value < SESSION_TTL_MIN).then_some(objection) })
 }
 
-/// Warns of sizes that are valid as bytes, and are more often meant in a larger unit.
+/// Warns of sizes that are valid as bytes, but so small that a larger unit was probably meant.
 pub(super) fn warn_of_small_sizes(config: &NodeConfig) {
     let sizes = [
         (
@@ -246,6 +265,7 @@ pub(super) fn warn_of_small_sizes(config: &NodeConfig) {
             "a cluster keeps that limit for good",
         ),
     ];
+
     for (flag, bytes, usual_from, consequence) in sizes {
         if let Some(bytes) = bytes.filter(|bytes| *bytes < usual_from) {
             tracing::warn!("{flag} is only {bytes} bytes, and {consequence}: is its unit missing?");
@@ -254,15 +274,20 @@ pub(super) fn warn_of_small_sizes(config: &NodeConfig) {
 }
 
 impl ServeArgs {
+    /// Returns the node's basic configuration, with the defaults of a standalone node for a missing id, directory or
+    /// address.
     pub(super) fn node_config(&self) -> Result<NodeConfig, CliFailure> {
         let dir = self.dir.clone().map_or_else(standalone::default_data_directory, Ok)?;
         let listen = self.listen.map_or_else(standalone::standalone_address, Ok)?;
         let mut config = NodeConfig::new(self.id.unwrap_or(standalone::STANDALONE_NODE_ID), dir, listen);
+
         config.max_raft_state = self.max_raft_state.map_or(config.max_raft_state, |bound| bound.0);
         config.identity = self.identity.clone();
+
         config.timing.heartbeat = self.heartbeat.unwrap_or(config.timing.heartbeat);
         config.timing.election_min = self.election_min.unwrap_or(config.timing.election_min);
         config.timing.election_max = self.election_max.unwrap_or(config.timing.election_max);
+
         if let Some(bytes) = &self.limit_key {
             config.limits.key_bytes = bytes.checked_limit("--limit-key", &config.dir)?;
         }
@@ -273,30 +298,40 @@ impl ServeArgs {
             let ttl = ttl.checked_limit("--session-ttl", &config.dir)?;
             config.limits.session_ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         }
+
         Ok(config)
     }
 
+    /// Returns the validated settings of the Redis listener, or `None` without `--redis`.
     pub(super) fn redis_options(&self) -> Result<Option<redis::Options>, CliFailure> {
         let Some(mut options) = self.redis.map(redis::Options::new) else { return Ok(None) };
+
         options.tls = self.redis_tls.clone();
         options.password_file = self.redis_password_file.clone();
         options.prefixes = self.redis_prefix.clone();
         options.advertise = self.redis_advertise.clone();
         options.scripts = !self.redis_no_scripts;
         options.deadline = self.redis_deadline.unwrap_or(options.deadline);
+
         options.validate().map_err(|error| CliFailure::usage(chain(&error)))?;
         Ok(Some(options))
     }
 
+    /// Combines `config` with the remaining flags, and validates the result.
     pub(super) fn options(self, config: NodeConfig) -> Result<NodeOptions, CliFailure> {
         let mut options = NodeOptions::of(config).join(self.join.concat());
         if !self.peers.is_empty() {
             options = options
                 .peers(members::collect_addresses_by_id(self.peers.concat()).map_err(CliFailure::usage)?);
         }
+
+        // Under its default limit the log may grow with the map. A limit that the user gives must hold, even if it
+        // equals the default.
         if self.max_raft_state.is_some() {
             options = options.keep_log_bound();
         }
+
+        // The node's place in the cluster.
         if let Some(address) = self.advertise {
             options = options.advertise(address);
         }
@@ -309,6 +344,8 @@ impl ServeArgs {
         if self.no_lead {
             options = options.no_lead();
         }
+
+        // Repair, timing and limits.
         if self.no_repair {
             options = options.repair(Repair::Never);
         }
@@ -327,6 +364,7 @@ impl ServeArgs {
         if let Some(protocol) = self.max_protocol {
             options = options.max_protocol(protocol);
         }
+
         options.validate().map_err(|error| CliFailure::usage(chain(&error)))?;
         Ok(options)
     }

@@ -1,4 +1,16 @@
 //! `raftmap serve`: runs a node until a signal or a fatal error stops it.
+//!
+//! The node itself is the library's [`Node`]. This module is the process around it:
+//!
+//! 1. Turn the flags into settings (`args`), catch the stop signals, and start the HTTP listener, which can then answer
+//!    health probes during a slow start.
+//! 2. Start the node, which recovers its data directory, and then the Redis listener.
+//! 3. While the node runs, report when it is ready, keep systemd informed, and reload renewed certificates.
+//! 4. On a stop signal, shut the node down within two seconds.
+//!
+//! A node stops by itself if it learns that its data directory is *stale*: an old copy, or one that has lost
+//! acknowledged writes. It leaves a mark in the directory, and its next start rebuilds the directory from the other
+//! members. In that case the process does not exit, but returns to step 2.
 
 mod args;
 
@@ -25,15 +37,17 @@ pub(in crate::cli) use self::args::{LogFormat, ServeArgs, serve_environment_vari
 const NODE_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long to wait for a leader before logging a warning. The node then keeps waiting.
 const NODE_READY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay between two such waits. A stopping node fails the wait immediately, for as long as its disk I/O takes.
+/// The delay between two waits for readiness. It prevents a busy loop, because a stopping node fails each wait
+/// immediately, for as long as its disk I/O takes.
 const READY_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Polling interval for renewed certificate files.
 const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Open files that suffice for a node with all its Redis connections.
+/// A limit of open files that suffices for a node with all its Redis connections.
 const OPEN_FILES_WANTED: u64 = 8_192;
 
-/// Shells and systemd give a soft limit of 1,024 open files, and leave it to a server to take more.
+/// Raises the soft limit of open files to [`OPEN_FILES_WANTED`], as far as the hard limit allows. Shells and systemd
+/// set it to 1,024, and leave it to a server to take more.
 fn raise_file_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = maximum.map_or(OPEN_FILES_WANTED, |maximum| maximum.min(OPEN_FILES_WANTED));
@@ -49,23 +63,28 @@ pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
     let disk_quota = args.disk_quota;
     let alone = args.id.is_none();
     raise_file_limit();
+
     let config = args.node_config()?;
     let redis = args.redis_options()?;
     let http = args.http;
     let options = args.options(config.clone())?;
     warn_of_small_sizes(&config);
+
     let id = config.id;
     let listen = config.listen;
     let startup_hint = alone.then(|| standalone::standalone_startup_hint(&config));
-    // Before anything is opened, so that an early signal is not missed.
+
+    // Catch the signals before anything is opened, so that an early signal is not missed.
     let asked = signals::ignore_reload_signals().and_then(|()| signals::stop_signal_future());
     let asked = asked.map_err(|error| CliFailure::not_done(chain(&error)))?;
     let mut asked = std::pin::pin!(asked);
+
     if alone {
         standalone::check_address_is_free(&config).await?;
     }
     let report = |message: &str| output::print_note(&format!("raftmap: node {id} {message}"));
     let http = serve_http(http, report).await?;
+
     loop {
         if let Some(http) = http.as_ref() {
             http.show(None);
@@ -81,6 +100,7 @@ pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
         if let Some(http) = http.as_ref() {
             http.show(Some(node.monitor()));
         }
+
         let _redis = serve_redis(&node, redis.as_ref(), report).await?;
         report(&format!("{SERVE_LISTENING_MESSAGE} {listen}"));
         for message in startup_hint.iter().flatten() {
@@ -96,8 +116,8 @@ pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
         };
         let why = tokio::select! {
             fault = node.stop_reason() => {
-                // The restart rebuilds a stale data directory from the other members. Without the mark on disk, as on a full one, it
-                // would stop for the same reason again.
+                // A restart rebuilds a stale data directory, but only if the mark is on disk. If it could not be
+                // written, as on a full disk, the node would stop for the same reason again.
                 let is_rebuilt = matches!(fault, Some(StopReason::GaveWay(_))) || is_directory_marked_stale(&config.dir);
                 if is_rebuilt && let Some(fault) = &fault {
                     report(&format!("starts again: {fault}"));
@@ -111,12 +131,14 @@ pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
             never = systemd::report_status_to_systemd(node.monitor()) => match never {},
             never = reload_identity_forever(async || node.reload_identity().await, report) => match never {},
         };
+
         report(&format!("stops at {why}"));
         systemd::notify_systemd_of_stopping();
         return shut_down_node(node, report).await;
     }
 }
 
+/// Starts the HTTP listener for probes, metrics and the status page. Returns `None` if there is no `address`.
 async fn serve_http(
     address: Option<SocketAddr>,
     report: impl Fn(&str),
@@ -126,16 +148,20 @@ async fn serve_http(
         CliFailure::not_done(format!("cannot listen for HTTP on {address}: {error}; choose another --http"))
     };
     let listener = http::listen(address).await.map_err(unbound)?;
+
+    // The library knows nothing of this process's flags or its stderr, so add both to what the listener shows.
     listener.reword_with(with_flag_names);
     listener.append_metrics(|| {
         let name = "raftmap_log_lines_dropped_total";
 let dropped = stderr::dropped_stderr_lines();
         format!("# HELP {name} Log lines that standard error did not take in time.\n# TYPE {name} counter\n{name} {dropped}\n")
     });
+
     report(&format!("serves its status at http://{}", listener.address()));
     Ok(Some(listener))
 }
 
+/// Starts the Redis listener for `node`. Returns `None` if there are no `options`.
 async fn serve_redis(
     node: &Node,
     options: Option<&redis::Options>,
@@ -147,11 +173,12 @@ async fn serve_redis(
     Ok(Some(listener))
 }
 
-/// Whether other members have shown that this data directory has lost state.
+/// Returns whether `dir` has the mark that the node leaves when other members show that the directory has lost state.
 fn is_directory_marked_stale(dir: &Path) -> bool {
     raftmap::storage::forgot::read_stale_marker_reason(&OsFs, dir).is_ok_and(|message| message.is_some())
 }
 
+/// Shuts `node` down, but waits no longer than [`NODE_SHUTDOWN_TIMEOUT`]. Returns the process's exit code.
 async fn shut_down_node(node: Node, report: impl Fn(&str)) -> CliCommandResult {
     match tokio::time::timeout(NODE_SHUTDOWN_TIMEOUT, node.shutdown()).await {
         Ok(Ok(())) => Ok(CliExitCode::Done),
@@ -167,6 +194,7 @@ async fn shut_down_node(node: Node, report: impl Fn(&str)) -> CliCommandResult {
     }
 }
 
+/// Starts the node. With a `disk_quota`, it runs on a file system that reports a full disk at that many bytes.
 async fn start_node(options: NodeOptions, dir: &Path, disk_quota: Option<u64>) -> Result<Node, StartError> {
     match disk_quota {
         Some(bytes) => Node::start_on(QuotaFs::new(PinnedDirFs::new(dir), bytes), options).await,
@@ -174,7 +202,8 @@ async fn start_node(options: NodeOptions, dir: &Path, disk_quota: Option<u64>) -
     }
 }
 
-/// Retries `ready` while the node makes progress: a node that is still catching up should not report a missing quorum.
+/// Repeats the wait `ready` after a timeout, as long as the value of `catch_up_progress` keeps changing. A node that is
+/// still catching up should not report a missing quorum.
 async fn retry_while_progressing<T: PartialEq>(
     ready: impl AsyncFn() -> raftmap::Result<()>,
     catch_up_progress: impl AsyncFn() -> T,
@@ -189,13 +218,14 @@ async fn retry_while_progressing<T: PartialEq>(
     }
 }
 
-/// Catch-up progress: the snapshot bytes received, and the applied index.
+/// Returns a value that changes while the node catches up: the snapshot bytes that it has received, and its applied
+/// index. Returns `None` if the node does not answer.
 async fn catch_up_progress(node: &Node) -> Option<impl PartialEq + use<>> {
     let filled = node.metrics().await.ok()?.counters.get("node_filled_bytes_now").copied();
     Some((filled, node.node_status().await.ok()?.applied))
 }
 
-/// Reports once that the node is ready, and never returns.
+/// Calls `ready` until it succeeds, and reports that the node is ready. Never returns.
 async fn report_when_ready(
     id: u64,
     ready: impl AsyncFn() -> raftmap::Result<()>,
@@ -207,11 +237,13 @@ async fn report_when_ready(
         }
         tokio::time::sleep(READY_RETRY_DELAY).await;
     }
+
     output::print_note(&format!("raftmap: node {id} is ready"));
     std::future::pending().await
 }
 
-/// Reloads the certificate whenever its files change, and never returns. A repeated error is reported only once.
+/// Reloads the certificate whenever its files change, and never returns. `reload` returns whether it has loaded new
+/// files. A repeated error is reported only once.
 async fn reload_identity_forever(
     reload: impl AsyncFn() -> Result<bool, IdentityError>,
     report: impl Fn(&str),
@@ -219,6 +251,7 @@ async fn reload_identity_forever(
     let mut reported = None;
     loop {
         tokio::time::sleep(CERTIFICATE_POLL_INTERVAL).await;
+
         let failure = match reload().await {
             Ok(renewed) => {
                 if renewed {
@@ -234,6 +267,7 @@ async fn reload_identity_forever(
                 chain(&error)
             )),
         };
+
         if let Some(why) = failure.as_ref()
             && failure != reported
         {
@@ -243,13 +277,15 @@ async fn reload_identity_forever(
     }
 }
 
-/// Whether the new files are valid, and a part of them must wait until other members have theirs.
+/// Returns whether `error` means only that a CA rotation must wait: the new files are valid, but part of them cannot be
+/// used until other members have theirs.
 fn waits_for_members(error: &IdentityError) -> bool {
     let IdentityError::Io { source, .. } = error else { return false };
     let cause = source.get_ref().and_then(|cause| cause.downcast_ref());
     matches!(cause, Some(RenewError::Strangers(_) | RenewError::Refused(_)))
 }
 
+/// Gives a failed start its exit code, as `serve --help` lists them.
 fn to_failure(error: StartError) -> CliFailure {
     let message = chain(&error);
     match error {
@@ -259,6 +295,7 @@ fn to_failure(error: StartError) -> CliFailure {
     }
 }
 
+/// Returns the failure for a node that has stopped by itself.
 fn node_stop_failure(reason: Option<StopReason>) -> CliFailure {
     let Some(reason) = reason else { return CliFailure::not_done("the node stopped without being asked to") };
     let is_transient = matches!(reason, StopReason::Thread(_) | StopReason::Network(_));

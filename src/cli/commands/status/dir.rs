@@ -1,4 +1,8 @@
-//! `raftmap status --dir`: who hosts a private map, and what it holds.
+//! `raftmap status --dir`: shows who hosts a private map, and what the map holds.
+//!
+//! A *private map* has no network, and lives in a local directory. The process that has it open and shares it with
+//! other processes is its *host*. This command asks the host, or reads the directory itself if there is no host. With
+//! `--json` it prints the same object as for a cluster of one node, with two more fields about the host.
 
 use std::path::Path;
 
@@ -14,9 +18,10 @@ use crate::cli::commands::quota::quota_usage_text;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::{self, OutputStyle};
 
-/// A private map has no address.
+/// The placeholder for the address in the JSON object, since a private map has none.
 const NO_ADDRESS: ([u8; 4], u16) = ([127, 0, 0, 1], 0);
 
+/// Prints the status of the private map in `dir`. With `--ready`, exits with 1 if no process hosts the map.
 pub(super) async fn run(args: &StatusArgs, dir: &Path, style: OutputStyle) -> CliCommandResult {
     let map = args.cluster.open_dir(dir, MapUse::Read).await?;
     let deadline = args.cluster.timeout;
@@ -24,12 +29,15 @@ pub(super) async fn run(args: &StatusArgs, dir: &Path, style: OutputStyle) -> Cl
     let report = report.map_err(|_| CliFailure::from(raftmap::Error::NoAnswer { deadline }))??;
     let quota = map.clerk.quota().await?;
     let status = report.status.clone();
+
+    // The host is the process that holds the directory's lock.
     let pid = if map.is_hosted { lock_holder(dir) } else { None };
     let host = match pid {
         Some(pid) => format!("process {pid} hosts it"),
         None if map.is_hosted => "another process hosts it".into(),
         None => "no process hosts it".into(),
     };
+
     let text = || {
         let full = if status.no_space { "\nthe disk is full: writes are refused" } else { "" };
         format!(
@@ -42,6 +50,7 @@ pub(super) async fn run(args: &StatusArgs, dir: &Path, style: OutputStyle) -> Cl
             quota_usage_text(quota.used, quota.limit, quota.set_by),
         )
     };
+
     let object = || {
         let address = Address::from(std::net::SocketAddr::from(NO_ADDRESS));
         let mut object = status_json(&[NodeStatusRow::from_report(address.clone(), address, report)]);
@@ -49,6 +58,7 @@ pub(super) async fn run(args: &StatusArgs, dir: &Path, style: OutputStyle) -> Cl
         object["host_pid"] = json!(pid);
         object
     };
+
     style.print(text, object)?;
     Ok(if args.ready && !map.is_hosted { CliExitCode::No } else { CliExitCode::Done })
 }

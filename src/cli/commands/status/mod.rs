@@ -1,4 +1,15 @@
-//! `raftmap status`: a table of the status that each node reports.
+//! `raftmap status`: asks each server for its status, and prints the answers side by side.
+//!
+//! The command must be useful when the cluster is not working, so it asks every server directly instead of the leader.
+//! Each address gives one *row*, a [`NodeStatusRow`], whose `answer` is either the node's status or the reason why
+//! there is none.
+//!
+//! 1. Ask the servers in `--servers`, concurrently.
+//! 2. If that list seems out of date, also ask the members that the answers name at other addresses.
+//! 3. With `--ready`, ask each server whether it is ready.
+//! 4. Print the rows as text (`text`), or as JSON by the library's `status` module.
+//!
+//! `--dir` and `--digests` take paths of their own, in `dir` and `digests`.
 
 mod digests;
 mod dir;
@@ -89,21 +100,25 @@ pub(crate) struct StatusArgs {
     cluster: MapArgs,
 }
 
-/// One row for each address of the name.
+/// Resolves the name `server`, and returns a row for each of its addresses. A name that does not resolve gives one row
+/// with the error.
 async fn query_host(server: Address, cluster: ClusterConnectionArgs) -> Vec<NodeStatusRow> {
     let addresses = match resolve_server_address(&server).await {
         Ok(addresses) => addresses,
         Err(why) => return vec![NodeStatusRow::for_unreachable_server(server, why)],
     };
+
     let mut queries = tokio::task::JoinSet::new();
     for address in addresses {
         queries.spawn(query_status_at_address(server.clone(), address, cluster.clone()));
     }
+
     let mut rows = queries.join_all().await;
     rows.sort_by_key(|row| row.address.socket());
     rows
 }
 
+/// Asks the node at `address`, one of the addresses of the name `server`, and returns its row.
 async fn query_status_at_address(
     server: Address,
     address: SocketAddr,
@@ -118,11 +133,13 @@ async fn query_status_at_address(
             };
         }
     };
+
+    // `--cluster-id` pins the cluster that the user means.
     let info = report.cluster_info.clone();
     if let Some((found, pinned)) = info.as_ref().and_then(|info| info.cluster_id).zip(cluster.cluster_id)
         && found != pinned
     {
-        // Discard its leader and members, so that they are not mistaken for those of the pinned cluster.
+        // Discard this server's leader and members, so that they are not mistaken for those of the pinned cluster.
         let why = cluster_id_mismatch_message(&server, Some(found), pinned);
         return NodeStatusRow {
             address: address.into(),
@@ -131,6 +148,7 @@ async fn query_status_at_address(
             ..NodeStatusRow::for_unreachable_server(server, why)
         };
     }
+
     NodeStatusRow::from_report(server, address.into(), report)
 }
 
@@ -139,21 +157,26 @@ pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> CliCommandResul
     if let Some(dir) = &args.cluster.dir {
         return dir::run(&args, dir, style).await;
     }
+
     // Fail early on an unusable identity, instead of reporting every server as unreachable.
     args.cluster.connect()?;
     if args.digests {
         return digests::print_member_digests(&args.cluster).await;
     }
+
     let mut rows = query_server_statuses(args.cluster.servers()?, &args.cluster).await?;
     let moved = moved_member_addresses(&rows);
     rows.extend(query_server_statuses(moved, &args.cluster).await?);
+
     let verdicts = if args.ready { readiness_verdicts(&rows, &args.cluster).await } else { Vec::new() };
     let is_ready = verdicts.iter().all(Option::is_none);
+
     let report = match style {
         OutputStyle::Human => format_status_table(&rows),
         OutputStyle::Json => with_readiness_verdicts(status_json(&rows), &verdicts).to_string(),
     };
     output::print_line(&with_flag_names(&report))?;
+
     for (row, why) in rows.iter().zip(&verdicts).filter(|(row, _)| row.answer.is_ok()) {
         if let Some(why) = why.as_ref() {
             output::print_note(&format!("raftmap: {} is not ready: {why}", row.address));
@@ -162,6 +185,7 @@ pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> CliCommandResul
     for error in rows.iter().filter_map(|row| row.answer.as_ref().err()) {
         output::print_note(&format!("raftmap: {error}"));
     }
+
     if let Some(pinned) =
         args.cluster.cluster_id.filter(|pinned| !servers_by_cluster_id(&rows).contains_key(pinned))
     {
@@ -174,7 +198,8 @@ pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> CliCommandResul
     })
 }
 
-/// For each row, why its server is not ready; `None` if it is.
+/// Asks all servers concurrently whether they are ready. Returns a verdict for each row: the reason why its server is
+/// not ready, or `None` if it is ready.
 async fn readiness_verdicts(rows: &[NodeStatusRow], cluster: &ClusterConnectionArgs) -> Vec<Option<String>> {
     let check = |row: &NodeStatusRow| {
         let options = cluster.options();
@@ -182,6 +207,7 @@ async fn readiness_verdicts(rows: &[NodeStatusRow], cluster: &ClusterConnectionA
         let address = row.address.socket();
         let failed = row.answer.clone().err();
         tokio::spawn(async move {
+            // A server that did not report its status is not asked again.
             let (Some(address), None) = (address, &failed) else { return failed };
             match admin::readiness(address, &options, timeout).await {
                 Ok(verdict) => (!verdict.is_ready()).then(|| verdict.to_string()),
@@ -189,6 +215,8 @@ async fn readiness_verdicts(rows: &[NodeStatusRow], cluster: &ClusterConnectionA
             }
         })
     };
+
+    // Start all checks before waiting for the first.
     let mut verdicts = Vec::new();
     for checked in Vec::from_iter(rows.iter().map(check)) {
         verdicts.push(checked.await.unwrap_or_else(|error| Some(error.to_string())));
@@ -196,6 +224,8 @@ async fn readiness_verdicts(rows: &[NodeStatusRow], cluster: &ClusterConnectionA
     verdicts
 }
 
+/// Adds each verdict to its node in the JSON `object`, and the first objection to the object itself. Without `--ready`,
+/// `verdicts` is empty.
 fn with_readiness_verdicts(mut object: Value, verdicts: &[Option<String>]) -> Value {
     for (at, why) in verdicts.iter().enumerate() {
         add_readiness(&mut object["nodes"][at], why.clone());
@@ -206,12 +236,14 @@ fn with_readiness_verdicts(mut object: Value, verdicts: &[Option<String>]) -> Va
     object
 }
 
+/// Asks all `servers` concurrently, and returns their rows in the order of `servers`.
 async fn query_server_statuses(
     servers: Vec<Address>,
     cluster: &ClusterConnectionArgs,
 ) -> Result<Vec<NodeStatusRow>, CliFailure> {
     let queries =
         Vec::from_iter(servers.into_iter().map(|server| tokio::spawn(query_host(server, cluster.clone()))));
+
     let mut rows = Vec::new();
     for row in queries {
         rows.extend(row.await.map_err(|error| CliFailure::not_done(format!("cannot ask: {error}")))?);
@@ -219,12 +251,16 @@ async fn query_server_statuses(
     Ok(rows)
 }
 
-/// The addresses of members without a row, if an unreachable server is at no member's address, which means `--servers` is stale.
+/// Returns the addresses of the members that have no row, if `--servers` seems out of date.
+///
+/// The list seems out of date if a server that did not answer is at no member's address. Otherwise the user may have
+/// left members out on purpose, and nothing is returned.
 fn moved_member_addresses(rows: &[NodeStatusRow]) -> Vec<Address> {
     let members = newest_members(rows);
     if !rows.iter().any(|row| row.answer.is_err() && row.configured_member_id(members).is_none()) {
         return Vec::new();
     }
+
     let id = |row: &NodeStatusRow| {
         row.answer.as_ref().ok().map(|node| node.id.0).or_else(|| row.configured_member_id(members))
     };
@@ -232,6 +268,7 @@ fn moved_member_addresses(rows: &[NodeStatusRow]) -> Vec<Address> {
     missing.filter_map(|member| member.address.clone()).collect()
 }
 
+/// Returns exit code 4 if no server answered, 1 if the servers belong to different clusters, and otherwise 0.
 fn status_exit_code(rows: &[NodeStatusRow]) -> CliExitCode {
     match responding_nodes(rows).next() {
         None => CliExitCode::NotDone,
@@ -240,7 +277,7 @@ fn status_exit_code(rows: &[NodeStatusRow]) -> CliExitCode {
     }
 }
 
-/// A server's error message, with its address exactly once.
+/// Returns the message of a server's `error`, prefixed with its `address` unless the message already names that.
 fn server_error_text(address: SocketAddr, error: &raftmap::Error) -> String {
     let message = match error {
         raftmap::Error::Unreachable { why, .. } => why.clone(),

@@ -1,29 +1,41 @@
-//! The lines of `raftmap status` that an operator reads before an upgrade becomes final or a CA is dropped.
+//! The lines of `raftmap status` that show how far an upgrade or a CA rotation has come.
+//!
+//! Both end with a step that is hard to undo, and an operator reads these lines before it:
+//!
+//! - The *cluster version* is the set of features that all members have agreed on. It rises by itself once every member
+//!   is up and supports a later version, and members can then no longer be downgraded. A member that prevents the rise
+//!   *holds it back*.
+//! - During a *rotation*, nodes trust both the old and the new certificate authority (CA). The old CA may be dropped
+//!   only when every node has a certificate from the new one.
 
 use raftmap::status::{
     LoadedAuthorities, NodeStatusRow, VersionHolder, newest_members, row_of_member, version_holders,
 };
 
-/// Who keeps the cluster version from rising, unless it is the newest.
+/// Returns the line that says which members hold the cluster version back. Returns `None` if the version is the newest
+/// or unknown.
 pub(super) fn version_holder_line(rows: &[NodeStatusRow]) -> Option<String> {
     let holders = version_holders(rows)?;
     if holders.is_empty() {
-        // The line of version 1 has its own explanation.
+        // At cluster version 1 (`level` 1), the line that shows the version already says when it rises.
         return (newest_members(rows).level > 1).then(|| {
             "no member is known to hold the cluster version back: it rises once all have been up for a minute".into()
         });
     }
+
     let holders = holders.iter().map(|VersionHolder { id, why }| format!("node {id} {why}"));
     Some(format!("the cluster version is held back: {}", Vec::from_iter(holders).join("; ")))
 }
 
-/// The release and the CAs of each node. Nodes that agree share a line, so that a difference stands out.
+/// Returns the lines with the release and the CAs of each node, including members that did not answer. Nodes that agree
+/// share a line, so that a difference stands out.
 pub(super) fn release_and_ca_lines(rows: &[NodeStatusRow]) -> Vec<String> {
     let answered = rows.iter().filter_map(|row| Some((row.answer.as_ref().ok()?.id.0, describe_node(row))));
     let silent = newest_members(rows).members.iter().filter(|member| row_of_member(rows, member).is_none());
     let silent =
         silent.map(|member| (member.id, "release and CAs unknown: not asked, or no answer".to_owned()));
 
+    // Each group is a description with the ids of its nodes. A node that was reached at two addresses is listed once.
     let mut groups: Vec<(Vec<u64>, String)> = Vec::new();
     for (id, description) in answered.chain(silent) {
         match groups.iter_mut().find(|(_, known)| *known == description) {
@@ -32,18 +44,22 @@ pub(super) fn release_and_ca_lines(rows: &[NodeStatusRow]) -> Vec<String> {
             None => groups.push((vec![id], description)),
         }
     }
+
     groups.iter().map(|(ids, description)| format!("{}: {description}", list_nodes(ids))).collect()
 }
 
+/// Formats the release and the CAs of the node in `row`.
 fn describe_node(row: &NodeStatusRow) -> String {
     let authorities = row.authorities().map_or("CAs not reported".into(), describe_authorities);
     format!("release {}; {authorities}", row.software_release())
 }
 
+/// Formats which CA issued a node's certificate, which CAs the node trusts, and which nodes its rotation waits for.
 fn describe_authorities(LoadedAuthorities { issuer, trusted, waits_for, .. }: LoadedAuthorities) -> String {
     let issuer = issuer.map_or("?".into(), |id| id.to_string());
     let trusted = Vec::from_iter(trusted.iter().map(ToString::to_string)).join(" and ");
     let loaded = format!("certificate from CA {issuer}, trusts {trusted}");
+
     if waits_for.is_empty() {
         return loaded;
     }
@@ -53,6 +69,7 @@ fn describe_authorities(LoadedAuthorities { issuer, trusted, waits_for, .. }: Lo
     )
 }
 
+/// Formats node ids as `node 1` or `nodes 1, 2`.
 fn list_nodes(ids: &[u64]) -> String {
     let noun = if ids.len() == 1 { "node" } else { "nodes" };
     format!("{noun} {}", Vec::from_iter(ids.iter().map(u64::to_string)).join(", "))

@@ -1,4 +1,16 @@
 //! The part of `raftmap status` about members whose map is larger than their memory.
+//!
+//! Such a member keeps its map in an LSM tree: the latest changes in memory, and the rest in *tables*, which are sorted
+//! files on disk. Its report, a [`TableStatus`], uses these terms:
+//!
+//! - A *merge* rewrites several tables as one, and frees the bytes of *superseded* (overwritten or deleted) pairs.
+//! - A *cold read* misses the block cache, and goes to the disk.
+//! - The *scrub* reads all tables in the background, to find damage. A damaged table is *repaired* with data from
+//!   another member.
+//! - *Room* is the disk space that is available to tables. It must suffice to merge them all.
+//! - TTLs stay in memory, up to a limit, until *cluster version 5*: the feature level from which tables can hold them.
+//!
+//! This module formats one row for each such member, and warnings about whatever needs an operator's attention.
 
 use raftmap::cluster::{Metrics, TableStatus};
 use raftmap::status::NodeStatusRow;
@@ -6,6 +18,7 @@ use raftmap::status::NodeStatusRow;
 use crate::cli::args::size::format_bytes;
 use crate::cli::terminal::output;
 
+/// The titles of the columns that [`table_status_cells`] fills.
 const TABLE_STATUS_HEADING: [&str; 13] = [
     "id",
     "memory",
@@ -22,7 +35,8 @@ const TABLE_STATUS_HEADING: [&str; 13] = [
     "scrub",
 ];
 
-/// A table with a row for each member that has tables, and a line for whatever needs attention. Nothing if no member has any.
+/// Returns a text table with a row for each member that has tables, followed by the warnings. Returns nothing if no
+/// member has tables.
 pub(super) fn table_status_lines(rows: &[NodeStatusRow]) -> Vec<String> {
     let mut body = Vec::new();
     let mut notes = Vec::new();
@@ -30,18 +44,23 @@ pub(super) fn table_status_lines(rows: &[NodeStatusRow]) -> Vec<String> {
         let metrics = row.metrics();
         let (Ok(node), Some(tables)) = (&row.answer, metrics.tables()) else { continue };
         body.push(table_status_cells(node.id.0, &metrics, &tables));
+
         let is_stalled =
             row.counters.iter().any(|(name, holds)| name.starts_with("node_stalled_by_") && *holds > 0);
         notes.extend(
             table_status_warnings(&tables, is_stalled).map(|what| format!("{}: {what}", row.address)),
         );
     }
+
     let table = (!body.is_empty())
         .then(|| format!("\n{}\n", output::format_text_table(&TABLE_STATUS_HEADING, &body, 1)));
     table.into_iter().chain(notes).collect()
 }
 
-/// A member that `is_stalled` gives its own cause and remedy, and could apply no delete.
+/// Returns the warnings about one member's tables.
+///
+/// `is_stalled` means that the member cannot apply log entries. It then gets no warning about room, because it reports
+/// its own cause and remedy, and could not apply the deletes that the warning advises.
 fn table_status_warnings(tables: &TableStatus, is_stalled: bool) -> impl Iterator<Item = String> {
     let damage = match tables {
         TableStatus { awaits_repair: 1.., damaged: 1.., .. } => {
@@ -53,9 +72,11 @@ fn table_status_warnings(tables: &TableStatus, is_stalled: bool) -> impl Iterato
         }
         _ => None,
     };
+
     let waits = (tables.writes_wait > 0).then(|| "writes wait until its merges have caught up".into());
     let TableStatus { room_bytes, room_needed_bytes, ttl_bytes, ttl_limit_bytes, .. } = *tables;
-    // The write that would pass a bound is refused, so a member at that bound is just below it.
+
+    // Warn well before a bound. The write that would pass a bound is refused, so a member never quite reaches it.
     let room = (!is_stalled && room_bytes > 0 && room_needed_bytes > room_bytes / 5 * 4).then(|| {
         format!(
             "its disk has {} for tables, and needs {} to merge them; without that room on the leader or on a quorum, writes that \
@@ -64,6 +85,7 @@ fn table_status_warnings(tables: &TableStatus, is_stalled: bool) -> impl Iterato
             format_bytes(room_needed_bytes)
         )
     });
+
     let ttls = (ttl_bytes > ttl_limit_bytes / 5 * 4).then(|| {
         format!(
             "TTLs take {} of the {} that its memory has for them, beyond which new ones are refused below cluster version 5",
@@ -71,9 +93,11 @@ fn table_status_warnings(tables: &TableStatus, is_stalled: bool) -> impl Iterato
             format_bytes(ttl_limit_bytes)
         )
     });
+
     damage.into_iter().chain(waits).chain(room).chain(ttls)
 }
 
+/// Returns the cells of the member `id`, in the order of [`TABLE_STATUS_HEADING`].
 fn table_status_cells(id: u64, metrics: &Metrics, tables: &TableStatus) -> Vec<String> {
     let memory = metrics.memory();
     let known = |bytes: Option<u64>| bytes.map_or("?".into(), format_bytes);
@@ -81,6 +105,7 @@ fn table_status_cells(id: u64, metrics: &Metrics, tables: &TableStatus) -> Vec<S
         0 => String::new(),
         count => format!(", {count} running"),
     };
+
     vec![
         id.to_string(),
         format!("{} of {}", known(memory.resident_bytes), known(memory.limit_bytes)),

@@ -1,4 +1,13 @@
-//! The text of `raftmap status`: a row for each server, and the lines below them.
+//! Formats the output of `raftmap status` as text: a table with a row for each server, and below it lines about the
+//! whole cluster.
+//!
+//! The input is one [`NodeStatusRow`] per server. Its `answer` holds the node's Raft state, or the reason why the node
+//! did not answer. Its `about` and `info` hold what the node says of its own start and of its cluster's bootstrap, and
+//! are missing for old releases. The nodes may disagree, so cluster-wide facts are taken from the leader, or else from
+//! the node with the newest configuration.
+//!
+//! The *cluster version* is the set of features that all members have agreed on. At version 1 the membership cannot
+//! change. [`Members::level`] is 1 for that version, 2 for all later ones, and 0 if no node has reported the members.
 
 use raftmap::cluster::BootstrapState;
 use raftmap::status::{
@@ -13,6 +22,7 @@ use crate::cli::commands::member::fault_tolerance_text;
 use crate::cli::commands::quota;
 use crate::cli::terminal::output;
 
+/// The titles of the columns that [`node_status_cells`] fills.
 const NODE_STATUS_HEADING: [&str; 14] = [
     "id",
     "address",
@@ -30,9 +40,11 @@ const NODE_STATUS_HEADING: [&str; 14] = [
     "lag",
 ];
 
+/// Formats the whole output of `raftmap status`.
 pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
     let leader = find_leader(responding_nodes(rows));
     let members = newest_members(rows);
+
     let body: Vec<Vec<String>> = rows
         .iter()
         .map(|row| match &row.answer {
@@ -46,8 +58,10 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
             }
         })
         .collect();
+
     let mut lines = vec![output::format_text_table(&NODE_STATUS_HEADING, &body, 3)];
     lines.extend(tables::table_status_lines(rows));
+
     match members.level {
         0 => {}
         1 => lines.push(format!(
@@ -64,6 +78,7 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
     lines.extend(software::version_holder_line(rows));
     lines.extend(software::release_and_ca_lines(rows));
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
+
     lines.extend(
         map_bytes_and_quota(rows)
             .map(|(used, quota)| quota::quota_usage_text(used, quota, raftmap::status::quota_source(rows))),
@@ -71,6 +86,7 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
     lines.extend(cluster_summary_lines(rows));
     lines
         .extend(raftmap::status::wrong_addresses(rows).iter().map(|wrong| format!("wrong address: {wrong}")));
+
     for NodeStatusRow { address, about, .. } in rows {
         let Some(about) = about else { continue };
         lines.extend(
@@ -84,7 +100,11 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
     lines.join("\n")
 }
 
+/// Explains why the cluster is still at version 1: some nodes support no later protocol, or the version has not had
+/// time to rise.
 pub(super) fn cluster_version_1_explanation(rows: &[NodeStatusRow]) -> String {
+    // The counter `node_speaks` is the highest protocol version that a node supports. Release 0.1.0 reports no
+    // counters.
     let older = rows.iter().filter(|row| row.counters.get("node_speaks").is_none_or(|speaks| *speaks < 2));
     let older: Vec<String> = older.filter_map(|row| Some(row.answer.as_ref().ok()?.id.to_string())).collect();
     match older.is_empty() {
@@ -93,6 +113,7 @@ pub(super) fn cluster_version_1_explanation(rows: &[NodeStatusRow]) -> String {
     }
 }
 
+/// Returns the cells of a server that has answered with `node`, in the order of [`NODE_STATUS_HEADING`].
 fn node_status_cells(
     row: &NodeStatusRow,
     node: &NodeStatus,
@@ -112,6 +133,7 @@ fn node_status_cells(
         .flatten()
         .collect::<Vec<_>>()
         .join(", ");
+
     vec![
         node.id.to_string(),
         row.address.to_string(),
@@ -130,7 +152,8 @@ fn node_status_cells(
     ]
 }
 
-/// The cluster id, and what nodes say about their bootstrap.
+/// Returns the lines with the cluster id, or with each id if the servers disagree, and with what each node says about
+/// its bootstrap.
 fn cluster_summary_lines(rows: &[NodeStatusRow]) -> Vec<String> {
     let clusters = servers_by_cluster_id(rows);
     let mut lines: Vec<String> = match clusters.len() {
@@ -144,14 +167,17 @@ fn cluster_summary_lines(rows: &[NodeStatusRow]) -> Vec<String> {
             std::iter::once(heading).chain(each).collect()
         }
     };
+
     for NodeStatusRow { address, info, about, .. } in rows {
         let Some(info) = info else { continue };
 
-        // A node's own account, which follows below, knows better whether `init` would help: its handshakes may be failing.
+        // The label of a node that awaits `raftmap init` advises running it. Omit the label if the node itself says
+        // what it waits for, which is printed later: its handshakes may be failing, and `init` would not help.
         let has_cause = info.state == BootstrapState::AwaitsInit
             && about.as_ref().is_some_and(|about| about.waits_for.is_some());
         let state = bootstrap_state_labels(info.state).1.filter(|_| !has_cause);
         lines.extend(state.map(|state| format!("{address}: {state}")));
+
         if info.advises_join {
             lines.push(format!(
                 "{address}: start it with --join: its present command line would bootstrap a second cluster if data \
