@@ -126,9 +126,9 @@ impl BackupSource {
 
 /// Takes or verifies a backup, and prints its summary.
 pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> CliCommandResult {
-    let steps = LatestBackupProgress::default();
-    let reporter = steps.progress_callback();
-    let doing = async || steps.to_text("waiting for a member to send a snapshot");
+    let latest_progress = LatestBackupProgress::default();
+    let reporter = latest_progress.progress_callback();
+    let activity = async || latest_progress.to_text("waiting for a member to send a snapshot");
 
     let is_for_stdout = args.writes_backup_to_stdout();
     let cluster = args.cluster;
@@ -140,7 +140,7 @@ pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> CliCommandResul
             let source = BackupSource::of(&cluster).await?;
             let create = source.create_unnamed(&cluster, &dir, reporter);
             let (verified, id) =
-                progress::show_progress_during(create, doing).await.map_err(|error| match error {
+                progress::show_progress_during(create, activity).await.map_err(|error| match error {
                     BackupError::Disk(_) => spool::temp_file_failure(&error),
                     error => to_failure(error),
                 })?;
@@ -151,27 +151,37 @@ pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> CliCommandResul
         }
         (Some(out), _) => {
             let source = BackupSource::of(&cluster).await?;
-            progress::show_progress_during(source.create(&cluster, &out, reporter), doing).await
+            progress::show_progress_during(source.create(&cluster, &out, reporter), activity).await
         }
         (None, Some(file)) => {
             let file = backup_source_path(file);
-            let check = move || backup::check_with_progress(&file, reporter).map(|it| (it, it.cluster_id));
-            steps.run_blocking("checking the backup", check).await
+            let check = move || {
+                backup::check_with_progress(&file, reporter).map(|summary| (summary, summary.cluster_id))
+            };
+            latest_progress.run_blocking("checking the backup", check).await
         }
         (None, None) => return Err(CliFailure::usage("say --out FILE or --check FILE")),
     };
-    let (Backup { index, pairs, bytes, .. }, id) = backup.map_err(to_failure)?;
+    let (summary, cluster_id) = backup.map_err(to_failure)?;
+    print_summary(summary, cluster_id, is_for_stdout, style)
+}
 
-    let id = id.map(|id| id.to_string());
+/// Prints what a backup holds. If the backup itself `is_for_stdout`, the summary goes to stderr.
+fn print_summary(
+    Backup { index, pairs, bytes, .. }: Backup,
+    cluster_id: Option<ClusterUuid>,
+    is_for_stdout: bool,
+    style: OutputStyle,
+) -> CliCommandResult {
+    let id = cluster_id.map(|id| id.to_string());
     let of = id.as_ref().map_or(String::new(), |id| format!("; cluster id {id}"));
     let message =
         || format!("everything up to entry {index}: {pairs} pairs, {}{of}", size::format_bytes(bytes));
     let object = || json!({ "index": index, "pairs": pairs, "bytes": bytes, "cluster_id": id });
 
-    // If stdout carries the backup, the summary goes to stderr.
     match (is_for_stdout, style) {
         (true, OutputStyle::Json) => output::print_note(&object().to_string()),
-        (true, _) => output::print_note(&format!("raftmap: {}", message())),
+        (true, OutputStyle::Human) => output::print_note(&format!("raftmap: {}", message())),
         (false, _) => style.print(message, object)?,
     }
     Ok(CliExitCode::Done)

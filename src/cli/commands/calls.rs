@@ -44,10 +44,11 @@ impl OneShotClient {
 
     /// Tries to close the session, so that short-lived commands do not fill the cluster's table of sessions.
     async fn close(self) {
-        let most = self.time_left().min(SESSION_CLOSE_TIMEOUT);
-        if !most.is_zero() {
+        let timeout = self.time_left().min(SESSION_CLOSE_TIMEOUT);
+        if !timeout.is_zero() {
             // If closing times out, the session expires.
-            let _expires = tokio::time::timeout(most, self.clerk.with_deadline(most).close_session()).await;
+            let _expires =
+                tokio::time::timeout(timeout, self.clerk.with_deadline(timeout).close_session()).await;
         }
     }
 }
@@ -62,9 +63,9 @@ pub(in crate::cli) async fn call_once<T, F>(
 where
     F: Future<Output = raftmap::Result<T>>,
 {
-    let session = OneShotClient::open(cluster, map_use).await?;
-    let result = make(session.clerk.clone()).await;
-    session.close().await;
+    let client = OneShotClient::open(cluster, map_use).await?;
+    let result = make(client.clerk.clone()).await;
+    client.close().await;
     Ok(result?)
 }
 
@@ -283,12 +284,15 @@ pub(crate) struct GetArgs {
 
 /// Parses the value of `--reads`.
 fn parse_read_consistency(text: &str) -> Result<Reads, String> {
-    match (text, text.strip_prefix("within=")) {
-        ("newest", _) => Ok(Reads::Newest),
-        ("own", _) => Ok(Reads::Own),
-        ("any", _) => Ok(Reads::Any),
-        (_, Some(age)) => duration::parse_duration(age).map(Reads::Within),
-        (_, None) => Err("write newest, own, within=1s or any".into()),
+    if let Some(age) = text.strip_prefix("within=") {
+        return duration::parse_duration(age).map(Reads::Within);
+    }
+
+    match text {
+        "newest" => Ok(Reads::Newest),
+        "own" => Ok(Reads::Own),
+        "any" => Ok(Reads::Any),
+        _ => Err("write newest, own, within=1s or any".into()),
     }
 }
 

@@ -273,6 +273,7 @@ fn resolve_fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, Cli
 fn identity_text(shown: &CertificateSummary) -> String {
     let CertificateSummary { name, fingerprint, authorities, signed_by, .. } = shown;
     let signed_by = match (authorities, signed_by) {
+        // A single certificate file comes without trusted CAs.
         (0, _) => String::new(),
         (_, None) => "\nsigned by    none of the authorities in ca.pem".into(),
         (_, Some(place)) => format!("\nsigned by    authority {place} of {authorities} in ca.pem"),

@@ -97,7 +97,7 @@ enum ExportSource {
 /// One item that an [`ExportSource`] yields.
 enum ExportItem {
     /// A pair as a JSON object, and the size of its key and value in bytes, for the progress report.
-    Line(Value, usize),
+    Line { json: Value, bytes: usize },
     /// A pair that lacks the requested prefix. It is not printed, but gives the progress report a chance to run.
     Skipped,
     /// A description of keys that may be missing from the export because of damage.
@@ -106,33 +106,58 @@ enum ExportItem {
 
 impl ExportItem {
     fn of_pair(key: &[u8], value: &[u8], version: u64, ttl: Option<Duration>) -> Self {
-        Self::Line(pairs::pair_to_json(key, value, version, ttl), key.len() + value.len())
+        Self::Line { json: pairs::pair_to_json(key, value, version, ttl), bytes: key.len() + value.len() }
     }
 }
 
 impl From<ExportedItem<'_>> for ExportItem {
     fn from(item: ExportedItem<'_>) -> Self {
-        Self::Lost(match item {
-            ExportedItem::Pair { key, value, version, ttl, .. } => {
-                return Self::of_pair(key, value, version, ttl);
-            }
-            ExportedItem::LostKey(key) => format!("the key \"{}\"", key.escape_ascii()),
-            ExportedItem::LostKeys { from, below: Some(below), .. } => {
-                format!("the keys from \"{}\" to before \"{}\"", from.escape_ascii(), below.escape_ascii())
-            }
-            _ => "any key: a whole table is lost".into(),
-        })
+        match item {
+            ExportedItem::Pair { key, value, version, ttl, .. } => Self::of_pair(key, value, version, ttl),
+            ExportedItem::LostKey(key) => Self::Lost(format!("the key \"{}\"", key.escape_ascii())),
+            ExportedItem::LostKeys { from, below: Some(below), .. } => Self::Lost(format!(
+                "the keys from \"{}\" to before \"{}\"",
+                from.escape_ascii(),
+                below.escape_ascii()
+            )),
+            _ => Self::Lost("any key: a whole table is lost".into()),
+        }
     }
 }
 
 /// Returns whether `--skip-damaged` would export at least one pair from `dir`.
 pub(super) fn has_certain_pair(dir: &Path) -> bool {
+    let Ok(remains) = restore::look_past_damage(dir) else { return false };
+    if remains.other_damage().is_some() {
+        return false;
+    }
+
     // The callback ends the iteration at the first pair, by returning an error.
     let stop_at_pair =
         |item: ExportedItem<'_>| if matches!(item, ExportedItem::Pair { .. }) { Err(()) } else { Ok(()) };
-    restore::look_past_damage(dir).is_ok_and(|remains| {
-        remains.other_damage().is_none() && matches!(remains.for_each(b"", stop_at_pair), Ok(Err(())))
-    })
+    matches!(remains.for_each(b"", stop_at_pair), Ok(Err(())))
+}
+
+/// Returns the failure for a data directory at `path` that cannot be read, with advice on what may still work.
+fn directory_failure(error: RestoreError, path: &Path, skip_damaged: bool) -> CliFailure {
+    match error {
+        RestoreError::Damaged { what, is_in_tables, .. } => {
+            let advice = if is_in_tables && has_certain_pair(path) {
+                "--skip-damaged exports the pairs that are still certain"
+            } else {
+                "no pair in it is certain: use a backup, or another member's directory"
+            };
+            CliFailure::new(CliExitCode::No, what).append_message(advice)
+        }
+        RestoreError::Snapshot(SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })
+            if skip_damaged =>
+        {
+            CliFailure::new(CliExitCode::No, chain(&error)).append_message(
+                "a later entry of the log clears a range, and its outcome is unknown: use a backup",
+            )
+        }
+        error => super::restore::to_failure(error),
+    }
 }
 
 impl ExportSource {
@@ -143,37 +168,23 @@ impl ExportSource {
         skip_damaged: bool,
         progress: impl Fn(library::Progress) + Send + Sync + 'static,
     ) -> Result<Self, CliFailure> {
-        if !OsFs.path_kind(&path).is_ok_and(|kind| kind.is_some_and(|kind| kind.is_directory())) {
+        let is_directory =
+            OsFs.path_kind(&path).is_ok_and(|kind| kind.is_some_and(|kind| kind.is_directory()));
+        if !is_directory {
             return VerifiedBackup::open(&path, progress)
                 .map(|checked| Self::Backup(checked.into(), Duration::ZERO))
                 .map_err(backup::to_failure);
         }
 
         // Give up the directory's lock, so that a slow reader of the export does not keep the node from starting.
-        let source = match skip_damaged {
-            true => restore::look_past_damage_with_progress(&path, progress)
-                .map(|it| Self::DamagedDirectory(it.unlocked().into())),
-            false => restore::look_with_progress(std::slice::from_ref(&path), progress)
-                .map(|it| Self::Directory(it.unlocked().into())),
+        let source = if skip_damaged {
+            restore::look_past_damage_with_progress(&path, progress)
+                .map(|remains| Self::DamagedDirectory(remains.unlocked().into()))
+        } else {
+            restore::look_with_progress(std::slice::from_ref(&path), progress)
+                .map(|found| Self::Directory(found.unlocked().into()))
         };
-
-        let source = source.map_err(|error| match error {
-            RestoreError::Damaged { what, is_in_tables, .. } => {
-                let advice = match is_in_tables && has_certain_pair(&path) {
-                    true => "--skip-damaged exports the pairs that are still certain",
-                    false => "no pair in it is certain: use a backup, or another member's directory",
-                };
-                CliFailure::new(CliExitCode::No, what).append_message(advice)
-            }
-            RestoreError::Snapshot(SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })
-                if skip_damaged =>
-            {
-                CliFailure::new(CliExitCode::No, chain(&error)).append_message(
-                    "a later entry of the log clears a range, and its outcome is unknown: use a backup",
-                )
-            }
-            error => super::restore::to_failure(error),
-        })?;
+        let source = source.map_err(|error| directory_failure(error, &path, skip_damaged))?;
 
         // With damage elsewhere, such as in the log, any pair may be older than the node's.
         match source.damage_outside_tables() {
@@ -195,9 +206,10 @@ impl ExportSource {
         }
 
         let dir = std::env::temp_dir();
-        let steps = LatestBackupProgress::default();
-        let copy = clerk.backup_unnamed(&dir, steps.progress_callback());
-        match progress::show_progress_during(copy, async || steps.to_text("copying the map")).await {
+        let latest_progress = LatestBackupProgress::default();
+        let copy = clerk.backup_unnamed(&dir, latest_progress.progress_callback());
+        match progress::show_progress_during(copy, async || latest_progress.to_text("copying the map")).await
+        {
             Ok(copy) => {
                 let passed = time_since_last_entry(&copy, &clerk).await?;
                 Ok(Self::Backup(copy.into(), passed))
@@ -242,6 +254,7 @@ impl ExportSource {
         prefix: &[u8],
         mut take: impl FnMut(ExportItem) -> Result<(), CliFailure>,
     ) -> Result<(), CliFailure> {
+        // In the result of each `for_each`, the outer error is the source's, and the inner error is that of `take`.
         match self {
             Self::Cluster(clerk) => {
                 let mut rest = Some(Scan::prefix(prefix));
@@ -251,8 +264,8 @@ impl ExportSource {
 
                     // The bytes of the whole page are reported with its first line.
                     let mut bytes = page.pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-                    for line in page_as_json_lines(clerk, &page).await.map_err(failed)? {
-                        take(ExportItem::Line(line, std::mem::take(&mut bytes)))?;
+                    for json in page_as_json_lines(clerk, &page).await.map_err(failed)? {
+                        take(ExportItem::Line { json, bytes: std::mem::take(&mut bytes) })?;
                     }
 
                     rest = scan.next(&page);
@@ -289,12 +302,17 @@ async fn time_since_last_entry(copy: &VerifiedBackup, clerk: &Clerk) -> Result<D
 
     // Find a key with a TTL. The callback ends the iteration by returning that key as an error.
     let first_with_ttl = copy.for_each(|pair, ttl| ttl.map_or(Ok(()), |ttl| Err((pair.key.to_vec(), ttl))));
-    let Err((key, copied)) = first_with_ttl.map_err(backup::to_failure)? else { return Ok(Duration::ZERO) };
+    let Err((key, ttl_in_copy)) = first_with_ttl.map_err(backup::to_failure)? else {
+        return Ok(Duration::ZERO);
+    };
 
     // The key's TTL in the live map shows how far the clock has run on, unless a later entry may have changed that TTL.
     let left = clerk.get_with_ttl([key]).await?.pop().flatten().and_then(|found| found.left);
     let is_unchanged = clerk.read_index().await? == copy.summary().index;
-    Ok(left.filter(|_| is_unchanged).map_or(Duration::ZERO, |left| copied.saturating_sub(left)))
+    match left {
+        Some(left) if is_unchanged => Ok(ttl_in_copy.saturating_sub(left)),
+        _ => Ok(Duration::ZERO),
+    }
 }
 
 /// Returns the JSON lines for the pairs of `page`. A scan returns no TTLs, so this reads the keys a second time, and
@@ -323,11 +341,11 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
     let prefix = args.prefix.unwrap_or_default();
     let source = match args.from {
         Some(from) => {
-            let steps = LatestBackupProgress::default();
-            let reporter = steps.progress_callback();
+            let latest_progress = LatestBackupProgress::default();
+            let reporter = latest_progress.progress_callback();
             let read =
                 move || ExportSource::read(spool::backup_source_path(from), args.skip_damaged, reporter);
-            steps.run_blocking("reading the source", read).await?
+            latest_progress.run_blocking("reading the source", read).await?
         }
         None => {
             let clerk = args.cluster.open(MapUse::Read).await?;
@@ -347,10 +365,10 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
 
     let take = |item| {
         match item {
-            ExportItem::Line(line, length) => {
+            ExportItem::Line { json, bytes: pair_bytes } => {
                 count += 1;
-                bytes += length as u64;
-                list.push(String::new, || line)?;
+                bytes += pair_bytes as u64;
+                list.push(String::new, || json)?;
             }
             ExportItem::Skipped => {}
             ExportItem::Lost(keys) => {
@@ -364,13 +382,17 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
     let exported = source.export(prefix.as_encoded_bytes(), take).await;
 
     // An incomplete export gets no trailer.
-    let incomplete = (losses > 0).then(|| {
-        CliFailure::new(CliExitCode::No, format!("the export has {count} pairs, and is incomplete"))
-            .append_message("import it with --partial, and take the keys named above from a backup")
-    });
-    if let Some(failure) = exported.err().or(incomplete) {
+    if let Err(failure) = exported {
         list.abandon();
         return Err(failure);
+    }
+    if losses > 0 {
+        list.abandon();
+        return Err(CliFailure::new(
+            CliExitCode::No,
+            format!("the export has {count} pairs, and is incomplete"),
+        )
+        .append_message("import it with --partial, and take the keys named above from a backup"));
     }
 
     list.push(String::new, || pairs::export_trailer_json(count, index))?;

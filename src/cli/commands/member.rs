@@ -19,6 +19,13 @@ use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress;
 
+/// How long to wait for a server's metrics. They only decide whether a warning is printed.
+const GAUGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for the list of members from which a progress message is made.
+const PROGRESS_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The silence, in milliseconds, after which a member is shown as unreachable. It spans many heartbeats.
+const UNREACHABLE_AFTER_MS: u64 = 1_000;
+
 const MEMBER_HELP: &str = "\
 Changes require a member's certificate, or a client certificate named `operator` or `operator-*`:
   raftmap cert client --cluster authority --name operator --out operator
@@ -92,24 +99,7 @@ pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCom
         }
         MemberSubcommand::Remove(MemberIdArgs { id, cluster }) => {
             let clerk = cluster.connect()?;
-            let remove = async {
-                let was_member = clerk.members().await?.get(id).is_some();
-                // This gauge names the member that alone keeps the cluster version from rising.
-                let is_holder = read_gauge(&clerk, "raft_version_held_by_now").await == Some(id);
-                let members = clerk.remove_member(id).await.map_err(to_failure)?;
-
-                if is_holder {
-                    output::print_note(&format!(
-                        "raftmap: node {id} was the last member with an earlier release or --max-protocol: the cluster version \
-                         rises, and no member can then be downgraded to that release"
-                    ));
-                }
-
-                Ok::<_, CliFailure>((
-                    if was_member { "is out".into() } else { removed_non_member_message(id, &members) },
-                    members,
-                ))
-            };
+            let remove = remove_member(&clerk, id);
             let (state, members) =
                 progress::show_progress_during(remove, async || member_change_waiting_text(&clerk).await)
                     .await?;
@@ -135,10 +125,28 @@ pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCom
     Ok(CliExitCode::Done)
 }
 
+/// Removes the member `id`. Returns a phrase that describes the node's new state, and the remaining members.
+async fn remove_member(clerk: &Clerk, id: u64) -> Result<(String, Members), CliFailure> {
+    let was_member = clerk.members().await?.get(id).is_some();
+    // This gauge names the member that alone keeps the cluster version from rising.
+    let held_version_back = read_gauge(clerk, "raft_version_held_by_now").await == Some(id);
+
+    let members = clerk.remove_member(id).await.map_err(to_failure)?;
+    if held_version_back {
+        output::print_note(&format!(
+            "raftmap: node {id} was the last member with an earlier release or --max-protocol: the cluster version \
+             rises, and no member can then be downgraded to that release"
+        ));
+    }
+
+    let state = if was_member { "is out".into() } else { removed_non_member_message(id, &members) };
+    Ok((state, members))
+}
+
 /// Returns the gauge `name` from the metrics of the server that answered `clerk` last. Returns `None` if that server
 /// has no such gauge, or does not answer promptly.
 pub(super) async fn read_gauge(clerk: &Clerk, name: &str) -> Option<u64> {
-    clerk.with_deadline(Duration::from_secs(2)).server_metrics().await.ok()?.counters.get(name).copied()
+    clerk.with_deadline(GAUGE_TIMEOUT).server_metrics().await.ok()?.counters.get(name).copied()
 }
 
 /// Describes the result of removing `id`, which was not a member. The cluster still records the id as removed, except
@@ -152,7 +160,7 @@ fn removed_non_member_message(id: u64, members: &Members) -> String {
 
 /// Asks the cluster what its membership change is waiting for, and returns that as a progress message.
 async fn member_change_waiting_text(clerk: &Clerk) -> String {
-    let members = clerk.with_deadline(Duration::from_millis(500)).members().await;
+    let members = clerk.with_deadline(PROGRESS_QUERY_TIMEOUT).members().await;
     format!(
         "waiting for {}",
         members.ok().and_then(|members| members.waits_for).as_deref().unwrap_or("a majority to answer")
@@ -209,9 +217,9 @@ fn replication_lag(members: &Members, member: &MemberStatus) -> Option<u64> {
     Some(leader.matched.saturating_sub(member.matched))
 }
 
-/// Returns whether the leader has heard from `member` within the last second, which spans many heartbeats.
+/// Returns whether the leader has heard from `member` recently.
 fn is_reachable(member: &MemberStatus) -> bool {
-    member.heard_ms.is_some_and(|ms| ms < 1_000)
+    member.heard_ms.is_some_and(|ms| ms < UNREACHABLE_AFTER_MS)
 }
 
 /// Formats the output of `member list`: a row for each member, and below them the state of the cluster.
@@ -258,7 +266,7 @@ fn last_heard_text(ms: u64) -> String {
 }
 
 fn members_json(members: &Members, cluster_id: Option<ClusterUuid>) -> Value {
-    let one = |member: &MemberStatus| {
+    let member_json = |member: &MemberStatus| {
         json!({
             "id": member.id,
             "role": membership_role_name(member),
@@ -280,7 +288,7 @@ fn members_json(members: &Members, cluster_id: Option<ClusterUuid>) -> Value {
         "voters": members.voters(),
         "tolerates": members.tolerates,
         "waits_for": members.waits_for,
-        "members": members.members.iter().map(one).collect::<Vec<_>>(),
+        "members": members.members.iter().map(member_json).collect::<Vec<_>>(),
     })
 }
 

@@ -16,6 +16,13 @@ use crate::cli::args::size::{self, SizeLimit};
 use crate::cli::exit::{CliCommandResult, CliExitCode};
 use crate::cli::terminal::output::{self, OutputStyle};
 
+/// The quota, in bytes, with which an operator freezes the map at its current size.
+const FREEZING_QUOTA: u64 = 1;
+/// The first cluster version whose members all understand a quota. Release 0.2.0 cannot read one.
+const VERSION_WITH_QUOTAS: u64 = 3;
+/// The first cluster version at which a map may outgrow memory.
+const VERSION_WITH_TABLES: u64 = 4;
+
 const QUOTA_HELP: &str = "\
 At the quota, writes that would grow the map are refused; reads, locks, backups, expiry and all other writes continue. By default \
 the quota is up to a third of the smallest voter's disk; beside a member of release 0.3.0 or earlier, it follows the smallest voter's \
@@ -69,19 +76,18 @@ pub(crate) struct QuotaArgs {
 fn parse_quota(text: &str) -> Result<SizeLimit, String> {
     match text {
         "auto" => Ok(SizeLimit(None)),
-        "1" => Ok(SizeLimit(Some(1))),
+        "1" => Ok(SizeLimit(Some(FREEZING_QUOTA))),
         _ => size::parse_size_with_unit::<{ 64 << 10 }>(text).map(|bytes| SizeLimit(Some(bytes))),
     }
 }
 
 /// Sets the quota if one is given, and prints it.
-pub(crate) async fn run(QuotaArgs { set, cluster }: QuotaArgs, style: OutputStyle) -> CliCommandResult {
-    let clerk = cluster.open(if set.is_some() { MapUse::Write } else { MapUse::Read }).await?;
-    if let Some(SizeLimit(bytes)) = set {
+pub(crate) async fn run(args: QuotaArgs, style: OutputStyle) -> CliCommandResult {
+    let QuotaArgs { set: requested, cluster } = args;
+    let clerk = cluster.open(if requested.is_some() { MapUse::Write } else { MapUse::Read }).await?;
+    if let Some(SizeLimit(bytes)) = requested {
         clerk.set_quota(bytes).await.map_err(to_failure)?;
     }
-
-    let has_set = matches!(set, Some(SizeLimit(Some(_))));
     let Quota { used, limit, set, automatic, set_by, .. } = clerk.quota().await?;
 
     style.print(
@@ -92,7 +98,12 @@ pub(crate) async fn run(QuotaArgs { set, cluster }: QuotaArgs, style: OutputStyl
         },
     )?;
 
-    if let Some(bytes) = set.filter(|bytes| has_set && (*bytes <= used || *bytes == 1)) {
+    // Two warnings concern only a size that this very command has set.
+    let has_set = matches!(requested, Some(SizeLimit(Some(_))));
+    if has_set
+        && let Some(bytes) = set
+        && (bytes <= used || bytes == FREEZING_QUOTA)
+    {
         output::print_note(&format!(
             "raftmap: a quota of {} leaves no room, so writes that grow the map are refused from now on; \
              `raftmap quota auto` returns to the default",
@@ -100,17 +111,24 @@ pub(crate) async fn run(QuotaArgs { set, cluster }: QuotaArgs, style: OutputStyl
         ));
     }
 
-    if has_set && read_gauge(&clerk, "raft_cluster_version").await.is_some_and(|version| version < 3) {
+    if has_set
+        && read_gauge(&clerk, "raft_cluster_version")
+            .await
+            .is_some_and(|version| version < VERSION_WITH_QUOTAS)
+    {
         output::print_note(
             "raftmap: the cluster has a quota, so no member can be downgraded to release 0.2.0 any more",
         );
     }
 
     // The set quota is larger than the automatic one, which is what the members are known to have capacity for.
-    if let Some(automatic) = automatic.filter(|automatic| set > Some(*automatic)) {
+    if let (Some(set), Some(automatic)) = (set, automatic)
+        && set > automatic
+    {
         let fits = size::format_bytes(automatic);
-        let allows_tables =
-            read_gauge(&clerk, "raft_cluster_version").await.is_some_and(|version| version >= 4);
+        let allows_tables = read_gauge(&clerk, "raft_cluster_version")
+            .await
+            .is_some_and(|version| version >= VERSION_WITH_TABLES);
         output::print_note(&match allows_tables {
             true => format!(
                 "raftmap: the default quota is {fits}: a map that outgrows a member's memory goes on in tables, and needs three times \

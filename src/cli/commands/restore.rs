@@ -125,13 +125,13 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
         ));
     }
 
-    let steps = LatestBackupProgress::default();
-    let reporter = steps.progress_callback();
+    let latest_progress = LatestBackupProgress::default();
+    let reporter = latest_progress.progress_callback();
     let look = move || {
         restore::look_with_progress(&args.from, reporter)
             .map_err(|error| to_failure_of_sources(error, &args.from))
     };
-    let found = steps.run_blocking("reading the sources", look).await?;
+    let found = latest_progress.run_blocking("reading the sources", look).await?;
 
     let options = NodeOptions::of(NodeConfig::new(args.id, &args.dir, args.listen));
     let options = match args.advertise {
@@ -140,16 +140,7 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
     };
 
     if !args.accept_lost_writes {
-        if style == OutputStyle::Human {
-            style.print(|| restore_dry_run_text(&found), || Value::Null)?;
-        }
-        let failure = match found.check(&options) {
-            Ok(()) => CliFailure::usage(format!(
-                "{LOST_WRITES_WARNING}: say --accept-lost-writes to restore the rest"
-            )),
-            Err(error) => to_failure(error),
-        };
-        return Err(failure.with_details(restore_json_fields(&found, &unlisted)));
+        return dry_run(&found, &options, &unlisted, style);
     }
 
     // The restore consumes `found`, so take what the report needs from it first.
@@ -157,9 +148,9 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
     let losses = data_loss_warnings(&found);
     let owner = ChownTargetUser::of(&args.dir);
 
-    let doing = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
-    let restored = steps
-        .run_blocking(&doing, move || found.restore(&options, AcceptLostWrites))
+    let activity = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
+    let restored = latest_progress
+        .run_blocking(&activity, move || found.restore(&options, AcceptLostWrites))
         .await
         .map_err(to_failure)?;
     if let Some(owner) = owner.as_ref() {
@@ -189,6 +180,28 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
     }
     style.print(message, || fields.into())?;
     Ok(CliExitCode::Done)
+}
+
+/// Reports what would be restored. Always fails: with the reason why the restore would be refused, or else with the
+/// request for `--accept-lost-writes`.
+fn dry_run(
+    found: &Found,
+    options: &NodeOptions,
+    unlisted: &[PathBuf],
+    style: OutputStyle,
+) -> CliCommandResult {
+    // With `--json`, the report is part of the error object.
+    if style == OutputStyle::Human {
+        style.print(|| restore_dry_run_text(found), || Value::Null)?;
+    }
+
+    let failure = match found.check(options) {
+        Ok(()) => {
+            CliFailure::usage(format!("{LOST_WRITES_WARNING}: say --accept-lost-writes to restore the rest"))
+        }
+        Err(error) => to_failure(error),
+    };
+    Err(failure.with_details(restore_json_fields(found, unlisted)))
 }
 
 /// Gives the files that root has restored to `owner`, since a service that runs as that user could not open them
@@ -238,17 +251,20 @@ fn restore_source_text(Source { path, index, term, damage, ignored, .. }: &Sourc
 /// Returns warnings about log entries that are known to exist but cannot be restored: after a gap, or in a source that
 /// reaches further than the result.
 fn restore_warnings(found: &Found) -> Vec<String> {
-    let missing =
-        |entry| format!("entry {entry} is not intact in any source: it and all later entries are lost");
-    let below = |Source { path, index, .. }: &Source| {
-        format!(
+    let mut warnings = Vec::new();
+    if let Some(entry) = found.missing() {
+        warnings
+            .push(format!("entry {entry} is not intact in any source: it and all later entries are lost"));
+    }
+
+    for Source { path, index, .. } in found.ends_below() {
+        warnings.push(format!(
             "the result ends at entry {}, below entry {index} of {}: keep that source, it may hold acknowledged writes",
             found.index(),
             path.display()
-        )
-    };
-
-    found.missing().map(missing).into_iter().chain(found.ends_below().into_iter().map(below)).collect()
+        ));
+    }
+    warnings
 }
 
 /// Returns the JSON fields that a dry run and a restore have in common. `unlisted` holds the quarantine folders that

@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
-use raftmap::Keys;
+use raftmap::{Clerk, Keys, Page};
 
 use super::export;
 use crate::cli::args::map::{MapArgs, MapUse};
@@ -71,17 +71,7 @@ impl ScanArgs {
 
         let more = loop {
             scan.limit = u32::try_from(left).unwrap_or(SCAN_PAGE_PAIRS).min(SCAN_PAGE_PAIRS);
-            let read = async {
-                let page = clerk.scan(scan.clone()).await?;
-                // JSON lines can be given to `import`, so they include the TTLs, as those of `export` do.
-                let lines = if self.json_lines {
-                    Some(export::page_as_json_lines(&clerk, &page).await?)
-                } else {
-                    None
-                };
-                Ok((page, lines))
-            };
-            let (page, lines) = match read.await {
+            let (page, lines) = match read_page(&clerk, &scan, self.json_lines).await {
                 Ok(read) => read,
                 Err(error) => {
                     list.abandon();
@@ -99,7 +89,9 @@ impl ScanArgs {
             }
             list.flush()?;
 
-            scan.after = page.pairs.last().map(|pair| pair.key.clone()).or(scan.after);
+            if let Some(last) = page.pairs.last() {
+                scan.after = Some(last.key.clone());
+            }
             if !page.more || left == 0 {
                 break page.more;
             }
@@ -111,6 +103,22 @@ impl ScanArgs {
         }
         Ok(CliExitCode::Done)
     }
+}
+
+/// Reads the next page of `scan`. With `as_json_lines`, also returns the page's lines in the format of `export`, which
+/// includes the TTLs, so that `import` can take them.
+async fn read_page(
+    clerk: &Clerk,
+    scan: &raftmap::Scan,
+    as_json_lines: bool,
+) -> raftmap::Result<(Page, Option<Vec<serde_json::Value>>)> {
+    let page = clerk.scan(scan.clone()).await?;
+    if !as_json_lines {
+        return Ok((page, None));
+    }
+
+    let lines = export::page_as_json_lines(clerk, &page).await?;
+    Ok((page, Some(lines)))
 }
 
 /// Returns the failure of a scan that stopped part way. Its message names `after`, the last key that was read, so that

@@ -106,18 +106,20 @@ impl TransactArgs {
             }
             Err(aborted) => {
                 let line = step_lines.get(aborted.step).copied().unwrap_or_default();
-                let failure = CliFailure::not_done(format!(
-                    "nothing was changed, line {line} cannot be done: {}",
-                    aborted.why
-                ));
-                Err(if aborted.why == AbortReason::TooMany {
-                    failure.append_message("raftmap delete --prefix does that")
-                } else {
-                    failure
-                })
+                Err(abort_failure(line, aborted.why))
             }
         }
     }
+}
+
+/// Returns the failure for a transaction that was aborted by the step in `line`.
+fn abort_failure(line: usize, why: AbortReason) -> CliFailure {
+    let failure = CliFailure::not_done(format!("nothing was changed, line {line} cannot be done: {why}"));
+    // A `clear` has matched more keys than one transaction may delete.
+    if why == AbortReason::TooMany {
+        return failure.append_message("raftmap delete --prefix does that");
+    }
+    failure
 }
 
 /// Returns `transaction` with the condition or step of one line added.

@@ -18,14 +18,14 @@ impl LatencyHistogram {
         let mut rest = sorted;
 
         while !rest.is_empty() {
-            let (here, above) = rest.split_at(rest.partition_point(|time| u64::from(*time) < below));
+            let calls = rest.partition_point(|time| u64::from(*time) < below);
             // Empty buckets are left out only before the first occupied one.
-            if !(here.is_empty() && buckets.is_empty()) {
-                buckets.push((below, here.len() as u64));
+            if calls > 0 || !buckets.is_empty() {
+                buckets.push((below, calls as u64));
             }
 
             below *= 2;
-            rest = above;
+            rest = &rest[calls..];
         }
 
         Self(buckets)
@@ -33,9 +33,9 @@ impl LatencyHistogram {
 
     /// Draws the histogram as one line per bucket. Each line starts with a newline.
     pub(super) fn to_text(&self) -> String {
-        let most = self.0.iter().map(|(_, calls)| *calls).max().unwrap_or(0).max(1);
+        let fullest = self.0.iter().map(|(_, calls)| *calls).max().unwrap_or(0).max(1);
         let line = |(below, calls): &(u64, u64)| {
-            let bar = "#".repeat((calls * HISTOGRAM_BAR_WIDTH_MAX).div_ceil(most) as usize);
+            let bar = "#".repeat((calls * HISTOGRAM_BAR_WIDTH_MAX).div_ceil(fullest) as usize);
             format!("\n  below {below:>8} us {calls:>9}  {bar}")
         };
         self.0.iter().map(line).collect()

@@ -45,9 +45,10 @@ impl BenchKeyChooser {
     pub(super) fn next(&self, random: &mut SplitMix64) -> Option<u64> {
         match self {
             Self::Uniform { count } => Some(random.scaled_below(*count)),
-            Self::Zipfian(number) => Some(number(random.draw())),
+            Self::Zipfian(sampler) => Some(sampler(random.draw())),
             Self::Sequential { count, next } => {
-                Some(next.fetch_add(1, Ordering::Relaxed)).filter(|number| number < count)
+                let number = next.fetch_add(1, Ordering::Relaxed);
+                (number < *count).then_some(number)
             }
         }
     }

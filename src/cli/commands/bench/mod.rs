@@ -47,6 +47,8 @@ const BENCH_WARM_UP_DEFAULT: Duration = Duration::from_secs(1);
 const BENCH_WARM_UP_MAX: Duration = Duration::from_secs(86_400);
 /// Backoff after an error, so that a tight retry loop does not inflate the error count.
 const ERROR_BACKOFF: Duration = Duration::from_millis(10);
+/// How long to wait for a session to close. A session that is not closed expires.
+const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The TTL of the keys that `--op put-for` writes. It is so long that no key expires during a usual run.
 const BENCH_PUT_FOR_OPERATION_TTL: Duration = Duration::from_secs(3_600);
 
@@ -151,7 +153,10 @@ pub(crate) struct BenchArgs {
 
 fn parse_warm_up(text: &str) -> Result<Duration, String> {
     let warm_up = duration::parse_duration(text)?;
-    (warm_up <= BENCH_WARM_UP_MAX).then_some(warm_up).ok_or_else(|| format!("`{text}` is longer than a day"))
+    if warm_up > BENCH_WARM_UP_MAX {
+        return Err(format!("`{text}` is longer than a day"));
+    }
+    Ok(warm_up)
 }
 
 /// Runs the benchmark and prints its summary.
@@ -163,7 +168,7 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
     let clerks = connect(&args, &target)?;
     wait_for_leader(&clerks).await?;
 
-    let works = BenchClientWorkload::for_each_client(
+    let workloads = BenchClientWorkload::for_each_client(
         args.op,
         args.clients,
         &clerks,
@@ -172,32 +177,15 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
     .await?;
 
     // Sample the nodes' counters before and after the load, to learn where the leader spends its time.
-    let before = target.counter_sums().await;
+    let counters_before = target.counter_sums().await;
+    let key_chooser = BenchKeyChooser::new(args.order, args.keys);
 
     // A sequential run takes each key only once, so a warm-up would leave some keys unmeasured.
-    let numbers = BenchKeyChooser::new(args.order, args.keys);
-    let usual = if args.order == BenchKeyOrder::Sequential { Duration::ZERO } else { BENCH_WARM_UP_DEFAULT };
-    let begin = Instant::now() + args.warm_up.unwrap_or(usual);
+    let default_warm_up =
+        if args.order == BenchKeyOrder::Sequential { Duration::ZERO } else { BENCH_WARM_UP_DEFAULT };
+    let begin = Instant::now() + args.warm_up.unwrap_or(default_warm_up);
     let end = begin + Duration::from_secs(args.seconds);
-
-    let values = BenchValues::new(args.value_bytes as usize, random_stream(args.seed, u64::MAX));
-    let mut tasks = Vec::new();
-    for ((number, clerk), work) in (0..).zip(clerks.iter().cycle()).zip(works) {
-        let clerk = clerk.clone();
-        let values = values.clone();
-        let random = random_stream(args.seed, number);
-        let keys = args.keys;
-        let numbers = numbers.clone();
-        let read_ratio = args.read_ratio;
-        let client = BenchClient { clerk, work, keys, numbers, read_ratio, values, random };
-        tasks.push(tokio::spawn(client.run(begin, end)));
-    }
-
-    let mut measurements = BenchMeasurements::default();
-    for task in tasks {
-        measurements
-            .add(task.await.map_err(|error| CliFailure::not_done(format!("a client ended early: {error}")))?);
-    }
+    let mut measurements = run_clients(&args, &clerks, workloads, key_chooser, begin, end).await?;
 
     // The measurement ends at `end`, or earlier if a sequential run has used every key. But if a stall let no operation
     // end in time, it lasts until the operations that were under way have ended.
@@ -209,7 +197,7 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
     }
     let measured = measured_until.saturating_duration_since(begin);
 
-    let stages = StageLatencies::between(&before, &target.counter_sums().await);
+    let stages = StageLatencies::between(&counters_before, &target.counter_sums().await);
     close_sessions(clerks).await;
     target.shut_down().await?;
 
@@ -219,6 +207,39 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
         output::print_note(&format!("raftmap: {error}"));
     }
     Ok(if summary.too_many_errors() { CliExitCode::NotDone } else { CliExitCode::Done })
+}
+
+/// Runs a client for each workload until `end`, and returns their merged records of the time from `begin` on.
+async fn run_clients(
+    args: &BenchArgs,
+    clerks: &[Clerk],
+    workloads: Vec<BenchClientWorkload>,
+    key_chooser: BenchKeyChooser,
+    begin: Instant,
+    end: Instant,
+) -> Result<BenchMeasurements, CliFailure> {
+    let values = BenchValues::new(args.value_bytes as usize, random_stream(args.seed, u64::MAX));
+    let mut tasks = Vec::new();
+    for ((number, clerk), workload) in (0..).zip(clerks.iter().cycle()).zip(workloads) {
+        let client = BenchClient {
+            clerk: clerk.clone(),
+            workload,
+            key_count: args.keys,
+            key_chooser: key_chooser.clone(),
+            read_ratio: args.read_ratio,
+            values: values.clone(),
+            random: random_stream(args.seed, number),
+        };
+        tasks.push(tokio::spawn(client.run(begin, end)));
+    }
+
+    let mut measurements = BenchMeasurements::default();
+    for task in tasks {
+        let of_client =
+            task.await.map_err(|error| CliFailure::not_done(format!("a client ended early: {error}")))?;
+        measurements.add(of_client);
+    }
+    Ok(measurements)
 }
 
 /// Creates the clerks that the clients share, at most one for each client.
@@ -247,7 +268,7 @@ async fn close_sessions(clerks: Vec<Clerk>) {
     let closing: Vec<_> = clerks
         .into_iter()
         .map(|clerk| {
-            tokio::spawn(async move { clerk.with_deadline(Duration::from_millis(500)).close_session().await })
+            tokio::spawn(async move { clerk.with_deadline(SESSION_CLOSE_TIMEOUT).close_session().await })
         })
         .collect();
 
@@ -261,11 +282,11 @@ async fn close_sessions(clerks: Vec<Clerk>) {
 struct BenchClient {
     clerk: Clerk,
     /// The operation that this client repeats.
-    work: BenchClientWorkload,
+    workload: BenchClientWorkload,
     /// The number of distinct keys.
-    keys: u64,
+    key_count: u64,
     /// Chooses the key of each operation.
-    numbers: BenchKeyChooser,
+    key_chooser: BenchKeyChooser,
     /// The percentage of operations that are replaced by a read.
     read_ratio: u8,
     values: BenchValues,
@@ -290,9 +311,10 @@ impl BenchClient {
     async fn run(mut self, begin: Instant, end: Instant) -> BenchMeasurements {
         let mut measurements = BenchMeasurements::default();
         let mut key = Vec::with_capacity(16);
+        // The number of a key whose operation has failed, and is to be repeated.
         let mut repeated = None;
 
-        while let Some(number) = repeated.take().or_else(|| self.numbers.next(&mut self.random)) {
+        while let Some(number) = repeated.take().or_else(|| self.key_chooser.next(&mut self.random)) {
             format_key(&mut key, number);
             let started = Instant::now();
             // A client that was not scheduled during the whole measurement still makes one call.
@@ -310,7 +332,7 @@ impl BenchClient {
                     if ended >= begin {
                         measurements.record_error(error);
                     }
-                    repeated = self.numbers.retries_same_key().then_some(number);
+                    repeated = self.key_chooser.retries_same_key().then_some(number);
                     tokio::time::sleep(ERROR_BACKOFF).await;
                 }
             }
@@ -321,22 +343,22 @@ impl BenchClient {
     /// Performs one operation on `key`: a read with the probability of `--read-ratio`, and otherwise the client's
     /// workload.
     async fn perform_operation(&mut self, key: &[u8]) -> Result<(), Error> {
-        let reads = self.read_ratio > 0 && self.random.scaled_below(100) < u64::from(self.read_ratio);
+        let is_read = self.read_ratio > 0 && self.random.scaled_below(100) < u64::from(self.read_ratio);
         let value = self.values.draw(&mut self.random);
 
-        match &mut self.work {
-            _ if reads => self.clerk.get(key).await.map(drop),
+        match &mut self.workload {
+            _ if is_read => self.clerk.get(key).await.map(drop),
             BenchClientWorkload::Put => self.clerk.put(key, value).await.map(drop),
             BenchClientWorkload::PutFor => {
                 self.clerk.put_for(key, value, BENCH_PUT_FOR_OPERATION_TTL).await.map(drop)
             }
             BenchClientWorkload::Append => self.clerk.append(key, value).await.map(drop),
             BenchClientWorkload::Get => self.clerk.get(key).await.map(drop),
-            BenchClientWorkload::Add(numbers) => numbers.add(key, 1).await.map(drop),
-            BenchClientWorkload::Transfer(numbers) => {
+            BenchClientWorkload::Add(counters) => counters.add(key, 1).await.map(drop),
+            BenchClientWorkload::Transfer(counters) => {
                 let mut other = Vec::new();
-                format_key(&mut other, self.random.scaled_below(self.keys));
-                Box::pin(recipes::transfer_between_accounts(numbers, [key, &other])).await
+                format_key(&mut other, self.random.scaled_below(self.key_count));
+                Box::pin(recipes::transfer_between_accounts(counters, [key, &other])).await
             }
             BenchClientWorkload::Follow(own, watch) => {
                 Box::pin(recipes::put_and_await_event(own, watch, key, value)).await

@@ -41,9 +41,9 @@ impl BenchClientWorkload {
         clerks: &[Clerk],
         watcher: &Clerk,
     ) -> Result<Vec<Self>, CliFailure> {
-        let mut works = Vec::new();
+        let mut workloads = Vec::new();
         for (number, clerk) in (0..clients).zip(clerks.iter().cycle()) {
-            works.push(match op {
+            workloads.push(match op {
                 BenchOperation::Put => Self::Put,
                 BenchOperation::PutFor => Self::PutFor,
                 BenchOperation::Append => Self::Append,
@@ -54,43 +54,54 @@ impl BenchClientWorkload {
                     Self::Lock(clerk.within("bench/locks/").lease(LEASE_TTL_AND_WATCH_TIMEOUT).await?)
                 }
                 BenchOperation::Follow => {
-                    let own = format!("bench/watched/{number:06}/");
-                    Self::Follow(clerk.within(&own), watcher.watch(Keys::prefix(&own), None).await?.into())
+                    let prefix = format!("bench/watched/{number:06}/");
+                    Self::Follow(
+                        clerk.within(&prefix),
+                        watcher.watch(Keys::prefix(&prefix), None).await?.into(),
+                    )
                 }
             });
         }
-        Ok(works)
+        Ok(workloads)
     }
 }
 
 /// Moves 1 from the first counter in `keys` to the second, in one transaction. A key that is absent or holds no number
 /// counts as 0.
-pub(super) async fn transfer_between_accounts(numbers: &Clerk, keys: [&[u8]; 2]) -> Result<(), Error> {
-    let number = |found: Versioned| str::from_utf8(&found.value).ok()?.parse::<i64>().ok();
-
-    let moved = numbers.transact(|t| async move {
+pub(super) async fn transfer_between_accounts(counters: &Clerk, keys: [&[u8]; 2]) -> Result<(), Error> {
+    let transfer = counters.transact(|transaction| async move {
         // Both keys are drawn at random. If they are equal, nothing is moved.
         let amount = i64::from(keys[0] != keys[1]);
-        for ((key, found), by) in keys.iter().zip(t.get_many(keys).await?).zip([-amount, amount]) {
-            t.put(key, found.and_then(number).unwrap_or(0).saturating_add(by).to_string());
+        let values = transaction.get_many(keys).await?;
+
+        for ((key, found), change) in keys.iter().zip(values).zip([-amount, amount]) {
+            let balance = found.and_then(parse_counter).unwrap_or(0);
+            transaction.put(key, balance.saturating_add(change).to_string());
         }
         Ok(())
     });
-    moved.await
+    transfer.await
+}
+
+/// Returns the decimal number that a value holds, if it holds one.
+fn parse_counter(found: Versioned) -> Option<i64> {
+    str::from_utf8(&found.value).ok()?.parse().ok()
 }
 
 /// Puts a key, and waits until `watch` has reported that write.
 pub(super) async fn put_and_await_event(
-    own: &Clerk,
+    confined: &Clerk,
     watch: &mut Watch,
     key: &[u8],
     value: &[u8],
 ) -> Result<(), Error> {
-    let version = own.put(key, value).await?;
+    let version = confined.put(key, value).await?;
 
     loop {
-        let next = tokio::time::timeout(LEASE_TTL_AND_WATCH_TIMEOUT, watch.next()).await;
-        match next.map_err(|_| Error::NoAnswer { deadline: LEASE_TTL_AND_WATCH_TIMEOUT })?? {
+        let Ok(event) = tokio::time::timeout(LEASE_TTL_AND_WATCH_TIMEOUT, watch.next()).await else {
+            return Err(Error::NoAnswer { deadline: LEASE_TTL_AND_WATCH_TIMEOUT });
+        };
+        match event? {
             // These changes are from an earlier write.
             Event::Changes { index, .. } if index < version => {}
             Event::Changes { .. } => return Ok(()),

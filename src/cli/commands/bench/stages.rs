@@ -46,11 +46,13 @@ impl StageLatencies {
     /// Computes the means between two samples. Returns `None` if nothing was written, or if the nodes run an old
     /// release without these counters.
     pub(super) fn between(before: &NodeCounterSums, after: &NodeCounterSums) -> Option<Self> {
-        let mean = |(stage, time, count): &(&'static str, &str, &str)| {
-            let calls = after.increase_since(before, count);
-            Some((*stage, after.increase_since(before, time).checked_div(calls)?))
-        };
-        LATENCY_STAGE_COUNTERS.iter().map(mean).collect::<Option<_>>().map(Self)
+        let mut means = Vec::new();
+        for (stage, time_counter, request_counter) in LATENCY_STAGE_COUNTERS {
+            let requests = after.increase_since(before, request_counter);
+            let microseconds = after.increase_since(before, time_counter);
+            means.push((stage, microseconds.checked_div(requests)?));
+        }
+        Some(Self(means))
     }
 
     /// Formats the stages as one line, which starts with a newline.

@@ -42,8 +42,8 @@ impl BenchCluster {
 
         // Move the leader to the front. The nodes are ordered by their ids, which begin at 1.
         let leader = nodes.first().and_then(Node::leader);
-        let at = leader.and_then(|id| usize::try_from(id).ok()).unwrap_or(1).saturating_sub(1);
-        nodes.rotate_left(at.min(usize::from(members) - 1));
+        let leader_position = leader.and_then(|id| usize::try_from(id).ok()).unwrap_or(1).saturating_sub(1);
+        nodes.rotate_left(leader_position.min(usize::from(members) - 1));
         Ok(Self::Embedded(nodes, directory))
     }
 

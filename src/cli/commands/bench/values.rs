@@ -32,6 +32,7 @@ impl BenchValues {
 
     /// Returns a random value.
     pub(super) fn draw(&self, random: &mut SplitMix64) -> &[u8] {
-        &self.text[random.scaled_below(VALUE_COUNT as u64) as usize..][..self.value_bytes]
+        let offset = random.scaled_below(VALUE_COUNT as u64) as usize;
+        &self.text[offset..offset + self.value_bytes]
     }
 }

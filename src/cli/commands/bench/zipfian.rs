@@ -15,18 +15,18 @@ const ZETA_TERMS_SUMMED: u64 = 10_000;
 
 /// Returns a function that turns a random word into a key number below `count`.
 pub(super) fn scrambled_zipfian_sampler(count: u64) -> impl Fn(u64) -> u64 + Send + Sync {
-    let all = zipfian_zeta(count);
-    let two = zipfian_zeta(2);
-    let eta = (1.0 - (2.0 / count as f64).powf(1.0 - ZIPFIAN_THETA)) / (1.0 - two / all);
+    let total_weight = zipfian_zeta(count);
+    let top_two_weight = zipfian_zeta(2);
+    let eta = (1.0 - (2.0 / count as f64).powf(1.0 - ZIPFIAN_THETA)) / (1.0 - top_two_weight / total_weight);
 
     move |random| {
         // The top 53 bits, as many as an `f64` holds exactly, give a uniform number from 0 to 1.
         let uniform = (random >> 11) as f64 / (1_u64 << 53) as f64;
 
         // The two most popular ranks get their exact probabilities. The others follow from an approximation.
-        let rank = match uniform * all {
+        let rank = match uniform * total_weight {
             ..1.0 => 0,
-            share if share < two => 1,
+            weight if weight < top_two_weight => 1,
             _ => (count as f64 * (eta * uniform - eta + 1.0).powf(1.0 / (1.0 - ZIPFIAN_THETA))) as u64,
         };
 

@@ -11,15 +11,20 @@ use tokio::task::JoinSet;
 
 use super::{ImportBatch, ImportCounts};
 
+/// The earliest pair of a batch whose write failed.
+pub(super) struct BatchFailure {
+    /// The pair's line in the file.
+    pub(super) line: usize,
+    pub(super) error: raftmap::Error,
+}
+
 /// Writes the pairs of `batch`, and adds the outcomes to `done`. With `if_absent`, existing keys keep their values.
-///
-/// On failure, returns the first line whose pair may be missing, and its error.
 pub(super) async fn put_batch(
     clerk: &Clerk,
     batch: ImportBatch,
     if_absent: bool,
     done: &mut ImportCounts,
-) -> Result<(), (usize, raftmap::Error)> {
+) -> Result<(), BatchFailure> {
     let (mut plain, others): (Vec<ImportedPair>, Vec<ImportedPair>) =
         batch.into_values().partition(|pair| pair.ttl.is_none() && !if_absent);
     plain.sort_unstable_by_key(|pair| pair.line);
@@ -30,12 +35,16 @@ pub(super) async fn put_batch(
         puts.spawn(async move { (pair.line, put_imported_pair(&clerk, &pair, if_absent).await) });
     }
 
-    let mut failed: Option<(usize, raftmap::Error)> = None;
+    let mut failed: Option<BatchFailure> = None;
     match clerk.put_many(plain.iter().map(|pair| (&pair.key, &pair.value))).await {
         Ok(versions) => done.put += versions.len() as u64,
         Err(PutManyError { results, .. }) => {
             done.put += results.iter().flatten().count() as u64;
-            failed = plain.iter().zip(results).find_map(|(pair, result)| Some((pair.line, result.err()?)));
+            // The results are in the order of `plain`, which is sorted by line.
+            failed = plain.iter().zip(results).find_map(|(pair, result)| {
+                let error = result.err()?;
+                Some(BatchFailure { line: pair.line, error })
+            });
         }
     }
 
@@ -44,8 +53,8 @@ pub(super) async fn put_batch(
         match ended {
             Ok((_, Ok(true))) => done.put += 1,
             Ok((_, Ok(false))) => done.kept += 1,
-            Ok((line, Err(error))) if failed.as_ref().is_none_or(|(first, _)| line < *first) => {
-                failed = Some((line, error));
+            Ok((line, Err(error))) if failed.as_ref().is_none_or(|earliest| line < earliest.line) => {
+                failed = Some(BatchFailure { line, error });
             }
             Ok((_, Err(_))) => {}
             Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
@@ -72,8 +81,10 @@ async fn put_imported_pair(
     if_absent: bool,
 ) -> raftmap::Result<bool> {
     if let Some(ttl) = ttl {
-        let condition = if_absent.then(|| Condition::absent(key));
-        let put = condition.into_iter().fold(Transaction::new().put_for(key, value, *ttl), Transaction::when);
+        let mut put = Transaction::new().put_for(key, value, *ttl);
+        if if_absent {
+            put = put.when(Condition::absent(key));
+        }
         return Ok(matches!(clerk.commit(put).await?, Transacted::Done { .. }));
     }
 

@@ -188,34 +188,48 @@ impl CsvDialect {
     /// Returns the dialect in which `line` is a header, or `None` unless `delimiter` splits it into cells with both
     /// `names`.
     fn of_header(line: &str, delimiter: u8, names: &[String; 2]) -> Option<Self> {
-        let cells = |is_padded| {
-            Some(CsvRowReader::new(line.as_bytes(), delimiter, is_padded).next_row().ok()??.cells)
+        let split = |skips_spaces| {
+            let row = CsvRowReader::new(line.as_bytes(), delimiter, skips_spaces).next_row();
+            row.ok().flatten().map(|row| row.cells)
         };
-        let unpadded = cells(delimiter != b' ').filter(|cells| is_header(cells, names))?;
 
-        // Read the line again with its leading spaces. If that fails, a space stands before a quote, which is padding
-        // too.
-        let starts_with_space =
-            |cell: &CsvCell| !cell.is_quoted && !cell.is_blank() && cell.text.starts_with(' ');
-        let is_padded = cells(false).is_none_or(|cells| cells.iter().any(starts_with_space));
-        Some(Self { delimiter, is_padded, is_aligned: is_padded || unpadded.iter().any(ends_with_blank) })
+        let unpadded = split(delimiter != b' ')?;
+        if !is_header(&unpadded, names) {
+            return None;
+        }
+
+        // Read the line again, with its leading spaces.
+        let is_padded = match split(false) {
+            Some(cells) => cells.iter().any(starts_with_space),
+            // The reader refuses a space before a quote, which is padding too.
+            None => true,
+        };
+        let is_aligned = is_padded || unpadded.iter().any(ends_with_blank);
+        Some(Self { delimiter, is_padded, is_aligned })
     }
 }
 
 /// Returns whether `cells` include both `names`.
 fn is_header(cells: &[CsvCell], names: &[String; 2]) -> bool {
-    // Normalizing copies the text, so first rule out the cells that are too long to be a name.
-    let has = |wanted: &String| {
-        cells.iter().any(|cell| {
-            cell.text.trim().len() < 4 * wanted.len() + 8 && normalize_column_name(&cell.text) == *wanted
-        })
-    };
-    names.iter().all(has)
+    names.iter().all(|name| cells.iter().any(|cell| has_name(cell, name)))
+}
+
+/// Returns whether `cell` holds the normalized column name `name`.
+fn has_name(cell: &CsvCell, name: &str) -> bool {
+    // Normalizing copies the text, so first rule out a cell that is far too long. It shortens a name only a little: by
+    // a byte order mark and quotes, and by letters that take fewer bytes in lower case.
+    let length_max = 4 * name.len() + 8;
+    cell.text.trim().len() < length_max && normalize_column_name(&cell.text) == name
 }
 
 /// Returns whether `cell` may be part of the line below the header of a Markdown table, as `|---|:-:|`.
 fn is_markdown_rule(cell: &CsvCell) -> bool {
     !cell.is_quoted && cell.text.chars().all(|char| " :-".contains(char))
+}
+
+/// Returns whether `cell` is unquoted, and has a space before its content.
+fn starts_with_space(cell: &CsvCell) -> bool {
+    !cell.is_quoted && !cell.is_blank() && cell.text.starts_with(' ')
 }
 
 /// Returns whether `cell` is unquoted and ends with a space or a tab.
@@ -247,53 +261,26 @@ impl CsvColumns {
         notes: &mut Vec<String>,
     ) -> Result<Self, String> {
         let names: Vec<String> = header.cells.iter().map(|cell| normalize_column_name(&cell.text)).collect();
-        let find = |wanted: &str| match names.iter().filter(|name| *name == wanted).count() {
-            0 | 1 => Ok(names.iter().position(|name| name == wanted)),
-            _ => Err(format!("two columns are named `{wanted}`")),
-        };
-
         let [key, value] = layout.column_names();
-        let (Some(key), Some(value)) = (find(&key)?, find(&value)?) else {
+        let (Some(key), Some(value)) = (find_column(&names, &key)?, find_column(&names, &value)?) else {
             return Err("has several cells, and stands above the header: move the header to the top".into());
         };
-        let ttl = find("for_ms")?.filter(|ttl| ![key, value].contains(ttl));
+        let ttl = find_column(&names, "for_ms")?.filter(|ttl| ![key, value].contains(ttl));
+
+        let last_of_pair = key.max(value);
+        let last_named = names.iter().rposition(|name| !name.is_empty()).unwrap_or(0);
+        let count = last_named.max(last_of_pair) + 1;
 
         let used = [Some(key), Some(value), ttl];
-        let count = names.iter().rposition(|name| !name.is_empty()).unwrap_or(0).max(key).max(value) + 1;
-        let others: Vec<usize> = (0..count).filter(|at| !used.contains(&Some(*at))).collect();
-        let is_essential = |at: &&usize| {
-            let mut words = names[**at].split(|char: char| !char.is_alphanumeric());
-            words.any(|word| {
-                word == "for"
-                    || word.ends_with("ttl")
-                    || UNIGNORABLE_CSV_COLUMN_PREFIXES.iter().any(|start| word.starts_with(start))
-            })
-        };
-
-        if let Some(at) = others.iter().find(is_essential)
-            && !layout.has_known_column()
-        {
-            return Err(format!(
-                "the column `{}` would be lost: a TTL is whole milliseconds in a column `for_ms`; --key-column and \
-                 --value-column leave other columns out",
-                names[*at]
-            ));
-        }
-
-        if !others.is_empty() && !layout.has_known_column() {
-            let label = |at: &usize| match names[*at].as_str() {
-                "" => format!("number {}", at + 1),
-                name => format!("`{name}`"),
-            };
-            let labels: Vec<String> = others.iter().map(label).collect();
-            notes.push(format!("columns that are not imported: {}", labels.join(", ")));
+        let unused: Vec<usize> = (0..count).filter(|at| !used.contains(&Some(*at))).collect();
+        if !unused.is_empty() && !layout.has_known_column() {
+            notes.push(unused_columns_note(&names, &unused)?);
         }
 
         // A short row does not show which cell it lacks. If an unused column precedes a used one, a missing cell could
         // shift the pair, so every row must be complete.
-        let last = key.max(value);
-        let count_min =
-            if others.iter().any(|at| *at < last.max(ttl.unwrap_or(0))) { count } else { last + 1 };
+        let last_used = last_of_pair.max(ttl.unwrap_or(0));
+        let count_min = if unused.iter().any(|at| *at < last_used) { count } else { last_of_pair + 1 };
         Ok(Self { key, value, ttl, count, count_min, is_aligned })
     }
 
@@ -350,17 +337,64 @@ impl CsvColumns {
             return Err("starts with a byte order mark, as where two files were joined: remove it".into());
         }
 
-        let ttl = self.ttl.and_then(|at| cells.get(at)).filter(|cell| !cell.is_blank()).map(|cell| {
-            let millis = cell.text.trim().parse::<NonZeroU64>();
-            let millis =
-                millis.map_err(|_| format!("`for_ms` is `{}`: write whole milliseconds", cell.text))?;
-            Ok::<_, String>(Duration::from_millis(millis.get()))
-        });
+        let ttl = match self.ttl.and_then(|at| cells.get(at)) {
+            Some(cell) if !cell.is_blank() => Some(parse_ttl(cell)?),
+            _ => None,
+        };
 
         let key = key.text.as_str().into();
         let value = value.text.as_str().into();
-        Ok(ImportedPair { line, key, value, ttl: ttl.transpose()?, version: 0 })
+        Ok(ImportedPair { line, key, value, ttl, version: 0 })
     }
+}
+
+/// Returns the position of the column `wanted` among the header's `names`, or `None` if there is no such column.
+/// Fails if there are two.
+fn find_column(names: &[String], wanted: &str) -> Result<Option<usize>, String> {
+    if names.iter().filter(|name| *name == wanted).count() > 1 {
+        return Err(format!("two columns are named `{wanted}`"));
+    }
+    Ok(names.iter().position(|name| name == wanted))
+}
+
+/// Returns the note that the columns at the positions `unused` are left out. Fails if one of them must not be.
+fn unused_columns_note(names: &[String], unused: &[usize]) -> Result<String, String> {
+    let mut labels = Vec::new();
+    for &at in unused {
+        let name = &names[at];
+        if changes_meaning_of_pair(name) {
+            return Err(format!(
+                "the column `{name}` would be lost: a TTL is whole milliseconds in a column `for_ms`; --key-column and \
+                 --value-column leave other columns out"
+            ));
+        }
+        labels.push(if name.is_empty() { format!("number {}", at + 1) } else { format!("`{name}`") });
+    }
+
+    Ok(format!("columns that are not imported: {}", labels.join(", ")))
+}
+
+/// Returns whether the `name` of a column suggests that it holds a TTL or names an encoding.
+fn changes_meaning_of_pair(name: &str) -> bool {
+    let mut words = name.split(|char: char| !char.is_alphanumeric());
+    words.any(|word| {
+        word == "for"
+            || word.ends_with("ttl")
+            || UNIGNORABLE_CSV_COLUMN_PREFIXES.iter().any(|start| word.starts_with(start))
+    })
+}
+
+/// Parses a cell of the column `for_ms`.
+fn parse_ttl(cell: &CsvCell) -> Result<Duration, String> {
+    match cell.text.trim().parse::<NonZeroU64>() {
+        Ok(millis) => Ok(Duration::from_millis(millis.get())),
+        Err(_) => Err(format!("`for_ms` is `{}`: write whole milliseconds", cell.text)),
+    }
+}
+
+/// Returns whether a later line within `cell` has the delimiter. Stray quotes may then have joined several rows.
+fn seems_to_contain_rows(cell: &CsvCell, delimiter: u8) -> bool {
+    cell.text.lines().skip(1).any(|line| line.as_bytes().contains(&delimiter))
 }
 
 /// Reads a table from `input`, and passes each of its pairs to `sink`.
@@ -386,21 +420,22 @@ pub(super) fn read_csv_pairs(
     let mut notes = Vec::new();
     let mut columns = None::<CsvColumns>;
     // The first line with blanks around a key or value, and the first with a quoted cell that seems to contain rows.
-    let mut first_blank = None;
-    let mut first_with_rows = None;
+    let mut first_with_blank = None::<usize>;
+    let mut first_with_rows = None::<usize>;
     while let Some(row) = rows.next_row()? {
         let line = row.line;
-        let filled = row.cells.iter().filter(|cell| !cell.is_blank()).count();
+        let filled_cells = row.cells.iter().filter(|cell| !cell.is_blank()).count();
         let at_line = |why: String| format!("line {line}: {why}");
         let is_header = is_header(&row.cells, &names);
 
-        if columns.is_none() && filled > 0 && layout.no_header {
+        if columns.is_none() && filled_cells > 0 && layout.no_header {
             columns = Some(CsvColumns::from_headerless_row(&row, layout).map_err(at_line)?);
         }
 
+        // `columns` is `None` until the header has been read.
         match &columns {
-            _ if filled == 0 => {}
-            None if filled == 1 && !is_header => {
+            _ if filled_cells == 0 => {}
+            None if filled_cells == 1 && !is_header => {
                 notes.push(format!("line {line} stands above the header, and is not imported"));
             }
             None => {
@@ -415,11 +450,12 @@ pub(super) fn read_csv_pairs(
                 return Err(at_line("is the rule of a Markdown table: save the table as CSV".into()));
             }
             Some(columns) => {
-                let has_rows = |cell: &CsvCell| {
-                    cell.text.lines().skip(1).any(|line| line.as_bytes().contains(&delimiter))
-                };
-                first_with_rows = first_with_rows.or(row.cells.iter().any(has_rows).then_some(line));
-                first_blank = first_blank.or(columns.has_unquoted_edge_blank(&row).then_some(line));
+                if row.cells.iter().any(|cell| seems_to_contain_rows(cell, delimiter)) {
+                    first_with_rows.get_or_insert(line);
+                }
+                if columns.has_unquoted_edge_blank(&row) {
+                    first_with_blank.get_or_insert(line);
+                }
                 sink(columns.row_to_pair(row).map_err(at_line)?)?;
             }
         }
@@ -437,11 +473,11 @@ pub(super) fn read_csv_pairs(
         );
     }
 
-    notes.extend(
-        first_blank.map(|line| format!("blanks around a key or value are kept, first in line {line}")),
-    );
-    notes.extend(first_with_rows.map(|line| {
-        format!("the quoted cell in line {line} holds further lines with the delimiter: if they are rows, its quotes are stray")
-    }));
+    if let Some(line) = first_with_blank {
+        notes.push(format!("blanks around a key or value are kept, first in line {line}"));
+    }
+    if let Some(line) = first_with_rows {
+        notes.push(format!("the quoted cell in line {line} holds further lines with the delimiter: if they are rows, its quotes are stray"));
+    }
     Ok(ImportFileSummary { lines: rows.line_count(), index: 0, notes })
 }

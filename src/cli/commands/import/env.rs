@@ -40,7 +40,8 @@ pub(super) fn looks_like_dotenv_assignment(line: &str) -> bool {
 
 /// Returns whether all three readers take `line` for one assignment, with the same key and value.
 pub(super) fn is_unambiguous_dotenv_assignment(line: &str) -> bool {
-    split_assignment(line).is_ok_and(|parts| parts.is_some_and(|(_, rest)| parse_value(rest).is_ok()))
+    let Ok(Some((_, written))) = split_assignment(line) else { return false };
+    parse_value(written).is_ok()
 }
 
 /// Reads a `.env` file from `input`, and passes each of its pairs to `sink`.
@@ -64,7 +65,7 @@ pub(super) fn read_dotenv_pairs(
 
         // A quoted value may span lines, so read on until its quote is closed.
         let start = text.len() - rest.len();
-        if let Some(quote) = rest.chars().next().filter(|first| DOTENV_QUOTES.contains(first)) {
+        if let Some(quote) = opening_quote(rest) {
             let mut searched = start + 1;
             while !text[searched..].contains(quote) {
                 searched = text.len();
@@ -83,7 +84,9 @@ pub(super) fn read_dotenv_pairs(
         }
 
         let value = parse_value(written).map_err(refused)?;
-        if is_guessed && (value != written.trim_end_matches(['\r', '\n']) || value.contains(" ;")) {
+        // Java would keep the quotes and comments that were removed here, and INI starts a comment at ` ;`.
+        let differs_elsewhere = value != written.trim_end_matches(['\r', '\n']) || value.contains(" ;");
+        if is_guessed && differs_elsewhere {
             first_unlike_properties.get_or_insert(line);
         }
         sink(ImportedPair { line, key, value: value.into(), ttl: None, version: 0 })?;
@@ -93,6 +96,11 @@ pub(super) fn read_dotenv_pairs(
         format!("is read as a .env file, and Java properties or INI would have another value in line {line}; --format says which is meant")
     });
     Ok(ImportFileSummary { lines: lines.line_count(), index: 0, notes: note.into_iter().collect() })
+}
+
+/// Returns the quote with which the value `written` begins, if any.
+fn opening_quote(written: &str) -> Option<char> {
+    written.chars().next().filter(|first| DOTENV_QUOTES.contains(first))
 }
 
 /// Returns whether `written`, a value with its quotes, has a backslash that TOML or Java properties may read
@@ -202,9 +210,13 @@ fn quoting_advice(meant: &str) -> &'static str {
         (meant.to_owned(), "write the value without quotes"),
         (format!("\"{}\"", meant.replace('\r', "\\r")), "put the value in double quotes"),
     ];
-    let mut working =
-        ways.into_iter().filter(|(written, _)| parse_value(written).is_ok_and(|read| read == meant));
-    working.next().map_or(DOTENV_USE_OTHER_FORMAT_ADVICE, |(_, advice)| advice)
+
+    for (written, advice) in ways {
+        if parse_value(&written).is_ok_and(|read| read == meant) {
+            return advice;
+        }
+    }
+    DOTENV_USE_OTHER_FORMAT_ADVICE
 }
 
 /// Splits a line into its key, and the text from the value's first character on. Returns `None` for an empty line or a
@@ -218,8 +230,10 @@ fn split_assignment(line: &str) -> Result<Option<(&str, &str)>, DotenvAmbiguity>
         return Err(DotenvAmbiguity::ByteOrderMark);
     }
 
-    let exported = line.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t']));
-    let line = exported.map_or(line, |rest| rest.trim_start_matches(DOTENV_BLANKS));
+    let line = match line.strip_prefix("export") {
+        Some(rest) if rest.starts_with([' ', '\t']) => rest.trim_start_matches(DOTENV_BLANKS),
+        _ => line,
+    };
 
     let is_in_key = |char: char| char.is_ascii_alphanumeric() || "_.-".contains(char);
     let (key, rest) = line.split_at(line.find(|char| !is_in_key(char)).unwrap_or(line.len()));
@@ -255,21 +269,21 @@ fn strip_line_end(text: &str) -> Result<&str, DotenvAmbiguity> {
 
 /// Decodes a value. `text` reaches from the value's first character to the end of its last line.
 fn parse_value(text: &str) -> Result<String, DotenvAmbiguity> {
-    let Some(quote) = text.chars().next().filter(|first| DOTENV_QUOTES.contains(first)) else {
+    let Some(quote) = opening_quote(text) else {
         return parse_unquoted(strip_line_end(text)?);
     };
 
-    let whole = || DotenvAmbiguity::AfterQuote(text.trim_end().to_owned());
-    let (inside, after) = text[1..].split_once(quote).ok_or_else(whole)?;
+    let text_after_quote = || DotenvAmbiguity::AfterQuote(text.trim_end().to_owned());
+    let (inside, after) = text[1..].split_once(quote).ok_or_else(text_after_quote)?;
 
     // The quote that was found is escaped, so the author probably meant the value to reach the last quote.
     if inside.ends_with('\\') {
-        let (inside, _) = text[1..].rsplit_once(quote).ok_or_else(whole)?;
+        let (inside, _) = text[1..].rsplit_once(quote).ok_or_else(text_after_quote)?;
         return Err(DotenvAmbiguity::Backslash(without_escapes(inside, quote)));
     }
 
     if !is_comment_or_empty(after.trim_start_matches(is_space))? {
-        return Err(whole());
+        return Err(text_after_quote());
     }
     if inside.contains('\r') {
         return Err(DotenvAmbiguity::CarriageReturnInQuotes);

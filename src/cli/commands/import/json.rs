@@ -33,7 +33,7 @@ struct JsonPairReader<'a, 'b> {
     /// The number of pairs read so far.
     pairs: usize,
     /// The error with which the sink stopped the reading. It is kept here so that it is not reported as a parse error.
-    stopped: Option<String>,
+    sink_error: Option<String>,
 }
 
 /// Reads a JSON document in `format` from `input`, and passes each pair to `sink`. Returns the number of pairs.
@@ -67,7 +67,7 @@ pub(super) fn read_json_pairs(
         sink,
         read: &read,
         pairs: 0,
-        stopped: None,
+        sink_error: None,
     };
 
     let (name, ended) = match format {
@@ -85,7 +85,7 @@ pub(super) fn read_json_pairs(
 
     match ended.and_then(|()| document.end()) {
         Ok(()) => options.reject_keys_only_export(reader.export.is_keys_only_export()).map(|()| reader.pairs),
-        Err(error) => Err(reader.stopped.unwrap_or_else(|| format!("as {name}: {error}"))),
+        Err(error) => Err(reader.sink_error.unwrap_or_else(|| format!("as {name}: {error}"))),
     }
 }
 
@@ -96,9 +96,9 @@ impl JsonPairReader<'_, '_> {
         self.pairs += 1;
         let (key, value) = pair.map_err(|why| E::custom(format!("pair {}: {why}", self.pairs)))?;
 
-        self.stopped =
+        self.sink_error =
             (self.sink)(ImportedPair { line: self.pairs, key, value, ttl: None, version: 0 }).err();
-        if self.stopped.is_some() { Err(E::custom("stopped")) } else { Ok(()) }
+        if self.sink_error.is_some() { Err(E::custom("stopped")) } else { Ok(()) }
     }
 
     /// Reads the outer object of etcd's export. Without `--partial`, it fails if the object shows that pairs are
@@ -108,12 +108,14 @@ impl JsonPairReader<'_, '_> {
         while let Some(name) = members.next_key::<String>()? {
             match name.as_str() {
                 "kvs" => members.next_value_seed(&mut *self)?,
-                "more" if members.next_value::<bool>()? && !self.options.partial => {
-                    return Err(de::Error::custom(
-                        "it says `more`, so --limit has left keys out; --partial takes it as it is",
-                    ));
+                "more" => {
+                    let has_more = members.next_value::<bool>()?;
+                    if has_more && !self.options.partial {
+                        return Err(de::Error::custom(
+                            "it says `more`, so --limit has left keys out; --partial takes it as it is",
+                        ));
+                    }
                 }
-                "more" => {}
                 // etcd's HTTP gateway writes numbers as strings.
                 "count" => {
                     count = members.next_value::<Box<RawValue>>()?.get().trim_matches('"').parse().ok()
@@ -123,13 +125,16 @@ impl JsonPairReader<'_, '_> {
             }
         }
 
-        match count.filter(|count| *count != self.pairs as u64 && !self.options.partial) {
-            Some(count) => Err(de::Error::custom(format!(
+        if let Some(count) = count
+            && count != self.pairs as u64
+            && !self.options.partial
+        {
+            return Err(de::Error::custom(format!(
                 "it counts {count} pairs, and has {}; --partial takes it as it is",
                 self.pairs
-            ))),
-            None => Ok(()),
+            )));
         }
+        Ok(())
     }
 }
 

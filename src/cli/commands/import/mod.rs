@@ -33,9 +33,9 @@ use raftmap::lines::pairs::ImportedPair;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
-use self::batches::{is_cluster_change, put_batch};
+use self::batches::{BatchFailure, is_cluster_change, put_batch};
 use self::formats::{ImportFileSummary, ImportFormat, ImportOptions};
-use self::versions::{LogIndexAdvancer, pushed_key_version};
+use self::versions::{LogIndexAdvancer, inserted_key_version};
 use crate::cli::args::files::TextReader;
 use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
@@ -177,7 +177,7 @@ pub(crate) async fn run(args: ImportArgs, style: OutputStyle) -> CliCommandResul
     let stop_signal = signals::stop_signal_future().map_err(CliFailure::not_done)?;
     let next_line = Cell::new(args.from_line);
     tokio::select! {
-        ended = put_pairs(&args, &clerk, source, versions, &next_line, style) => ended,
+        result = put_pairs(&args, &clerk, source, versions, &next_line, style) => result,
         signal = stop_signal => {
             let message = format!("interrupted by {signal}; some pairs may be in, go on with --from-line {}", next_line.get());
             Err(CliFailure::new(CliExitCode::Unknown, message))
@@ -196,64 +196,92 @@ async fn put_pairs(
     style: OutputStyle,
 ) -> CliCommandResult {
     let format = source.format;
-    let (mut batches, end) = args.read_in_batches(source);
+    let (mut batches, summary) = args.read_in_batches(source);
     let mut done = ImportCounts::default();
     let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
 
     while let Some(batch) = batches.recv().await {
         // Advance the log past the batch's `insert` keys before they are written, so that no concurrent `insert` can
         // replace one of them.
-        let inserted: Vec<u64> = batch.values().filter_map(pushed_key_version).collect();
-        let passed = async {
+        let inserted: Vec<u64> = batch.values().filter_map(inserted_key_version).collect();
+        let advanced = async {
             versions.reject_unreachable_insert_version(inserted.iter().copied().max()).await?;
             versions.advance_past(inserted, &mut progress).await.map_err(log_advance_failure)
         };
-        passed.await.map_err(|failure| with_resume_hint(failure, &done, Some(next_line.get())))?;
+        advanced.await.map_err(|failure| with_resume_hint(failure, &done, Some(next_line.get())))?;
 
-        let last = batch.values().map(|pair| pair.line).max().unwrap_or(0);
-        if let Err((line, error)) = put_batch(clerk, batch, args.if_absent, &mut done).await {
-            if is_cluster_change(clerk, &error).await {
-                // Resuming would not help, because the earlier lines went into the old cluster.
-                let failure = CliFailure::from(raftmap::Error::ClusterChanged);
-                return Err(failure
-                    .append_message("import the whole file again")
-                    .with_exit(CliExitCode::Unknown));
-            }
-            let failure =
-                CliFailure::from(error).append_message(&format!("that is {} {line}", format.position_unit()));
-            return Err(with_resume_hint(failure, &done, Some(line)));
+        let last_line = batch.values().map(|pair| pair.line).max().unwrap_or(0);
+        if let Err(failed) = put_batch(clerk, batch, args.if_absent, &mut done).await {
+            return Err(batch_failure(clerk, failed, format, &done).await);
         }
 
-        next_line.set(next_line.get().max(last + 1));
+        next_line.set(next_line.get().max(last_line + 1));
         progress.report_if_due(|| format!("{} pairs", done.put + done.kept));
     }
 
-    let end = end.await.unwrap_or_else(|_| Err("cannot be read: its reader has ended".into()));
-    let end = end.map_err(|why| with_resume_hint(args.invalid_input(why), &done, Some(next_line.get())))?;
+    let summary = summary.await.unwrap_or_else(|_| Err("cannot be read: its reader has ended".into()));
+    let summary =
+        summary.map_err(|why| with_resume_hint(args.invalid_input(why), &done, Some(next_line.get())))?;
 
     // Advance the log to the exporting cluster's index, which only the end of the file states.
     let inserts_behind = versions.is_log_behind();
-    let passed = versions.advance_past(vec![end.index], &mut progress).await;
-    passed.map_err(|error| with_resume_hint(log_advance_failure(error), &done, None))?;
+    let advanced = versions.advance_past(vec![summary.index], &mut progress).await;
+    advanced.map_err(|error| with_resume_hint(log_advance_failure(error), &done, None))?;
     drop(progress);
 
     let missing = versions.missing_entries();
     if let Some(entries) = missing {
-        let risk = match inserts_behind {
-            true => "`insert` may sort before imported keys and replace them, and fencing tokens may repeat",
-            false => "versions and fencing tokens may repeat",
-        };
-        output::print_note(&format!(
-            "raftmap: this cluster's log is {entries} entries behind the exporting cluster's, so {risk}: {}",
-            versions::lag_advice(entries)
-        ));
+        warn_of_log_behind(entries, inserts_behind);
     }
 
     // If closing fails, the session expires.
     let _expires = clerk.close_session().await;
 
+    print_result(done, args.if_absent, missing, style)
+}
+
+/// Returns the failure to report for a batch that `failed`, after the pairs in `done` were written.
+async fn batch_failure(
+    clerk: &Clerk,
+    failed: BatchFailure,
+    format: ImportFormat,
+    done: &ImportCounts,
+) -> CliFailure {
+    let BatchFailure { line, error } = failed;
+    if is_cluster_change(clerk, &error).await {
+        // Resuming would not help, because the earlier lines went into the old cluster.
+        return CliFailure::from(raftmap::Error::ClusterChanged)
+            .append_message("import the whole file again")
+            .with_exit(CliExitCode::Unknown);
+    }
+
+    let failure =
+        CliFailure::from(error).append_message(&format!("that is {} {line}", format.position_unit()));
+    with_resume_hint(failure, done, Some(line))
+}
+
+/// Warns that the log is still `entries` behind the exporting cluster's. `inserts_behind` means that it is even behind
+/// an imported key that `insert` created.
+fn warn_of_log_behind(entries: u64, inserts_behind: bool) {
+    let risk = match inserts_behind {
+        true => "`insert` may sort before imported keys and replace them, and fencing tokens may repeat",
+        false => "versions and fencing tokens may repeat",
+    };
+    output::print_note(&format!(
+        "raftmap: this cluster's log is {entries} entries behind the exporting cluster's, so {risk}: {}",
+        versions::lag_advice(entries)
+    ));
+}
+
+/// Prints the counts of a finished import. `missing` is the number of entries by which the log is still behind.
+fn print_result(
+    done: ImportCounts,
+    if_absent: bool,
+    missing: Option<u64>,
+    style: OutputStyle,
+) -> CliCommandResult {
     let ImportCounts { put, kept } = done;
-    let message = || match args.if_absent {
+    let message = || match if_absent {
         true => format!("{put} pairs put, {kept} were there"),
         false => format!("{put} pairs put"),
     };
@@ -318,23 +346,24 @@ impl ImportArgs {
         ImportInput { format, input, replaced }: ImportInput,
     ) -> (mpsc::Receiver<ImportBatch>, oneshot::Receiver<Result<ImportFileSummary, String>>) {
         let (sender, batches) = mpsc::channel(1);
-        let (ended, end) = oneshot::channel();
+        let (summary_sender, summary) = oneshot::channel();
         let options = self.options();
         let from_line = self.from_line;
         let if_absent = self.if_absent;
 
         // The thread is never joined, because it may still be blocked on a pipe when the command ends. If it cannot
-        // start, `ended` is dropped, which the receiver reports as an error.
+        // start, `summary_sender` is dropped, which the receiver reports as an error.
         let _detached = std::thread::Builder::new().name("raftmap-import".into()).spawn(move || {
             let mut batch = ImportBatch::new();
             let mut bytes = 0;
             let send = |batch| sender.blocking_send(batch).map_err(|_| "the import has stopped".to_owned());
 
-            let end = format.read(input, &options, &mut |pair| {
+            let read = format.read(input, &options, &mut |pair| {
                 // Of two pairs with one key, keep the one that sequential puts would leave in the map: the last, or
                 // with `--if-absent` the first.
                 let is_wanted = pair.line >= from_line && !replaced.contains(&pair.line);
-                if is_wanted && !(if_absent && batch.contains_key(&pair.key)) {
+                let earlier_pair_wins = if_absent && batch.contains_key(&pair.key);
+                if is_wanted && !earlier_pair_wins {
                     bytes += pair.key.len() + pair.value.len();
                     batch.insert(pair.key.clone(), pair);
                 }
@@ -346,9 +375,11 @@ impl ImportArgs {
                 send(std::mem::take(&mut batch))
             });
 
-            let _command_has_ended = ended.send(end.and_then(|end| send(batch).map(|()| end)));
+            // After a successful read, the last batch is sent even though it is not full.
+            let read = read.and_then(|summary| send(batch).map(|()| summary));
+            let _command_has_ended = summary_sender.send(read);
         });
-        (batches, end)
+        (batches, summary)
     }
 }
 

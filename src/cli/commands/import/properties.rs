@@ -33,10 +33,13 @@ pub(super) fn read_java_properties(
     while let Some((line, text)) = read_logical_line(&mut lines)? {
         let (key, rest) = split_after_key(&text);
         let rest = rest.trim_start_matches(PROPERTIES_BLANKS);
-        let value = rest.strip_prefix(PROPERTIES_KEY_SEPARATORS).unwrap_or_else(|| {
-            first_without_separator.get_or_insert(line);
-            rest
-        });
+        let value = match rest.strip_prefix(PROPERTIES_KEY_SEPARATORS) {
+            Some(value) => value,
+            None => {
+                first_without_separator.get_or_insert(line);
+                rest
+            }
+        };
         let value = value.trim_start_matches(PROPERTIES_BLANKS);
 
         // Java keeps these characters in the value, which surprises an author who had `.env` files in mind.
@@ -89,7 +92,7 @@ fn read_logical_line(lines: &mut RecordLineReader<impl BufRead>) -> Result<Optio
         }
 
         // An odd number of backslashes at the end continues the line. An even number are escaped backslashes.
-        while (text.len() - text.trim_end_matches('\\').len()) % 2 == 1 {
+        while trailing_backslashes(&text) % 2 == 1 {
             text.pop();
             let start = record.len();
             lines.append_line(&mut record)?;
@@ -101,6 +104,10 @@ fn read_logical_line(lines: &mut RecordLineReader<impl BufRead>) -> Result<Optio
         }
     }
     Ok(None)
+}
+
+fn trailing_backslashes(text: &str) -> usize {
+    text.len() - text.trim_end_matches('\\').len()
 }
 
 /// Returns `text`, which is line number `line`, without its leading blanks and its line end. Refuses characters that
@@ -142,19 +149,21 @@ fn unescape(text: &str) -> Result<String, &'static str> {
     let mut chars = text.chars();
     let mut units = Vec::new();
     while let Some(char) = chars.next() {
-        let char = match (char, (char == '\\').then(|| chars.next()).flatten()) {
-            (_, Some('u')) => {
+        let escaped = if char == '\\' { chars.next() } else { None };
+        let char = match escaped {
+            None => char,
+            Some('u') => {
                 units.push(read_code_unit(&mut chars).ok_or("has a `\\u` without four hexadecimal digits")?);
                 continue;
             }
-            (_, Some('t')) => '\t',
-            (_, Some('n')) => '\n',
-            (_, Some('r')) => '\r',
-            (_, Some('f')) => '\u{c}',
-            (_, Some(escaped)) if escaped.is_alphanumeric() => {
+            Some('t') => '\t',
+            Some('n') => '\n',
+            Some('r') => '\r',
+            Some('f') => '\u{c}',
+            Some(other) if other.is_alphanumeric() => {
                 return Err("has a backslash that Java would drop: remove it, or double it to keep it");
             }
-            (_, Some(plain)) | (plain, None) => plain,
+            Some(other) => other,
         };
         units.extend_from_slice(char.encode_utf16(&mut [0; 2]));
     }

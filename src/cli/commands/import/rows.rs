@@ -46,9 +46,9 @@ pub(super) struct CsvRowReader<R> {
     /// The number of the line that is being read.
     line: usize,
     /// The number of the line on which the current row starts.
-    first: usize,
+    row_line: usize,
     /// The bytes in the current row's cells so far, which [`IMPORT_RECORD_BYTES_MAX`] bounds.
-    bytes: usize,
+    row_bytes: usize,
     /// Whether lines end in a carriage return alone, as on old Macs. The end of the first row decides, and until then
     /// this is `None`.
     has_mac_line_ends: Option<bool>,
@@ -56,7 +56,7 @@ pub(super) struct CsvRowReader<R> {
 
 impl<R: BufRead> CsvRowReader<R> {
     pub(super) fn new(input: R, delimiter: u8, is_padded: bool) -> Self {
-        Self { input, delimiter, is_padded, line: 1, first: 1, bytes: 0, has_mac_line_ends: None }
+        Self { input, delimiter, is_padded, line: 1, row_line: 1, row_bytes: 0, has_mac_line_ends: None }
     }
 
     /// Returns the number of lines read so far.
@@ -66,8 +66,8 @@ impl<R: BufRead> CsvRowReader<R> {
 
     /// Reads the next row, or returns `None` at the end of the input.
     pub(super) fn next_row(&mut self) -> Result<Option<CsvRow>, String> {
-        self.first = self.line;
-        self.bytes = 0;
+        self.row_line = self.line;
+        self.row_bytes = 0;
         if self.peek()?.is_none() {
             return Ok(None);
         }
@@ -75,13 +75,13 @@ impl<R: BufRead> CsvRowReader<R> {
         let mut cells = vec![self.read_cell()?];
         while self.consume_if(self.delimiter)? {
             if cells.len() == CSV_ROW_CELLS_MAX {
-                return Err(format!("line {}: has more than {CSV_ROW_CELLS_MAX} cells", self.first));
+                return Err(format!("line {}: has more than {CSV_ROW_CELLS_MAX} cells", self.row_line));
             }
             cells.push(self.read_cell()?);
         }
 
         self.end_row()?;
-        Ok(Some(CsvRow { line: self.first, cells }))
+        Ok(Some(CsvRow { line: self.row_line, cells }))
     }
 
     /// Reads one cell, up to but not including the delimiter or line end after it.
@@ -96,7 +96,8 @@ impl<R: BufRead> CsvRowReader<R> {
         let is_quoted = self.consume_if(b'"')?;
         if is_quoted {
             self.read_quoted(&mut bytes)?;
-            if !self.peek()?.is_none_or(ends_cell) {
+            let is_at_cell_end = self.peek()?.is_none_or(ends_cell);
+            if !is_at_cell_end {
                 return Err(match self.line {
                     last if last == line => {
                         format!("line {line}: has text after a closing quote: {CSV_QUOTING_ADVICE}")
@@ -140,7 +141,7 @@ impl<R: BufRead> CsvRowReader<R> {
                 break;
             }
             bytes.push(b'"');
-            self.bytes += 1;
+            self.row_bytes += 1;
         }
 
         // Count the lines inside the cell.
@@ -158,8 +159,10 @@ impl<R: BufRead> CsvRowReader<R> {
         }
 
         // A carriage return alone ends a row only in a file whose first row ended that way.
-        let is_mac = !self.consume_if(b'\n')? && self.peek()?.is_some();
-        if !*self.has_mac_line_ends.get_or_insert(is_mac) && is_mac {
+        let has_line_feed = self.consume_if(b'\n')?;
+        let is_mac = !has_line_feed && self.peek()?.is_some();
+        let has_mac_line_ends = *self.has_mac_line_ends.get_or_insert(is_mac);
+        if is_mac && !has_mac_line_ends {
             return Err(format!("line {}: has a carriage return inside: {CSV_QUOTING_ADVICE}", self.line));
         }
 
@@ -170,7 +173,7 @@ impl<R: BufRead> CsvRowReader<R> {
     /// Appends the input to `bytes`, up to the first byte for which `ends` is true, or the end of the input. Fails if
     /// the row becomes too long.
     fn read_until(&mut self, ends: impl Fn(u8) -> bool, bytes: &mut Vec<u8>) -> Result<(), String> {
-        while self.bytes <= IMPORT_RECORD_BYTES_MAX {
+        while self.row_bytes <= IMPORT_RECORD_BYTES_MAX {
             let buffer = self.buffer()?;
             let length = buffer.iter().position(|byte| ends(*byte)).unwrap_or(buffer.len());
             if length == 0 {
@@ -179,10 +182,10 @@ impl<R: BufRead> CsvRowReader<R> {
 
             bytes.extend_from_slice(&buffer[..length]);
             self.input.consume(length);
-            self.bytes += length;
+            self.row_bytes += length;
         }
 
-        Err(line_too_long_message(self.first))
+        Err(line_too_long_message(self.row_line))
     }
 
     /// Consumes the next byte if it equals `byte`, and returns whether it did.

@@ -46,23 +46,29 @@ impl<R: BufRead> RecordLineReader<R> {
     pub(super) fn append_line(&mut self, record: &mut String) -> Result<bool, String> {
         let number = self.count + 1;
 
-        let room = IMPORT_RECORD_BYTES_MAX.saturating_sub(record.len());
+        let bytes_left = IMPORT_RECORD_BYTES_MAX.saturating_sub(record.len());
         let mut line = Vec::new();
-        let read = self.input.by_ref().take(room as u64).read_until(b'\n', &mut line);
+        let read = self.input.by_ref().take(bytes_left as u64).read_until(b'\n', &mut line);
         match read.map_err(|error| format!("line {number}: cannot be read: {error}"))? {
-            length if length == room => return Err(line_too_long_message(self.first)),
+            length if length == bytes_left => return Err(line_too_long_message(self.first)),
             0 => return Ok(false),
             _ => self.count = number,
         }
 
-        let start = line.trim_ascii_start().first();
-        let line = match record.is_empty() && start.is_some_and(|start| self.comment_starts.contains(start)) {
-            true => String::from_utf8_lossy(&line).into_owned(),
-            false => String::from_utf8(line).map_err(|_| not_utf8_message(number))?,
+        let first_byte = line.trim_ascii_start().first();
+        let is_comment =
+            record.is_empty() && first_byte.is_some_and(|byte| self.comment_starts.contains(byte));
+        let line = if is_comment {
+            String::from_utf8_lossy(&line).into_owned()
+        } else {
+            String::from_utf8(line).map_err(|_| not_utf8_message(number))?
         };
 
         // Drop a byte order mark at the start of the file.
-        record.push_str(line.strip_prefix('\u{feff}').filter(|_| number == 1).unwrap_or(&line));
+        match line.strip_prefix('\u{feff}') {
+            Some(rest) if number == 1 => record.push_str(rest),
+            _ => record.push_str(&line),
+        }
         Ok(true)
     }
 }

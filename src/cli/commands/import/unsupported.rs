@@ -47,8 +47,10 @@ fn advice_by_kind(kind: &PathKind) -> Option<String> {
 fn is_key_file(head: &[u8]) -> bool {
     let text = String::from_utf8_lossy(head);
     let text = text.trim_start_matches(|next: char| next.is_whitespace() || "\u{feff}\"'".contains(next));
-    find_private_key(text)
-        .is_some_and(|start| text.starts_with("-----BEGIN") || start == 0 && !is_assignment(text))
+    let Some(start) = find_private_key(text) else { return false };
+
+    // The key is either in PEM, or bare base64 at the very start.
+    text.starts_with("-----BEGIN") || (start == 0 && !is_assignment(text))
 }
 
 /// Returns whether the first word of `text` has a value after an equals sign. That tells an assignment from base64,
@@ -76,19 +78,27 @@ pub(super) fn import_advice_by_content(head: &[u8]) -> Option<String> {
         );
     }
 
-    let known = UNSUPPORTED_FILE_SIGNATURES
-        .iter()
-        .find(|(bytes, _)| head.starts_with(bytes))
-        .map(|(_, message)| (*message).into());
+    let mut signatures = UNSUPPORTED_FILE_SIGNATURES.iter();
+    if let Some((_, advice)) = signatures.find(|(signature, _)| head.starts_with(signature)) {
+        return Some((*advice).into());
+    }
+    if let Some(advice) = advice_by_kind(&PathKind::detect_from_first_bytes(head)) {
+        return Some(advice);
+    }
 
-    let has_codes = head.iter().take_while(|byte| **byte != b'\n').any(|byte| *byte < b'\t');
-    // An error without a length is a character that `head` cuts off.
-    let is_binary = has_codes && std::str::from_utf8(head).is_err_and(|error| error.error_len().is_some());
+    is_binary_or_wide_text(head).then(|| BINARY_IMPORT_ADVICE.into())
+}
+
+/// Returns whether a file that starts with `head` is binary, or text in UTF-16 or UTF-32.
+fn is_binary_or_wide_text(head: &[u8]) -> bool {
+    let has_control_codes = head.iter().take_while(|byte| **byte != b'\n').any(|byte| *byte < b'\t');
+    // A UTF-8 error without a length is only a character that the end of `head` cuts off.
+    let is_binary =
+        has_control_codes && std::str::from_utf8(head).is_err_and(|error| error.error_len().is_some());
+
+    // Wide encodings pad each ASCII character with zero bytes.
     let is_wide = head.iter().take(4).any(|byte| *byte == 0);
-
-    known
-        .or_else(|| advice_by_kind(&PathKind::detect_from_first_bytes(head)))
-        .or_else(|| (is_binary || is_wide).then(|| BINARY_IMPORT_ADVICE.into()))
+    is_binary || is_wide
 }
 
 /// Returns the advice for a file whose `name`, in lower case, has the extension of an unsupported text format.

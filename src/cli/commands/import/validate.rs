@@ -19,7 +19,7 @@ use raftmap::{Clerk, Limits};
 
 use super::duplicates::DuplicateKeyDetector;
 use super::formats::{self, ImportFileSummary, ImportFormat};
-use super::versions::{LogIndexAdvancer, pushed_key_version};
+use super::versions::{LogIndexAdvancer, inserted_key_version};
 use super::{ImportArgs, ImportInput};
 use crate::cli::args::files::{self, TextReader};
 use crate::cli::exit::{CliExitCode, CliFailure};
@@ -36,11 +36,11 @@ impl ImportArgs {
     ) -> Result<Option<File>, CliFailure> {
         // JSON lines are streamed unless their end is likely to refuse them: for lacking a count of pairs, or for
         // having only keys.
-        if format == ImportFormat::Jsonl
-            && (self.partial || formats::is_own_export(head))
-            && (self.empty_values || !formats::may_be_keys_only(head))
-        {
-            return Ok(None);
+        if format == ImportFormat::Jsonl {
+            let will_pass_count_check = self.partial || formats::is_own_export(head);
+            if will_pass_count_check && (self.empty_values || !formats::may_be_keys_only(head)) {
+                return Ok(None);
+            }
         }
 
         let copy = tempfile::tempfile()
@@ -74,7 +74,7 @@ impl ImportArgs {
             return Ok(ImportInput { format, input, replaced: BTreeSet::new() });
         }
 
-        let again = || match &copy {
+        let reopen = || match &copy {
             Some(file) => file
                 .try_clone()
                 .and_then(|mut file| file.rewind().map(|()| Box::new(BufReader::new(file)) as TextReader)),
@@ -88,18 +88,18 @@ impl ImportArgs {
         };
 
         // Validate even if the cluster did not answer, so that an error in the file is reported first.
-        let input = again().map_err(unreadable)?;
+        let input = reopen().map_err(unreadable)?;
         let mut duplicates = DuplicateKeyDetector::default();
         let checked =
             self.validate_pairs(format, input, limits.as_ref().unwrap_or(&Limits::WIDEST), &mut duplicates);
-        let (end, inserted) = checked?;
+        let (summary, inserted) = checked?;
         limits?;
         versions.reject_unreachable_insert_version(inserted).await?;
 
-        for note in end.notes.iter().chain(&duplicates.replaced_lines_warning()) {
+        for note in summary.notes.iter().chain(&duplicates.replaced_lines_warning()) {
             self.print_note_about_input(note);
         }
-        Ok(ImportInput { format, input: again().map_err(unreadable)?, replaced: duplicates.replaced })
+        Ok(ImportInput { format, input: reopen().map_err(unreadable)?, replaced: duplicates.replaced })
     }
 
     /// Reads and checks every pair from `--from-line` on. Returns the file's summary, and the highest version in any
@@ -119,7 +119,7 @@ impl ImportArgs {
         let rights = if self.cluster.dir.is_none() { self.cluster.certificate_rights() } else { None };
         let mut exit = CliExitCode::Usage;
 
-        let end = format.read(input, &self.options(), &mut |pair| {
+        let summary = format.read(input, &self.options(), &mut |pair| {
             let ImportedPair { line, ref key, ref value, .. } = pair;
             progress.report_if_due(|| format!("checking {unit} {line}"));
             if line < self.from_line {
@@ -127,22 +127,23 @@ impl ImportArgs {
             }
 
             duplicates.check(format, &pair)?;
-            if rights.as_ref().is_some_and(|rights| !rights.writable().any(|prefix| key.starts_with(prefix))) {
+            let may_write = rights.as_ref().is_none_or(|rights| rights.writable().any(|prefix| key.starts_with(prefix)));
+            if !may_write {
                 exit = CliExitCode::NotDone;
                 let key = String::from_utf8_lossy(key);
                 return Err(format!("{unit} {line}: permission denied: this certificate does not allow writing the key {key:?}"));
             }
 
-            inserted = inserted.max(pushed_key_version(&pair));
+            inserted = inserted.max(inserted_key_version(&pair));
             let fits = limits.check_key(key).and(limits.check_value(value.len() as u64));
             fits.map_err(|error| format!("{unit} {line}: {error}"))
         });
-        let end = end.map_err(|why| self.invalid_input(why).with_exit(exit))?;
+        let summary = summary.map_err(|why| self.invalid_input(why).with_exit(exit))?;
 
-        if self.from_line > end.lines + 1 {
+        if self.from_line > summary.lines + 1 {
             Err(self.invalid_input(format!("has no {unit} {}", self.from_line)))
         } else {
-            Ok((end, inserted))
+            Ok((summary, inserted))
         }
     }
 }

@@ -63,9 +63,10 @@ impl<'a> LogIndexAdvancer<'a> {
         &mut self,
         inserted: Option<u64>,
     ) -> Result<(), CliFailure> {
-        let Some(version) = inserted.filter(|version| !self.is_off && *version > self.reached) else {
+        let Some(version) = inserted else { return Ok(()) };
+        if self.is_off || version <= self.reached {
             return Ok(());
-        };
+        }
 
         self.reached = self.clerk.read_index().await?;
         match version.saturating_sub(self.reached) {
@@ -132,7 +133,7 @@ async fn write_no_op_entries(clerk: &Clerk, key: &[u8], entries: u64) -> raftmap
 ///
 /// A key that ends in a zero-padded number has the same form. But read as a version, that number is rarely as low as
 /// the pair's own version.
-pub(super) fn pushed_key_version(pair: &ImportedPair) -> Option<u64> {
+pub(super) fn inserted_key_version(pair: &ImportedPair) -> Option<u64> {
     parse_key_version(&pair.key).filter(|version| *version <= pair.version)
 }
 

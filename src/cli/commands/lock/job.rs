@@ -29,6 +29,9 @@ use crate::cli::terminal::signals::{self, Signal};
 /// raise SIGCHLD.
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The longest polling interval. The interval doubles up to this, since a descendant may run for hours.
+const PROCESS_POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
 /// The time that the command gets to handle Ctrl-Z before it is stopped. An editor, for example, first restores the
 /// terminal.
 const PROCESS_SUSPEND_DELAY: Duration = Duration::from_millis(100);
@@ -103,7 +106,7 @@ impl ChildProcessTree {
         let mut pause = PROCESS_POLL_INTERVAL;
         while !self.running_pids().is_empty() {
             let _or_a_child_ended = tokio::time::timeout(pause, self.child_ended.recv()).await;
-            pause = (pause * 2).min(Duration::from_secs(1));
+            pause = (pause * 2).min(PROCESS_POLL_INTERVAL_MAX);
         }
 
         self.watchdog.start_kill()?;
@@ -155,27 +158,45 @@ impl ChildProcessTree {
     /// orphans that have exited.
     pub(super) fn running_pids(&self) -> Vec<u32> {
         let mut children = child_pids_by_parent();
-        let own = std::process::id();
-        let is_orphan = |id: &u32| {
-            ![self.command.id(), self.watchdog.id()].contains(&Some(*id)) && !self.inherited.contains(id)
-        };
-        let runs = |id: &u32| {
-            let reaped = Pid::from_raw(id.cast_signed()).map(|id| waitpid(Some(id), WaitOptions::NOHANG));
-            matches!(reaped, Some(Ok(None)))
-        };
+        let own_children = children.remove(&std::process::id()).unwrap_or_default();
+        let orphans: Vec<u32> = own_children.into_iter().filter(|id| self.is_orphan(*id)).collect();
 
-        let orphans: Vec<u32> =
-            children.remove(&own).unwrap_or_default().into_iter().filter(is_orphan).collect();
-        let found: Vec<u32> =
-            self.command.id().into_iter().chain(orphans.iter().copied().filter(runs)).collect();
+        let mut running = Vec::from_iter(self.command.id());
+        for &orphan in &orphans {
+            if try_reap(orphan) == Reaping::StillRunning {
+                running.push(orphan);
+            }
+        }
 
         // An orphan may have forked after `/proc` was read, and exited since. Its children show only when `/proc` is
         // read again.
-        if found.is_empty() && !orphans.is_empty() {
+        if running.is_empty() && !orphans.is_empty() {
             return self.running_pids();
         }
 
-        with_descendant_pids(found, &mut children)
+        with_descendant_pids(running, &mut children)
+    }
+
+    /// Returns whether `child`, a child of this process, is a descendant of the command that this process has adopted.
+    fn is_orphan(&self, child: u32) -> bool {
+        let was_started_here = [self.command.id(), self.watchdog.id()].contains(&Some(child));
+        !was_started_here && !self.inherited.contains(&child)
+    }
+}
+
+/// The outcome of [`try_reap`].
+#[derive(PartialEq)]
+enum Reaping {
+    StillRunning,
+    Gone,
+}
+
+/// Reaps the child process `id` if it has exited, without waiting for it.
+fn try_reap(id: u32) -> Reaping {
+    let Some(pid) = Pid::from_raw(id.cast_signed()) else { return Reaping::Gone };
+    match waitpid(Some(pid), WaitOptions::NOHANG) {
+        Ok(None) => Reaping::StillRunning,
+        Ok(Some(_)) | Err(_) => Reaping::Gone,
     }
 }
 

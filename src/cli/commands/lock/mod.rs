@@ -13,6 +13,7 @@ mod job;
 
 use std::ffi::OsString;
 use std::io;
+use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -32,6 +33,10 @@ const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// How long a wait may last before it is reported on stderr: the wait for the lock, or for the processes that the
 /// command left behind.
 const LOCK_WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
+/// The valid values of `--ttl`, in milliseconds: from a second to a day.
+const LEASE_TTL_MS: RangeInclusive<u128> = 1_000..=86_400_000;
+/// The delay between SIGTERM and SIGKILL is at most one part in this many of the TTL.
+const TTL_TO_GRACE_RATIO: u32 = 10;
 
 const LOCK_HELP: &str = "\
 The command gets a fencing token in RAFTMAP_TOKEN, higher than that of every earlier holder. A lease alone gives no mutual \
@@ -79,10 +84,10 @@ pub(crate) struct LockArgs {
 /// Parses the value of `--ttl`.
 fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl = duration::parse_positive_duration(text)?;
-    (1_000..=86_400_000)
-        .contains(&ttl.as_millis())
-        .then_some(ttl)
-        .ok_or_else(|| "must be from 1s to 24h".into())
+    if !LEASE_TTL_MS.contains(&ttl.as_millis()) {
+        return Err("must be from 1s to 24h".into());
+    }
+    Ok(ttl)
 }
 
 impl LockArgs {
@@ -173,7 +178,7 @@ impl LockArgs {
         lock: &Lock,
         relay: &mut ForwardedSignalListener,
     ) -> io::Result<Option<ExitStatus>> {
-        let long_enough = tokio::time::sleep(self.at_least.unwrap_or_default());
+        let minimum_hold = tokio::time::sleep(self.at_least.unwrap_or_default());
 
         // Catch SIGTSTP before the command starts. Uncaught, it would stop this process alone, and the command would
         // outlive the lease.
@@ -181,12 +186,12 @@ impl LockArgs {
         let mut job = ChildProcessTree::start(&self.command, lock.token())?;
 
         // Give up one grace period before the lock can expire, so that even SIGKILL arrives while the lock is held.
-        let grace = KILL_GRACE_PERIOD.min(self.ttl / 10);
+        let grace = KILL_GRACE_PERIOD.min(self.ttl / TTL_TO_GRACE_RATIO);
         let ended = tokio::select! {
             ended = supervise_locked_command(&mut job, lock, relay, suspends) => Some(ended?),
             () = wait_until_expiry_within(lock, grace) => None,
         };
-        let Some((status, was_stopped)) = ended else {
+        let Some(CommandExit { status, was_stopped }) = ended else {
             job.signal_all(Signal::TERM);
             if tokio::time::timeout(grace, job.wait_for_all()).await.is_err() {
                 output::print_note(
@@ -199,7 +204,7 @@ impl LockArgs {
 
         // Keep the lock for the rest of `--at-least`, unless the user asks to stop or has done so.
         tokio::select! {
-            () = long_enough, if !was_stopped => {}
+            () = minimum_hold, if !was_stopped => {}
             _ = relay.next_stop(), if !was_stopped => {}
             else => {}
         }
@@ -207,37 +212,57 @@ impl LockArgs {
     }
 }
 
-/// Forwards signals until the command and all its descendants have exited. Returns the command's status, and whether a
-/// signal asked the command to stop.
+/// How the command ended while the lock was still held.
+struct CommandExit {
+    status: ExitStatus,
+    /// Whether a forwarded signal asked the command to stop, or killed it.
+    was_stopped: bool,
+}
+
+/// Forwards signals until the command and all its descendants have exited.
+///
+/// `relay` receives the signals to forward, and `suspends` those of job control, such as Ctrl-Z. While the command
+/// runs, it alone gets the signals. Once it has exited, they go to all the processes that it left behind.
 async fn supervise_locked_command(
     job: &mut ChildProcessTree,
     lock: &Lock,
     relay: &mut ForwardedSignalListener,
     mut suspends: ForwardedSignalListener,
-) -> io::Result<(ExitStatus, bool)> {
-    let mut stop = None;
-    let mut last = None::<Signal>;
-    let mut has_ended = false;
-    let mut has_reported = false;
+) -> io::Result<CommandExit> {
+    let mut stop_signal = None::<Signal>;
+    let mut last_signal = None::<Signal>;
+    let mut command_has_ended = false;
+    let mut has_reported_leftovers = false;
 
     loop {
-        let waiting = async { if has_ended { job.wait_for_all().await } else { job.wait().await } };
+        // Wait first for the command itself, and once that has ended, for its descendants.
+        let waiting = async { if command_has_ended { job.wait_for_all().await } else { job.wait().await } };
         tokio::select! {
             status = waiting => {
                 let status = status?;
-                if std::mem::replace(&mut has_ended, true) {
-                    return Ok((status, stop.is_some()));
+                if command_has_ended {
+                    return Ok(CommandExit { status, was_stopped: stop_signal.is_some() });
+                }
+                command_has_ended = true;
+
+                // Any forwarded signal that has killed the command counts as a request to stop.
+                if stop_signal.is_none() {
+                    stop_signal = last_signal.filter(|signal| status.signal() == Some(signal.as_raw()));
                 }
 
                 // A shell that a signal has killed leaves its children running, so pass the signal on to them.
-                stop = stop.or(last.filter(|signal| status.signal() == Some(signal.as_raw())));
-                stop.into_iter().for_each(|signal| job.signal_all(signal));
+                if let Some(signal) = stop_signal {
+                    job.signal_all(signal);
+                }
             }
             signal = relay.next() => {
-                (stop, last) = (signals::STOP_SIGNALS.contains(&signal).then_some(signal).or(stop), Some(signal));
+                last_signal = Some(signal);
+                if signals::STOP_SIGNALS.contains(&signal) {
+                    stop_signal = Some(signal);
+                }
 
                 // The terminal sends a keyboard signal to the whole process group, so the command has it already.
-                if has_ended {
+                if command_has_ended {
                     job.signal_all(signal);
                 } else if !signals::came_from_keyboard(signal) {
                     job.signal_command(signal);
@@ -254,8 +279,8 @@ async fn supervise_locked_command(
                 }
                 job.signal_all(Signal::CONT);
             }
-            () = tokio::time::sleep(LOCK_WAIT_NOTICE_DELAY), if has_ended && !has_reported => {
-                has_reported = true;
+            () = tokio::time::sleep(LOCK_WAIT_NOTICE_DELAY), if command_has_ended && !has_reported_leftovers => {
+                has_reported_leftovers = true;
                 let left: Vec<String> = job.running_pids().iter().map(u32::to_string).collect();
                 output::print_note(&format!("raftmap: the command has ended; the lock is held until its processes {} have exited", left.join(", ")));
             }

@@ -12,6 +12,7 @@
 mod node;
 mod view;
 
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -64,6 +65,8 @@ Examples:
 const STANDALONE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the workers get to release their tasks after a stop signal.
 const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The valid values of `--memory`: at least 1 MiB, and less than 4 GiB.
+const SORT_MEMORY_BYTES: Range<u64> = (1 << 20)..(4 << 30);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum MapReduceSubcommand {
@@ -165,10 +168,11 @@ pub(crate) struct MapReduceStatusArgs {
 
 /// Parses the value of `--memory`.
 fn parse_memory_size(text: &str) -> Result<u64, String> {
-    match size::parse_byte_size(text)? {
-        memory @ 0x10_0000..=0xffff_ffff => Ok(memory),
-        _ => Err(format!("`{text}`: must be at least 1MiB and less than 4GiB")),
+    let memory = size::parse_byte_size(text)?;
+    if !SORT_MEMORY_BYTES.contains(&memory) {
+        return Err(format!("`{text}`: must be at least 1MiB and less than 4GiB"));
     }
+    Ok(memory)
 }
 
 impl MapReduceClusterArgs {
@@ -210,8 +214,8 @@ pub(crate) async fn run(command: MapReduceSubcommand, style: OutputStyle) -> Cli
                 None => mapreduce::commands_of(&clerk, &args.job).await.map_err(to_failure)?,
             };
 
-            run_with_progress(updates, &workers, style, mapreduce::join(&clerk, &args.job, program, &workers))
-                .await
+            let work = mapreduce::join(&clerk, &args.job, program, &workers);
+            run_with_progress(updates, &workers, style, work).await
         }
         MapReduceSubcommand::Status(args) => {
             let jobs =
@@ -235,13 +239,8 @@ impl MapReduceRunArgs {
 
         if !self.cluster.servers.is_empty() {
             let clerk = self.cluster.connect()?;
-            return run_with_progress(
-                updates,
-                &workers,
-                style,
-                mapreduce::run(&clerk, &job, program, &workers),
-            )
-            .await;
+            let work = mapreduce::run(&clerk, &job, program, &workers);
+            return run_with_progress(updates, &workers, style, work).await;
         }
 
         if self.cluster.cluster_id.is_some() {

@@ -52,7 +52,7 @@ fn progress_text(progress: &Progress) -> String {
         0 => format!("{name} {}/{}", tally.done, tally.all),
         some => format!("{name} {}/{}, {some} under way", tally.done, tally.all),
     };
-    let again = progress.maps.given_again + progress.reduces.given_again;
+    let again = reassignments(progress);
     let again = if again == 0 { String::new() } else { format!("; {again} reassigned") };
     format!("{}; {}{again}", part("map", &progress.maps), part("reduce", &progress.reduces))
 }
@@ -90,32 +90,37 @@ pub(super) fn summary_json(progress: &Progress, took: Duration) -> Value {
 /// Formats a table with one row per job. For a single job, it also lists the worker of each running task, and the error
 /// of a failed job.
 pub(super) fn jobs_table(jobs: &[Progress]) -> String {
-    let row = |job: &Progress| {
-        let again = job.maps.given_again + job.reduces.given_again;
-        let of = |tally: &Tally| format!("{}/{}", tally.done, tally.all);
-        let under_way = (job.maps.under_way + job.reduces.under_way).to_string();
-        vec![
-            job.name.clone(),
-            stage_name(job).into(),
-            of(&job.maps),
-            of(&job.reduces),
-            under_way,
-            again.to_string(),
-        ]
-    };
-
     let heading = ["job", "state", "map", "reduce", "under way", "reassigned"];
-    let mut text = output::format_text_table(&heading, &jobs.iter().map(row).collect::<Vec<_>>(), 2);
+    let rows: Vec<Vec<String>> = jobs.iter().map(job_row_cells).collect();
+    let mut text = output::format_text_table(&heading, &rows, 2);
 
     if let [job] = jobs {
-        for hand in &job.hands {
-            text.push_str(&format!("\n{}: {}", hand.task, hand.by));
+        for assignment in &job.hands {
+            text.push_str(&format!("\n{}: {}", assignment.task, assignment.by));
         }
         if let Stage::Failed(error) = &job.stage {
             text.push_str(&format!("\n{error}"));
         }
     }
     text
+}
+
+/// Returns the cells of a job's row in [`jobs_table`].
+fn job_row_cells(job: &Progress) -> Vec<String> {
+    let done_of_all = |tally: &Tally| format!("{}/{}", tally.done, tally.all);
+    vec![
+        job.name.clone(),
+        stage_name(job).into(),
+        done_of_all(&job.maps),
+        done_of_all(&job.reduces),
+        (job.maps.under_way + job.reduces.under_way).to_string(),
+        reassignments(job).to_string(),
+    ]
+}
+
+/// Returns how often a task of the job was given to another worker, after a timeout or a failure.
+fn reassignments(job: &Progress) -> u32 {
+    job.maps.given_again + job.reduces.given_again
 }
 
 pub(super) fn jobs_json(jobs: &[Progress]) -> Value {
@@ -133,7 +138,7 @@ fn stage_name(job: &Progress) -> &'static str {
 
 fn job_json(job: &Progress) -> Value {
     let tally = |tally: &Tally| json!({ "all": tally.all, "done": tally.done, "under_way": tally.under_way });
-    let hands = job.hands.iter().map(|hand| json!({ "task": hand.task, "by": hand.by }));
+    let workers = job.hands.iter().map(|assignment| json!({ "task": assignment.task, "by": assignment.by }));
     let error = if let Stage::Failed(error) = &job.stage { error.clone().into() } else { Value::Null };
 
     json!({
@@ -143,8 +148,8 @@ fn job_json(job: &Progress) -> Value {
         "out": job.out,
         "map": tally(&job.maps),
         "reduce": tally(&job.reduces),
-        "given_again": job.maps.given_again + job.reduces.given_again,
+        "given_again": reassignments(job),
         "failed": job.failed,
-        "workers": hands.collect::<Vec<_>>(),
+        "workers": workers.collect::<Vec<_>>(),
     })
 }

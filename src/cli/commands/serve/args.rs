@@ -29,6 +29,10 @@ use crate::cli::terminal::systemd;
 
 /// The shortest `--session-ttl`.
 const SESSION_TTL_MIN: Duration = Duration::from_millis(100);
+/// The smallest `--max-raft-state` that causes no warning, in bytes.
+const USUAL_LOG_BYTES_MIN: u64 = 64 << 10;
+/// The smallest `--limit-value` that causes no warning, in bytes. Any number up to 1,024 may have been meant as KiB.
+const USUAL_VALUE_BYTES_MIN: u64 = 1_025;
 
 const SERVE_HELP: &str = "\
 Exit codes: 0 stopped by SIGTERM or SIGINT (within 2 s; pending requests are answered unless the disk takes longer), 2 invalid \
@@ -225,10 +229,12 @@ impl<T: Copy> BootstrapSetting<T> {
     /// An existing directory, which has a file `NODE`, starts only with the value that it was created with, so that
     /// value must be accepted.
     fn checked_limit(&self, flag: &str, dir: &Path) -> Result<T, CliFailure> {
-        match self.objection.as_ref().filter(|_| !dir.join("NODE").exists()) {
-            Some(objection) => Err(CliFailure::usage(format!("{flag}: {objection}"))),
-            None => Ok(self.value),
+        if let Some(objection) = &self.objection
+            && !dir.join("NODE").exists()
+        {
+            return Err(CliFailure::usage(format!("{flag}: {objection}")));
         }
+        Ok(self.value)
     }
 }
 
@@ -251,26 +257,20 @@ fn parse_session_ttl(text: &str) -> Result<BootstrapSetting<Duration>, String> {
 
 /// Warns of sizes that are valid as bytes, but so small that a larger unit was probably meant.
 pub(super) fn warn_of_small_sizes(config: &NodeConfig) {
-    let sizes = [
-        (
-            "--max-raft-state",
-            config.max_raft_state,
-            64 << 10,
-            "the whole map is written to disk every few writes",
-        ),
-        (
-            "--limit-value",
-            Some(config.limits.value_bytes.into()),
-            1_025,
-            "a cluster keeps that limit for good",
-        ),
-    ];
-
-    for (flag, bytes, usual_from, consequence) in sizes {
-        if let Some(bytes) = bytes.filter(|bytes| *bytes < usual_from) {
-            tracing::warn!("{flag} is only {bytes} bytes, and {consequence}: is its unit missing?");
-        }
+    if let Some(bytes) = config.max_raft_state
+        && bytes < USUAL_LOG_BYTES_MIN
+    {
+        warn_of_missing_unit("--max-raft-state", bytes, "the whole map is written to disk every few writes");
     }
+
+    let value_bytes = u64::from(config.limits.value_bytes);
+    if value_bytes < USUAL_VALUE_BYTES_MIN {
+        warn_of_missing_unit("--limit-value", value_bytes, "a cluster keeps that limit for good");
+    }
+}
+
+fn warn_of_missing_unit(flag: &str, bytes: u64, consequence: &str) {
+    tracing::warn!("{flag} is only {bytes} bytes, and {consequence}: is its unit missing?");
 }
 
 impl ServeArgs {

@@ -61,7 +61,7 @@ fn raise_file_limit() {
 pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
     let exit_with_stdin = args.exit_with_stdin;
     let disk_quota = args.disk_quota;
-    let alone = args.id.is_none();
+    let is_standalone = args.id.is_none();
     raise_file_limit();
 
     let config = args.node_config()?;
@@ -72,14 +72,14 @@ pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
 
     let id = config.id;
     let listen = config.listen;
-    let startup_hint = alone.then(|| standalone::standalone_startup_hint(&config));
+    let startup_hint = is_standalone.then(|| standalone::standalone_startup_hint(&config));
 
     // Catch the signals before anything is opened, so that an early signal is not missed.
-    let asked = signals::ignore_reload_signals().and_then(|()| signals::stop_signal_future());
-    let asked = asked.map_err(|error| CliFailure::not_done(chain(&error)))?;
-    let mut asked = std::pin::pin!(asked);
+    let stop_signal = signals::ignore_reload_signals().and_then(|()| signals::stop_signal_future());
+    let stop_signal = stop_signal.map_err(|error| CliFailure::not_done(chain(&error)))?;
+    let mut stop_signal = std::pin::pin!(stop_signal);
 
-    if alone {
+    if is_standalone {
         standalone::check_address_is_free(&config).await?;
     }
     let report = |message: &str| output::print_note(&format!("raftmap: node {id} {message}"));
@@ -92,7 +92,7 @@ pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
         let node = tokio::select! {
             node = start_node(options.clone(), &config.dir, disk_quota) => node.map_err(to_failure)?,
             // Loading a large log and map is slow, and safe to abandon: no request has been answered yet.
-            signal = &mut asked => {
+            signal = &mut stop_signal => {
                 report(&format!("stops at {signal}, before it served"));
                 return Ok(CliExitCode::Done);
             }
@@ -116,16 +116,13 @@ pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
         };
         let why = tokio::select! {
             fault = node.stop_reason() => {
-                // A restart rebuilds a stale data directory, but only if the mark is on disk. If it could not be
-                // written, as on a full disk, the node would stop for the same reason again.
-                let is_rebuilt = matches!(fault, Some(StopReason::GaveWay(_))) || is_directory_marked_stale(&config.dir);
-                if is_rebuilt && let Some(fault) = &fault {
+                if is_mended_by_restart(fault.as_ref(), &config.dir) && let Some(fault) = &fault {
                     report(&format!("starts again: {fault}"));
                     continue;
                 }
                 return Err(node_stop_failure(fault));
             }
-            signal = &mut asked => signal,
+            signal = &mut stop_signal => signal,
             () = signals::wait_for_stdin_eof(), if exit_with_stdin => "the end of its parent",
             never = report_when_ready(id, ready) => match never {},
             never = systemd::report_status_to_systemd(node.monitor()) => match never {},
@@ -153,7 +150,7 @@ async fn serve_http(
     listener.reword_with(with_flag_names);
     listener.append_metrics(|| {
         let name = "raftmap_log_lines_dropped_total";
-let dropped = stderr::dropped_stderr_lines();
+        let dropped = stderr::dropped_stderr_lines();
         format!("# HELP {name} Log lines that standard error did not take in time.\n# TYPE {name} counter\n{name} {dropped}\n")
     });
 
@@ -173,8 +170,16 @@ async fn serve_redis(
     Ok(Some(listener))
 }
 
-/// Returns whether `dir` has the mark that the node leaves when other members show that the directory has lost state.
-fn is_directory_marked_stale(dir: &Path) -> bool {
+/// Returns whether a node that stopped for `reason` will recover if it is started again on `dir`.
+fn is_mended_by_restart(reason: Option<&StopReason>, dir: &Path) -> bool {
+    // The node was restored from a backup, and has found that another restored node carries on the cluster. After a
+    // restart it joins that node.
+    if matches!(reason, Some(StopReason::GaveWay(_))) {
+        return true;
+    }
+
+    // A restart rebuilds a stale data directory, but only if the mark is on disk. If the mark could not be written, as
+    // on a full disk, the node would stop for the same reason again.
     raftmap::storage::forgot::read_stale_marker_reason(&OsFs, dir).is_ok_and(|message| message.is_some())
 }
 

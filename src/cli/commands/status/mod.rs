@@ -136,7 +136,8 @@ async fn query_status_at_address(
 
     // `--cluster-id` pins the cluster that the user means.
     let info = report.cluster_info.clone();
-    if let Some((found, pinned)) = info.as_ref().and_then(|info| info.cluster_id).zip(cluster.cluster_id)
+    if let Some(pinned) = cluster.cluster_id
+        && let Some(found) = info.as_ref().and_then(|info| info.cluster_id)
         && found != pinned
     {
         // Discard this server's leader and members, so that they are not mistaken for those of the pinned cluster.
@@ -176,18 +177,10 @@ pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> CliCommandResul
         OutputStyle::Json => with_readiness_verdicts(status_json(&rows), &verdicts).to_string(),
     };
     output::print_line(&with_flag_names(&report))?;
+    print_server_problems(&rows, &verdicts);
 
-    for (row, why) in rows.iter().zip(&verdicts).filter(|(row, _)| row.answer.is_ok()) {
-        if let Some(why) = why.as_ref() {
-            output::print_note(&format!("raftmap: {} is not ready: {why}", row.address));
-        }
-    }
-    for error in rows.iter().filter_map(|row| row.answer.as_ref().err()) {
-        output::print_note(&format!("raftmap: {error}"));
-    }
-
-    if let Some(pinned) =
-        args.cluster.cluster_id.filter(|pinned| !servers_by_cluster_id(&rows).contains_key(pinned))
+    if let Some(pinned) = args.cluster.cluster_id
+        && !servers_by_cluster_id(&rows).contains_key(&pinned)
     {
         output::print_note(&format!("raftmap: no server reported cluster id {pinned}"));
         return Ok(CliExitCode::NotDone);
@@ -196,6 +189,21 @@ pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> CliCommandResul
         CliExitCode::Done if !is_ready => CliExitCode::No,
         exit => exit,
     })
+}
+
+/// Prints on stderr why each server is not ready, or did not answer.
+fn print_server_problems(rows: &[NodeStatusRow], verdicts: &[Option<String>]) {
+    for (row, verdict) in rows.iter().zip(verdicts) {
+        if row.answer.is_ok()
+            && let Some(why) = verdict
+        {
+            output::print_note(&format!("raftmap: {} is not ready: {why}", row.address));
+        }
+    }
+
+    for error in rows.iter().filter_map(|row| row.answer.as_ref().err()) {
+        output::print_note(&format!("raftmap: {error}"));
+    }
 }
 
 /// Asks all servers concurrently whether they are ready. Returns a verdict for each row: the reason why its server is
@@ -257,12 +265,15 @@ async fn query_server_statuses(
 /// left members out on purpose, and nothing is returned.
 fn moved_member_addresses(rows: &[NodeStatusRow]) -> Vec<Address> {
     let members = newest_members(rows);
-    if !rows.iter().any(|row| row.answer.is_err() && row.configured_member_id(members).is_none()) {
+    let is_out_of_date =
+        rows.iter().any(|row| row.answer.is_err() && row.configured_member_id(members).is_none());
+    if !is_out_of_date {
         return Vec::new();
     }
 
-    let id = |row: &NodeStatusRow| {
-        row.answer.as_ref().ok().map(|node| node.id.0).or_else(|| row.configured_member_id(members))
+    let id = |row: &NodeStatusRow| match &row.answer {
+        Ok(node) => Some(node.id.0),
+        Err(_) => row.configured_member_id(members),
     };
     let missing = members.members.iter().filter(|member| rows.iter().all(|row| id(row) != Some(member.id)));
     missing.filter_map(|member| member.address.clone()).collect()

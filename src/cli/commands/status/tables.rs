@@ -45,6 +45,7 @@ pub(super) fn table_status_lines(rows: &[NodeStatusRow]) -> Vec<String> {
         let (Ok(node), Some(tables)) = (&row.answer, metrics.tables()) else { continue };
         body.push(table_status_cells(node.id.0, &metrics, &tables));
 
+        // A node has one gauge for each cause that can keep it from applying entries.
         let is_stalled =
             row.counters.iter().any(|(name, holds)| name.starts_with("node_stalled_by_") && *holds > 0);
         notes.extend(
@@ -52,9 +53,12 @@ pub(super) fn table_status_lines(rows: &[NodeStatusRow]) -> Vec<String> {
         );
     }
 
-    let table = (!body.is_empty())
-        .then(|| format!("\n{}\n", output::format_text_table(&TABLE_STATUS_HEADING, &body, 1)));
-    table.into_iter().chain(notes).collect()
+    let mut lines = Vec::new();
+    if !body.is_empty() {
+        lines.push(format!("\n{}\n", output::format_text_table(&TABLE_STATUS_HEADING, &body, 1)));
+    }
+    lines.extend(notes);
+    lines
 }
 
 /// Returns the warnings about one member's tables.
@@ -62,39 +66,44 @@ pub(super) fn table_status_lines(rows: &[NodeStatusRow]) -> Vec<String> {
 /// `is_stalled` means that the member cannot apply log entries. It then gets no warning about room, because it reports
 /// its own cause and remedy, and could not apply the deletes that the warning advises.
 fn table_status_warnings(tables: &TableStatus, is_stalled: bool) -> impl Iterator<Item = String> {
-    let damage = match tables {
-        TableStatus { awaits_repair: 1.., damaged: 1.., .. } => {
-            Some("a table is damaged, awaiting repair by another member".into())
-        }
-        TableStatus { damaged: 1.., .. } => Some("a table is damaged; its log names the file".into()),
-        TableStatus { repairs: repairs @ 1.., .. } => {
-            Some(format!("repairs of damaged tables since its start: {repairs}; check its disk"))
-        }
-        _ => None,
-    };
+    let mut warnings: Vec<String> = Vec::new();
+    if tables.damaged > 0 && tables.awaits_repair > 0 {
+        warnings.push("a table is damaged, awaiting repair by another member".into());
+    } else if tables.damaged > 0 {
+        warnings.push("a table is damaged; its log names the file".into());
+    } else if tables.repairs > 0 {
+        let repairs = tables.repairs;
+        warnings.push(format!("repairs of damaged tables since its start: {repairs}; check its disk"));
+    }
 
-    let waits = (tables.writes_wait > 0).then(|| "writes wait until its merges have caught up".into());
+    if tables.writes_wait > 0 {
+        warnings.push("writes wait until its merges have caught up".into());
+    }
+
     let TableStatus { room_bytes, room_needed_bytes, ttl_bytes, ttl_limit_bytes, .. } = *tables;
-
-    // Warn well before a bound. The write that would pass a bound is refused, so a member never quite reaches it.
-    let room = (!is_stalled && room_bytes > 0 && room_needed_bytes > room_bytes / 5 * 4).then(|| {
-        format!(
+    if !is_stalled && room_bytes > 0 && is_near_bound(room_needed_bytes, room_bytes) {
+        warnings.push(format!(
             "its disk has {} for tables, and needs {} to merge them; without that room on the leader or on a quorum, writes that \
              store a value are refused: free some space, or delete keys",
             format_bytes(room_bytes),
             format_bytes(room_needed_bytes)
-        )
-    });
+        ));
+    }
 
-    let ttls = (ttl_bytes > ttl_limit_bytes / 5 * 4).then(|| {
-        format!(
+    if is_near_bound(ttl_bytes, ttl_limit_bytes) {
+        warnings.push(format!(
             "TTLs take {} of the {} that its memory has for them, beyond which new ones are refused below cluster version 5",
             format_bytes(ttl_bytes),
             format_bytes(ttl_limit_bytes)
-        )
-    });
+        ));
+    }
+    warnings.into_iter()
+}
 
-    damage.into_iter().chain(waits).chain(room).chain(ttls)
+/// Returns whether `used` exceeds four fifths of `bound`. A warning at the bound itself would never show, because the
+/// write that would pass a bound is refused.
+fn is_near_bound(used: u64, bound: u64) -> bool {
+    used > bound / 5 * 4
 }
 
 /// Returns the cells of the member `id`, in the order of [`TABLE_STATUS_HEADING`].

@@ -49,13 +49,7 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
         .iter()
         .map(|row| match &row.answer {
             Ok(node) => node_status_cells(row, node, leader, members),
-            Err(_) => {
-                let state = if row.is_refused { "other cluster" } else { "unreachable" };
-                let id = row.configured_member_id(members).map_or("?".into(), |id| id.to_string());
-                let silence = if row.is_refused { None } else { row.seconds_since_heard(members) };
-                let silence = silence.map(|seconds| format!(" for {seconds} s")).unwrap_or_default();
-                vec![id, row.address.to_string(), format!("{state}{silence}")]
-            }
+            Err(_) => silent_server_cells(row, members),
         })
         .collect();
 
@@ -79,25 +73,42 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
     lines.extend(software::release_and_ca_lines(rows));
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
 
-    lines.extend(
-        map_bytes_and_quota(rows)
-            .map(|(used, quota)| quota::quota_usage_text(used, quota, raftmap::status::quota_source(rows))),
-    );
+    if let Some((used, quota)) = map_bytes_and_quota(rows) {
+        lines.push(quota::quota_usage_text(used, quota, raftmap::status::quota_source(rows)));
+    }
     lines.extend(cluster_summary_lines(rows));
     lines
         .extend(raftmap::status::wrong_addresses(rows).iter().map(|wrong| format!("wrong address: {wrong}")));
+    lines.extend(node_remark_lines(rows));
+    lines.join("\n")
+}
 
+/// Returns what each node says about itself: that it has *quarantined* its data directory (set corrupt or stale files
+/// aside), and what it is waiting for.
+fn node_remark_lines(rows: &[NodeStatusRow]) -> Vec<String> {
+    let mut lines = Vec::new();
     for NodeStatusRow { address, about, .. } in rows {
         let Some(about) = about else { continue };
-        lines.extend(
-            about
-                .forgot
-                .iter()
-                .map(|why| format!("{address}: its data directory was quarantined at its last start: {why}")),
-        );
-        lines.extend(about.waits_for.iter().map(|what| format!("{address}: {what}")));
+        if let Some(why) = &about.forgot {
+            lines.push(format!("{address}: its data directory was quarantined at its last start: {why}"));
+        }
+        if let Some(what) = &about.waits_for {
+            lines.push(format!("{address}: {what}"));
+        }
     }
-    lines.join("\n")
+    lines
+}
+
+/// Returns the first three cells for a server without a status: it did not answer, or belongs to another cluster than
+/// `--cluster-id`.
+fn silent_server_cells(row: &NodeStatusRow, members: &Members) -> Vec<String> {
+    let id = row.configured_member_id(members).map_or("?".into(), |id| id.to_string());
+    let state = if row.is_refused { "other cluster" } else { "unreachable" };
+    let silence = match row.seconds_since_heard(members) {
+        Some(seconds) if !row.is_refused => format!(" for {seconds} s"),
+        _ => String::new(),
+    };
+    vec![id, row.address.to_string(), format!("{state}{silence}")]
 }
 
 /// Explains why the cluster is still at version 1: some nodes support no later protocol, or the version has not had
@@ -120,24 +131,11 @@ fn node_status_cells(
     leader: Option<&NodeStatus>,
     members: &Members,
 ) -> Vec<String> {
-    let seat = role_in_configuration(row, node, members).filter(|seat| *seat != "voter");
-    let full = node.no_space.then_some("disk full");
-    let filled = row
-        .install_progress()
-        .map(|(here, of)| format!("{} of {}", size::format_bytes(here), size::format_bytes(of)));
-    let role = if node.role == "pre-candidate" { "seeks a leader" } else { &node.role };
-    let no_lead = (row.declines_leadership() == Some(true)).then_some("--no-lead");
     let sync_time = |micros| if node.syncs > 0 { format!("{micros}us") } else { "-".into() };
-    let role = [Some(role), seat, no_lead, filled.as_deref(), full]
-        .into_iter()
-        .flatten()
-        .collect::<Vec<_>>()
-        .join(", ");
-
     vec![
         node.id.to_string(),
         row.address.to_string(),
-        role,
+        role_cell(row, node, members),
         node.term.to_string(),
         node.last.to_string(),
         node.committed.to_string(),
@@ -150,6 +148,30 @@ fn node_status_cells(
         sync_time(node.fsync_p99_us),
         entries_behind_leader(node, leader).map_or("?".into(), |entries| entries.to_string()),
     ]
+}
+
+/// Returns a node's Raft role, followed by whatever is unusual about it, as in `follower, learner, disk full`.
+fn role_cell(row: &NodeStatusRow, node: &NodeStatus, members: &Members) -> String {
+    let role = if node.role == "pre-candidate" { "seeks a leader" } else { &node.role };
+    let mut parts = vec![role.to_owned()];
+
+    if let Some(membership) = role_in_configuration(row, node, members)
+        && membership != "voter"
+    {
+        parts.push(membership.into());
+    }
+    if row.declines_leadership() == Some(true) {
+        parts.push("--no-lead".into());
+    }
+    // The node is receiving a snapshot.
+    if let Some((received, total)) = row.install_progress() {
+        parts.push(format!("{} of {}", size::format_bytes(received), size::format_bytes(total)));
+    }
+    if node.no_space {
+        parts.push("disk full".into());
+    }
+
+    parts.join(", ")
 }
 
 /// Returns the lines with the cluster id, or with each id if the servers disagree, and with what each node says about
@@ -175,8 +197,12 @@ fn cluster_summary_lines(rows: &[NodeStatusRow]) -> Vec<String> {
         // what it waits for, which is printed later: its handshakes may be failing, and `init` would not help.
         let has_cause = info.state == BootstrapState::AwaitsInit
             && about.as_ref().is_some_and(|about| about.waits_for.is_some());
-        let state = bootstrap_state_labels(info.state).1.filter(|_| !has_cause);
-        lines.extend(state.map(|state| format!("{address}: {state}")));
+        let (_, label) = bootstrap_state_labels(info.state);
+        if let Some(state) = label
+            && !has_cause
+        {
+            lines.push(format!("{address}: {state}"));
+        }
 
         if info.advises_join {
             lines.push(format!(

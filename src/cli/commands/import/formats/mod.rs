@@ -22,6 +22,8 @@ pub(super) const FORMAT_DETECTION_BYTES: u64 = 64 << 10;
 /// The most bytes that one pair may take in a file. This allows for the largest value (1 MiB) with every byte escaped
 /// as six, plus a margin.
 pub(super) const IMPORT_RECORD_BYTES_MAX: usize = 8 << 20;
+/// The number of characters, without white space, that are searched for the first fields of etcd's export.
+const ETCD_DETECTION_CHARS: usize = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum ImportFormat {
@@ -105,43 +107,35 @@ impl ImportFormat {
         options: &ImportOptions,
         sink: PairSink<'_>,
     ) -> Result<ImportFileSummary, String> {
-        let lines = match self {
-            Self::Jsonl => return read_json_lines(input, options, sink),
+        match self {
+            Self::Jsonl => read_json_lines(input, options, sink),
             Self::Csv => {
-                return csv::read_csv_pairs(input, &options.layout, sink)
-                    .map_err(|why| format!("as CSV: {why}"));
+                csv::read_csv_pairs(input, &options.layout, sink).map_err(|why| format!("as CSV: {why}"))
             }
-            Self::Properties => {
-                return properties::read_java_properties(input, sink)
-                    .map_err(|why| format!("as Java properties: {why}"));
-            }
-            Self::Env | Self::GuessedEnv => {
-                return env::read_dotenv_pairs(input, self == Self::GuessedEnv, sink)
-                    .map_err(|why| format!("as KEY=VALUE lines: {why}"));
-            }
+            Self::Properties => properties::read_java_properties(input, sink)
+                .map_err(|why| format!("as Java properties: {why}")),
+            Self::Env | Self::GuessedEnv => env::read_dotenv_pairs(input, self == Self::GuessedEnv, sink)
+                .map_err(|why| format!("as KEY=VALUE lines: {why}")),
             Self::Json | Self::Etcd | Self::Consul | Self::GuessedList => {
-                json::read_json_pairs(self, input, options, sink)?
+                let lines = json::read_json_pairs(self, input, options, sink)?;
+                Ok(ImportFileSummary { lines, ..ImportFileSummary::default() })
             }
-        };
-        Ok(ImportFileSummary { lines, ..ImportFileSummary::default() })
+        }
     }
 
     /// Returns the format of the file `name` that starts with `head`: the `given` format, or else the detected one.
     /// Fails with advice if the file is of a kind that cannot be imported.
     pub(super) fn given_or_detected(given: Option<Self>, name: &Path, head: &[u8]) -> Result<Self, String> {
         // An assignment may begin like the signature of an unsupported file: `REDIS00_HOST=…` is no Redis dump.
-        let is_env = std::str::from_utf8(head).is_ok_and(|text| {
-            !text.contains('\0')
-                && text
-                    .lines()
-                    .next()
-                    .is_some_and(|line| env::is_unambiguous_dotenv_assignment(line) && !line.ends_with('='))
-        });
+        if !starts_with_assignment(head)
+            && let Some(advice) = unsupported::import_advice_by_content(head)
+        {
+            return Err(advice);
+        }
 
-        match (unsupported::import_advice_by_content(head).filter(|_| !is_env), given) {
-            (Some(why), _) => Err(why),
-            (None, Some(format)) => Ok(format),
-            (None, None) => Ok(Self::detect(name, head)?),
+        match given {
+            Some(format) => Ok(format),
+            None => Ok(Self::detect(name, head)?),
         }
     }
 
@@ -149,45 +143,80 @@ impl ImportFormat {
     fn detect(name: &Path, head: &[u8]) -> Result<Self, &'static str> {
         let name = name.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
         let name = name.trim_end_matches(".gz");
-        let ends = |endings: &[&str]| endings.iter().any(|ending| name.ends_with(ending));
+        let has_extension =
+            |extensions: &[&str]| extensions.iter().any(|extension| name.ends_with(extension));
+        if has_extension(&[".csv", ".tsv"]) {
+            return Ok(Self::Csv);
+        }
+        if has_extension(&[".jsonl", ".ndjson"]) || pairs::starts_like_export(head) {
+            return Ok(Self::Jsonl);
+        }
 
         let text = String::from_utf8_lossy(head);
         let text = text.trim_start_matches('\u{feff}').trim_start();
+        if text.starts_with('{') {
+            return Ok(if starts_like_etcd_export(text) { Self::Etcd } else { Self::Json });
+        }
 
-        let packed: String = text.chars().filter(|char| !char.is_whitespace()).take(100).collect();
-        // `jq -S` puts the count first.
-        let members = packed.strip_prefix("{\"count\":").map_or_else(
-            || packed.trim_start_matches('{'),
-            |rest| rest.trim_start_matches(|char: char| char.is_ascii_digit() || char == ','),
-        );
-        let is_etcd = members.starts_with("\"kvs\":[")
-            || ["cluster_id", "member_id", "revision"]
-                .iter()
-                .any(|field| members.starts_with(&format!("\"header\":{{\"{field}\"")));
+        let first_line = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
+        let first_line = first_line.unwrap_or_default();
+        let first_line_advice = unsupported::advice_by_first_line(first_line);
 
-        let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
-        let first = first.unwrap_or_default();
-        let other = unsupported::advice_by_first_line(first);
+        // A bracket begins a JSON list, unless it begins a section of TOML or INI, or a key of Java properties.
+        if text.starts_with('[') && first_line_advice.is_none() {
+            return Ok(if has_extension(&[".properties"]) { Self::Properties } else { Self::GuessedList });
+        }
 
-        // The first rule that matches decides.
-        Ok(match (text.chars().next(), unsupported::advice_by_extension(name)) {
-            _ if ends(&[".csv", ".tsv"]) => Self::Csv,
-            _ if ends(&[".jsonl", ".ndjson"]) || pairs::starts_like_export(head) => Self::Jsonl,
-            (Some('['), _) if ends(&[".properties"]) && other.is_none() => Self::Properties,
-            (Some('{'), _) if is_etcd => Self::Etcd,
-            (Some('{'), _) => Self::Json,
-            (Some('['), _) if other.is_none() => Self::GuessedList,
-            (_, Some(why)) if !env::is_unambiguous_dotenv_assignment(first) => return Err(why),
-            _ if ends(&[".env"]) || name.starts_with(".env") => Self::Env,
-            _ if name.contains(".properties") || properties::has_java_date(text) => Self::Properties,
-            _ if env::looks_like_dotenv_assignment(first) && !csv::has_declared_header(text) => {
-                Self::GuessedEnv
-            }
-            _ if csv::has_csv_header(text) => Self::Csv,
-            _ if other.is_none() && csv::may_be_csv_row(first) => Self::Csv,
-            _ => other.map_or(Ok(Self::Jsonl), Err)?,
-        })
+        // A file that is named like YAML, TOML or INI is accepted only if it begins with a plain assignment.
+        if let Some(advice) = unsupported::advice_by_extension(name)
+            && !env::is_unambiguous_dotenv_assignment(first_line)
+        {
+            return Err(advice);
+        }
+
+        // The formats of `KEY=VALUE` lines.
+        if has_extension(&[".env"]) || name.starts_with(".env") {
+            return Ok(Self::Env);
+        }
+        if name.contains(".properties") || properties::has_java_date(text) {
+            return Ok(Self::Properties);
+        }
+        if env::looks_like_dotenv_assignment(first_line) && !csv::has_declared_header(text) {
+            return Ok(Self::GuessedEnv);
+        }
+
+        // A table's title may look like another format, so a header below it counts for more than the first line.
+        if csv::has_csv_header(text) {
+            return Ok(Self::Csv);
+        }
+        if let Some(advice) = first_line_advice {
+            return Err(advice);
+        }
+        Ok(if csv::may_be_csv_row(first_line) { Self::Csv } else { Self::Jsonl })
     }
+}
+
+/// Returns whether `head` is text whose first line assigns a value, as in a `.env` file.
+fn starts_with_assignment(head: &[u8]) -> bool {
+    let Ok(text) = std::str::from_utf8(head) else { return false };
+    let Some(line) = text.lines().next() else { return false };
+    !text.contains('\0') && env::is_unambiguous_dotenv_assignment(line) && !line.ends_with('=')
+}
+
+/// Returns whether the JSON object that starts with `text` is etcd's export, judging by its first field.
+fn starts_like_etcd_export(text: &str) -> bool {
+    let packed: String =
+        text.chars().filter(|char| !char.is_whitespace()).take(ETCD_DETECTION_CHARS).collect();
+
+    // Skip the count, which `jq -S` sorts to the front.
+    let fields = match packed.strip_prefix("{\"count\":") {
+        Some(rest) => rest.trim_start_matches(|char: char| char.is_ascii_digit() || char == ','),
+        None => packed.trim_start_matches('{'),
+    };
+
+    let header_fields = ["cluster_id", "member_id", "revision"];
+    fields.starts_with("\"kvs\":[")
+        || header_fields.iter().any(|field| fields.starts_with(&format!("\"header\":{{\"{field}\"")))
 }
 
 /// Reads the head of a file, for [`ImportFormat::given_or_detected`].
@@ -214,7 +243,8 @@ pub(super) fn is_own_export(head: &[u8]) -> bool {
 /// file can tell for sure.
 pub(super) fn may_be_keys_only(head: &[u8]) -> bool {
     let mut pairs = ExportReader::new(head).allow_dropping_metadata(true);
-    !matches!(pairs.next(), Some(Ok(_))) || pairs.is_keys_only_export()
+    let has_first_pair = matches!(pairs.next(), Some(Ok(_)));
+    !has_first_pair || pairs.is_keys_only_export()
 }
 
 /// Reads JSON lines from `input`, and passes each pair to `sink`. Without `--partial`, the file must end with a
