@@ -87,7 +87,7 @@ pub(super) struct RedisCommand {
     keys: KeyArgPositions,
 }
 
-/// No name in the table is longer than this, so a longer word needs no lookup.
+/// No name in the table is longer than this, so a longer word skips the exact lookup.
 const COMMAND_NAME_BYTES_MAX: usize = 16;
 const UNLIMITED_ARG_COUNT: usize = usize::MAX;
 

@@ -253,7 +253,7 @@ impl RoundRunner {
     async fn run_rounds_until_done(&self, clerk: &Clerk, jobs: VecDeque<Job>, queue: Option<KeyQueueId>) {
         let mut jobs = fail_jobs_of_other_clusters(jobs, clerk);
         let mut turn_length = self.turn_length_for_hot_keys(&jobs);
-        // The most jobs in the next round. A rejected round halves this number, and a successful one raises it by one.
+        // The most jobs in the next round. A rejected round sets it to half of its own size, and a successful one raises it by one.
         let mut jobs_max = ROUND_JOBS_MAX;
 
         while !jobs.is_empty() {

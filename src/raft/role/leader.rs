@@ -510,7 +510,7 @@ impl Leader {
         peer.on_startup_check_request(incarnation.disk, core.now);
     }
 
-    /// Returns the index that each follower has acknowledged since it last connected, even if the follower is now
+    /// Returns the index that each follower has acknowledged since its progress was last reset, even if the follower is now
     /// suspected of data loss. Followers that have not responded are left out.
     pub(in crate::raft) fn acknowledged_indexes(&self) -> impl Iterator<Item = (Incarnation, Index)> {
         self.peers.iter().filter_map(|(id, peer)| {
