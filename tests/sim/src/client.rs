@@ -14,9 +14,9 @@ use raftmap::wire::client::{
 };
 use raftmap::wire::pack;
 
+use crate::client_connections::SimConnection;
 use crate::history::{RecordedCall, RecordedCallKind, RecordedOutcome};
 use crate::net::LinkEnd;
-use crate::node::SimConnection;
 use crate::recipes::RecipeState;
 use crate::rng::SimRng;
 use crate::setup::{PlantedBug, Setup, node_address, node_index_of};

@@ -15,6 +15,7 @@
 pub mod atlas;
 pub mod checker;
 pub mod client;
+pub mod client_connections;
 pub mod clocks;
 pub mod damage;
 pub mod directory_faults;
@@ -38,6 +39,7 @@ pub mod net;
 pub mod node;
 pub mod operator;
 pub mod peer_connections;
+pub mod peer_messages;
 pub mod private_host;
 pub mod probes;
 pub mod progress;

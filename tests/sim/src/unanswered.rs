@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::node::{ClientConnections, SimNode};
+use crate::client_connections::ClientConnections;
+use crate::node::SimNode;
 
 /// The requests without a response, by connection and request id.
 #[derive(Debug, Default)]

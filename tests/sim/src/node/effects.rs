@@ -1,0 +1,153 @@
+//! Collects a replica's *effects*: the log writes, messages, responses and jobs that the replica asks for.
+//!
+//! The replica is a part of the world, so it cannot change the rest of the world while it runs. Its effects wait in an
+//! [`EffectBuffer`], and `replica_thread` carries them out afterwards.
+
+use std::sync::Arc;
+
+use raftmap::clerk::machine::LentMap;
+use raftmap::node::core::cluster_view::ClusterView;
+use raftmap::node::core::effects::{HostMeasurements, MembershipEffects, ReplicaEffects};
+use raftmap::node::core::membership::files::{StateFileError, StateFileWrite};
+use raftmap::node::core::membership::{PeerAdmission, RequestToLeader};
+use raftmap::node::core::replica::{BackgroundJob, ClientId, WallClockAnchor};
+use raftmap::node::core::stop::StopReason;
+use raftmap::node::io::state_files::StateFiles;
+use raftmap::raft::membership::configuration::{Address, Configuration};
+use raftmap::raft::{BatchNumber, Outbound, ReadStamp, SoftState};
+use raftmap::storage::model::ModelFs;
+use raftmap::storage::types::{Batch, Index, NodeId};
+use raftmap::wire::client::Response;
+use raftmap::wire::handshake::PeerNote;
+
+/// An effect of the replica other than a log write.
+pub enum Effect {
+    Send(Outbound),
+    Reply(ClientId, Response),
+    Start(BackgroundJob),
+    SoftStateChanged(SoftState),
+    Note(NodeId, PeerNote),
+    Disconnect(NodeId),
+    Reconnect,
+    AskLeader(RequestToLeader),
+    Probe(Address),
+    DeleteQuarantine,
+    Reclaim(raftmap::storage::SpaceReclaimStep),
+    StaleDirectory(String),
+    LendLinearizable(Option<Index>),
+    Stamp(Option<ReadStamp>),
+}
+
+/// Collects the replica's effects, each kind in order.
+#[derive(Default)]
+pub struct EffectBuffer {
+    pub batches: Vec<(BatchNumber, Batch)>,
+    pub others: Vec<Effect>,
+    /// The latest batch that the replica may sync inline.
+    pub inline_sync_batch: Option<BatchNumber>,
+    /// The state files of the node whose replica is running.
+    pub files: Option<Arc<StateFiles<ModelFs>>>,
+    /// The usable memory of the node whose replica is running.
+    pub memory: Option<u64>,
+    /// The lent map of the node whose replica is running.
+    pub lent: Option<LentMap>,
+}
+
+impl ReplicaEffects for EffectBuffer {
+    fn send(&mut self, outbound: Outbound) {
+        self.others.push(Effect::Send(outbound));
+    }
+
+    fn submit_batch(&mut self, number: BatchNumber, batch: Batch) {
+        self.batches.push((number, batch));
+    }
+
+    fn submit_batch_inline(&mut self, number: BatchNumber, batch: Batch) {
+        self.inline_sync_batch = Some(number);
+        self.submit_batch(number, batch);
+    }
+
+    fn reclaim_log_space(&mut self, step: raftmap::storage::SpaceReclaimStep) {
+        self.others.push(Effect::Reclaim(step));
+    }
+
+    fn reply(&mut self, client: ClientId, response: Response) {
+        self.others.push(Effect::Reply(client, response));
+    }
+
+    fn reply_all(&mut self, responses: Vec<(ClientId, Response)>) {
+        responses.into_iter().for_each(|(client, response)| self.reply(client, response));
+    }
+
+    fn lend_map(&mut self, lent: Option<LentMap>) {
+        self.others.push(Effect::LendLinearizable(
+            lent.as_ref().and_then(crate::lent_maps::linearizable_read_index),
+        ));
+        self.lent = lent;
+    }
+
+    fn publish_read_stamp(&mut self, stamp: Option<ReadStamp>) {
+        self.others.push(Effect::Stamp(stamp));
+    }
+
+    fn start_job(&mut self, job: BackgroundJob) {
+        self.others.push(Effect::Start(job));
+    }
+
+    fn publish_soft_state(&mut self, state: SoftState) {
+        self.others.push(Effect::SoftStateChanged(state));
+    }
+
+    fn record_stale_directory(&mut self, why: &str) {
+        self.others.push(Effect::StaleDirectory(why.into()));
+    }
+
+    fn request_background_pause(&mut self) {}
+    fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
+    fn publish_cluster_view(&mut self, _view: ClusterView) {}
+    fn store_clock_anchor(&mut self, _anchor: &WallClockAnchor) -> Result<bool, StopReason> {
+        Ok(true)
+    }
+}
+
+impl MembershipEffects for EffectBuffer {
+    fn send_peer_control_message(&mut self, to: NodeId, note: PeerNote) {
+        self.others.push(Effect::Note(to, note));
+    }
+
+    fn disconnect(&mut self, peer: NodeId, _why: &str) {
+        self.others.push(Effect::Disconnect(peer));
+    }
+
+    fn reconnect_peers(&mut self) {
+        self.others.push(Effect::Reconnect);
+    }
+
+    fn send_to_leader(&mut self, question: RequestToLeader) {
+        self.others.push(Effect::AskLeader(question));
+    }
+
+    fn probe_address(&mut self, address: Address) {
+        self.others.push(Effect::Probe(address));
+    }
+
+    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileError> {
+        self.files.as_ref().map_or(Ok(()), |files| files.store(&file))
+    }
+
+    fn delete_quarantine(&mut self) {
+        self.others.push(Effect::DeleteQuarantine);
+    }
+
+    fn publish_handshake_admission_state(&mut self, _admission: &Arc<PeerAdmission>) {}
+}
+
+impl HostMeasurements for EffectBuffer {
+    fn free_bytes(&self) -> Option<u64> {
+        self.files.as_ref()?.free_bytes()
+    }
+
+    fn usable_memory(&self) -> Option<u64> {
+        self.memory
+    }
+}

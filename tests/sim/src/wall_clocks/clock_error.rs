@@ -1,0 +1,59 @@
+//! A wrong wall clock, described by its distance from true time. The worlds of a shared map (`sharing`) use these
+//! clocks too.
+
+use std::time::Duration;
+
+use super::{HOUR, MINUTE, SECOND, YEAR};
+use crate::rng::SimRng;
+
+/// The true time at the start of a world, since 1970: about 2050. A clock can be decades behind, and still be plausible.
+const START: Duration = Duration::from_secs(80 * 365 * 86_400);
+
+/// By how much the wall clock is ahead of true time, in milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClockError(pub(super) i64);
+
+impl ClockError {
+    pub const NONE: Self = Self(0);
+
+    /// Any error. A third of them are slight: seconds or hours.
+    pub fn draw(rng: &mut SimRng) -> Self {
+        match rng.below(6) {
+            0 => Self::draw_slight(rng),
+            1 => Self(-Self::draw_slight(rng).0),
+            2 => Self(rng.duration_between(2 * YEAR, 40 * YEAR).as_millis() as i64),
+            _ => Self::draw_far_behind(rng),
+        }
+    }
+
+    fn draw_slight(rng: &mut SimRng) -> Self {
+        Self(rng.duration_between(5 * SECOND, 10 * HOUR).as_millis() as i64)
+    }
+
+    /// An error that is larger than a world is long, so that the map can tell that the clock is late.
+    pub(super) fn draw_far_behind(rng: &mut SimRng) -> Self {
+        let behind = match rng.below(4) {
+            0 => START + YEAR,
+            1 => START - MINUTE,
+            _ => rng.duration_between(2 * YEAR, 20 * YEAR),
+        };
+        Self(-(behind.as_millis() as i64))
+    }
+
+    /// The wall clock when a world has lasted for `now`. Before 1970 it reads as 0.
+    pub fn wall_ms_at(self, now: Duration) -> u64 {
+        ((START + now).as_millis() as u64).saturating_add_signed(self.0)
+    }
+
+    pub(super) fn ahead(self) -> Duration {
+        Duration::from_millis(self.0.max(0) as u64)
+    }
+
+    pub(super) fn is_slightly_ahead(self) -> bool {
+        self.0 > 0 && self.ahead() < YEAR
+    }
+
+    pub(super) fn shows_1970(self) -> bool {
+        self.wall_ms_at(Duration::ZERO) <= MINUTE.as_millis() as u64
+    }
+}

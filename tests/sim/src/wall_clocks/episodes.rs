@@ -1,0 +1,132 @@
+//! The episodes of a world. In each, the wall clock goes wrong in one way, and is corrected again.
+
+use std::time::Duration;
+
+use super::{ClockError, DAY, HOUR, MINUTE, SECOND, WallClockWorld};
+
+impl WallClockWorld {
+    /// The map is created under any clock. Only if that shows 1970 may the machine restart before the correction.
+    pub(super) fn create_map(&mut self) {
+        let error = ClockError::draw(&mut self.rng);
+        self.note("the map was created under a wrong clock");
+        self.set_clock(error);
+        self.take_steps();
+
+        if error.shows_1970() && self.rng.chance_per_mille(500) {
+            self.note("a map that had only seen 1970 met the right clock at a boot");
+            self.reboot(ClockError::NONE);
+        }
+        self.set_clock(ClockError::NONE);
+        self.outlast(error);
+    }
+
+    /// The clock jumps a few times, and is corrected within the boot or while the machine is off.
+    pub(super) fn jump_within_boot(&mut self) {
+        let mut errors = Vec::new();
+        for _ in 0..self.rng.between(1, 5) {
+            errors.push(ClockError::draw(&mut self.rng));
+            self.note(match (errors[errors.len() - 1].0 > 0, self.run.is_some()) {
+                (true, true) => "the clock jumped ahead while the map was open",
+                (true, false) => "the clock jumped ahead while the map was closed",
+                (false, true) => "the clock jumped back while the map was open",
+                (false, false) => "the clock jumped back while the map was closed",
+            });
+            self.set_clock(errors[errors.len() - 1]);
+            self.take_steps();
+        }
+
+        if self.rng.chance_per_mille(500) {
+            return self.set_clock(ClockError::NONE);
+        }
+        self.note("a clock was corrected while the machine was off");
+        self.reboot(ClockError::NONE);
+        match errors.into_iter().find(|error| error.is_slightly_ahead()) {
+            Some(error) => self.outlast(error),
+            None => self.count_uncounted_time(),
+        }
+    }
+
+    /// The machine boots with a clock that the map cannot tell from a right one, and that is corrected within the boot.
+    pub(super) fn boot_with_any_clock(&mut self) {
+        let error = ClockError::draw(&mut self.rng);
+        self.note(if error.0 > 0 {
+            "the clock was ahead at a boot"
+        } else {
+            "the clock was behind at a boot"
+        });
+        self.reboot(error);
+        self.keys.values_mut().for_each(|key| key.early += error.ahead());
+        self.take_steps();
+
+        self.set_clock(ClockError::NONE);
+        self.outlast(error);
+    }
+
+    /// The machine boots a few times with a clock that is far behind, and that may be corrected in steps.
+    pub(super) fn boot_far_behind(&mut self) {
+        self.writes_ttls = self.rng.chance_per_mille(400);
+        let keys_written = self.keys_written;
+        for boots in 0..self.rng.between(1, 3) {
+            if boots > 0 {
+                self.note("several boots in a row were late");
+            }
+            let error = ClockError::draw_far_behind(&mut self.rng);
+            self.reboot(error);
+            self.is_known_late = true;
+            self.take_steps();
+
+            if self.rng.chance_per_mille(300) {
+                self.note("a late clock was corrected in steps");
+                let error = ClockError::draw_far_behind(&mut self.rng);
+                self.set_clock(error);
+                self.take_steps();
+            }
+        }
+
+        match self.rng.chance_per_mille(300) {
+            true => self.reboot(ClockError::NONE),
+            false => self.set_clock(ClockError::NONE),
+        }
+        match self.keys_written == keys_written {
+            true => self.count_uncounted_time(),
+            false => self.note("a TTL was set under a late clock"),
+        }
+    }
+
+    /// A clock that was a little ahead costs the time between boots once, up to its error. Spend that now.
+    fn outlast(&mut self, error: ClockError) {
+        if error.is_slightly_ahead() {
+            self.settle();
+            self.reboot_after(3 * DAY, ClockError::NONE);
+        }
+    }
+
+    /// The map sees the right clock for more than a day, and gets keys whose TTLs the next episode can get wrong.
+    pub(super) fn settle(&mut self) {
+        self.end_run();
+        self.open_and_serve();
+        for key in self.keys.values_mut() {
+            key.late += std::mem::take(&mut key.uncounted);
+        }
+
+        (self.writes_ttls, self.is_known_late) = (true, false);
+        self.suspend(DAY + HOUR);
+        for ttl in [MINUTE, HOUR, 30 * DAY] {
+            self.write_key(ttl);
+        }
+        self.check_keys();
+    }
+
+    /// The clock is right, and nothing keeps the map from counting the time between boots.
+    pub(super) fn count_uncounted_time(&mut self) {
+        match &mut self.run {
+            Some(_) => self.run_for(MINUTE + SECOND),
+            None => self.open_and_serve(),
+        }
+        if self.keys.values().any(|key| !key.uncounted.is_zero()) {
+            self.note("the time between boots had to count");
+        }
+        self.keys.values_mut().for_each(|key| key.uncounted = Duration::ZERO);
+        self.check_keys();
+    }
+}

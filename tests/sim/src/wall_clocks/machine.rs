@@ -1,0 +1,115 @@
+//! The machine under the map: its clocks, its boots, and the random steps that happen on it during an episode.
+
+use std::time::Duration;
+
+use raftmap::Transaction;
+use raftmap::node::core::replica::ClockReading;
+use raftmap::storage::model::PowerCutEffect;
+
+use super::{ClockError, DAY, MINUTE, SECOND, WallClockWorld};
+
+impl WallClockWorld {
+    pub(super) fn note(&mut self, what: &'static str) {
+        *self.counts.entry(what).or_default() += 1;
+        self.story.push(format!("{:?}: {what}", self.now));
+    }
+
+    pub(super) fn read_clocks(&self) -> ClockReading {
+        let uptime_ms = (self.now - self.booted_at).as_millis() as u64;
+        ClockReading { wall_ms: self.error.wall_ms_at(self.now), uptime_ms }
+    }
+
+    pub(super) fn set_clock(&mut self, error: ClockError) {
+        self.story.push(format!("{:?}: the clock is set, with {error:?}", self.now));
+        self.error = error;
+    }
+
+    pub(super) fn reboot(&mut self, error: ClockError) {
+        let off = self.rng.duration_between(5 * SECOND, 5 * DAY);
+        self.reboot_after(off, error);
+    }
+
+    /// Cuts the power, perhaps under the running map, and boots after `off`.
+    pub(super) fn reboot_after(&mut self, off: Duration, error: ClockError) {
+        if self.run.is_some() {
+            self.end_run();
+        }
+        self.disk = self.disk.fork_after_power_cut(PowerCutEffect::Some(self.rng.below(u64::MAX)));
+
+        // The directory may also have moved to a machine that has run for long.
+        let uptime = self.rng.duration_between(SECOND, 9 * DAY).min(self.now);
+        if let Some(recorded_at) = self.recorded_at.take() {
+            self.add_uncounted(self.now - recorded_at);
+        }
+        self.pass_time(off);
+        (self.boot, self.booted_at, self.is_known_late) = (self.boot + 1, self.now - uptime, false);
+
+        self.story.push(format!("{:?}: a boot after {off:?}", self.now));
+        self.set_clock(error);
+    }
+
+    fn add_uncounted(&mut self, time: Duration) {
+        self.keys.values_mut().for_each(|key| key.uncounted += time);
+    }
+
+    /// Advances true time. Until the first open of a boot, that belongs to the time between boots.
+    fn pass_time(&mut self, time: Duration) {
+        self.now += time;
+        if self.recorded_at.is_none() {
+            self.add_uncounted(time);
+        }
+    }
+
+    /// A few things that happen to the map. They take less than an hour each, so that no wrong clock lasts for a day.
+    pub(super) fn take_steps(&mut self) {
+        for _ in 0..self.rng.between(1, 4) {
+            let time = self.rng.duration_between(SECOND, 50 * MINUTE);
+            match (self.run.is_some(), self.rng.below(8)) {
+                (false, 0) => self.open_and_die(),
+                (false, 1) => self.read_without_writing(),
+                (false, 2) => self.pass_time(time),
+                (false, _) => {
+                    self.open();
+                    self.effects().lacks_room_for_anchor = self.rng.chance_per_mille(150);
+                    self.serve_until_ready();
+                }
+                (true, 0 | 1) => self.end_run(),
+                (true, 2) => self.run_for(time.min(3 * MINUTE)),
+                (true, 3) => self.pause(time),
+                (true, 4) => self.suspend(time),
+                (true, _) if self.writes_ttls => {
+                    let ttl = self.rng.duration_between(SECOND, 30 * DAY);
+                    self.write_key(ttl);
+                }
+                (true, _) => self.commit(Transaction::new().put("plain", "")),
+            }
+            if self.run.is_some() {
+                self.check_keys();
+            }
+        }
+    }
+
+    fn pause(&mut self, time: Duration) {
+        self.note("the process was paused");
+        self.pass_time(time);
+        self.run.as_mut().unwrap().awake += time;
+    }
+
+    pub(super) fn suspend(&mut self, time: Duration) {
+        self.note("the machine was suspended");
+        self.pass_time(time);
+    }
+
+    /// Lets `time` pass, and wakes the replica only when it asks for that.
+    pub(super) fn run_for(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            let run = self.run.as_mut().unwrap();
+            let sleep =
+                run.ticker.defer_idle_ticks(&run.replica).saturating_sub(run.awake).min(end - self.now);
+            run.awake += sleep;
+            self.pass_time(sleep);
+            self.serve(Vec::new());
+        }
+    }
+}

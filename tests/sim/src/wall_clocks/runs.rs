@@ -1,0 +1,184 @@
+//! The runs of the map: how a run begins, serves requests, and ends.
+//!
+//! The *anchor* is the content of the file `CLOCK`. It ties the time in the map's log to the machine's clocks, so that
+//! the next run can tell how long the map was closed.
+
+use std::path::Path;
+use std::time::Duration;
+
+use raftmap::kv::{RequestId, Transact};
+use raftmap::node::core::replica::{BootId, ClientId, ReplicaAdvanceOutcome, ReplicaInput};
+use raftmap::node::io::ticker::Ticker;
+use raftmap::node::sharing::succession::Opening;
+use raftmap::node::sharing::{SESSION_OWNER, host_options};
+use raftmap::node::start::open::open_node;
+use raftmap::wire::client::{Request, RequestBody, ResponseBody};
+use raftmap::{OpenOptions, Transaction};
+
+use super::{ExpectedKey, MINUTE, Run, WallClockWorld};
+use crate::node::CLUSTER;
+use crate::private_host::Effects;
+
+impl WallClockWorld {
+    pub(super) fn effects(&mut self) -> &mut Effects {
+        &mut self.run.as_mut().unwrap().effects
+    }
+
+    /// Opens the map as its program, as a guest that takes over, or as the command.
+    pub(super) fn open(&mut self) {
+        let options = OpenOptions::new();
+        // The command follows the wall clock only after a run that has stored an anchor.
+        let has_anchor = self.counts.contains_key("the map stored its anchor");
+        match self.rng.below(4) {
+            0 => {
+                self.note("a guest took over");
+                self.open_with(options.wall_clock_ttls().shared(), false);
+            }
+            1 if has_anchor => {
+                self.note("the command opened the map");
+                self.open_with(options.keep_clock(), true);
+            }
+            _ => self.open_with(options.wall_clock_ttls(), true),
+        }
+    }
+
+    fn open_with(&mut self, options: OpenOptions, is_alone: bool) {
+        self.story.push(format!("{:?}: an open", self.now));
+        let options =
+            options.memory(1 << 30).with_clocks_at_open(Some(BootId([self.boot; 16])), self.read_clocks());
+        let opening = Opening { creates: true, cleans_up: is_alone };
+        let opened =
+            open_node(&self.disk, &host_options(Path::new("/map"), options, opening), CLUSTER).unwrap();
+        self.run = Some(Run {
+            replica: opened.replica,
+            ticker: Ticker::new(Duration::ZERO),
+            effects: Effects::new(opened.wal, opened.files, self.read_clocks()),
+            awake: Duration::ZERO,
+            opened_at: self.now,
+            served_at: self.now,
+        });
+    }
+
+    pub(super) fn open_and_serve(&mut self) {
+        self.open();
+        self.serve_until_ready();
+    }
+
+    /// Runs the replica until an open would return.
+    pub(super) fn serve_until_ready(&mut self) {
+        // Nothing is known of the time before a map's first anchor, so the first run must have room for it.
+        let has_anchor = self.counts.contains_key("the map stored its anchor");
+        self.effects().lacks_room_for_anchor &= has_anchor;
+
+        self.finish_cleanup();
+        match self.effects().lacks_room_for_anchor {
+            true => self.note("the disk had no room for the anchor"),
+            false => {
+                self.note("the map stored its anchor");
+                self.recorded_at = Some(self.now);
+            }
+        }
+    }
+
+    fn finish_cleanup(&mut self) {
+        self.serve(vec![ReplicaInput::Tick]);
+        while self.run.as_ref().unwrap().replica.awaits_cleanup() {
+            assert!(self.now < self.run.as_ref().unwrap().opened_at + MINUTE, "the open does not return");
+            self.run_for(Duration::from_millis(10));
+        }
+    }
+
+    pub(super) fn open_and_die(&mut self) {
+        self.note("the process was killed before its replica ran");
+        self.open();
+        self.kill();
+    }
+
+    /// A read-only open, whose writes stay in memory: here on a copy of the disk.
+    pub(super) fn read_without_writing(&mut self) {
+        if self.keys.is_empty() {
+            return;
+        }
+
+        self.note("the map was opened read-only");
+        let disk = self.disk.fork_after_process_kill();
+        self.open_with(OpenOptions::new().keep_clock().read_only(), true);
+        self.finish_cleanup();
+        self.compare_keys();
+        (self.run, self.disk) = (None, disk);
+    }
+
+    fn kill(&mut self) {
+        self.disk = self.disk.fork_after_process_kill();
+        self.run = None;
+    }
+
+    /// Closes or kills the map, if it is open.
+    pub(super) fn end_run(&mut self) {
+        let Some(run) = &self.run else { return };
+        let (ran_for, has_checkpoints) = (self.now - run.opened_at, !run.effects.lacks_room_for_anchor);
+
+        if self.rng.chance_per_mille(500) {
+            self.note("the map was closed");
+            self.serve(Vec::new());
+            self.serve(vec![ReplicaInput::BeginShutdown]);
+            self.recorded_at = self.recorded_at.map(|_| self.now);
+        } else if self.is_known_late && has_checkpoints && ran_for > 2 * MINUTE {
+            self.note("a kill under a late clock needed a checkpoint");
+            self.recorded_at = self.recorded_at.max(Some(self.now - ran_for / 2 - MINUTE));
+        } else {
+            self.note("the map was killed");
+        }
+        self.kill();
+    }
+
+    /// Gives the replica its inputs and the ticks that are due, and lets it and its disk finish all that follows. No time passes.
+    pub(super) fn serve(&mut self, mut inputs: Vec<ReplicaInput>) {
+        let clocks = self.read_clocks();
+        let Run { replica, ticker, effects, awake, served_at, .. } = self.run.as_mut().unwrap();
+        (effects.clocks, *served_at) = (clocks, self.now);
+        loop {
+            ticker.deliver_inputs_and_ticks(*awake, inputs.drain(..), replica, effects);
+            while replica.advance(*awake, effects).unwrap() == ReplicaAdvanceOutcome::MoreWork {}
+
+            inputs.append(&mut effects.finished_reads);
+            inputs.extend(effects.writer.step(*awake).unwrap().input);
+            let is_busy = effects.writer.is_syncing() || effects.writer.maintenance_job.is_some();
+            inputs.extend(effects.writer.complete_sync(*awake).unwrap());
+            effects.writer.run_maintenance();
+            if inputs.is_empty() && !is_busy {
+                return;
+            }
+        }
+    }
+
+    /// Sends a request, and again as a client would if the replica is busy.
+    pub(super) fn call(&mut self, body: RequestBody) -> ResponseBody {
+        for _ in 0..100 {
+            let request = Request { id: 1, body: body.clone() };
+            self.serve(vec![ReplicaInput::Client { client: ClientId(1), owner: SESSION_OWNER, request }]);
+            match self.effects().replies.pop().expect("a request has no response").1.body {
+                Ok(response) => return response,
+                Err(_) => self.run_for(Duration::from_millis(1)),
+            }
+        }
+        panic!("{body:?} is refused for ever")
+    }
+
+    pub(super) fn commit(&mut self, transaction: Transaction) {
+        let ResponseBody::Opened { session } = self.call(RequestBody::Open) else { panic!("no session") };
+        let id = RequestId { session, sequence: 1, acked_below: 1 };
+        self.call(RequestBody::Transact(Transact { id, transaction }));
+        self.call(RequestBody::Close { session });
+    }
+
+    pub(super) fn write_key(&mut self, ttl: Duration) {
+        self.keys_written += 1;
+        let key = format!("key/{}", self.keys_written);
+        self.story.push(format!("{:?}: {key} is written for {ttl:?}", self.now));
+        self.commit(Transaction::new().put_for(&key, "", ttl));
+
+        let none = Duration::ZERO;
+        self.keys.insert(key, ExpectedKey { end: self.now + ttl, early: none, late: none, uncounted: none });
+    }
+}
