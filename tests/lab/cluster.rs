@@ -261,7 +261,7 @@ impl Lab {
     /// Cuts exactly these links. The simulator's check of the term allows for two more elections: members may lose their leader,
     /// and may find another.
     pub(crate) fn set_cut_links(&mut self, cut: BTreeSet<(LinkEnd, LinkEnd)>) {
-        self.world.election_budget += 2;
+        self.world.checker.election_budget += 2;
         self.world.links.set_cut_links(cut);
     }
 
@@ -278,7 +278,7 @@ impl Lab {
     pub(crate) fn partition_by_shape(&mut self, shape: PartitionShape) {
         let leader = self.world.leader().unwrap_or(0);
         let (nodes, clients) = (self.member_count(), self.world.clients.len());
-        self.world.election_budget += 2;
+        self.world.checker.election_budget += 2;
         self.world.links.heal_partitions();
         self.world.links.partition(shape, nodes, clients, leader, &mut self.rng);
         assert!(self.world.links.is_any_node_link_cut(), "{shape:?} cut nothing");

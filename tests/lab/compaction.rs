@@ -115,7 +115,7 @@ fn run_snapshot_rounds(plan: LabBuilder, harm: MemberFault) {
     assert!(lab.snapshots_taken() >= 3, "hardly anything was cut");
     match harm {
         MemberFault::None => {
-            assert_eq!(lab.world.transfers_begun, 0, "a snapshot was sent although no member lagged")
+            assert_eq!(lab.world.transfers.begun, 0, "a snapshot was sent although no member lagged")
         }
         MemberFault::Disconnect | MemberFault::Crash => {
             assert!(lab.snapshots_sent() > 0, "no member caught up by snapshot")

@@ -75,7 +75,7 @@ fn damage_all_but(world: &mut World, intact: usize, calls: usize) {
 
     for at in machines.filter(|at| *at != intact) {
         world.flip_table_bit(at);
-        assert!(world.has_damaged_table(&world.nodes[at]), "machine {at} has no table");
+        assert!(world.damaged_tables.affects(&world.nodes[at]), "machine {at} has no table");
     }
     run_for(world, Duration::from_millis(500));
     world.links.heal_partitions();
@@ -85,7 +85,8 @@ fn damage_all_but(world: &mut World, intact: usize, calls: usize) {
 fn check_recovers(mut world: World) {
     let voters = world.nodes.len();
     let deadline = world.now + 10 * ELECTION_MAX;
-    while let Some(why) = world.nodes.iter().find_map(|node| world.check_tables_repaired(node).err()) {
+    while let Some(why) = world.nodes.iter().find_map(|node| world.damaged_tables.check_repaired(node).err())
+    {
         assert!(world.now < deadline, "{voters} voters: {why}");
         run_for(&mut world, Duration::from_millis(250));
     }

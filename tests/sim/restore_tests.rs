@@ -100,7 +100,7 @@ fn is_fenced(world: &World, node_index: usize) -> bool {
 
 /// Keeps the simulated operator from replacing the volume of a fenced machine.
 fn stop_operator_mistakes(world: &mut World) {
-    world.faults_ended_at = Some(world.now);
+    world.fault_schedule.ended_at = Some(world.now);
 }
 
 #[test]

@@ -73,7 +73,7 @@ fn a_large_snapshot_is_sent_only_once_while_writes_continue() {
             "seed {seed}: {} entries behind",
             follower_lag(&world, leader, away)
         );
-        assert_eq!(world.transfers_begun, 1, "seed {seed}");
+        assert_eq!(world.transfers.begun, 1, "seed {seed}");
     }
 }
 
@@ -115,11 +115,11 @@ fn a_snapshot_transfer_that_overlaps_a_leader_change_keeps_all_invariants() {
         // A slow link delays each chunk, so that the transfer lasts long.
         let slower = LinkDegradation { extra_delay: millis(300), ..LinkDegradation::default() };
         world.links.degrade_link(LinkEnd::Node(leader), LinkEnd::Node(away), slower);
-        step_until(&mut world, |world| !world.transfers.is_empty());
+        step_until(&mut world, |world| !world.transfers.in_progress.is_empty());
         world.nodes[leader].disk_slowdown = 3_000;
         let by_another = |ends: [usize; 2]| ends[0] != leader && ends[1] == away;
         step_until(&mut world, |world| {
-            world.transfers.values().any(|transfer| by_another(transfer.sender_and_receiver()))
+            world.transfers.in_progress.values().any(|transfer| by_another(transfer.sender_and_receiver()))
         });
         step_until(&mut world, |world| world.trace.marks.contains_key(MARK));
         world.nodes[leader].disk_slowdown = 1;

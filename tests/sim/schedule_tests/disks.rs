@@ -31,9 +31,9 @@ fn clients_fail_over_from_a_follower_whose_disk_hangs() {
             let late = world.now + Duration::from_secs(3);
             run_until(&mut world, late + Duration::from_secs(4));
             assert!(
-                world.last_answered_call_start.iter().all(|done| *done > late),
+                world.latest_answers.call_starts.iter().all(|done| *done > late),
                 "seed {seed}: {:?}",
-                world.last_answered_call_start
+                world.latest_answers.call_starts
             );
         }
         assert!(world.trace.marks.contains_key("a clerk left a server that stayed busy"), "seed {seed}");

@@ -48,6 +48,12 @@ pub struct InvariantChecker {
     configurations_written: BTreeMap<Index, u64>,
     pub max_term: Term,
     pub elections: u64,
+    /// The number of elections that the world's faults, their ends and its crashes may have caused. Terms must not
+    /// rise much further than this.
+    pub election_budget: u64,
+    /// Whether the map's quota may ever have followed disk space instead of memory, as it does once all voters can use
+    /// tables. The map's size is then no longer checked against the memory.
+    pub has_quota_by_disk: bool,
 }
 
 type CheckResult = Result<(), String>;

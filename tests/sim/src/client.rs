@@ -124,7 +124,7 @@ impl World {
                 ),
             )
         } else {
-            let version = self.versions.get(&key).copied().unwrap_or(0);
+            let version = self.latest_answers.versions.get(&key).copied().unwrap_or(0);
             let (what, command) = draw_write(client, is_log, name, token, version, load.filler_bytes_max);
             (what, client.machine.start_write(now, deadline, command))
         };
@@ -366,7 +366,7 @@ impl World {
 
     /// Crashes and restarts a random client. Its calls are never retried, and its session is abandoned.
     pub fn restart_random_client(&mut self) {
-        let at = self.fault_rng.index_below(self.clients.len());
+        let at = self.rngs.fault.index_below(self.clients.len());
         self.trace.sometimes("a client restarted");
         self.restart_client_at(at);
     }
@@ -435,14 +435,12 @@ impl World {
         );
         let done = &mut self.history[number];
         done.returned = (end != RecordedOutcome::Unknown).then_some(self.now);
-        if !matches!(end, RecordedOutcome::Unknown | RecordedOutcome::NotDone) {
-            self.answered_calls += 1;
-            self.last_answered_call_start[client_index] = done.invoked;
-        }
-        if matches!(end, RecordedOutcome::Written { .. } | RecordedOutcome::Removed { .. }) {
-            self.last_write = self.last_write.max(done.invoked);
-        }
         done.outcome = end;
+        if done.outcome.is_answer() {
+            self.answered_calls += 1;
+            self.latest_answers.record(client_index, done);
+        }
+
         self.check_client_stays_in_cluster(client_index, number);
         if let Some(tap) = &mut self.observer {
             tap.ended_calls.push((client_index, number));
@@ -474,25 +472,27 @@ impl World {
         let key = &self.history[number].key;
         match answer {
             ResponseBody::Written { index, reply: Reply::Mismatch { current } } => {
-                self.versions.insert(key.clone(), current);
+                self.latest_answers.versions.insert(key.clone(), current);
                 RecordedOutcome::Mismatch { index: index.0, current }
             }
             ResponseBody::Written { index, reply: Reply::OutsideLimits(_) } => {
                 panic!("the calls of this world are within its limits, entry {index} is not")
             }
             ResponseBody::Written { index, reply: Reply::Delete { existed } } => {
-                self.versions.insert(key.clone(), index.0);
+                self.latest_answers.versions.insert(key.clone(), index.0);
                 RecordedOutcome::Removed { index: index.0, existed }
             }
             ResponseBody::Written { index, reply: _ } => {
-                self.versions.insert(key.clone(), index.0);
+                self.latest_answers.versions.insert(key.clone(), index.0);
                 RecordedOutcome::Written { index: index.0 }
             }
             ResponseBody::Got { index, found } => {
                 let found = found.map(|found| {
                     (found.version, String::from_utf8(found.value.to_vec()).expect("clients write text"))
                 });
-                self.versions.insert(key.clone(), found.as_ref().map_or(0, |(version, _)| *version));
+                self.latest_answers
+                    .versions
+                    .insert(key.clone(), found.as_ref().map_or(0, |(version, _)| *version));
                 RecordedOutcome::Read { index: index.0, found }
             }
             other => panic!("an answer to another question: {other:?}"),

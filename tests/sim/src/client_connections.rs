@@ -1,10 +1,11 @@
 //! The nodes' side of the connections to clients: requests go into a replica's inbox, and responses are checked and
 //! sent back. The clients' side is in `client`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftmap::clerk::machine::ServerId;
 use raftmap::node::core::replica::ClientId;
 use raftmap::node::io::serve::submit_request;
 use raftmap::wire::client::{RequestBody, Response, ResponseBody, encode_response};
@@ -12,31 +13,64 @@ use raftmap::wire::pack;
 
 use crate::client::SESSION_OWNER;
 use crate::net::LinkEnd;
+use crate::node::SimNode;
 use crate::reads::ReadEvidence;
 use crate::script_observer::SCRIPT_CLIENT;
 use crate::world::{Event, World};
 
-/// The open client connections, by the number that serves as their `ClientId`.
+/// The connections between clients and nodes. A connection's number is also the `ClientId` that its replica sees.
 #[derive(Debug, Default)]
 pub struct ClientConnections {
-    next: u64,
+    /// The number of the newest connection.
+    last_number: u64,
+    /// The open connections, by number.
     pub open: BTreeMap<u64, SimConnection>,
+    /// The requests that have reached a node and have no response yet, by connection number and request id.
+    unanswered: BTreeSet<(u64, u64)>,
 }
 
 /// A client's connection to one process of a node.
 #[derive(Clone, Copy, Debug)]
 pub struct SimConnection {
+    /// The client's index in the world.
     pub client: usize,
-    pub server: raftmap::clerk::machine::ServerId,
+    /// The id by which the client knows the node.
+    pub server: ServerId,
+    /// The node's index in the world.
     pub node: usize,
+    /// The process of the node that accepted the connection.
     pub process_number: u64,
 }
 
 impl ClientConnections {
+    /// Opens a connection, and returns its number.
     pub fn add(&mut self, connection: SimConnection) -> u64 {
-        self.next += 1;
-        self.open.insert(self.next, connection);
-        self.next
+        self.last_number += 1;
+        self.open.insert(self.last_number, connection);
+        self.last_number
+    }
+
+    fn record_request(&mut self, connection: u64, id: u64) {
+        self.unanswered.insert((connection, id));
+    }
+
+    fn record_response(&mut self, connection: u64, id: u64) {
+        self.unanswered.remove(&(connection, id));
+    }
+
+    /// Checks that the running process of `node` has answered or refused every request whose connection is still open.
+    /// Without this check, a client's retry elsewhere would hide a node that drops requests.
+    pub fn check_all_answered(&self, node: &SimNode) -> Result<(), String> {
+        for (connection, id) in &self.unanswered {
+            let Some(open) = self.open.get(connection) else { continue };
+            if open.node == node.index() && open.process_number == node.process_number {
+                return Err(format!(
+                    "node {} never answered request {id} of connection {connection}",
+                    node.id()
+                ));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -56,7 +90,7 @@ impl World {
     fn deliver_client_request(&mut self, connection: u64, node_index: usize, bytes: &[u8]) {
         let request = self.decode_client_request(bytes);
         let ids = request.response_ids();
-        request.response_ids().for_each(|id| self.unanswered.record_request(connection, id));
+        request.response_ids().for_each(|id| self.connections.record_request(connection, id));
         if request.single_request_count() > 1 {
             self.trace.sometimes("a write batch held several writes");
         }
@@ -95,7 +129,7 @@ impl World {
         response
             .clone()
             .into_singles()
-            .for_each(|single| self.unanswered.record_response(client.0, single.id));
+            .for_each(|single| self.connections.record_response(client.0, single.id));
         let Some(found) = self.connections.open.get(&client.0).copied() else { return };
         match encode_response(&response) {
             Ok(bytes) => self.trace.hash_bytes(&bytes),

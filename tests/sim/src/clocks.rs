@@ -21,18 +21,18 @@ pub struct ClockJump {
 impl World {
     /// Makes a random node's clock jump forward or freeze.
     pub fn inject_clock_fault(&mut self) {
-        let at = self.fault_rng.index_below(self.nodes.len());
+        let at = self.rngs.fault.index_below(self.nodes.len());
         if self.nodes[at].process.is_none() {
             return;
         }
-        match self.fault_rng.below(4) {
+        match self.rngs.fault.below(4) {
             0 => self.freeze_clock(at),
             _ => self.jump_clock_forward(at),
         }
     }
 
     fn freeze_clock(&mut self, node_index: usize) {
-        let time = self.fault_rng.duration_between(Duration::from_millis(20), Duration::from_secs(3));
+        let time = self.rngs.fault.duration_between(Duration::from_millis(20), Duration::from_secs(3));
         let (now, number) = (self.now, self.nodes[node_index].process_number);
         let Some(process) =
             self.nodes[node_index].process.as_mut().filter(|process| process.clock_frozen_since.is_none())
@@ -55,7 +55,7 @@ impl World {
     }
 
     fn jump_clock_forward(&mut self, node_index: usize) {
-        let ahead = self.fault_rng.duration_between(Duration::from_millis(100), Duration::from_secs(3_600));
+        let ahead = self.rngs.fault.duration_between(Duration::from_millis(100), Duration::from_secs(3_600));
         // The node's `Ticker` delivers some missed ticks at once, and they count towards the election timeout.
         let shortest = self.nodes[node_index]
             .to_true_duration(self.setup.timing.election_min.saturating_sub(TICK * CATCH_UP_TICKS_MAX));

@@ -48,18 +48,18 @@ impl World {
 
     /// Makes a running node's disk flip a bit, skip a sync, misdirect a write or misread a segment.
     pub fn damage_running_node(&mut self) {
-        let at = self.fault_rng.index_below(self.nodes.len());
+        let at = self.rngs.fault.index_below(self.nodes.len());
         if self.nodes[at].process.is_none() || !matches!(self.nodes[at].damage, DiskDamage::None) {
             return;
         }
         let node = &mut self.nodes[at];
-        let seed = self.fault_rng.draw();
-        let effect = match self.fault_rng.below(4) {
+        let seed = self.rngs.fault.draw();
+        let effect = match self.rngs.fault.below(4) {
             0 => return self.inject_misread(at, seed),
             1 => FaultEffect::SyncLied(seed),
             2 => FaultEffect::SyncStrayed(seed),
             _ => {
-                let Some((path, byte, bit)) = draw_bit_position(&node.disk, &mut self.fault_rng) else {
+                let Some((path, byte, bit)) = draw_bit_position(&node.disk, &mut self.rngs.fault) else {
                     return;
                 };
                 if node.disk.flip_bit_behind_cache(&path, byte, bit) {
@@ -70,7 +70,7 @@ impl World {
             }
         };
         (node.damage, node.allowance.is_disk_damaged) = (DiskDamage::Latent, true);
-        let after = self.fault_rng.below(4);
+        let after = self.rngs.fault.below(4);
         node.disk.schedule_fault(ScheduledFsFault {
             on: Some(FsOperation::SyncData),
             after,
@@ -102,7 +102,7 @@ impl World {
         };
         let snapshot = process.replica.raft().snapshot_index();
         let trails = entries.first().is_some_and(|entry| entry.position.index <= snapshot);
-        match trails && node.allowance.is_disk_damaged && self.faults_ended_at.is_none() {
+        match trails && node.allowance.is_disk_damaged && self.fault_schedule.is_running() {
             true => {
                 ReplicaInput::EvictedRead(Err(EvictedReadError::from_store_error("a sector cannot be read")))
             }
@@ -166,7 +166,7 @@ impl World {
 
     /// Stops a node, and damages its disk.
     pub fn stop_and_damage_node(&mut self) {
-        let at = self.fault_rng.index_below(self.nodes.len());
+        let at = self.rngs.fault.index_below(self.nodes.len());
         if !matches!(self.nodes[at].damage, DiskDamage::None) || self.nodes[at].is_held_down {
             return;
         }
@@ -174,7 +174,7 @@ impl World {
         self.crash(at, crash);
         let sound = self.nodes[at].disk.fork_after_process_kill();
         let disk = self.nodes[at].disk.fork_after_process_kill();
-        if let Some(what) = damage_random_file(&disk, &mut self.fault_rng) {
+        if let Some(what) = damage_random_file(&disk, &mut self.rngs.fault) {
             let found = recovery_outcome(&self.nodes[at], &disk);
             // A lost sector or file may also remove the frames that prove a sync, so only bit flips are checked.
             if let RecoveryOutcome::SilentLoss(found) = &found
@@ -212,13 +212,13 @@ impl World {
         if unopenable_nodes(&self.nodes).count() == self.nodes.len() {
             return; // after total damage, no node has an intact copy
         }
-        let repairs: &[DirectorySwap] = if self.faults_ended_at.is_some() {
+        let repairs: &[DirectorySwap] = if self.fault_schedule.has_ended() {
             &[DirectorySwap::Restored] // the damage was injected earlier, and is detected only now
         } else {
             &[DirectorySwap::Restored, DirectorySwap::Emptied]
         };
-        let what = self.follow_up_rng.pick(repairs);
-        let time = self.follow_up_rng.duration_between(Duration::from_millis(100), Duration::from_secs(4));
+        let what = self.rngs.follow_up.pick(repairs);
+        let time = self.rngs.follow_up.duration_between(Duration::from_millis(100), Duration::from_secs(4));
         self.nodes[node_index].is_held_down = true;
         self.schedule_after(time, Event::SwapDirectory(node_index, what, 0));
     }
@@ -227,7 +227,7 @@ impl World {
 
     /// Stops a random node, and replaces its directory.
     pub fn swap_random_directory(&mut self) {
-        let at = self.fault_rng.index_below(self.nodes.len());
+        let at = self.rngs.fault.index_below(self.nodes.len());
         if !matches!(self.nodes[at].damage, DiskDamage::None) || self.nodes[at].is_held_down {
             return;
         }
@@ -241,7 +241,7 @@ impl World {
                     DirectorySwap::Emptied,
                     DirectorySwap::Copied,
                 ];
-                self.fault_rng.pick(&all)
+                self.rngs.fault.pick(&all)
             }
         };
         self.stop_for_directory_swap(at, what);
@@ -262,7 +262,7 @@ impl World {
         let done = self.replace_directory(node_index, swap);
         let may_retry = match self.nodes[node_index].has_bootstrapped_again {
             true => tries < SECOND_BOOTSTRAP_SWAP_RETRIES_MAX,
-            false => tries < SWAP_RETRIES_MAX && self.faults_ended_at.is_none(),
+            false => tries < SWAP_RETRIES_MAX && self.fault_schedule.is_running(),
         };
         if !done && may_retry {
             // The swap waits until the other nodes hold what would be lost.
@@ -278,14 +278,14 @@ impl World {
         {
             // Only a restore helps: the directories that were never emptied are no quorum.
             self.trace.sometimes("a second bootstrap left no quorum of the first directories");
-            return (self.halted, self.is_finished) = (true, true);
+            return self.ending.halt();
         }
         (self.nodes[node_index].is_held_down, self.nodes[node_index].has_bootstrapped_again) = (false, false);
         self.schedule_after(Duration::from_millis(10), Event::Start(node_index));
     }
 
     fn replace_directory(&mut self, node_index: usize, swap: DirectorySwap) -> bool {
-        let seed = self.disk_rng.draw();
+        let seed = self.rngs.disk.draw();
         let node = &mut self.nodes[node_index];
         let disk = match (swap, &node.damage) {
             (DirectorySwap::Restored, DiskDamage::Unopenable(sound)) => copy_disk(sound, seed),
@@ -322,7 +322,7 @@ impl World {
 
     /// Starts a second process on a running node's directory, and another node on a copy of it. Both must be refused.
     pub fn check_foreign_opens_are_refused(&mut self) {
-        let at = self.fault_rng.index_below(self.nodes.len());
+        let at = self.rngs.fault.index_below(self.nodes.len());
         let node = &self.nodes[at];
         if node.process.is_none() {
             return;

@@ -101,14 +101,14 @@ impl World {
             .older_copy
             .take()
             .filter(|(_, of)| of.members == configuration.members);
-        let copy = copy.map(|(disk, _)| copy_disk(&disk, self.disk_rng.draw()));
-        let struck = match (self.fault_rng.below(3), copy) {
+        let copy = copy.map(|(disk, _)| copy_disk(&disk, self.rngs.disk.draw()));
+        let struck = match (self.rngs.fault.below(3), copy) {
             (0, Some(copy)) => self.start_clone(node_index, copy),
             (1, Some(copy)) => {
                 self.restart_with_changed_disk(node_index, |_, _| Some((copy, "a directory was rolled back")))
             }
             _ => self.restart_with_changed_disk(node_index, |world, disk| {
-                damage_random_file(&disk, &mut world.fault_rng).map(|what| (disk, what))
+                damage_random_file(&disk, &mut world.rngs.fault).map(|what| (disk, what))
             }),
         };
         let Some(what) = struck else { return false };
@@ -159,11 +159,12 @@ impl World {
     /// Sometimes restarts all nodes. Running members remember each other's progress, so only after such a restart does detection
     /// depend on the startup check alone.
     fn maybe_restart_all_nodes(&mut self) {
-        if self.fault_rng.below(2) == 0 {
+        if self.rngs.fault.below(2) == 0 {
             for at in self.existing_machines().collect::<Vec<_>>() {
                 self.crash(at, Crash::Kill);
                 let time = self
-                    .fault_rng
+                    .rngs
+                    .fault
                     .duration_between(Duration::from_millis(5), self.setup.timing.election_max * 2);
                 self.schedule_after(time, Event::Start(at));
             }
@@ -226,7 +227,7 @@ impl World {
             let state = self.nodes[witness].process.as_ref().map(|process| process.replica.soft_state());
             self.nodes[witness].process_number != process
                 || state.is_none_or(|state| state.term != term)
-                || self.faults_ended_at.is_some()
+                || self.fault_schedule.has_ended()
         };
         let found = self.existing_machines().find(is_unwitnessed);
         found.into_iter().for_each(|clone| self.retire_node(clone));
@@ -258,7 +259,7 @@ impl World {
         };
         let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         let is_led = processes.any(|process| process.replica.soft_state().role == RoleKind::Leader);
-        if !is_led || self.checker.committed().len() == committed && self.faults_ended_at.is_none() {
+        if !is_led || self.checker.committed().len() == committed && self.fault_schedule.is_running() {
             return true;
         }
         self.heal_disk(node_index);

@@ -93,7 +93,7 @@ impl World {
 
     pub(crate) fn draw_sync_duration(&mut self, node_index: usize) -> Duration {
         let node = &self.nodes[node_index];
-        node.sync_duration * node.disk_slowdown * self.latency_rng.between(500, 1_500) as u32 / 1_000
+        node.sync_duration * node.disk_slowdown * self.rngs.latency.between(500, 1_500) as u32 / 1_000
     }
 
     /// Draws a duration of `times` syncs, capped on disks that are already slow so that no job outlasts the world.

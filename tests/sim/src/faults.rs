@@ -158,7 +158,7 @@ pub fn enabled_unscheduled_faults(
 
 impl World {
     pub fn inject_next_fault(&mut self) {
-        if self.faults_ended_at.is_some() {
+        if self.fault_schedule.has_ended() {
             return;
         }
         self.schedule_next_fault();
@@ -167,7 +167,7 @@ impl World {
         self.inject_scheduled_fault(&kinds, |world, kind| {
             world.maybe_copy_directory();
             world.copy_settled_directories();
-            world.election_budget += 2;
+            world.checker.election_budget += 2;
             match kind {
                 SimFaultKind::Crash => world.crash_random_nodes(),
                 SimFaultKind::Pause => world.pause_random_nodes(),
@@ -196,7 +196,7 @@ impl World {
     /// Copies a directory, for a later rollback.
     fn maybe_copy_directory(&mut self) {
         if self.setup.faults.directory_swap {
-            let at = self.fault_rng.index_below(self.nodes.len());
+            let at = self.rngs.fault.index_below(self.nodes.len());
             let node = &mut self.nodes[at];
             if node.directory_copies.len() < 2
                 && matches!(node.damage, DiskDamage::None)
@@ -213,26 +213,26 @@ impl World {
             (0..self.nodes.len()).filter(|at| self.nodes[*at].process.is_some()).collect();
         let ends =
             if self.has_operator() && running.len() > 1 { running } else { (0..self.nodes.len()).collect() };
-        let first = self.fault_rng.index_below(ends.len());
+        let first = self.rngs.fault.index_below(ends.len());
         let (from, to) = (
             ends[first],
-            ends[(first + self.fault_rng.between(1, ends.len() as u64 - 1) as usize) % ends.len()],
+            ends[(first + self.rngs.fault.between(1, ends.len() as u64 - 1) as usize) % ends.len()],
         );
-        let by = self.fault_rng.duration_between(Duration::from_millis(20), Duration::from_secs(2));
-        let loss = self.fault_rng.pick(&[0, 0, 300, 700]);
-        let doubled = self.fault_rng.pick(&[0, 0, 500]);
+        let by = self.rngs.fault.duration_between(Duration::from_millis(20), Duration::from_secs(2));
+        let loss = self.rngs.fault.pick(&[0, 0, 300, 700]);
+        let doubled = self.rngs.fault.pick(&[0, 0, 500]);
         self.links.degrade_link(
             LinkEnd::Node(from),
             LinkEnd::Node(to),
             LinkDegradation { extra_delay: by, loss, duplicated: doubled },
         );
-        let time = self.fault_rng.duration_between(Duration::from_millis(100), Duration::from_secs(4));
+        let time = self.rngs.fault.duration_between(Duration::from_millis(100), Duration::from_secs(4));
         self.schedule_after(time, Event::RestoreLink(from, to));
     }
 
     fn start_crash_loop(&mut self) {
-        let at = self.fault_rng.index_below(self.nodes.len());
-        self.nodes[at].crash_loop_crashes_left = self.fault_rng.between(3, 12);
+        let at = self.rngs.fault.index_below(self.nodes.len());
+        self.nodes[at].crash_loop_crashes_left = self.rngs.fault.between(3, 12);
         let crash = self.draw_crash();
         self.crash(at, crash);
         self.schedule_after(Duration::from_millis(20), Event::Start(at));
@@ -241,14 +241,14 @@ impl World {
     /// Draws the targets of a fault: one node (often the leader), several, or all.
     fn draw_target_nodes(&mut self) -> Vec<usize> {
         let count = self.nodes.len();
-        match self.fault_rng.below(8) {
+        match self.rngs.fault.below(8) {
             0 => (0..count).collect(),
             1 => {
-                let some = self.fault_rng.between(1, count as u64) as usize;
-                self.fault_rng.permutation(count).into_iter().take(some).collect()
+                let some = self.rngs.fault.between(1, count as u64) as usize;
+                self.rngs.fault.permutation(count).into_iter().take(some).collect()
             }
             2..=4 => self.leader().into_iter().collect(),
-            _ => vec![self.fault_rng.index_below(count)],
+            _ => vec![self.rngs.fault.index_below(count)],
         }
     }
 
@@ -263,14 +263,14 @@ impl World {
 
     fn crash_random_nodes(&mut self) {
         for at in self.draw_target_nodes() {
-            if self.fault_rng.below(3) == 0 && self.nodes[at].process.is_some() {
+            if self.rngs.fault.below(3) == 0 && self.nodes[at].process.is_some() {
                 self.nodes[at].crashes_in_next_job = true;
                 self.trace.sometimes("a crash was armed for a node's next disk job");
                 continue;
             }
             let crash = self.draw_crash();
             self.crash(at, crash);
-            let time = self.fault_rng.duration_between(Duration::from_millis(5), Duration::from_secs(2));
+            let time = self.rngs.fault.duration_between(Duration::from_millis(5), Duration::from_secs(2));
             self.schedule_after(time, Event::Start(at));
         }
     }
@@ -278,7 +278,7 @@ impl World {
     /// Starts a graceful shutdown of the leader, or of a random node if none leads. A leader stops once it has a successor, or
     /// once the leadership transfer has failed.
     fn request_graceful_stop(&mut self) {
-        let at = self.leader().unwrap_or_else(|| self.fault_rng.index_below(self.nodes.len()));
+        let at = self.leader().unwrap_or_else(|| self.rngs.fault.index_below(self.nodes.len()));
         if self.nodes[at].process.is_some() {
             self.trace.sometimes("a node was asked to stop");
             self.push_input(at, ReplicaInput::BeginShutdown);
@@ -286,12 +286,12 @@ impl World {
     }
 
     pub fn draw_crash(&mut self) -> Crash {
-        draw_crash(&self.setup.faults, &mut self.fault_rng)
+        draw_crash(&self.setup.faults, &mut self.rngs.fault)
     }
 
     /// Draws the kind of a crash that is a later consequence of a fault, and not itself scheduled.
     pub fn draw_follow_up_crash(&mut self) -> Crash {
-        draw_crash(&self.setup.faults, &mut self.follow_up_rng)
+        draw_crash(&self.setup.faults, &mut self.rngs.follow_up)
     }
 
     fn pause_random_nodes(&mut self) {
@@ -301,87 +301,88 @@ impl World {
             if process.paused.is_none() {
                 process.paused = Some(Vec::new());
                 self.trace.sometimes("a node was paused");
-                let time = self.fault_rng.duration_between(Duration::from_millis(20), Duration::from_secs(3));
+                let time =
+                    self.rngs.fault.duration_between(Duration::from_millis(20), Duration::from_secs(3));
                 self.schedule_after(time, Event::Resume(at, number));
             }
         }
     }
 
     fn partition_network(&mut self) {
-        let shape = self.fault_rng.pick(&PARTITION_SHAPES);
+        let shape = self.rngs.fault.pick(&PARTITION_SHAPES);
         self.links.heal_partitions();
         let leader = self.leader().unwrap_or(0);
-        self.links.partition(shape, self.nodes.len(), self.clients.len(), leader, &mut self.fault_rng);
+        self.links.partition(shape, self.nodes.len(), self.clients.len(), leader, &mut self.rngs.fault);
         if self.links.is_any_node_link_cut() {
             self.trace.sometimes("the network was partitioned");
             self.trace.sometimes(shape.coverage_mark());
         }
-        let time = self.fault_rng.duration_between(Duration::from_millis(50), Duration::from_secs(4));
+        let time = self.rngs.fault.duration_between(Duration::from_millis(50), Duration::from_secs(4));
         self.schedule_after(time, Event::HealLinks);
     }
 
     fn slow_down_random_disk(&mut self) {
-        let at = self.fault_rng.index_below(self.nodes.len());
+        let at = self.rngs.fault.index_below(self.nodes.len());
         // Operations in flight do not speed up when the disk is healed.
         let most = SLOW_SYNC_MAX.as_micros() / self.nodes[at].sync_duration.as_micros().max(1);
-        self.nodes[at].disk_slowdown = self.fault_rng.pick(&[5, 50, 500]).min(most as u32).max(1);
+        self.nodes[at].disk_slowdown = self.rngs.fault.pick(&[5, 50, 500]).min(most as u32).max(1);
         if self.nodes[at].process.is_some() {
             self.trace.sometimes("a disk was slow");
         }
-        let time = self.fault_rng.duration_between(Duration::from_millis(50), Duration::from_secs(3));
+        let time = self.rngs.fault.duration_between(Duration::from_millis(50), Duration::from_secs(3));
         self.schedule_after(time, Event::HealDisk(at));
     }
 
     fn fail_random_disk_call(&mut self) {
-        let at = self.fault_rng.index_below(self.nodes.len());
+        let at = self.rngs.fault.index_below(self.nodes.len());
         // Each effect is paired with an operation that it affects.
-        let seed = self.fault_rng.draw();
-        let (on, effect) = match self.fault_rng.below(8) {
+        let seed = self.rngs.fault.draw();
+        let (on, effect) = match self.rngs.fault.below(8) {
             0 => (None, FaultEffect::Eio),
             1 => (None, FaultEffect::Enospc),
             2 => (Some(FsOperation::WriteAt), FaultEffect::Short),
             3 => (
-                Some(self.fault_rng.pick(&[FsOperation::SyncData, FsOperation::SyncDir])),
+                Some(self.rngs.fault.pick(&[FsOperation::SyncData, FsOperation::SyncDir])),
                 FaultEffect::SyncDropped,
             ),
             4 => (
-                Some(self.fault_rng.pick(&[FsOperation::SyncData, FsOperation::SyncDir])),
+                Some(self.rngs.fault.pick(&[FsOperation::SyncData, FsOperation::SyncDir])),
                 FaultEffect::SyncDroppedSome(seed),
             ),
             5 => (
-                Some(self.fault_rng.pick(&[FsOperation::SyncData, FsOperation::SyncDir])),
+                Some(self.rngs.fault.pick(&[FsOperation::SyncData, FsOperation::SyncDir])),
                 FaultEffect::SyncKept,
             ),
-            6 => (Some(FsOperation::WriteAt), self.fault_rng.pick(&[FaultEffect::Eio, FaultEffect::Enospc])),
+            6 => (Some(FsOperation::WriteAt), self.rngs.fault.pick(&[FaultEffect::Eio, FaultEffect::Enospc])),
             _ => (Some(FsOperation::ReadAt), FaultEffect::Eio),
         };
-        let after = self.fault_rng.below(12);
-        let lasting = self.fault_rng.below(4) == 0;
+        let after = self.rngs.fault.below(12);
+        let lasting = self.rngs.fault.below(4) == 0;
         self.allow_disk_failures(at);
         self.nodes[at].was_full |= matches!(effect, FaultEffect::Enospc);
         self.nodes[at].disk.schedule_fault(ScheduledFsFault { on, after, effect, lasting });
         self.trace.sometimes("a disk call was made to fail");
         if lasting {
             self.nodes[at].lasting_fault_count = Some(0);
-            let time = self.fault_rng.duration_between(Duration::from_millis(100), Duration::from_secs(3));
+            let time = self.rngs.fault.duration_between(Duration::from_millis(100), Duration::from_secs(3));
             self.schedule_after(time, Event::HealDisk(at));
         }
     }
 
     fn fill_random_disk(&mut self) {
-        let at = self.fault_rng.index_below(self.nodes.len());
+        let at = self.rngs.fault.index_below(self.nodes.len());
         self.allow_disk_failures(at);
         let node = &mut self.nodes[at];
-        let left = self.fault_rng.pick(&[0, 500, 4_000, 20_000]);
+        let left = self.rngs.fault.pick(&[0, 500, 4_000, 20_000]);
         node.disk.set_quota(Some(node.disk.used() + left));
         node.was_full = true;
         self.trace.sometimes("a disk was full");
-        let time = self.fault_rng.duration_between(Duration::from_millis(300), Duration::from_secs(4));
+        let time = self.rngs.fault.duration_between(Duration::from_millis(300), Duration::from_secs(4));
         self.schedule_after(time, Event::HealDisk(at));
     }
 
     pub fn heal_disk(&mut self, node_index: usize) {
-        if self.broken_nodes.contains(&node_index) {
+        if self.ending.is_broken(node_index) {
             return;
         }
         self.mark_triggered_disk_faults(node_index);

@@ -63,20 +63,60 @@ fn is_temporary_file(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("tmp-"))
 }
 
-/// The index that all healthy members have applied since the faults ended.
+/// The state of a world's last phase, which follows the faults.
 #[derive(Debug, Default)]
-pub struct CatchUpProgress {
+pub struct Ending {
+    /// Whether the event loop is to stop.
+    pub is_finished: bool,
+    /// Whether the world ended in total damage or without a quorum of its disks, which leaves no final state to check.
+    pub halted: bool,
+    /// Whether all nodes were healed once, so that every log has the record that total damage will destroy.
+    pub has_healed_before_total_damage: bool,
+    /// The indexes of the minority of nodes that stays broken after the faults end.
+    broken_nodes: BTreeSet<usize>,
+    catch_up: CatchUpProgress,
+}
+
+impl Ending {
+    /// Returns whether the node stays broken to the end, and so must be neither healed nor checked.
+    pub fn is_broken(&self, node_index: usize) -> bool {
+        self.broken_nodes.contains(&node_index)
+    }
+
+    /// Ends a world whose cluster rightly cannot run any more.
+    pub fn halt(&mut self) {
+        self.halted = true;
+        self.is_finished = true;
+    }
+}
+
+/// The progress of the slowest healthy member since the faults ended.
+#[derive(Debug, Default)]
+struct CatchUpProgress {
+    /// The index that all healthy members have applied.
     applied: u64,
+    /// When `applied` last rose.
     since: Duration,
     /// The total time during which the slowest member was far behind and making progress.
     catching_up: Duration,
+}
+
+impl CatchUpProgress {
+    /// Records that the slowest member has advanced to `applied`. If it is far behind, its time counts as catching up.
+    fn advance(&mut self, now: Duration, applied: u64, is_far_behind: bool) {
+        if is_far_behind {
+            self.catching_up += (now - self.since).min(CATCH_UP_STALL);
+        }
+        self.applied = applied;
+        self.since = now;
+    }
 }
 
 impl World {
     /// Ends the faults. From here on, the cluster must converge.
     pub fn end_faults(&mut self) {
         self.trace.record_event(self.now, 0, "calm", 0, 0);
-        self.faults_ended_at = Some(self.now);
+        self.fault_schedule.ended_at = Some(self.now);
         self.links.end_faults();
         if self.has_operator() {
             return self.end_operator_mistakes();
@@ -91,7 +131,7 @@ impl World {
             self.break_minority_permanently();
         }
         for at in 0..self.nodes.len() {
-            if !self.broken_nodes.contains(&at) {
+            if !self.ending.is_broken(at) {
                 self.heal_and_restart_node(at);
             }
         }
@@ -113,20 +153,21 @@ impl World {
     /// Chooses a minority of nodes that stays broken: first those with unopenable directories, then others with a new fault.
     fn break_minority_permanently(&mut self) {
         let minority = (self.nodes.len() - 1) / 2;
-        self.broken_nodes = unopenable_nodes(&self.nodes).take(minority).collect();
-        if !self.broken_nodes.is_empty() {
+        self.ending.broken_nodes = unopenable_nodes(&self.nodes).take(minority).collect();
+        if !self.ending.broken_nodes.is_empty() {
             self.trace.sometimes("a node stayed damaged after the faults ended");
         }
-        let room = minority - self.broken_nodes.len();
-        let more = self.fault_rng.between(room.min(1) as u64, room as u64) as usize;
+        let room = minority - self.ending.broken_nodes.len();
+        let more = self.rngs.fault.between(room.min(1) as u64, room as u64) as usize;
         let sound = self
-            .fault_rng
+            .rngs
+            .fault
             .permutation(self.nodes.len())
             .into_iter()
-            .filter(|at| !self.broken_nodes.contains(at));
+            .filter(|at| !self.ending.is_broken(*at));
         for at in sound.take(more).collect::<Vec<_>>() {
-            self.broken_nodes.insert(at);
-            let fate = self.fault_rng.pick(&[
+            self.ending.broken_nodes.insert(at);
+            let fate = self.rngs.fault.pick(&[
                 PermanentFault::Dead,
                 PermanentFault::CutOff,
                 PermanentFault::Stopped,
@@ -163,7 +204,7 @@ impl World {
 
     pub fn heal_and_restart_node(&mut self, node_index: usize) {
         self.heal_disk(node_index);
-        let seed = self.disk_rng.draw();
+        let seed = self.rngs.disk.draw();
         let node = &mut self.nodes[node_index];
         (node.is_held_down, node.crash_loop_crashes_left) = (false, 0);
         if let DiskDamage::Unopenable(sound) = &node.damage {
@@ -179,9 +220,9 @@ impl World {
         self.end_membership_changes();
         self.undo_unrepairable_table_damage();
         match self.check_converged() {
-            Ok(()) => self.is_finished = true,
+            Ok(()) => self.ending.is_finished = true,
             Err(why) => {
-                let since = self.now - self.faults_ended_at.unwrap_or(self.now);
+                let since = self.now - self.fault_schedule.ended_at.unwrap_or(self.now);
                 let timeout = match self.setup.protocols.allows_membership_changes() {
                     // A member's new disk is admitted only after the old one was silent for 20 times the longest election
                     // timeout. Several new members may also need a long log read back, an entry at a time.
@@ -193,7 +234,7 @@ impl World {
                 };
                 let timeout =
                     if self.is_slowest_member_catching_up() { 20 * RECOVERY_TIMEOUT } else { timeout };
-                let timeout = timeout + self.catch_up.catching_up.min(CATCHING_UP_MAX);
+                let timeout = timeout + self.ending.catch_up.catching_up.min(CATCHING_UP_MAX);
                 if since >= timeout {
                     self.print_replicas();
                     panic!("{since:?} after the last fault: {why}");
@@ -223,23 +264,22 @@ impl World {
             node.process.as_ref().map_or(0, |process| process.replica.map().applied_index().0)
         };
         let least = self.healthy_nodes().map(applied).min().unwrap_or(0);
-        if least > self.catch_up.applied {
+        if least > self.ending.catch_up.applied {
             let is_far = self.healthy_nodes().any(|node| applied(node) > least + FAR_BEHIND_ENTRIES);
-            let took =
-                if is_far { (self.now - self.catch_up.since).min(CATCH_UP_STALL) } else { Duration::ZERO };
-            let catching_up = self.catch_up.catching_up + took;
-            self.catch_up = CatchUpProgress { applied: least, since: self.now, catching_up };
+            self.ending.catch_up.advance(self.now, least, is_far);
         }
-        self.now - self.catch_up.since < CATCH_UP_STALL
+        self.now - self.ending.catch_up.since < CATCH_UP_STALL
             && self.healthy_nodes().any(|node| applied(node) > least)
     }
 
     fn was_served_since_faults_ended(&self, client: usize) -> bool {
-        self.faults_ended_at.is_some_and(|calm| self.last_answered_call_start[client] > calm)
+        self.fault_schedule
+            .ended_at
+            .is_some_and(|ended_at| self.latest_answers.has_call_after(client, ended_at))
     }
 
     fn has_write_since_faults_ended(&self) -> bool {
-        self.faults_ended_at.is_some_and(|calm| self.last_write > calm)
+        self.fault_schedule.ended_at.is_some_and(|ended_at| self.latest_answers.has_write_after(ended_at))
     }
 
     /// Prints each replica's status, because the trace of a stalled world shows only retries.
@@ -257,7 +297,7 @@ impl World {
     }
 
     fn healthy_nodes(&self) -> impl Iterator<Item = &SimNode> {
-        let counts = |(at, node): &(usize, &SimNode)| !self.broken_nodes.contains(at) && !node.is_retired;
+        let counts = |(at, node): &(usize, &SimNode)| !self.ending.is_broken(*at) && !node.is_retired;
         self.nodes.iter().enumerate().filter(counts).map(|(_, node)| node)
     }
 
@@ -276,14 +316,14 @@ impl World {
         let mut states = Vec::new();
         for node in self.healthy_nodes() {
             let process = node.process.as_ref().ok_or_else(|| format!("node {} does not run", node.id()))?;
-            self.unanswered.check_all_answered(&self.connections, node)?;
+            self.connections.check_all_answered(node)?;
             let held = process.replica.held_counts();
             let busy = process.writer.has_orders() || process.writer.is_syncing() || !process.jobs.is_empty();
             if held != Default::default() || busy {
                 return Err(format!("node {} still holds {held:?}, or has work: {busy}", node.id()));
             }
             node.check_tables_merged()?;
-            self.check_tables_repaired(node)?;
+            self.damaged_tables.check_repaired(node)?;
             if process.replica.status().no_space {
                 return Err(format!("node {} calls its disk full, and it has room", node.id()));
             }
@@ -295,8 +335,9 @@ impl World {
         }
         if self
             .transfers
+            .in_progress
             .values()
-            .any(|transfer| transfer.sender_and_receiver().iter().all(|at| !self.broken_nodes.contains(at)))
+            .any(|transfer| transfer.sender_and_receiver().iter().all(|at| !self.ending.is_broken(*at)))
         {
             return Err("a snapshot is still on its way".into());
         }
@@ -314,7 +355,7 @@ impl World {
     pub fn check_final_state(&mut self) {
         for at in 0..self.nodes.len() {
             self.mark_triggered_disk_faults(at);
-            if self.broken_nodes.contains(&at) || self.nodes[at].is_retired {
+            if self.ending.is_broken(at) || self.nodes[at].is_retired {
                 continue;
             }
             let node = &self.nodes[at];
@@ -421,11 +462,11 @@ impl World {
     pub fn check_term_growth(&self) {
         let shortest = self.setup.timing.election_min;
         let elections = (self.now.as_millis() / shortest.as_millis()) as u64;
-        self.expect_check(self.checker.check_term_at_most(8 + self.election_budget + elections / 2));
+        self.expect_check(self.checker.check_term_at_most(8 + self.checker.election_budget + elections / 2));
         let (net, faults) = (&self.setup.net, &self.setup.faults);
         let slow = net.uneven || faults.bad_link || faults.slow_disk;
         if net.loss == 0 && net.late == 0 && !slow {
-            self.expect_check(self.checker.check_term_at_most(8 + self.election_budget));
+            self.expect_check(self.checker.check_term_at_most(8 + self.checker.election_budget));
         }
     }
 }

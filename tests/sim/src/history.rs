@@ -67,6 +67,52 @@ pub enum RecordedOutcome {
     Read { index: u64, found: Option<(u64, String)> },
 }
 
+impl RecordedOutcome {
+    /// Returns whether the cluster executed the call and answered it.
+    pub fn is_answer(&self) -> bool {
+        !matches!(self, Self::Unknown | Self::NotDone)
+    }
+}
+
+/// What the clients have learnt from their latest answers.
+#[derive(Debug)]
+pub struct LatestAnswers {
+    /// The version of each key in the latest answer about it. The next compare-and-put expects this version.
+    pub versions: BTreeMap<String, u64>,
+    /// By client: the start time of its most recently answered call.
+    pub call_starts: Vec<Duration>,
+    /// The latest start time of any write that took effect and was acknowledged.
+    write_start: Duration,
+}
+
+impl LatestAnswers {
+    pub fn new(clients: usize) -> Self {
+        Self {
+            versions: BTreeMap::new(),
+            call_starts: vec![Duration::ZERO; clients],
+            write_start: Duration::ZERO,
+        }
+    }
+
+    /// Records the start time of a call that has just been answered.
+    pub fn record(&mut self, client_index: usize, call: &RecordedCall) {
+        self.call_starts[client_index] = call.invoked;
+        if matches!(call.outcome, RecordedOutcome::Written { .. } | RecordedOutcome::Removed { .. }) {
+            self.write_start = self.write_start.max(call.invoked);
+        }
+    }
+
+    /// Returns whether the client's most recently answered call began after `time`.
+    pub fn has_call_after(&self, client_index: usize, time: Duration) -> bool {
+        self.call_starts[client_index] > time
+    }
+
+    /// Returns whether an acknowledged write began after `time`.
+    pub fn has_write_after(&self, time: Duration) -> bool {
+        self.write_start > time
+    }
+}
+
 /// The client id of the final reads.
 const FINAL_READER: u32 = u32::MAX;
 

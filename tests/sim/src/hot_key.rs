@@ -132,7 +132,7 @@ impl World {
         call: CallId,
         ending: &CallOutcome,
     ) -> bool {
-        let is_calm = self.faults_ended_at.is_some() || self.setup.hot_key == Some(FaultFreePeriod::Always);
+        let is_calm = self.fault_schedule.has_ended() || self.setup.hot_key == Some(FaultFreePeriod::Always);
         let (now, client) = (self.now, &mut self.clients[client_index]);
         let (Some(number), Some(model)) = (client.recipes.hot_key.calls_in_flight.remove(&call), &self.model)
         else {

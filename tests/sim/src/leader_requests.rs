@@ -31,7 +31,7 @@ impl World {
             known = vec![leader];
         }
         if !known.is_empty() {
-            let to = self.follow_up_rng.pick(&known);
+            let to = self.rngs.follow_up.pick(&known);
             self.forward_leader_request(node_index, to, question, REDIRECTS_MAX);
         }
     }

@@ -68,7 +68,6 @@ pub mod tally;
 pub mod total_damage;
 pub mod trace;
 pub mod transfer;
-pub mod unanswered;
 pub mod wall_clocks;
 pub mod world;
 pub mod writer;

@@ -38,7 +38,7 @@ impl World {
             || node.is_held_down
             || node.is_retired
             || node.refuses_to_start
-            || self.broken_nodes.contains(&node_index)
+            || self.ending.is_broken(node_index)
         {
             return;
         }
@@ -59,8 +59,8 @@ impl World {
             };
         }
         if self.nodes[node_index].process_number > 0
-            && self.faults_ended_at.is_none()
-            && self.follow_up_rng.chance_per_mille(self.setup.faults.recovery_crash_per_mille)
+            && self.fault_schedule.is_running()
+            && self.rngs.follow_up.chance_per_mille(self.setup.faults.recovery_crash_per_mille)
         {
             return self.crash_in_recovery(node_index);
         }
@@ -79,7 +79,7 @@ impl World {
         }
         self.check_quarantined_restore(node_index);
         self.check_unwritten_log_is_known(node_index);
-        let cut = PowerCutEffect::Some(self.disk_rng.draw());
+        let cut = PowerCutEffect::Some(self.rngs.disk.draw());
         let node = &self.nodes[node_index];
         self.trace.record_event(self.now, node_index, "starts", node.process_number, 0);
         // The recovered state must survive another crash, even before anything else is written.
@@ -116,7 +116,7 @@ impl World {
 
     fn retry_start_later(&mut self, node_index: usize) {
         self.trace.sometimes("a disk fault kept a node from starting");
-        let time = Duration::from_millis(self.follow_up_rng.between(100, 500));
+        let time = Duration::from_millis(self.rngs.follow_up.between(100, 500));
         self.schedule_after(time, Event::Start(node_index));
     }
 
@@ -141,7 +141,7 @@ impl World {
         if left == 0 {
             self.trace.sometimes("a crash loop came to its end");
         }
-        let time = self.follow_up_rng.duration_between(Duration::from_millis(1), Duration::from_millis(300));
+        let time = self.rngs.follow_up.duration_between(Duration::from_millis(1), Duration::from_millis(300));
         let process_number = self.nodes[node_index].process_number;
         self.schedule_after(time, Event::CrashLoopCrash(node_index, process_number));
     }
@@ -149,12 +149,12 @@ impl World {
     pub fn on_crash_loop_crash(&mut self, node_index: usize, process_number: u64) {
         if self.nodes[node_index].process_number == process_number
             && self.nodes[node_index].process.is_some()
-            && self.faults_ended_at.is_none()
+            && self.fault_schedule.is_running()
         {
             self.trace.sometimes("a node was in a crash loop");
             let crash = self.draw_follow_up_crash();
             self.crash(node_index, crash);
-            let time = Duration::from_millis(self.follow_up_rng.between(1, 50));
+            let time = Duration::from_millis(self.rngs.follow_up.between(1, 50));
             self.schedule_after(time, Event::Start(node_index));
         }
     }
@@ -169,14 +169,14 @@ impl World {
         let _unused = node.open_on_disk(&disk).map(|_| ());
         let crash = self.draw_follow_up_crash();
         self.crash_at_random_disk_call(node_index, &disk, crash);
-        let time = Duration::from_millis(self.follow_up_rng.between(1, 100));
+        let time = Duration::from_millis(self.rngs.follow_up.between(1, 100));
         self.schedule_after(time, Event::Start(node_index));
     }
 
     /// Crashes the disk as it was after a random call since `record_states`.
     fn crash_at_random_disk_call(&mut self, node_index: usize, disk: &ModelFs, crash: Crash) {
         let photos = disk.take_recorded_states();
-        let (call, photo) = &photos[self.disk_rng.index_below(photos.len())];
+        let (call, photo) = &photos[self.rngs.disk.index_below(photos.len())];
         let opens = |step: &TracedFsCall| {
             step.number == *call
                 && step.op == FsOperation::WriteAt
@@ -222,7 +222,7 @@ impl World {
             Crash::Power(_) => "the power was cut",
         });
         self.mark_triggered_disk_faults(node_index);
-        self.election_budget += 1;
+        self.checker.election_budget += 1;
         let disk = self.nodes[node_index].disk.clone();
         let mut midst: Vec<InterruptedWork> = Vec::new();
         midst.extend(process.writer.is_syncing().then_some(InterruptedWork::Sync));
@@ -232,7 +232,7 @@ impl World {
             matches!(job, Some(BackgroundJob::WriteSnapshot { .. })).then_some(InterruptedWork::Snapshot),
         );
         midst.extend(process.table_jobs.is_changing_files().then_some(InterruptedWork::Tables));
-        if midst.is_empty() || self.disk_rng.below(4) == 0 {
+        if midst.is_empty() || self.rngs.disk.below(4) == 0 {
             self.adopt_crashed_disk(
                 node_index,
                 disk_after_crash(&disk, crash),
@@ -243,7 +243,7 @@ impl World {
             disk.record_states();
             disk.keep_trace();
             let mut flushed = None;
-            match (self.disk_rng.pick(&midst), job) {
+            match (self.rngs.disk.pick(&midst), job) {
                 (InterruptedWork::Sync, _) => {
                     let _unheard = process.writer.complete_sync(Duration::ZERO);
                 }
@@ -285,7 +285,7 @@ impl World {
             .map(|(number, _)| *number)
             .collect();
         for connection in lost {
-            let time = Duration::from_millis(self.scheduling_rng.pick(&[1, 1, 20, 300, 1_500]));
+            let time = Duration::from_millis(self.rngs.scheduling.pick(&[1, 1, 20, 300, 1_500]));
             self.schedule_after(time, Event::Disconnect { connection });
         }
     }
@@ -328,14 +328,14 @@ impl World {
         }
         self.disconnect_all_peers(node_index);
         self.crash(node_index, Crash::Kill);
-        let time = Duration::from_millis(self.follow_up_rng.between(10, 1_000));
+        let time = Duration::from_millis(self.rngs.follow_up.between(10, 1_000));
         self.schedule_after(time, Event::Start(node_index));
     }
 
     pub fn crash_and_restart(&mut self, node_index: usize) {
         let crash = self.draw_follow_up_crash();
         self.crash(node_index, crash);
-        let time = Duration::from_millis(self.follow_up_rng.between(10, 1_000));
+        let time = Duration::from_millis(self.rngs.follow_up.between(10, 1_000));
         self.schedule_after(time, Event::Start(node_index));
     }
 }

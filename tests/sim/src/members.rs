@@ -103,15 +103,15 @@ impl World {
         let Some(at) = self.draw_voter().filter(|_| !self.has_directory_fault()) else {
             return self.revoke_key_or_set_quota();
         };
-        self.election_budget += 4;
-        if self.fault_rng.below(2) == 0 && self.inject_directory_fault(at) {
+        self.checker.election_budget += 4;
+        if self.rngs.fault.below(2) == 0 && self.inject_directory_fault(at) {
             return;
         }
-        let change = self.fault_rng.pick(&ALL);
+        let change = self.rngs.fault.pick(&ALL);
         self.admin_requests.log.push(format!("{:.2?} {change:?} {}", self.now, node_address(at)));
         match change {
             MembershipFault::Add => {
-                let count = self.fault_rng.between(1, 4) as usize;
+                let count = self.rngs.fault.between(1, 4) as usize;
                 for _ in 0..count.min(MACHINES_MAX.saturating_sub(self.existing_machines().count())) {
                     self.add_random_member();
                 }
@@ -184,11 +184,11 @@ impl World {
         if let Some(quota) =
             self.setup.memory.map(automatic_quota).filter(|_| self.setup.short_hello_bits == 0)
         {
-            let bytes = self.fault_rng.pick(&[None, Some(quota / 4), Some(quota)]);
+            let bytes = self.rngs.fault.pick(&[None, Some(quota / 4), Some(quota)]);
             self.queue_admin_request(AdminRequest::Quota(bytes));
             return self.trace.sometimes("a change of the quota was requested");
         }
-        let key = [self.fault_rng.below(4) as u8; 32];
+        let key = [self.rngs.fault.below(4) as u8; 32];
         self.queue_admin_request(AdminRequest::Revoke(key));
         self.trace.sometimes("the revocation of a key was requested");
     }
@@ -212,7 +212,7 @@ impl World {
             configuration.voters().any(|incarnation| self.nodes[*at].is_incarnation(incarnation))
         };
         let voters: Vec<usize> = machines.into_iter().filter(votes).collect();
-        (!voters.is_empty()).then(|| self.fault_rng.pick(&voters))
+        (!voters.is_empty()).then(|| self.rngs.fault.pick(&voters))
     }
 
     /// Whether every member is at its configured address. Two members that moved together could not find each other.
@@ -266,7 +266,7 @@ impl World {
             .checker
             .committed_configuration()
             .and_then(|configuration| configuration.closed.first().copied());
-        if !self.setup.faults.learners_and_rejoins || self.fault_rng.below(2) == 0 {
+        if !self.setup.faults.learners_and_rejoins || self.rngs.fault.below(2) == 0 {
             self.add_member(JoinerWantedRole::Vote { replacing: None });
             self.trace.sometimes("a machine was added");
         } else if let Some(id) = removed {
@@ -345,7 +345,7 @@ impl World {
 
     /// Gives the node an empty disk. The old disk's acknowledgements still count towards quorums.
     pub fn wipe_disk(&mut self, node_index: usize) {
-        let seed = self.disk_rng.draw();
+        let seed = self.rngs.disk.draw();
         let node = &mut self.nodes[node_index];
         let shadow = std::mem::take(&mut node.shadow);
         self.checker.lost_disks.push((node.incarnation(), shadow.durable));
@@ -431,7 +431,7 @@ impl World {
             .partition(|at| configuration.contains_incarnation(self.nodes[*at].incarnation()));
         let addresses: Vec<_> = members.into_iter().map(node_address).collect();
         let is_overdue =
-            self.faults_ended_at.is_some_and(|calm| self.now > calm + REFUSED_NON_MEMBER_HELP_DELAY);
+            self.fault_schedule.ended_at.is_some_and(|calm| self.now > calm + REFUSED_NON_MEMBER_HELP_DELAY);
         for at in others.into_iter().filter(|_| is_overdue) {
             // The cluster version rises once the last member of an earlier release is replaced, also by its own new disk.
             let is_too_old = self.admission(at).is_some_and(|admission| {
@@ -486,7 +486,7 @@ impl World {
         // The reported leader may be gone.
         let (admin_request, leader) = (admin_request.clone(), leader.take());
         let machines: Vec<usize> = self.existing_machines().collect();
-        let to = leader.unwrap_or_else(|| self.follow_up_rng.pick(&machines));
+        let to = leader.unwrap_or_else(|| self.rngs.follow_up.pick(&machines));
         self.submit_admin_request(
             AdminRequester::Administrator(number),
             to,

@@ -17,18 +17,36 @@ pub struct InjectedFault {
     pub took_effect: bool,
 }
 
-/// The faults that were scheduled so far.
+/// The state of the fault phase: the faults that were scheduled so far, and whether more will follow.
 #[derive(Debug)]
 pub struct FaultSchedule {
     seed: u64,
     time_rng: SimRng,
     next_number: u64,
     pub injected: Vec<InjectedFault>,
+    /// When the fault phase ended, or `None` while it lasts.
+    pub ended_at: Option<Duration>,
 }
 
 impl FaultSchedule {
     pub fn new(seed: u64) -> Self {
-        Self { seed, time_rng: SimRng::new(seed, "fault times"), next_number: 0, injected: Vec::new() }
+        Self {
+            seed,
+            time_rng: SimRng::new(seed, "fault times"),
+            next_number: 0,
+            injected: Vec::new(),
+            ended_at: None,
+        }
+    }
+
+    /// Returns whether the fault phase still lasts.
+    pub fn is_running(&self) -> bool {
+        self.ended_at.is_none()
+    }
+
+    /// Returns whether the fault phase is over, so that no new fault may begin.
+    pub fn has_ended(&self) -> bool {
+        self.ended_at.is_some()
     }
 
     fn draw_next_kind<K: Copy>(&mut self, kinds: &[K]) -> (u64, K) {
@@ -58,7 +76,7 @@ impl World {
             return;
         }
         let (number, kind) = self.fault_schedule.draw_next_kind(kinds);
-        self.fault_rng = SimRng::new(self.setup.seed, &format!("fault {number}"));
+        self.rngs.fault = SimRng::new(self.setup.seed, &format!("fault {number}"));
         let name = format!("{kind:?}");
         if self.setup.reduction.skips_fault(number, &name) {
             return;

@@ -247,7 +247,7 @@ impl World {
             DialTarget::Member(id) if self.nodes[node_index].id() < id => HANDSHAKE_TIMEOUT,
             DialTarget::Member(_) | DialTarget::JoinAddress(_) => REDIAL_DELAY,
         };
-        let next = self.now + self.scheduling_rng.duration_between(longest / 8, longest);
+        let next = self.now + self.rngs.scheduling.duration_between(longest / 8, longest);
         self.peer_connections_mut(node_index).next_dial.insert(target, next);
     }
 

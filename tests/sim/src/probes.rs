@@ -18,14 +18,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 impl World {
     pub fn start_address_probe(&mut self, node_index: usize, address: Address) {
         let longest = if self.has_wrong_addresses() {
-            self.follow_up_rng.pick(&[PROBE_TIMEOUT / 100, PROBE_TIMEOUT])
+            self.rngs.follow_up.pick(&[PROBE_TIMEOUT / 100, PROBE_TIMEOUT])
         } else {
             Duration::ZERO
         };
         let time = if longest.is_zero() {
             longest
         } else {
-            self.follow_up_rng.duration_between(longest / 10, longest)
+            self.rngs.follow_up.duration_between(longest / 10, longest)
         };
         let ends = self.now + time;
         self.nodes[node_index]

@@ -467,7 +467,7 @@ impl World {
 
     fn does_watcher_lag(&self, client_index: usize) -> bool {
         let (Some(model), Some(calm), own) =
-            (&self.model, self.faults_ended_at, &self.clients[client_index].recipes)
+            (&self.model, self.fault_schedule.ended_at, &self.clients[client_index].recipes)
         else {
             return false;
         };

@@ -74,7 +74,7 @@ impl World {
     /// Wakes the replica's thread after a short delay. The thread then drains the inbox, including inputs that arrive meanwhile.
     fn schedule_wake_for_input(&mut self, node_index: usize) {
         let delay =
-            Duration::from_micros(self.scheduling_rng.below(self.setup.wake_delay_max.as_micros() as u64));
+            Duration::from_micros(self.rngs.scheduling.below(self.setup.wake_delay_max.as_micros() as u64));
         self.schedule_wake(node_index, delay);
     }
 
@@ -98,7 +98,7 @@ impl World {
         let mut buffer = std::mem::take(&mut self.effect_buffer);
         (buffer.files, buffer.lent) = (Some(process.files.clone()), process.lent.take());
         // When the faults are over, the members get more memory.
-        buffer.memory = node.memory.or(self.setup.memory.filter(|_| self.faults_ended_at.is_none()));
+        buffer.memory = node.memory.or(self.setup.memory.filter(|_| self.fault_schedule.is_running()));
         if self.setup.tables.is_some() {
             node.disk.keep_trace();
         }
@@ -133,10 +133,10 @@ impl World {
                 .others
                 .iter()
                 .any(|it| matches!(it, Effect::SoftStateChanged(state) if state.role == RoleKind::Leader));
-            self.election_budget += 2 * u64::from(!awaited_repair || is_elected);
+            self.checker.election_budget += 2 * u64::from(!awaited_repair || is_elected);
         }
         if self.setup.tables.is_some() {
-            self.has_quota_by_disk |=
+            self.checker.has_quota_by_disk |=
                 process.replica.raft().configuration().members_and_leaving_voters().count() == 1
                     || matches!(process.replica.quota().set_by, Some(QuotaSource::Disk { .. }));
             let has_been_alone = was_alone || is_alone(process);

@@ -18,7 +18,7 @@ use crate::world::{Event, World};
 
 impl World {
     pub fn lose_all_machines_and_restore(&mut self) {
-        let disk = ModelFs::new(self.disk_rng.draw());
+        let disk = ModelFs::new(self.rngs.disk.draw());
         let sources = self.prepare_restore_sources(&disk);
         let last = self.checker.committed().len() as u64;
         self.existing_machines().collect::<Vec<_>>().into_iter().for_each(|at| self.retire_node(at));
@@ -45,7 +45,7 @@ impl World {
             self.clients[client].stopped = false;
             self.schedule_at(self.now, Event::IssueCall(client));
         }
-        (self.faults_ended_at, self.is_finished) = (Some(self.now), false);
+        (self.fault_schedule.ended_at, self.ending.is_finished) = (Some(self.now), false);
         self.schedule_wind_down();
         self.run_event_loop();
         let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
@@ -56,8 +56,8 @@ impl World {
     /// Puts a backup, or copies of the members' directories, onto `disk`, and returns their paths.
     fn prepare_restore_sources(&mut self, disk: &ModelFs) -> Vec<PathBuf> {
         let machines: Vec<usize> = self.existing_machines().collect();
-        let whole = self.follow_up_rng.pick(&machines);
-        if self.follow_up_rng.below(2) == 0 {
+        let whole = self.rngs.follow_up.pick(&machines);
+        if self.rngs.follow_up.below(2) == 0 {
             let (replica, dir) =
                 (&self.nodes[whole].process.as_ref().expect("all run").replica, Path::new("/left"));
             disk.create_dir_all(dir).expect("the disk is well");
@@ -75,8 +75,8 @@ impl World {
             let (left, dir) =
                 (self.nodes[at].disk.fork_after_process_kill(), PathBuf::from(format!("/left-{at}")));
             if at != whole {
-                damage_random_file(&left, &mut self.follow_up_rng);
-                if let Some(table) = table_names(&left).first().filter(|_| self.table_rng.below(2) == 0) {
+                damage_random_file(&left, &mut self.rngs.follow_up);
+                if let Some(table) = table_names(&left).first().filter(|_| self.rngs.tables.below(2) == 0) {
                     left.flip(&self.nodes[at].dir().join(table.to_string()), 9, 0);
                 }
             } else if !table_names(&left).is_empty() {

@@ -5,6 +5,36 @@ use std::time::Duration;
 
 use raftmap_storage::random::SplitMix64;
 
+/// The generators that all parts of a world share.
+#[derive(Debug)]
+pub struct WorldRngs {
+    /// Draws the delays of threads and connections, and the chunks of snapshot transfers.
+    pub scheduling: SimRng,
+    /// Draws the effects of crashes, and the seeds of new and copied disks.
+    pub disk: SimRng,
+    /// Draws the durations of disk operations.
+    pub latency: SimRng,
+    /// Draws the delays and failures of table jobs, and the damage to tables.
+    pub tables: SimRng,
+    /// Draws the details of the fault that is being injected. Each scheduled fault replaces this generator by its own.
+    pub fault: SimRng,
+    /// Draws the later consequences of faults: restarts, crash loops and repairs.
+    pub follow_up: SimRng,
+}
+
+impl WorldRngs {
+    pub fn new(seed: u64) -> Self {
+        Self {
+            scheduling: SimRng::new(seed, "schedule"),
+            disk: SimRng::new(seed, "disks"),
+            latency: SimRng::new(seed, "disk times"),
+            tables: SimRng::new(seed, "table jobs"),
+            fault: SimRng::new(seed, "nemesis"),
+            follow_up: SimRng::new(seed, "aftermath"),
+        }
+    }
+}
+
 /// A generator for one purpose.
 #[derive(Debug)]
 pub struct SimRng(SplitMix64);

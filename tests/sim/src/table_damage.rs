@@ -14,7 +14,7 @@ use crate::world::{Event, World};
 
 /// A table file with a flipped bit. Tables never change, so the file's bytes identify it in any copy of its directory.
 #[derive(Debug)]
-pub struct CorruptedTableFile {
+struct CorruptedTableFile {
     path: PathBuf,
     intact: Vec<u8>,
     damaged: Vec<u8>,
@@ -26,18 +26,48 @@ impl CorruptedTableFile {
     }
 }
 
+/// Every table file in which the world has flipped a bit. A file stays listed after its repair.
+#[derive(Debug, Default)]
+pub struct DamagedTables {
+    files: Vec<CorruptedTableFile>,
+}
+
+impl DamagedTables {
+    /// Returns whether the node's directory or its running map has a damaged table.
+    pub fn affects(&self, node: &SimNode) -> bool {
+        if self.files.is_empty() {
+            return false;
+        }
+        if self.files.iter().any(|file| file.is_on_disk_of(node)) {
+            return true;
+        }
+
+        // The running map may still hold a damaged table open whose file has been unlinked.
+        node.process.as_ref().is_some_and(|process| node.map_digest(process.replica.map()).is_none())
+    }
+
+    /// Checks that the scrub has found all damage on the node, and that the damage is repaired.
+    pub fn check_repaired(&self, node: &SimNode) -> Result<(), String> {
+        match node.process.as_ref().and_then(|process| process.replica.tables().damage()) {
+            Some(damage) => Err(format!("node {} is not repaired: {}", node.id(), damage.description)),
+            None if self.affects(node) => Err(format!("node {} has not found its damage", node.id())),
+            None => Ok(()),
+        }
+    }
+}
+
 impl World {
     /// Sometimes flips a bit in a table of one or two nodes. Runs with every scheduled fault.
     pub fn maybe_damage_tables(&mut self) {
         self.undo_unrepairable_table_damage();
         let rotting = self.setup.tables.map_or(0, |faults| faults.damaged);
-        if rotting == 0 || !self.table_rng.chance_per_mille(rotting) {
+        if rotting == 0 || !self.rngs.tables.chance_per_mille(rotting) {
             return;
         }
-        let mut victims = self.table_rng.permutation(self.nodes.len());
-        victims.splice(0..0, self.leader().filter(|_| self.table_rng.below(3) == 0));
+        let mut victims = self.rngs.tables.permutation(self.nodes.len());
+        victims.splice(0..0, self.leader().filter(|_| self.rngs.tables.below(3) == 0));
         victims.retain(|at| self.nodes[*at].process.as_ref().is_some_and(|it| it.replica.map().has_tables()));
-        victims.truncate(self.table_rng.pick(&[1, 1, 1, 2]));
+        victims.truncate(self.rngs.tables.pick(&[1, 1, 1, 2]));
         victims.into_iter().for_each(|at| self.flip_table_bit(at));
         let (rotten, voters) = self.damaged_and_total_voters();
         if 2 * rotten > voters && !self.is_table_damage_unrepairable() {
@@ -47,29 +77,21 @@ impl World {
 
     /// Flips one bit in the tables of a running node.
     pub fn flip_table_bit(&mut self, node_index: usize) {
-        let (node, rng) = (&self.nodes[node_index], &mut self.table_rng);
+        let (node, rng) = (&self.nodes[node_index], &mut self.rngs.tables);
         let tables = node.process.as_ref().map_or(&[][..], |process| process.replica.map().tables());
         // The byte is drawn from all tables together, so that old and large tables get their share.
         let mut byte = rng.below(tables.iter().map(|table| table.file_bytes()).sum::<u64>().max(1));
         let holds_it = |bytes| byte.checked_sub(bytes).map(|rest| byte = rest).is_none();
         let Some(place) = tables.iter().map(|table| table.file_bytes()).position(holds_it) else { return };
         let path = node.dir().join(tables[place].name().to_string());
-        let is_rotten = self.damaged_tables.iter().any(|it| it.path == path && it.is_on_disk_of(node));
+        let is_rotten = self.damaged_tables.files.iter().any(|it| it.path == path && it.is_on_disk_of(node));
         let Some(intact) = node.disk.peek(&path).filter(|_| !is_rotten) else { return };
         if node.disk.flip(&path, byte as usize, rng.below(8) as u8) {
             let rotten = node.disk.peek(&path).expect("it is there");
-            self.damaged_tables.push(CorruptedTableFile { path, intact, damaged: rotten });
+            self.damaged_tables.files.push(CorruptedTableFile { path, intact, damaged: rotten });
             self.trace.record_event(self.now, node_index, "rots", tables[place].name().through, byte);
             self.trace.sometimes("bits rotted in a table");
         }
-    }
-
-    /// Whether the node's directory or its running map has a damaged table.
-    pub fn has_damaged_table(&self, node: &SimNode) -> bool {
-        let is_unreadable =
-            || node.process.as_ref().is_some_and(|it| node.map_digest(it.replica.map()).is_none());
-        !self.damaged_tables.is_empty()
-            && (self.damaged_tables.iter().any(|rotten| rotten.is_on_disk_of(node)) || is_unreadable())
     }
 
     fn voters(&self) -> impl Iterator<Item = &SimNode> {
@@ -80,21 +102,21 @@ impl World {
     }
 
     fn damaged_and_total_voters(&self) -> (usize, usize) {
-        (self.voters().filter(|node| self.has_damaged_table(node)).count(), self.voters().count())
+        (self.voters().filter(|node| self.damaged_tables.affects(node)).count(), self.voters().count())
     }
 
     fn is_table_damage_unrepairable(&self) -> bool {
-        let rotten = self.voters().filter(|node| self.has_damaged_table(node));
+        let rotten = self.voters().filter(|node| self.damaged_tables.affects(node));
         let Some(base) = rotten.map(|node| node.shadow.log.base.index.max(Index(1))).max() else {
             return false;
         };
         let mark = self.checker.committed().get(base.0 as usize - 1);
         let can_catch_up = |node: &SimNode| mark.is_some_and(|mark| node.shadow.durable.holds(base, *mark));
-        !self.voters().any(|node| !self.has_damaged_table(node) && can_catch_up(node))
+        !self.voters().any(|node| !self.damaged_tables.affects(node) && can_catch_up(node))
     }
 
     pub fn undo_unrepairable_table_damage(&mut self) {
-        if !self.damaged_tables.is_empty() && self.is_table_damage_unrepairable() {
+        if !self.damaged_tables.files.is_empty() && self.is_table_damage_unrepairable() {
             self.trace.sometimes("no voter could repair the tables of the others");
             self.existing_machines()
                 .collect::<Vec<_>>()
@@ -106,12 +128,12 @@ impl World {
     pub fn undo_table_damage(&mut self, node_index: usize) {
         let node = &self.nodes[node_index];
         for CorruptedTableFile { path, intact, .. } in
-            self.damaged_tables.iter().filter(|rotten| rotten.is_on_disk_of(node))
+            self.damaged_tables.files.iter().filter(|rotten| rotten.is_on_disk_of(node))
         {
             node.disk.damage(path, |bytes| std::mem::replace(bytes, intact.clone()) != *intact);
         }
         // The damaged table is unlinked but still open, so only a restart removes it.
-        if self.has_damaged_table(node) {
+        if self.damaged_tables.affects(node) {
             self.crash(node_index, Crash::Kill);
             self.schedule_after(Duration::from_millis(10), Event::Start(node_index));
         }
@@ -122,7 +144,7 @@ impl World {
     pub fn handle_start_with_damaged_table(&mut self, node_index: usize, why: &str) -> bool {
         let is_it = why.contains("/table-")
             && why.contains("offset")
-            && self.has_damaged_table(&self.nodes[node_index]);
+            && self.damaged_tables.affects(&self.nodes[node_index]);
         if is_it {
             self.trace.sometimes("a start found a damaged table");
             self.undo_table_damage(node_index);
@@ -138,16 +160,5 @@ impl World {
             && why.contains("/table-")
             && (why.ends_with("restore the map from a backup")
                 || why.contains("a repair needs cluster version 4"))
-    }
-
-    /// Checks that the scrub has found all damage on the node, and that the damage is repaired.
-    pub fn check_tables_repaired(&self, node: &SimNode) -> Result<(), String> {
-        match node.process.as_ref().and_then(|process| process.replica.tables().damage()) {
-            Some(damage) => Err(format!("node {} is not repaired: {}", node.id(), damage.description)),
-            None if self.has_damaged_table(node) => {
-                Err(format!("node {} has not found its damage", node.id()))
-            }
-            None => Ok(()),
-        }
     }
 }

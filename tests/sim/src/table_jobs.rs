@@ -131,7 +131,7 @@ impl World {
     pub fn start_table_job(&mut self, node_index: usize, job: BackgroundJob) {
         let is_long = changes_files(&job) || matches!(job, BackgroundJob::SendSnapshot { .. });
         let is_fatal = changes_files(&job) && self.nodes[node_index].crashes_in_next_job;
-        let syncs = if is_long { self.table_rng.pick(&[1, 4, 20]) } else { 1 };
+        let syncs = if is_long { self.rngs.tables.pick(&[1, 4, 20]) } else { 1 };
         // A transfer has its link's pace.
         let is_transfer = matches!(job, BackgroundJob::SendSnapshot { .. });
         let syncs = if is_transfer { syncs } else { syncs * self.nodes[node_index].table_job_slowdown };
@@ -172,8 +172,8 @@ impl World {
 
     /// Sometimes draws a disk fault for the next job. The fault grants no failure allowance, so the node must keep running.
     pub fn draw_job_fault(&mut self, writes: bool) -> Option<ScheduledFsFault> {
-        let failing = self.setup.tables.filter(|_| self.faults_ended_at.is_none())?.failing;
-        let rng = &mut self.table_rng;
+        let failing = self.setup.tables.filter(|_| self.fault_schedule.is_running())?.failing;
+        let rng = &mut self.rngs.tables;
         let (on, effect) = if writes && rng.below(2) == 0 {
             (FsOperation::WriteAt, FaultEffect::Enospc)
         } else {
@@ -205,7 +205,7 @@ impl World {
         let BackgroundJob::Tables(job) = job else {
             return with_fault(&disk, fault, || self.run_job(node_index, job));
         };
-        let thread = SimRunner { reads_ahead: self.table_rng.below(2) == 0 };
+        let thread = SimRunner { reads_ahead: self.rngs.tables.below(2) == 0 };
         match with_fault(&disk, fault, || job.run(&dir, &thread)) {
             // A failure is delivered at once, before the node's failure allowance ends.
             Some(failed @ ReplicaInput::Failed(_)) => return self.push_input(node_index, failed),
@@ -215,7 +215,7 @@ impl World {
             }
             None => {}
         }
-        if has_changed_files && self.table_rng.below(JOBS_PER_POWER_CUT_CHECK) == 0 {
+        if has_changed_files && self.rngs.tables.below(JOBS_PER_POWER_CUT_CHECK) == 0 {
             self.check_tables_survive_power_cut(node_index);
         }
     }

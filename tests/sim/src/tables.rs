@@ -214,7 +214,7 @@ impl World {
         else {
             return;
         };
-        let disk = node.disk.fork_after_power_cut(PowerCutEffect::Some(self.table_rng.draw()));
+        let disk = node.disk.fork_after_power_cut(PowerCutEffect::Some(self.rngs.tables.draw()));
         let Some(snapshot) = self.expect_check(node.recover_copy(&disk)).snapshot else { return };
         let reader = SnapshotFileReader::open(&disk, node.dir(), &snapshot).expect("the log has opened");
         if !snapshot_needs_tables(&reader).expect("it was verified") {
@@ -235,15 +235,15 @@ impl World {
     /// Draws how much longer than usual a table job takes.
     pub fn draw_job_delay(&mut self) -> Duration {
         let late =
-            self.setup.tables.filter(|_| self.faults_ended_at.is_none()).map_or(0, |faults| faults.late);
-        if !self.table_rng.chance_per_mille(late) {
+            self.setup.tables.filter(|_| self.fault_schedule.is_running()).map_or(0, |faults| faults.late);
+        if !self.rngs.tables.chance_per_mille(late) {
             return Duration::ZERO;
         }
         let timeout = self.setup.timing.election_max;
-        let by = self.table_rng.duration_between(timeout / 4, (timeout * 16).min(Duration::from_secs(5)));
+        let by = self.rngs.tables.duration_between(timeout / 4, (timeout * 16).min(Duration::from_secs(5)));
         if by > timeout {
             // A leader that cannot apply entries steps down.
-            self.election_budget += 2;
+            self.checker.election_budget += 2;
             self.trace.sometimes("a job on the tables outlasted an election timeout");
         }
         by

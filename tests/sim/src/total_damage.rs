@@ -33,7 +33,7 @@ impl World {
             self.crash(at, Crash::Kill);
         }
         let (index, disks) = (0..RECORD_ATTEMPTS).find_map(|_| self.draw_disks_with_damaged_record())?;
-        self.faults_ended_at = Some(self.now);
+        self.fault_schedule.ended_at = Some(self.now);
         let record = Position { index, term: self.checker.committed()[index.0 as usize - 1].0 };
         for (at, disk) in disks.into_iter().enumerate() {
             let node = &mut self.nodes[at];
@@ -51,7 +51,7 @@ impl World {
         if end < base + 6 {
             return None;
         }
-        let index = Index(self.fault_rng.between(base + 1, end - 4));
+        let index = Index(self.rngs.fault.between(base + 1, end - 4));
         let (term, crc) = self.checker.committed()[index.0 as usize - 1];
         let mut disks = Vec::new();
         for node in &self.nodes {
@@ -79,7 +79,7 @@ impl World {
     /// Heals all nodes once, so that every log has the record.
     pub fn maybe_heal_before_total_damage(&mut self) -> bool {
         let rests = self.setup.faults.total_damage
-            && !std::mem::replace(&mut self.has_healed_before_total_damage, true);
+            && !std::mem::replace(&mut self.ending.has_healed_before_total_damage, true);
         if rests {
             (0..self.nodes.len()).for_each(|at| self.heal_and_restart_node(at));
             self.schedule_after(CATCH_UP_TIME, Event::EndFaults);
@@ -106,7 +106,7 @@ impl World {
             Some(done) => {
                 assert_eq!(done, self.answered_calls, "a call was answered although no node runs");
                 self.trace.sometimes("every copy of a record was damaged and every node halted");
-                (self.halted, self.is_finished) = (true, true);
+                self.ending.halt();
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Snapshot transfers between nodes: chunks of a file over a link that may break, resumed where the transfer broke off. The bytes
 //! go through the production code.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,23 @@ use raftmap::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
 
 use crate::net::LinkEnd;
 use crate::world::{Event, World};
+
+/// The snapshot transfers of a world.
+#[derive(Default)]
+pub struct SnapshotTransfers {
+    /// The transfers in progress, by the number that their [`Event::SnapshotChunk`] carries.
+    pub in_progress: BTreeMap<u64, SimTransfer>,
+    /// The number of transfers that have begun so far.
+    pub begun: u64,
+}
+
+impl SnapshotTransfers {
+    /// Counts a new transfer, and returns its number.
+    fn begin(&mut self) -> u64 {
+        self.begun += 1;
+        self.begun
+    }
+}
 
 /// One snapshot transfer in progress.
 pub struct SimTransfer {
@@ -70,11 +88,10 @@ impl World {
         let changes_after =
             if let TransferBody::Stream(stream) = &body { Some(stream.base_index()) } else { None };
         let node = &self.nodes[from];
-        self.transfers_begun += 1;
-        let number = self.transfers_begun;
+        let number = self.transfers.begin();
         // A transfer has at most 64 chunks, so that it ends even on a slow link.
-        let piece = (self.scheduling_rng.between(50, 2_000) as usize).max(length / 64);
-        let pause = Duration::from_millis(self.scheduling_rng.pick(&[0, 0, 5, 50]));
+        let piece = (self.rngs.scheduling.between(50, 2_000) as usize).max(length / 64);
+        let pause = Duration::from_millis(self.rngs.scheduling.pick(&[0, 0, 5, 50]));
         let link = self.setup.tight_disks.as_ref().map(|plan| plan.link_bytes_per_second);
         let pause = link.map_or(pause, |rate| Duration::from_secs(piece as u64) / rate as u32);
         let from_life = node.process_number;
@@ -102,7 +119,7 @@ impl World {
             chunk_bytes: piece,
             pause,
         };
-        self.transfers.insert(number, transfer);
+        self.transfers.in_progress.insert(number, transfer);
         self.schedule_next_chunk(number);
     }
 
@@ -170,14 +187,14 @@ impl World {
 
     /// Schedules the arrival of the next chunk, or the timeout if the link is cut.
     fn schedule_next_chunk(&mut self, number: u64) {
-        let Some(transfer) = self.transfers.get(&number) else { return };
+        let Some(transfer) = self.transfers.in_progress.get(&number) else { return };
         let carried = self.links.draw_stream_delay(LinkEnd::Node(transfer.from), LinkEnd::Node(transfer.to));
         let time = carried.map_or(Duration::from_millis(1_500), |time| time + transfer.pause);
         self.schedule_after(time, Event::SnapshotChunk(number));
     }
 
     pub fn advance_snapshot_transfer(&mut self, number: u64) {
-        let Some(mut transfer) = self.transfers.remove(&number) else { return };
+        let Some(mut transfer) = self.transfers.in_progress.remove(&number) else { return };
         let cut = self.links.is_cut(LinkEnd::Node(transfer.from), LinkEnd::Node(transfer.to))
             || self.links.is_cut(LinkEnd::Node(transfer.to), LinkEnd::Node(transfer.from));
         let sender = self.is_process_running(transfer.from, transfer.from_process_number);
@@ -187,7 +204,7 @@ impl World {
                 self.report_transfer_result(&transfer, Ok(transfer.snapshot));
             }
             Ok(false) => {
-                self.transfers.insert(number, transfer);
+                self.transfers.in_progress.insert(number, transfer);
                 self.schedule_next_chunk(number);
             }
             Err(()) => {

@@ -67,7 +67,7 @@ impl World {
         }
         self.ledger.addresses = AddressFaults::default();
         self.nodes.iter_mut().for_each(|node| node.advertise = None);
-        if self.faults_ended_at.is_some() {
+        if self.fault_schedule.has_ended() {
             return;
         }
         let (mut rng, homes) = (SimRng::new(self.setup.seed, "addresses"), self.member_machines());
@@ -95,8 +95,8 @@ impl World {
     pub(super) fn edit_advertise(&mut self, node_index: usize) {
         let others: Vec<usize> =
             self.member_machines().into_iter().filter(|other| *other != node_index).collect();
-        let other = self.fault_rng.pick(&others);
-        let mut edits = match self.fault_rng.below(8) {
+        let other = self.rngs.fault.pick(&others);
+        let mut edits = match self.rngs.fault.below(8) {
             0 => vec![(node_index, Some(other)), (other, Some(node_index))],
             1 => self.member_machines().into_iter().map(|node_index| (node_index, None)).collect(),
             2 => vec![(node_index, self.create_unlisted_machine(node_index, false))],
@@ -104,7 +104,7 @@ impl World {
             _ => vec![(node_index, Some(other))],
         };
         edits.sort_unstable();
-        let joins = edits.len() == 1 && others.len() > 1 && self.fault_rng.below(6) == 0;
+        let joins = edits.len() == 1 && others.len() > 1 && self.rngs.fault.below(6) == 0;
         let changed: Vec<usize> = edits.iter().map(|(node_index, _)| *node_index).collect();
         self.restart_with_change(&changed, |world, node_index| {
             let edit = edits.iter().find(|(edited, _)| *edited == node_index);
@@ -257,7 +257,7 @@ impl World {
             (0..self.clients.len()).for_each(|client| self.restart_client_at(client));
         }
         let restarted = *self.ledger.addresses.clients_restarted_at.get_or_insert(self.now);
-        let client = self.last_answered_call_start.iter().position(|invoked| *invoked < restarted)?;
+        let client = self.latest_answers.call_starts.iter().position(|invoked| *invoked < restarted)?;
         Some(format!("client {client} lists all members, and is not served although a quorum is up"))
     }
 }

@@ -95,21 +95,21 @@ impl World {
     // ---- init ----
 
     pub(super) fn run_init(&mut self, places: Vec<usize>, killed: Option<Duration>) {
-        let time = self.follow_up_rng.duration_between(Duration::from_millis(1), Duration::from_secs(1));
+        let time = self.rngs.follow_up.duration_between(Duration::from_millis(1), Duration::from_secs(1));
         self.schedule_command(time, OperatorCommand::Inspect { machines: places, killed });
     }
 
     /// Runs `init` again, as a forgotten job would: with the same list or a part of it, perhaps after volumes were lost.
     pub(super) fn rerun_init(&mut self) {
         let mut places = self.member_machines();
-        let (other_list, loses) = (self.fault_rng.below(3) == 0, self.fault_rng.below(2) == 0);
+        let (other_list, loses) = (self.rngs.fault.below(3) == 0, self.rngs.fault.below(2) == 0);
         self.ledger.liveness.is_untouched &= !other_list && !loses;
         if loses {
-            let kept = self.fault_rng.index_below(places.len());
+            let kept = self.rngs.fault.index_below(places.len());
             let lost: Vec<usize> = places
                 .iter()
                 .copied()
-                .filter(|at| *at != places[kept] || self.fault_rng.below(3) == 0)
+                .filter(|at| *at != places[kept] || self.rngs.fault.below(3) == 0)
                 .collect();
             self.restart_with_change(&lost, |world, at| {
                 world.unmount_and_keep_volume(at);
@@ -117,17 +117,17 @@ impl World {
             });
         }
         let killed = Some(
-            self.now + self.fault_rng.duration_between(Duration::from_millis(10), Duration::from_secs(15)),
+            self.now + self.rngs.fault.duration_between(Duration::from_millis(10), Duration::from_secs(15)),
         );
         if other_list {
             self.run_init(places.clone(), killed);
-            places.remove(self.fault_rng.index_below(places.len()));
+            places.remove(self.rngs.fault.index_below(places.len()));
         }
         self.run_init(places, killed);
     }
 
     fn inspect_nodes_for_init(&mut self, places: Vec<usize>, killed: Option<Duration>) {
-        if killed.is_some_and(|killed| self.now > killed || self.faults_ended_at.is_some())
+        if killed.is_some_and(|killed| self.now > killed || self.fault_schedule.has_ended())
             || places.iter().any(|at| self.nodes[*at].is_retired)
         {
             return;
@@ -148,7 +148,7 @@ impl World {
             Ok(InitStep::Bootstrap(request)) if !self.passes_address_check(&places, &request) => {}
             Ok(InitStep::Bootstrap(request)) => {
                 let late =
-                    self.follow_up_rng.duration_between(Duration::from_millis(1), Duration::from_secs(3));
+                    self.rngs.follow_up.duration_between(Duration::from_millis(1), Duration::from_secs(3));
                 self.schedule_command(
                     late,
                     OperatorCommand::Request(
@@ -179,14 +179,14 @@ impl World {
             .map(|(_, disk, volume)| (disk.fork_after_process_kill(), volume.clone()));
         let all: Vec<(ModelFs, Volume)> =
             mounted.chain(shelved).filter(|(_, volume)| volume.has_log).collect();
-        let count = self.fault_rng.between(1, 3) as usize;
+        let count = self.rngs.fault.between(1, 3) as usize;
         let sources: Vec<_> =
-            self.fault_rng.permutation(all.len()).into_iter().take(count).map(|at| &all[at]).collect();
-        let (disk, mut paths) = (ModelFs::new(self.disk_rng.draw()), Vec::new());
+            self.rngs.fault.permutation(all.len()).into_iter().take(count).map(|at| &all[at]).collect();
+        let (disk, mut paths) = (ModelFs::new(self.rngs.disk.draw()), Vec::new());
         for (number, (source, _)) in sources.iter().enumerate() {
             let (source, dir) = (copy_disk(source, 0), PathBuf::from(format!("/left-{number}")));
-            if self.fault_rng.below(4) == 0 {
-                damage_random_file(&source, &mut self.fault_rng);
+            if self.rngs.fault.below(4) == 0 {
+                damage_random_file(&source, &mut self.rngs.fault);
             }
             for path in source.files().into_iter().filter(|path| path.parent() == Some(Path::new("/disk"))) {
                 disk.put(
@@ -203,7 +203,7 @@ impl World {
             return self.trace.sometimes("restore refused its sources");
         };
         assert!(clusters.len() <= 1, "restore takes the sources of several clusters: {clusters:?}");
-        let is_trial = self.fault_rng.below(3) == 0;
+        let is_trial = self.rngs.fault.below(3) == 0;
         let Some(at) = (if is_trial { self.create_machine_like(member) } else { Some(member) }) else {
             return;
         };
@@ -214,7 +214,7 @@ impl World {
         };
         let parent = found.cluster_id();
         found.restore(&config.into(), AcceptLostWrites).expect("the disk is well");
-        let restored = ModelFs::new(self.disk_rng.draw());
+        let restored = ModelFs::new(self.rngs.disk.draw());
         for path in disk.files().into_iter().filter(|path| path.starts_with("/disk")) {
             restored.put(&path, disk.peek(&path).unwrap_or_default());
         }
@@ -250,7 +250,7 @@ impl World {
     }
 
     fn poll_fault_tolerance(&mut self, until: Duration) {
-        if self.now >= until || self.faults_ended_at.is_some() {
+        if self.now >= until || self.fault_schedule.has_ended() {
             return;
         }
         if let Some(leader) = self.member_machines().into_iter().find(|at| self.is_leader(*at)) {
@@ -273,7 +273,7 @@ impl World {
         members: &raftmap::Members,
     ) {
         let Some(tolerates) =
-            members.tolerates.filter(|_| members.level > 1 && self.faults_ended_at.is_none())
+            members.tolerates.filter(|_| members.level > 1 && self.fault_schedule.is_running())
         else {
             return;
         };
@@ -318,7 +318,7 @@ impl World {
 
     /// Replaces the node's disk by an empty one, and polls the leader again at once.
     pub(super) fn replace_disk(&mut self, node_index: usize, leader: usize) {
-        if self.faults_ended_at.is_some() {
+        if self.fault_schedule.has_ended() {
             return;
         }
         self.ledger.liveness.is_untouched = false;

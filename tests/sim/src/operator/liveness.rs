@@ -87,7 +87,7 @@ impl World {
             (None, Some(before)) if self.answered_calls < before + FINAL_RESPONSES_MIN => {
                 Some("clients are not served by a new cluster".into())
             }
-            (None, Some(_)) => return self.is_finished = true,
+            (None, Some(_)) => return self.ending.is_finished = true,
             (None, None) => {
                 let cluster = self.member_machines().iter().find_map(|at| self.nodes[*at].volume.cluster);
                 self.find_unserved_client(cluster.is_some_and(|id| self.healthy_quorum(id).is_some()))

@@ -121,19 +121,19 @@ impl World {
             };
             self.set_peer_flags(at, line);
             let skew =
-                if number >= late_from && self.faults_ended_at.is_none() { skew } else { Duration::ZERO };
+                if number >= late_from && self.fault_schedule.is_running() { skew } else { Duration::ZERO };
             self.schedule_start_within(at, skew);
         }
         self.draw_first_addresses();
         if layout == BootstrapLayout::Init {
-            (0..self.follow_up_rng.between(1, 2)).for_each(|_| self.run_init(self.member_machines(), None));
+            (0..self.rngs.follow_up.between(1, 2)).for_each(|_| self.run_init(self.member_machines(), None));
         }
     }
 
     pub fn inject_operator_mistake(&mut self) {
         let kinds = self.operator().mistakes.clone();
-        let (mistake, homes) = (self.fault_rng.pick(&kinds), self.member_machines());
-        let (one, some) = (self.fault_rng.pick(&homes), self.draw_member_machines());
+        let (mistake, homes) = (self.rngs.fault.pick(&kinds), self.member_machines());
+        let (one, some) = (self.rngs.fault.pick(&homes), self.draw_member_machines());
         self.admin_requests.log.push(format!("{:.2?} {mistake:?} one {one} some {some:?}", self.now));
         self.trace.sometimes("the operator made a mistake");
         self.ledger.liveness.is_untouched &= mistake == Mistake::Init;
@@ -142,12 +142,12 @@ impl World {
             Mistake::UnmountVolumes => self.restart_with_change(&some, Self::unmount_temporarily),
             Mistake::RollBack => self.roll_back_volume(one),
             Mistake::RollBackAfterOutage => self.begin_outage(one),
-            Mistake::Clone if self.fault_rng.below(2) == 0 => self.clone_to_new_machines(&homes),
+            Mistake::Clone if self.rngs.fault.below(2) == 0 => self.clone_to_new_machines(&homes),
             Mistake::Clone => self.clone_to_new_machines(&[one]),
             Mistake::CloneWhileOriginalIsSilent => self.clone_while_original_is_silent(one),
             Mistake::Mount => self.restart_with_change(&some, Self::mount_random_kept_volume),
             Mistake::EditPeerFlags => {
-                let line = self.fault_rng.pick(&[
+                let line = self.rngs.fault.pick(&[
                     PeerFlagChoice::Peers,
                     PeerFlagChoice::Join,
                     PeerFlagChoice::Join,
@@ -155,7 +155,7 @@ impl World {
                 ]);
                 self.restart_with_change(&some, |world, at| world.set_peer_flags(at, line));
             }
-            Mistake::Move if self.fault_rng.below(2) == 0 => self.move_to_new_machines(&homes),
+            Mistake::Move if self.rngs.fault.below(2) == 0 => self.move_to_new_machines(&homes),
             Mistake::Move => self.move_to_new_machines(&[one]),
             Mistake::Init => self.rerun_init(),
             Mistake::Restore => self.restore_from_random_volumes(one),
@@ -174,7 +174,7 @@ impl World {
     pub fn maybe_snapshot_volumes(&mut self) {
         for at in self.member_machines() {
             let node = &mut self.nodes[at];
-            if node.volume_snapshot.is_none() || self.fault_rng.below(4) == 0 {
+            if node.volume_snapshot.is_none() || self.rngs.fault.below(4) == 0 {
                 node.volume_snapshot = Some((node.disk.fork_after_process_kill(), node.volume.clone()));
             }
         }
@@ -183,8 +183,8 @@ impl World {
     /// Draws one member machine, a majority, or all.
     fn draw_member_machines(&mut self) -> Vec<usize> {
         let homes = self.member_machines();
-        let count = self.fault_rng.pick(&[1, homes.len() / 2 + 1, homes.len() / 2 + 1, homes.len()]);
-        self.fault_rng.permutation(homes.len()).into_iter().take(count).map(|at| homes[at]).collect()
+        let count = self.rngs.fault.pick(&[1, homes.len() / 2 + 1, homes.len() / 2 + 1, homes.len()]);
+        self.rngs.fault.permutation(homes.len()).into_iter().take(count).map(|at| homes[at]).collect()
     }
 
     /// Stops these machines, applies `change` to each, and restarts them at random times. Half of the time, the other members
@@ -194,11 +194,11 @@ impl World {
         changed: &[usize],
         mut change: impl FnMut(&mut Self, usize),
     ) {
-        let mut stopped = if self.fault_rng.below(2) == 0 { self.member_machines() } else { Vec::new() };
+        let mut stopped = if self.rngs.fault.below(2) == 0 { self.member_machines() } else { Vec::new() };
         stopped.extend(changed);
         stopped.iter().for_each(|at| self.stop_machine(*at));
         changed.iter().for_each(|at| change(self, *at));
-        let (skew, at_once) = (self.operator().start_skew, self.fault_rng.below(2) == 0);
+        let (skew, at_once) = (self.operator().start_skew, self.rngs.fault.below(2) == 0);
         stopped.sort_unstable();
         stopped.dedup();
         for at in stopped {
@@ -211,7 +211,7 @@ impl World {
 
     /// Stops the machine gracefully, or by any kind of crash that the seed enables.
     pub(super) fn stop_machine(&mut self, node_index: usize) {
-        if self.is_responsive(node_index) && self.fault_rng.below(2) == 0 {
+        if self.is_responsive(node_index) && self.rngs.fault.below(2) == 0 {
             self.step_replica_discarding_effects(node_index, ReplicaInput::Stop);
             self.disconnect_all_peers(node_index);
         }
@@ -232,7 +232,7 @@ impl World {
     }
 
     pub(super) fn mount_empty(&mut self, node_index: usize) {
-        let disk = ModelFs::new(self.disk_rng.draw());
+        let disk = ModelFs::new(self.rngs.disk.draw());
         self.mount_volume(node_index, disk, Volume::default());
     }
 
@@ -250,12 +250,12 @@ impl World {
 
     fn unmount_temporarily(&mut self, node_index: usize) {
         let shelved = self.unmount_and_keep_volume(node_index);
-        let time = self.fault_rng.duration_between(Duration::from_secs(1), Duration::from_secs(20));
+        let time = self.rngs.fault.duration_between(Duration::from_secs(1), Duration::from_secs(20));
         self.schedule_after(time, Event::Operator(OperatorStep::Remount { at: node_index, shelved }));
     }
 
     pub(super) fn remount(&mut self, node_index: usize, shelved: usize) {
-        if self.faults_ended_at.is_some() || self.nodes[node_index].is_retired {
+        if self.fault_schedule.has_ended() || self.nodes[node_index].is_retired {
             return;
         }
         let Some((_, disk, volume)) = self.ledger.unmounted[shelved].take() else { return };
@@ -274,7 +274,7 @@ impl World {
         };
         let fitting: Vec<usize> = (0..self.ledger.unmounted.len()).filter(fits).collect();
         if !fitting.is_empty() {
-            let shelved = self.fault_rng.pick(&fitting);
+            let shelved = self.rngs.fault.pick(&fitting);
             let (_, disk, volume) = self.ledger.unmounted[shelved].take().expect("it is there");
             self.mount_volume(node_index, disk, volume);
         }
@@ -285,7 +285,7 @@ impl World {
         let node = &self.nodes[node_index];
         let now = || (node.disk.fork_after_process_kill(), node.volume.clone());
         let (disk, volume) = node.volume_snapshot.clone().filter(|_| older).unwrap_or_else(now);
-        (copy_disk(&disk, self.disk_rng.draw()), Volume { is_copy: true, ..volume })
+        (copy_disk(&disk, self.rngs.disk.draw()), Volume { is_copy: true, ..volume })
     }
 
     fn roll_back_volume(&mut self, node_index: usize) {
@@ -307,19 +307,19 @@ impl World {
             self.nodes[node_index].volume.clone(),
         ));
         behind.iter().for_each(|other| self.stop_machine(*other));
-        let time = self.fault_rng.duration_between(Duration::from_secs(1), Duration::from_secs(3));
+        let time = self.rngs.fault.duration_between(Duration::from_secs(1), Duration::from_secs(3));
         self.schedule_after(time, Event::Operator(OperatorStep::EndOutage { at: node_index, behind }));
     }
 
     pub(super) fn end_outage(&mut self, node_index: usize, behind: &[usize]) {
         let homes = self.member_machines();
-        if self.faults_ended_at.is_none() && homes.contains(&node_index) {
+        if self.fault_schedule.is_running() && homes.contains(&node_index) {
             self.ledger.liveness.is_untouched = false;
             homes.iter().for_each(|home| self.stop_machine(*home));
             let (disk, volume) = self.copy_volume(node_index, true);
             self.mount_volume(node_index, disk, volume);
         }
-        let late = Duration::from_secs(self.fault_rng.pick(&[1, 5, 8]));
+        let late = Duration::from_secs(self.rngs.fault.pick(&[1, 5, 8]));
         for home in homes {
             let is_late = home != node_index && !behind.contains(&home);
             self.schedule_after(if is_late { late } else { Duration::from_millis(10) }, Event::Start(home));
@@ -330,7 +330,7 @@ impl World {
         let disk = self.nodes[node_index].disk.fork_after_process_kill();
         let node = &mut self.nodes[node_index];
         if node.volume.has_log
-            && damage_random_file(&disk, &mut self.fault_rng).is_some()
+            && damage_random_file(&disk, &mut self.rngs.fault).is_some()
             && matches!(recovery_outcome(node, &disk), RecoveryOutcome::Refused(_))
         {
             (node.disk, node.volume.is_damaged) = (disk, true);
@@ -342,7 +342,7 @@ impl World {
         if self.nodes.len() >= MACHINES_EVER_MAX {
             return None;
         }
-        let disk = ModelFs::new(self.disk_rng.draw());
+        let disk = ModelFs::new(self.rngs.disk.draw());
         let at = self.create_machine(self.nodes[like].id(), disk, JoinerWantedRole::Vote { replacing: None });
         (self.nodes[at].config.peers, self.nodes[at].join) =
             (self.nodes[like].config.peers.clone(), self.nodes[like].join.clone());
@@ -367,7 +367,7 @@ impl World {
     }
 
     fn clone_to_new_machines(&mut self, originals: &[usize]) {
-        let (older, skew) = (self.fault_rng.below(2) == 0, self.operator().start_skew);
+        let (older, skew) = (self.rngs.fault.below(2) == 0, self.operator().start_skew);
         for (original, at) in self.create_machines_like(originals) {
             let (disk, volume) = self.copy_volume(original, older);
             self.mount_volume(at, disk, volume);
@@ -376,15 +376,15 @@ impl World {
     }
 
     fn clone_while_original_is_silent(&mut self, original: usize) {
-        let time = self.fault_rng.duration_between(Duration::from_secs(2), Duration::from_secs(8));
+        let time = self.rngs.fault.duration_between(Duration::from_secs(2), Duration::from_secs(8));
         let others: Vec<usize> =
             self.member_machines().into_iter().filter(|other| *other != original).collect();
         let number = self.nodes[original].process_number;
-        if self.fault_rng.below(2) == 0 && self.is_responsive(original) {
+        if self.rngs.fault.below(2) == 0 && self.is_responsive(original) {
             self.nodes[original].process.iter_mut().for_each(|process| process.paused = Some(Vec::new()));
             self.schedule_after(time, Event::Resume(original, number));
         } else {
-            let (one, other) = (LinkEnd::Node(original), LinkEnd::Node(self.fault_rng.pick(&others)));
+            let (one, other) = (LinkEnd::Node(original), LinkEnd::Node(self.rngs.fault.pick(&others)));
             self.links.set_cut_links([(one, other), (other, one)].into());
             self.schedule_after(time, Event::HealLinks);
         }
@@ -402,7 +402,7 @@ impl World {
             self.mount_volume(new, disk, volume);
             self.nodes[old].is_retired = true;
             // The node's log has the other members' addresses, so it needs no flags.
-            if moved.len() == 1 && self.fault_rng.below(2) == 0 {
+            if moved.len() == 1 && self.rngs.fault.below(2) == 0 {
                 self.set_peer_flags(new, PeerFlagChoice::Alone);
             }
             self.ledger

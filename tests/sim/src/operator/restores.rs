@@ -74,7 +74,7 @@ impl Setup {
 impl World {
     /// A backup of the map of a running node.
     pub fn backup_of(&mut self, node_index: usize) -> Option<RestoreSource> {
-        let (disk, dir) = (ModelFs::new(self.disk_rng.draw()), Path::new(SOURCE_DIR));
+        let (disk, dir) = (ModelFs::new(self.rngs.disk.draw()), Path::new(SOURCE_DIR));
         let replica = &self.nodes[node_index].process.as_ref()?.replica;
         let applied = replica.map().applied_index();
         let configuration = replica.raft().configuration_at(applied).filter(|_| applied.0 > 1)?;
@@ -84,13 +84,13 @@ impl World {
         };
         let node = &self.nodes[node_index];
         let backup = node.without_disk_faults(write);
-        assert!(backup.is_ok() || self.has_damaged_table(node), "{backup:?}");
+        assert!(backup.is_ok() || self.damaged_tables.affects(node), "{backup:?}");
         Some(RestoreSource(disk, dir.join(file_name(backup.ok()?.position))))
     }
 
     /// A copy of a machine's data directory.
     pub fn copy_directory_of(&mut self, node_index: usize) -> RestoreSource {
-        let disk = ModelFs::new(self.disk_rng.draw());
+        let disk = ModelFs::new(self.rngs.disk.draw());
         for (path, bytes) in files_and_tables(&self.nodes[node_index].disk.fork_after_process_kill()) {
             if path.parent() == Some(self.nodes[node_index].dir()) {
                 disk.put(&Path::new(SOURCE_DIR).join(path.file_name().expect("a file")), bytes);
@@ -104,7 +104,7 @@ impl World {
     pub fn restore_machine(&mut self, node_index: usize, RestoreSource(source, path): &RestoreSource) {
         self.stop_machine(node_index);
         self.unmount_and_keep_volume(node_index);
-        let disk = copy_disk(source, self.disk_rng.draw());
+        let disk = copy_disk(source, self.rngs.disk.draw());
         let Ok(found) = read_sources_on(disk.clone(), std::slice::from_ref(path)) else {
             return;
         };
@@ -115,7 +115,7 @@ impl World {
         if !table_names(source).is_empty() {
             self.trace.sometimes("a directory with tables was restored");
         }
-        let restored = ModelFs::new(self.disk_rng.draw());
+        let restored = ModelFs::new(self.rngs.disk.draw());
         for path in disk.files().into_iter().filter(|path| path.starts_with(node.dir())) {
             restored.put(&path, disk.peek(&path).unwrap_or_default());
         }
@@ -128,7 +128,7 @@ impl World {
 
     /// Restores every machine: from one backup, from a backup of its own, or from its directory. Most machines keep their flags.
     pub(super) fn restore_everywhere(&mut self, one: usize) {
-        let (homes, kind) = (self.member_machines(), self.fault_rng.below(4));
+        let (homes, kind) = (self.member_machines(), self.rngs.fault.below(4));
         let Some(backup) = self.backup_of(one) else { return };
         for at in homes.iter().copied() {
             let own = match kind {
@@ -137,8 +137,8 @@ impl World {
                 _ => None,
             };
             self.restore_machine(at, own.as_ref().unwrap_or(&backup));
-            if self.fault_rng.below(8) == 0 {
-                let line = self.fault_rng.pick(&[
+            if self.rngs.fault.below(8) == 0 {
+                let line = self.rngs.fault.pick(&[
                     PeerFlagChoice::Peers,
                     PeerFlagChoice::Join,
                     PeerFlagChoice::Alone,
@@ -174,12 +174,12 @@ impl World {
 
     /// Starts a trial. Meanwhile a member may be replaced, or the leader may restart.
     pub(super) fn inject_trial_restore(&mut self, one: usize) {
-        let (homes, keeps_address) = (self.member_machines(), self.fault_rng.below(4) > 0);
+        let (homes, keeps_address) = (self.member_machines(), self.rngs.fault.below(4) > 0);
         let Some(backup) = self.backup_of(one) else { return };
         self.start_trial_restore(one, &backup, keeps_address);
         let (other, leader) =
-            (self.fault_rng.pick(&homes), homes.iter().copied().find(|at| self.is_leader(*at)));
-        match (self.fault_rng.below(3), leader) {
+            (self.rngs.fault.pick(&homes), homes.iter().copied().find(|at| self.is_leader(*at)));
+        match (self.rngs.fault.below(3), leader) {
             (0, _) => self.replace_with_empty(other),
             (1, Some(leader)) => {
                 self.stop_machine(leader);

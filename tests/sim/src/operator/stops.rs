@@ -334,7 +334,9 @@ impl World {
     /// volume.
     fn mark_unstartable(&mut self, node_index: usize) {
         self.nodes[node_index].refuses_to_start = true;
-        if self.faults_ended_at.is_none() && self.follow_up_rng.below(2) == 0 && node_index < self.setup.nodes
+        if self.fault_schedule.is_running()
+            && self.rngs.follow_up.below(2) == 0
+            && node_index < self.setup.nodes
         {
             self.unmount_and_keep_volume(node_index);
             self.set_peer_flags(node_index, super::mistakes::PeerFlagChoice::Join);
@@ -382,7 +384,8 @@ impl World {
 
     pub(super) fn schedule_start_within(&mut self, node_index: usize, longest: Duration) {
         let time = self
-            .follow_up_rng
+            .rngs
+            .follow_up
             .duration_between(Duration::from_millis(10), longest.max(Duration::from_millis(10)));
         self.schedule_after(time, Event::Start(node_index));
     }

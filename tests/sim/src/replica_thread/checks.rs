@@ -55,7 +55,7 @@ impl World {
         }
         if applied > process.applied {
             process.applied = applied;
-            let is_limited = self.faults_ended_at.is_none() && !self.has_quota_by_disk;
+            let is_limited = self.fault_schedule.is_running() && !self.checker.has_quota_by_disk;
             if let Some(quota) = self.setup.memory.map(automatic_quota).filter(|_| is_limited) {
                 let used = process.replica.map().footprint();
                 assert!(used <= quota + quota / 8, "the map has outgrown its quota: {used} of {quota} bytes");

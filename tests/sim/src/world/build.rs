@@ -3,7 +3,7 @@
 //! Every random generator is derived from the seed and the name of a purpose, such as "disk 0". Renaming a purpose
 //! therefore changes the world of every seed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftmap::storage::marks::drain_coverage_marks as take_marks;
@@ -13,7 +13,8 @@ use super::{Event, World};
 use crate::checker::InvariantChecker;
 use crate::client::Client;
 use crate::client_connections::ClientConnections;
-use crate::final_checks::CatchUpProgress;
+use crate::final_checks::Ending;
+use crate::history::LatestAnswers;
 use crate::members::AdminRequests;
 use crate::model::Model;
 use crate::nemesis::FaultSchedule;
@@ -21,10 +22,11 @@ use crate::net::Links;
 use crate::node::{EffectBuffer, SimNode};
 use crate::operator::ClusterLedger;
 use crate::queue::EventQueue;
-use crate::rng::SimRng;
+use crate::rng::{SimRng, WorldRngs};
 use crate::setup::{PlantedBug, Setup};
+use crate::table_damage::DamagedTables;
 use crate::trace::Trace;
-use crate::unanswered::UnansweredRequests;
+use crate::transfer::SnapshotTransfers;
 
 impl World {
     pub fn new(setup: Setup) -> Self {
@@ -68,46 +70,34 @@ impl World {
         });
         let client = |at| Client::new(&setup, SimRng::new(seed, &format!("client {at}")));
         let mut world = Self {
-            nodes: nodes.collect(),
-            effect_buffer: EffectBuffer::default(),
-            clients: (0..setup.load.clients).map(client).collect(),
-            connections: ClientConnections::default(),
-            unanswered: UnansweredRequests::default(),
-            connections_made: 0,
-            ledger: ClusterLedger::default(),
-            admin_requests: AdminRequests::default(),
-            links: Links::new(setup.net.clone(), SimRng::new(seed, "net"), SimRng::new(seed, "each link")),
-            transfers: BTreeMap::new(),
-            transfers_begun: 0,
-            checker: InvariantChecker::default(),
-            model: setup.runs_recipes.then(|| Model::new(setup.limits)),
-            trace: Trace::default(),
-            observer: None,
-            history: Vec::new(),
-            versions: BTreeMap::new(),
-            answered_calls: 0,
-            checked: BTreeMap::new(),
-            last_answered_call_start: vec![Duration::ZERO; setup.load.clients],
-            scheduling_rng: SimRng::new(seed, "schedule"),
-            disk_rng: SimRng::new(seed, "disks"),
-            latency_rng: SimRng::new(seed, "disk times"),
-            table_rng: SimRng::new(seed, "table jobs"),
-            damaged_tables: Vec::new(),
-            has_quota_by_disk: false,
-            fault_rng: SimRng::new(seed, "nemesis"),
-            follow_up_rng: SimRng::new(seed, "aftermath"),
-            fault_schedule: FaultSchedule::new(seed),
-            faults_ended_at: None,
-            catch_up: CatchUpProgress::default(),
-            broken_nodes: BTreeSet::new(),
-            last_write: Duration::ZERO,
-            election_budget: 0,
-            is_finished: false,
-            has_healed_before_total_damage: false,
-            halted: false,
             now: Duration::ZERO,
             queue: EventQueue::new(),
             events_handled: 0,
+            rngs: WorldRngs::new(seed),
+            trace: Trace::default(),
+
+            nodes: nodes.collect(),
+            effect_buffer: EffectBuffer::default(),
+            links: Links::new(setup.net.clone(), SimRng::new(seed, "net"), SimRng::new(seed, "each link")),
+            connections_made: 0,
+            transfers: SnapshotTransfers::default(),
+
+            clients: (0..setup.load.clients).map(client).collect(),
+            connections: ClientConnections::default(),
+            history: Vec::new(),
+            answered_calls: 0,
+            latest_answers: LatestAnswers::new(setup.load.clients),
+            admin_requests: AdminRequests::default(),
+            observer: None,
+
+            fault_schedule: FaultSchedule::new(seed),
+            damaged_tables: DamagedTables::default(),
+            ending: Ending::default(),
+
+            checker: InvariantChecker::default(),
+            model: setup.runs_recipes.then(|| Model::new(setup.limits)),
+            ledger: ClusterLedger::default(),
+            checked: BTreeMap::new(),
             setup,
         };
         // Discards the marks that an earlier world left on this thread.

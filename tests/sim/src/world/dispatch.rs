@@ -110,14 +110,14 @@ impl World {
     }
 
     fn resume_node(&mut self, node_index: usize, number: u64) {
-        if self.nodes[node_index].process_number != number || self.broken_nodes.contains(&node_index) {
+        if self.nodes[node_index].process_number != number || self.ending.is_broken(node_index) {
             return;
         }
         let Some(process) = &mut self.nodes[node_index].process else { return };
-        self.election_budget += 1;
+        self.checker.election_budget += 1;
         let mut missed = process.paused.take().unwrap_or_default();
         // A socket's buffer may have overflowed during the pause.
-        if self.follow_up_rng.below(2) == 0 {
+        if self.rngs.follow_up.below(2) == 0 {
             missed.retain(|event| !matches!(event, Event::Peer { .. }));
         }
         self.trace.record_event(self.now, node_index, "goes on", missed.len() as u64, 0);

@@ -49,7 +49,7 @@ impl World {
             }
             self.run_event_loop();
             match self.setup.checks_invariants {
-                true if self.halted => self.check_linearizability(),
+                true if self.ending.halted => self.check_linearizability(),
                 true => self.check_final_state(),
                 false if self.has_operator() => self.check_each_cluster_linearizable(),
                 false => {}
@@ -69,7 +69,7 @@ impl World {
         let most = (self.setup.fault_duration * 3 + RECOVERY_TIMEOUT)
             .as_secs()
             .saturating_mul(EVENTS_PER_SECOND_MAX);
-        while !self.is_finished {
+        while !self.ending.is_finished {
             self.handle_next_event();
             assert!(self.events_handled <= most, "hung: {most} events and no end");
         }
