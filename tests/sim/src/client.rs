@@ -25,7 +25,7 @@ use crate::world::{Event, World};
 /// The time after which a client gives up connecting to an unreachable server.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time after which a client notices that a connection is dead.
-const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
+pub const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The maximum of calls in flight for a client that calls on a timer.
 const OPEN_LOOP_CALLS_MAX: usize = 8;
 /// The number of calls after which appends move on to a new set of keys, so that values stay small.

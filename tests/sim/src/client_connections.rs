@@ -2,7 +2,6 @@
 //! sent back. The clients' side is in `client`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::clerk::machine::ServerId;
@@ -11,7 +10,7 @@ use raftmap::node::io::serve::submit_request;
 use raftmap::wire::client::{RequestBody, Response, ResponseBody, encode_response};
 use raftmap::wire::pack;
 
-use crate::client::SESSION_OWNER;
+use crate::client::{IDLE_TIMEOUT, SESSION_OWNER};
 use crate::net::LinkEnd;
 use crate::node::SimNode;
 use crate::reads::ReadEvidence;
@@ -75,6 +74,7 @@ impl ClientConnections {
 }
 
 impl World {
+    /// Delivers the request in a client's frame to the node, or each of the requests if the frame is packed.
     pub fn deliver_client_frame(&mut self, connection: u64, node_index: usize, frame: &Bytes) {
         let Some(messages) = pack::split_packed_client_frame(frame) else {
             return self.deliver_client_request(connection, node_index, frame);
@@ -87,32 +87,45 @@ impl World {
         }
     }
 
+    /// Notes a request for the checks, and puts it into the replica's inbox. If the inbox is full, the client gets a
+    /// refusal.
     fn deliver_client_request(&mut self, connection: u64, node_index: usize, bytes: &[u8]) {
         let request = self.decode_client_request(bytes);
         let ids = request.response_ids();
-        request.response_ids().for_each(|id| self.connections.record_request(connection, id));
+        for id in request.response_ids() {
+            self.connections.record_request(connection, id);
+        }
         if request.single_request_count() > 1 {
             self.trace.sometimes("a write batch held several writes");
         }
         if matches!(request.body, RequestBody::Read(_) | RequestBody::Stale(_)) {
             self.checker.reads.record_read_request(self.now, connection, request.id);
         }
-        let (Some(process), client) = (&self.nodes[node_index].process, ClientId(connection)) else { return };
+
+        let Some(process) = &self.nodes[node_index].process else { return };
+        let client = ClientId(connection);
         match submit_request(&process.inbox, client, SESSION_OWNER, request, bytes.len()) {
             Ok(()) => self.schedule_wake_for_input(node_index),
             Err(refusal) => {
                 self.trace.sometimes("an inbox had no room for a request");
-                ids.for_each(|id| {
-                    self.send_client_response(node_index, client, Response { id, body: Err(refusal.clone()) })
-                });
+                for id in ids {
+                    self.send_client_response(
+                        node_index,
+                        client,
+                        Response { id, body: Err(refusal.clone()) },
+                    );
+                }
             }
         }
     }
 
+    /// Checks a node's response, and sends it to the administrator, script or client that asked.
     pub fn send_client_response(&mut self, node_index: usize, client: ClientId, response: Response) {
         if self.route_admin_response(client, &response) {
             return;
         }
+
+        // The response to a batch of writes stands for a response to each write.
         let response = self.check_response_addresses(node_index, response);
         for single in response.clone().into_singles() {
             if self.setup.checks_invariants {
@@ -123,31 +136,42 @@ impl World {
                 self.record_client_response(node_index, client.0, &single);
             }
         }
-        if let Some(tap) = self.observer.as_mut().filter(|_| client == SCRIPT_CLIENT) {
-            return tap.record_response(response);
+
+        // A test script's own requests have no connection.
+        if client == SCRIPT_CLIENT
+            && let Some(observer) = &mut self.observer
+        {
+            return observer.record_response(response);
         }
-        response
-            .clone()
-            .into_singles()
-            .for_each(|single| self.connections.record_response(client.0, single.id));
-        let Some(found) = self.connections.open.get(&client.0).copied() else { return };
+
+        for single in response.clone().into_singles() {
+            self.connections.record_response(client.0, single.id);
+        }
+        self.transmit_response(node_index, client.0, response);
+    }
+
+    /// Queues the arrival of a response at its client, or else the moment at which the client notices a dead connection.
+    fn transmit_response(&mut self, node_index: usize, connection: u64, response: Response) {
+        let Some(open) = self.connections.open.get(&connection).copied() else { return };
         match encode_response(&response) {
             Ok(bytes) => self.trace.hash_bytes(&bytes),
             Err(error) => panic!("{response:?} has no bytes: {error}"),
         }
-        match self.links.draw_stream_delay(LinkEnd::Node(node_index), LinkEnd::Client(found.client)) {
-            Some(time) if self.links.draw_connection_break() => {
-                self.trace.sometimes("a connection broke and lost a response to a client");
-                self.schedule_after(time, Event::Disconnect { connection: client.0 });
-            }
-            Some(time) => {
-                let (response, info) = (Box::new(response), self.server_info(node_index));
-                self.schedule_after(time, Event::Response { connection: client.0, response, info });
-            }
-            None => {
-                self.schedule_after(Duration::from_millis(1_500), Event::Disconnect { connection: client.0 })
-            }
+
+        let delay = self.links.draw_stream_delay(LinkEnd::Node(node_index), LinkEnd::Client(open.client));
+        let Some(delay) = delay else {
+            // The link is cut.
+            return self.schedule_after(IDLE_TIMEOUT, Event::Disconnect { connection });
+        };
+
+        let breaks = self.links.draw_connection_break();
+        if breaks {
+            self.trace.sometimes("a connection broke and lost a response to a client");
+            return self.schedule_after(delay, Event::Disconnect { connection });
         }
+
+        let info = self.server_info(node_index);
+        self.schedule_after(delay, Event::Response { connection, response: Box::new(response), info });
     }
 
     /// Checks that an acknowledged write is on a majority, and that a read's leader was confirmed after the request arrived.
@@ -159,24 +183,25 @@ impl World {
     ) -> Result<(), String> {
         let node = &self.nodes[node_index];
         let Some(process) = &node.process else { return Ok(()) };
-        let by: Vec<_> = process.configurations.iter().collect();
-        self.checker.check_write_response(&self.nodes, &by, response)?;
+        let configurations: Vec<_> = process.configurations.iter().collect();
+        self.checker.check_write_response(&self.nodes, &configurations, response)?;
+
         let Ok(ResponseBody::Got { index, .. }) = &response.body else { return Ok(()) };
-        let term = process.replica.soft_state().term;
-        let (confirmed, by) = (&process.confirmed, &process.configurations);
-        let answering = ReadEvidence {
+        let current = ReadEvidence {
             incarnation: node.incarnation(),
-            term,
+            term: process.replica.soft_state().term,
             index: *index,
-            confirmed,
-            configurations: by,
+            confirmed: &process.confirmed,
+            configurations: &process.configurations,
         };
-        let earlier = process.terms_led.iter().map(|(term, (confirmed, by))| ReadEvidence {
+
+        // The read may have been confirmed in an earlier term, and have waited for the disk since.
+        let earlier = process.terms_led.iter().map(|(term, saved)| ReadEvidence {
             term: *term,
-            confirmed,
-            configurations: by,
-            ..answering
+            confirmed: &saved.confirmed,
+            configurations: &saved.configurations,
+            ..current
         });
-        self.checker.reads.check_read_response_in_any_term(client.0, response.id, answering, earlier)
+        self.checker.reads.check_read_response_in_any_term(client.0, response.id, current, earlier)
     }
 }

@@ -24,6 +24,7 @@ use crate::world::{Event, World};
 const ROUNDS_KEPT: usize = 1_024;
 
 impl World {
+    /// Checks a message of the node's replica, and queues the arrival of each copy that the network delivers.
     pub fn send_peer_message(&mut self, node_index: usize, outbound: &Outbound) {
         let to = self.node_reached_as(node_index, outbound.to);
         self.check_lent_map_covers_commit(node_index, outbound);
@@ -32,73 +33,85 @@ impl World {
             let checked = self.checker.check_outbound_message(&mut self.nodes, node_index, to, outbound);
             self.expect_check(checked);
         }
+
         let Ok(Some(bytes)) = peer::encode(&outbound.message) else {
             panic!("{} cannot send {outbound:?}", self.nodes[node_index].id());
         };
         self.trace.hash_bytes(&bytes);
         self.record_heartbeat_round(node_index, &outbound.message);
+
+        // A message is lost if the sender reaches no node under the receiver's id.
         let Some(to) = to else { return };
         if self.has_operator() {
             self.check_peer_message(node_index, to, outbound);
         }
+
+        // A test script may hold the message back.
+        let script_delay = match &mut self.observer {
+            Some(observer) => observer.count_and_delay_message(&outbound.message, bytes.len()),
+            None => Duration::ZERO,
+        };
+
         let disk = self.nodes[node_index].incarnation().disk;
-        let late = self
-            .observer
-            .as_mut()
-            .map_or(Duration::ZERO, |tap| tap.count_and_delay_message(&outbound.message, bytes.len()));
-        for time in self
-            .links
-            .draw_datagram_delays(self.now, LinkEnd::Node(node_index), LinkEnd::Node(to))
-            .into_iter()
-            .flatten()
-        {
-            self.schedule_after(
-                time + late,
-                Event::Peer {
-                    from: node_index,
-                    process_number: self.nodes[node_index].process_number,
-                    disk,
-                    to,
-                    bytes: bytes.clone(),
-                },
-            );
+        let process_number = self.nodes[node_index].process_number;
+        let delays = self.links.draw_datagram_delays(self.now, LinkEnd::Node(node_index), LinkEnd::Node(to));
+        for delay in delays.into_iter().flatten() {
+            let event = Event::Peer { from: node_index, process_number, disk, to, bytes: bytes.clone() };
+            self.schedule_after(delay + script_delay, event);
         }
         self.mark_link_faults();
     }
 
     /// Records when a heartbeat round began, if the message is its first heartbeat.
     fn record_heartbeat_round(&mut self, node_index: usize, message: &Message) {
-        let (MessageBody::Heartbeat { round, .. }, Some(process)) =
-            (&message.body, &mut self.nodes[node_index].process)
-        else {
-            return;
-        };
+        let MessageBody::Heartbeat { round, .. } = &message.body else { return };
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+
         process.round_starts.entry((message.term, *round)).or_insert(self.now);
         if process.round_starts.len() > ROUNDS_KEPT {
             process.round_starts.pop_first();
         }
     }
 
-    fn mark_link_faults(&mut self) {
-        let befell = std::mem::take(&mut self.links.observed);
-        if befell == ObservedLinkFaults::default() {
-            return;
-        }
-        let marks = [
-            (befell.lost, "a message was lost"),
-            (befell.duplicated, "a message was duplicated"),
-            (befell.duplicated_by_degraded_link, "a degraded link duplicated a message"),
-            (befell.slowed, "one direction of a link was slow"),
-            (befell.reordered, "a message overtook another"),
-            (befell.cut_one_way, "a client was cut off one way"),
-        ];
-        marks.iter().filter(|(met, _)| *met).for_each(|(_, name)| self.trace.sometimes(name));
+    /// Records that `sender` has confirmed the node's leadership, if the message answers a heartbeat.
+    fn record_heartbeat_reply(&mut self, node_index: usize, sender: Incarnation, message: &Message) {
+        let MessageBody::HeartbeatReply { round, .. } = &message.body else { return };
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+        let Some(began) = process.round_starts.get(&(message.term, *round)) else { return };
+
+        // A reply confirms leadership as of the round's start, not of its arrival. A late reply retracts nothing.
+        let newest = process.confirmed.entry(sender).or_default();
+        *newest = (*newest).max((message.term, *began));
     }
 
+    /// Counts a coverage mark for each kind of fault that the network has applied since the last call.
+    fn mark_link_faults(&mut self) {
+        let observed = std::mem::take(&mut self.links.observed);
+        if observed == ObservedLinkFaults::default() {
+            return;
+        }
+
+        let marks = [
+            (observed.lost, "a message was lost"),
+            (observed.duplicated, "a message was duplicated"),
+            (observed.duplicated_by_degraded_link, "a degraded link duplicated a message"),
+            (observed.slowed, "one direction of a link was slow"),
+            (observed.reordered, "a message overtook another"),
+            (observed.cut_one_way, "a client was cut off one way"),
+        ];
+        for (has_happened, name) in marks {
+            if has_happened {
+                self.trace.sometimes(name);
+            }
+        }
+    }
+
+    /// Puts a message into the inbox of node `to`. `process_number` and `disk` are those that node `from` had when it
+    /// sent the message. A full inbox drops the message.
     pub fn deliver_peer_message(
         &mut self,
         from: usize,
-        process: u64,
+        process_number: u64,
         disk: DiskId,
         to: usize,
         bytes: &Bytes,
@@ -106,24 +119,21 @@ impl World {
         if !self.accepts_messages_from(to, from) {
             return;
         }
+
         let message = peer::decode(bytes)
             .unwrap_or_else(|error| panic!("the simulated network corrupts nothing: {error}"));
+
         // In the real transport, no frame of a connection arrives after the next connection's hello. Only the startup check's
         // `GreetingRequest` relies on that, so other messages may arrive later.
         if matches!(message.body, MessageBody::GreetingRequest { .. })
-            && self.is_connected_to_later_process(to, from, process)
+            && self.is_connected_to_later_process(to, from, process_number)
         {
             return;
         }
+
         let sender = Incarnation { id: self.nodes[from].id(), disk };
-        if let (MessageBody::HeartbeatReply { round, .. }, Some(process)) =
-            (&message.body, &mut self.nodes[to].process)
-            && let Some(began) = process.round_starts.get(&(message.term, *round))
-        {
-            // A reply confirms leadership as of the round's start, not of its arrival. A late reply retracts nothing.
-            let newest = process.confirmed.entry(sender).or_default();
-            *newest = (*newest).max((message.term, *began));
-        }
+        self.record_heartbeat_reply(to, sender, &message);
+
         let Some(process) = &self.nodes[to].process else { return };
         let lane = InboxLane::for_message(&message, bytes.len());
         match process.inbox.push(lane, ReplicaInput::Peer { from: sender, message }) {

@@ -1,27 +1,46 @@
-//! A node's replica thread, and the messages that it sends and receives.
+//! The thread that drives a node's replica, imitated by events. It must be kept in step with the product's by hand.
+//!
+//! The *replica* is the product's state machine for one node. It does no I/O: it takes inputs from an inbox, and asks
+//! for *effects* such as messages and log writes. One run of the thread takes these steps:
+//!
+//! 1. An input is put into the inbox, and a wake-up is queued after a short random delay. Inputs that arrive during the
+//!    delay share the wake-up. A due tick also starts a run.
+//! 2. The replica gets its inputs and ticks, and does the work that follows. Its effects are collected in a buffer.
+//! 3. The replica's progress is checked (`checks`), and the effects are carried out in order (`effects`).
+//! 4. The process ends if the replica has failed or has finished shutting down. Otherwise the log's writer runs, if it
+//!    has work.
 
 mod checks;
 mod effects;
 
 use std::time::Duration;
 
-use raftmap::QuotaSource;
 use raftmap::node::core::replica::{ReplicaAdvanceOutcome, ReplicaInput};
+use raftmap::node::core::stop::StopReason;
 use raftmap::node::io::inbox::InboxLane;
-use raftmap::raft::RoleKind;
 
-use crate::node::{Effect, EffectBuffer, SimProcess};
+use crate::node::EffectBuffer;
 use crate::world::{Event, NodeEvent, World};
 
 /// The interval of the replica's ticks.
 pub const TICK: Duration = Duration::from_millis(10);
 
+/// The result of giving a replica its inputs.
+struct ReplicaRun {
+    /// The number of ticks that the replica was given.
+    ticks: u32,
+    /// Whether the replica has more work, or why the node must stop.
+    outcome: Result<ReplicaAdvanceOutcome, StopReason>,
+}
+
 impl World {
+    /// Queues an event for the node's current process, for `time` from now.
     pub fn schedule_node_event(&mut self, node_index: usize, time: Duration, inner: NodeEvent) {
         let process_number = self.nodes[node_index].process_number;
         self.schedule_after(time, Event::Node(node_index, process_number, inner));
     }
 
+    /// Calls the handler of an event inside a running process.
     pub fn handle_node_event(&mut self, node_index: usize, inner: NodeEvent) {
         match inner {
             NodeEvent::Tick => self.tick_node(node_index),
@@ -38,23 +57,33 @@ impl World {
 
     /// Runs the replica if a tick is due, and schedules the next tick event.
     pub fn tick_node(&mut self, node_index: usize) {
-        let is_due = |process: &SimProcess| {
-            !self.setup.coalesces_ticks
-                || process.ticker.wake_at() <= self.nodes[node_index].monotonic_time(self.now)
-        };
-        if self.nodes[node_index].process.as_ref().is_some_and(|process| {
-            !process.is_wake_scheduled && process.clock_frozen_since.is_none() && is_due(process)
-        }) {
+        if self.should_run_for_tick(node_index) {
             self.run_replica(node_index);
         }
+
+        // Wait at most one tick, because an input may make an earlier tick due.
         let node = &self.nodes[node_index];
         let Some(process) = &node.process else { return };
-        // An input may make an earlier tick due.
         let wait = process.ticker.wake_at().saturating_sub(node.monotonic_time(self.now)).min(TICK);
+
         // If a tick is already due, a wake-up is pending. With a frozen clock, no tick becomes due. Both cases wait a whole tick.
         let wait = if wait.is_zero() || process.clock_frozen_since.is_some() { TICK } else { wait };
-        let time = node.to_true_duration(wait) + Duration::from_micros(1);
-        self.schedule_node_event(node_index, time, NodeEvent::Tick);
+        let delay = node.to_true_duration(wait) + Duration::from_micros(1);
+        self.schedule_node_event(node_index, delay, NodeEvent::Tick);
+    }
+
+    /// Returns whether a tick event must run the replica now.
+    fn should_run_for_tick(&self, node_index: usize) -> bool {
+        let node = &self.nodes[node_index];
+        let Some(process) = &node.process else { return false };
+
+        // A pending wake-up will deliver the tick, and a frozen clock has no ticks.
+        if process.is_wake_scheduled || process.clock_frozen_since.is_some() {
+            return false;
+        }
+
+        // A node that coalesces ticks sleeps through those in which nothing can happen.
+        !self.setup.coalesces_ticks || process.ticker.wake_at() <= node.monotonic_time(self.now)
     }
 
     /// Puts an input from the node itself, or from a test, into the inbox.
@@ -78,6 +107,7 @@ impl World {
         self.schedule_wake(node_index, delay);
     }
 
+    /// Queues a wake-up of the replica's thread, unless one is already queued.
     pub fn schedule_wake(&mut self, node_index: usize, delay: Duration) {
         let Some(process) = &mut self.nodes[node_index].process else { return };
         if !process.is_wake_scheduled {
@@ -86,81 +116,82 @@ impl World {
         }
     }
 
+    /// Runs the replica's thread once: steps 2 to 4 of the module's documentation.
     fn run_replica(&mut self, node_index: usize) {
-        let node = &mut self.nodes[node_index];
-        let clock = node.monotonic_time(self.now);
-        let Some(process) = &mut node.process else { return };
+        let process_number = self.nodes[node_index].process_number;
+        let Some(process) = &mut self.nodes[node_index].process else { return };
         process.is_wake_scheduled = false;
+
+        // A thread that syncs a batch itself is blocked until that sync ends.
         process.waits_for_disk &= process.writer.is_syncing();
         if process.waits_for_disk {
             return;
         }
-        let mut buffer = std::mem::take(&mut self.effect_buffer);
-        (buffer.files, buffer.lent) = (Some(process.files.clone()), process.lent.take());
-        // When the faults are over, the members get more memory.
-        buffer.memory = node.memory.or(self.setup.memory.filter(|_| self.fault_schedule.is_running()));
-        if self.setup.tables.is_some() {
-            node.disk.keep_trace();
-        }
+
         let awaited_repair = process.replica.tables().awaits_repair();
-        let is_alone = |process: &SimProcess| {
-            process.replica.raft().configuration().members_and_leaving_voters().count() == 1
-        };
-        let was_alone = is_alone(process);
-        let ticks = process.ticker.deliver_inputs_and_ticks(
-            clock,
-            process.inbox.drain().unwrap_or_default(),
-            &mut process.replica,
-            &mut buffer,
-        );
-        let advanced = process.replica.advance(clock, &mut buffer);
-        if self.setup.coalesces_ticks && matches!(advanced, Ok(ReplicaAdvanceOutcome::Done)) {
-            process.ticker.defer_idle_ticks(&process.replica);
-        }
-        if buffer.inline_sync_batch.take().is_some()
-            && self.setup.coalesces_ticks
-            && process.writer.can_sync_inline()
-        {
-            process.waits_for_disk = true;
-            self.trace.sometimes("a follower synced a batch inline");
-        }
-        (buffer.files, process.lent) = (None, buffer.lent.take());
-        if process.replica.tables().awaits_repair() {
-            assert!(process.lent.is_none(), "a node that awaits repair lends its map");
-            node.last_index_awaiting_repair = process.replica.raft().last_index();
-            // A node that awaits repair transfers leadership, now and whenever it is elected.
-            let is_elected = buffer
-                .others
-                .iter()
-                .any(|it| matches!(it, Effect::SoftStateChanged(state) if state.role == RoleKind::Leader));
-            self.checker.election_budget += 2 * u64::from(!awaited_repair || is_elected);
-        }
-        if self.setup.tables.is_some() {
-            self.checker.has_quota_by_disk |=
-                process.replica.raft().configuration().members_and_leaving_voters().count() == 1
-                    || matches!(process.replica.quota().set_by, Some(QuotaSource::Disk { .. }));
-            let has_been_alone = was_alone || is_alone(process);
-            node.check_replica_left_tables_alone(has_been_alone);
-        }
-        let number = self.nodes[node_index].process_number;
+        let was_alone = process.is_alone();
+        let mut buffer = std::mem::take(&mut self.effect_buffer);
+        let ReplicaRun { ticks, outcome } = self.advance_replica(node_index, &mut buffer);
+        self.check_wait_for_repair(node_index, &buffer, awaited_repair);
+        self.check_use_of_tables(node_index, was_alone);
+
         self.apply_effects(node_index, &mut buffer);
         self.effect_buffer = buffer;
-        if self.nodes[node_index].process.is_none() || self.nodes[node_index].process_number != number {
+
+        // An effect may have ended the process.
+        if self.nodes[node_index].process.is_none() || self.nodes[node_index].process_number != process_number
+        {
             return;
         }
-        self.check_node_may_lend_map(node_index, advanced.is_err());
-        match advanced {
+
+        self.check_node_may_lend_map(node_index, outcome.is_err());
+        match outcome {
             Ok(ReplicaAdvanceOutcome::Done) => {}
             Ok(ReplicaAdvanceOutcome::MoreWork) => self.schedule_wake_for_input(node_index),
-            Err(fault) => return self.on_node_stopped_itself(node_index, &fault.to_string()),
+            Err(reason) => return self.on_node_stopped_itself(node_index, &reason.to_string()),
         }
         if self.nodes[node_index].process.as_ref().is_some_and(|process| process.replica.is_ready_to_stop()) {
             return self.shut_down_and_restart(node_index);
         }
+
         self.update_directory_fault(node_index, ticks);
         if self.nodes[node_index].process.as_ref().is_some_and(|process| process.writer.has_orders()) {
             self.run_log_writer(node_index);
         }
+    }
+
+    /// Gives the replica of a running node its inputs and ticks, and collects its effects in `buffer`.
+    fn advance_replica(&mut self, node_index: usize, buffer: &mut EffectBuffer) -> ReplicaRun {
+        let node = &mut self.nodes[node_index];
+        let clock = node.monotonic_time(self.now);
+        let process = node.process.as_mut().expect("the node runs");
+
+        // All nodes share the buffer, so it borrows what belongs to this one. The setup limits memory only during the faults.
+        buffer.files = Some(process.files.clone());
+        buffer.lent = process.lent.take();
+        buffer.memory = node.memory.or(self.setup.memory.filter(|_| self.fault_schedule.is_running()));
+
+        // Record the replica's calls to the disk, for `check_use_of_tables`.
+        if self.setup.tables.is_some() {
+            node.disk.keep_trace();
+        }
+
+        let inputs = process.inbox.drain().unwrap_or_default();
+        let ticks = process.ticker.deliver_inputs_and_ticks(clock, inputs, &mut process.replica, buffer);
+        let outcome = process.replica.advance(clock, buffer);
+        if self.setup.coalesces_ticks && matches!(outcome, Ok(ReplicaAdvanceOutcome::Done)) {
+            process.ticker.defer_idle_ticks(&process.replica);
+        }
+
+        let asks_for_inline_sync = buffer.inline_sync_batch.take().is_some();
+        if asks_for_inline_sync && self.setup.coalesces_ticks && process.writer.can_sync_inline() {
+            process.waits_for_disk = true;
+            self.trace.sometimes("a follower synced a batch inline");
+        }
+
+        buffer.files = None;
+        process.lent = buffer.lent.take();
+        ReplicaRun { ticks, outcome }
     }
 
     /// Lets the replica handle one last input, and discards the effects.

@@ -1,5 +1,19 @@
-//! The parameters that a seed draws before its world begins: size, timing, limits, and the enabled faults. Small limits and few
-//! faults at a time make rare paths common.
+//! The *setup*: the parameters that are fixed before a world (one simulated run) begins. They are its size, timing,
+//! limits, load and enabled faults.
+//!
+//! [`Setup::draw`] derives all of them from a seed. It favours small limits and a few kinds of fault at a time, because
+//! those make rare paths common. A test that needs a particular situation draws a setup and then overwrites fields.
+//!
+//! Earlier releases are simulated by the protocol that a node speaks. A cluster uses the newest protocol that all its
+//! members speak, which is called the *cluster version*:
+//!
+//! | protocol | release | what it adds                          |
+//! |----------|---------|---------------------------------------|
+//! | 1        | 0.1.0   |                                       |
+//! | 2        | 0.2.0   | handshakes and membership changes     |
+//! | 3        | 0.3.0   | log entries that hold several writes  |
+//! | 4        | 0.4.0   | tables, for maps that outgrow memory  |
+//! | 5        |         | compressed tables that also hold TTLs |
 
 mod conditions;
 mod draw;
@@ -24,10 +38,14 @@ use crate::tables::TableFaultRates;
 /// The default of [`Setup::wake_delay_max`].
 pub const WAKE_DELAY_MAX: Duration = Duration::from_micros(200);
 
+/// The port of the node with index 0. The other nodes have the following ports.
+const FIRST_PORT: u16 = 7_001;
+
 /// The fixed parameters of a world.
 #[derive(Clone, Debug)]
 pub struct Setup {
     pub seed: u64,
+    /// The number of nodes with which the world begins.
     pub nodes: usize,
     pub protocols: Protocols,
     /// The number of restarts after which a node of protocol 2 speaks protocol 3; `u64::MAX` for never.
@@ -35,9 +53,10 @@ pub struct Setup {
     /// The number of restarts after which a node of protocol 3 speaks protocol 4. With `u64::MAX`, only the first node stays at
     /// release 0.3.0, which keeps the cluster version from rising.
     pub protocol_4_from_start: u64,
-    /// The same for protocol 5, which a node supports only with protocol 4.
+    /// The number of restarts after which a node of protocol 4 speaks protocol 5; `u64::MAX` for never.
     pub protocol_5_from_start: u64,
     pub timing: Timing,
+    /// The *log bound*: the size in bytes at which a node compacts its log; `None` for no bound.
     pub max_raft_state: Option<u64>,
     /// Whether each member draws its own log bound at each start, at most `max_raft_state`.
     pub varies_log_bound: bool,
@@ -47,7 +66,7 @@ pub struct Setup {
     pub coalesces_ticks: bool,
     /// Whether clients also run the [recipes](crate::recipes): watches, transactions, locks and follower reads.
     pub runs_recipes: bool,
-    /// `Some` if clients also contend for one key.
+    /// `Some` if clients also contend for one key. The value says when the world is free of faults.
     pub hot_key: Option<crate::hot_key::FaultFreePeriod>,
     /// Whether all machines are lost at the end, and the cluster is restored from a backup or their directories.
     pub ends_with_restore: bool,
@@ -60,13 +79,17 @@ pub struct Setup {
     /// How long a connection collects requests for one frame (a *pack*), and a client collects writes for one batch. Clients with
     /// an odd index act as an earlier release, and do neither.
     pub pack_delay: Option<Duration>,
-    /// The memory of every node during the fault phase. The quota follows from it, unless an operator sets a smaller one.
+    /// The memory of every node during the fault phase, in bytes. The map's quota follows from the memory, unless an
+    /// operator sets a smaller quota.
     pub memory: Option<u64>,
-    /// `Some` if maps outgrow memory. Each member then draws its own table size limits.
+    /// `Some` if maps outgrow memory, with the rates of faults in their tables. Each member then draws its own table
+    /// size limits.
     pub tables: Option<TableFaultRates>,
     /// `Some` if a script runs a map near its quota, and checks progress.
     pub tight_disks: Option<TightDisks>,
+    /// The limits that clients see: keys, values and sessions.
     pub limits: Limits,
+    /// A node's internal limits: segments, batches, appends and tables.
     pub sizes: NodeSizeLimits,
     /// The limits of a replica's inbox.
     pub inbox: InboxLimits,
@@ -110,7 +133,7 @@ pub enum Protocols {
 }
 
 impl Protocols {
-    /// The highest protocol version of the node with this index.
+    /// Returns the protocol with which the node of this index begins: 1, or 2 for "2 or later".
     pub fn max_protocol_of(self, node_index: usize) -> u32 {
         match self {
             Self::AllV1 => 1,
@@ -123,7 +146,7 @@ impl Protocols {
         self == Self::AllV2
     }
 
-    /// Whether nodes exchange handshakes before any message.
+    /// Returns whether any nodes exchange handshakes before their messages.
     pub fn needs_handshake(self) -> bool {
         self != Self::AllV1
     }
@@ -141,7 +164,8 @@ pub enum PlantedBug {
     LyingDisks,
     /// Servers handle linearizable reads as stale reads.
     StaleReads,
-    /// Disks are damaged and rolled back beyond the bounds of the fault atlas.
+    /// Disks are damaged and rolled back beyond what a cluster can survive, which the fault atlas (`atlas`) otherwise
+    /// prevents.
     NoAtlas,
 }
 
@@ -151,17 +175,18 @@ impl PlantedBug {
 }
 
 impl Setup {
-    /// Whether servers tell clients their timeouts. Servers that take packs always do.
+    /// Returns whether servers tell clients their timeouts. Servers that take packs always do.
     pub fn servers_announce_timing(&self) -> bool {
         self.pack_delay.is_some() || Feature::AnnouncedTiming.is_in(self.seed)
     }
 
-    /// The generator of the table size limits for the node with this index.
+    /// Returns the generator of the table size limits for the node with this index, or `None` in a world without
+    /// tables.
     pub fn table_rng(&self, node_index: usize) -> Option<SimRng> {
         self.tables.map(|_| SimRng::new(self.seed, &format!("tables {node_index}")))
     }
 
-    /// The configuration of the node with this index.
+    /// Returns the configuration of the node with this index. Its id is the index plus 1.
     pub fn node_config(&self, node_index: usize) -> NodeConfig {
         let peers: BTreeMap<u64, SocketAddr> =
             (0..self.nodes).map(|node_index| (node_index as u64 + 1, node_address(node_index))).collect();
@@ -178,14 +203,14 @@ impl Setup {
     }
 }
 
-/// The address of the node with this index.
+/// Returns the address of the node with this index. No socket is ever opened for it.
 pub fn node_address(node_index: usize) -> SocketAddr {
-    ([127, 0, 0, 1], 7_001 + node_index as u16).into()
+    ([127, 0, 0, 1], FIRST_PORT + node_index as u16).into()
 }
 
-/// The index of the node at this address.
+/// Returns the index of the node at this address.
 pub fn node_index_of(address: SocketAddr) -> usize {
-    usize::from(address.port()) - 7_001
+    usize::from(address.port()) - usize::from(FIRST_PORT)
 }
 
 const fn millis(millis: u64) -> Duration {

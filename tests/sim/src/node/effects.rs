@@ -20,36 +20,45 @@ use raftmap::storage::types::{Batch, Index, NodeId};
 use raftmap::wire::client::Response;
 use raftmap::wire::handshake::PeerNote;
 
-/// An effect of the replica other than a log write.
+/// An effect of the replica other than a log write. Each variant records a call of one method of the effect traits
+/// below.
 pub enum Effect {
     Send(Outbound),
     Reply(ClientId, Response),
     Start(BackgroundJob),
     SoftStateChanged(SoftState),
+    /// Sends a control message outside Raft to a peer.
     Note(NodeId, PeerNote),
     Disconnect(NodeId),
     Reconnect,
     AskLeader(RequestToLeader),
+    /// Finds out which node, if any, answers at an address.
     Probe(Address),
+    /// Deletes the files that were set aside when the directory was found damaged or stale.
     DeleteQuarantine,
+    /// Lets the log's writer free disk space.
     Reclaim(raftmap::storage::SpaceReclaimStep),
+    /// Records that the data directory is out of date, with the reason.
     StaleDirectory(String),
+    /// Sets the index at which readers in the process may read the lent map linearizably; `None` if they may not.
     LendLinearizable(Option<Index>),
+    /// Publishes or withdraws the stamp that clients in the process copy into their reads.
     Stamp(Option<ReadStamp>),
 }
 
 /// Collects the replica's effects, each kind in order.
 #[derive(Default)]
 pub struct EffectBuffer {
+    /// The log writes.
     pub batches: Vec<(BatchNumber, Batch)>,
     pub others: Vec<Effect>,
-    /// The latest batch that the replica may sync inline.
+    /// The latest batch that the replica's thread may sync itself, instead of leaving that to the log's thread.
     pub inline_sync_batch: Option<BatchNumber>,
     /// The state files of the node whose replica is running.
     pub files: Option<Arc<StateFiles<ModelFs>>>,
     /// The usable memory of the node whose replica is running.
     pub memory: Option<u64>,
-    /// The lent map of the node whose replica is running.
+    /// The map that the running replica lends to readers in its process.
     pub lent: Option<LentMap>,
 }
 

@@ -23,83 +23,111 @@ use crate::operator::FencingState;
 use crate::peer_connections::PeerConnections;
 use crate::progress::JobStreaks;
 use crate::table_jobs::TableJobs;
+use crate::world::Event;
 use crate::writer::SimLogWriter;
 
 /// The number of recent configurations by which a process may have counted a quorum. One change is in progress at a time.
 const CONFIGURATIONS_KEPT: usize = 4;
 
-/// See [`SimProcess::terms_led`].
-pub type Confirmations = (BTreeMap<Incarnation, (Term, Duration)>, Vec<Arc<Configuration>>);
+/// A copy of the evidence by which a leader could answer reads in one term. The fields are those of [`SimProcess`].
+pub struct Confirmations {
+    pub confirmed: BTreeMap<Incarnation, (Term, Duration)>,
+    pub configurations: Vec<Arc<Configuration>>,
+}
 
 /// One run of the process.
 pub struct SimProcess {
+    // The process and its clock.
     pub started_at: Duration,
     /// When the clock froze; `None` while it runs.
     pub clock_frozen_since: Option<Duration>,
     /// The total duration of earlier clock freezes.
     pub clock_frozen_total: Duration,
+    /// While the process is paused: the events that have arrived for it. `None` while it runs.
+    pub paused: Option<Vec<Event>>,
+    /// The values of `--peers` and `--join` with which the process started.
+    pub peers_and_join: (BTreeMap<u64, SocketAddr>, Vec<SocketAddr>),
+
+    // The replica's thread.
     pub replica: Replica,
-    pub writer: SimLogWriter,
-    pub disk_call_starts: DiskCallStarts,
     pub inbox: Inbox,
     /// The tick schedule, on the node's clock.
     pub ticker: Ticker,
-    /// Whether the replica's thread is blocked in an inline sync.
+    /// Whether the replica's thread is blocked, because it syncs a batch itself instead of leaving that to the log's
+    /// thread.
     pub waits_for_disk: bool,
     /// Whether a wake-up of the replica's thread is already in the event queue.
     pub is_wake_scheduled: bool,
+    /// The map that the replica lends to in-process readers.
+    pub lent: Option<LentMap>,
+    /// The index at which in-process readers read linearizably. Unlike `lent`, this field changes in the order of the replica's
+    /// other effects.
+    pub lent_linearizable_index: Option<Index>,
+    /// The stamp that an in-process client would copy into a read. It tells the leader which term this voter is in.
+    pub read_stamp: Option<ReadStamp>,
+
+    // The threads that use the disk.
+    pub writer: SimLogWriter,
+    pub disk_call_starts: DiskCallStarts,
+    /// The queue of the thread that runs background jobs, such as writing a snapshot.
     pub jobs: VecDeque<BackgroundJob>,
     /// The queue of the thread that reads evicted log entries.
     pub read_jobs: VecDeque<SegmentJob>,
     pub table_jobs: TableJobs,
-    pub job_streaks: JobStreaks,
+    /// Receives the snapshots that a leader sends.
     pub arrivals: SnapshotReceiver<ModelFs>,
-    /// The events that arrived while the process was paused.
-    pub paused: Option<Vec<crate::world::Event>>,
+    /// The state files beside the log.
+    pub files: Arc<StateFiles<ModelFs>>,
+
+    // The network.
+    pub peer_connections: PeerConnections,
+    /// The address probes in progress, each with the time at which it ends.
+    pub probes: Vec<(Duration, Address)>,
+    /// Whether a leader has told the node that it was removed.
+    pub is_dismissed: bool,
+
+    // What the checks have observed.
+    /// The commit index up to which the invariants were checked.
+    pub committed: Index,
+    /// The replica's applied index at the latest check.
+    pub applied: Index,
+    /// The latest batch after which the disk was checked.
+    pub last_checked_batch: u64,
+    /// Detects a background job that repeats without making progress.
+    pub job_streaks: JobStreaks,
+    /// The latest term in which this process was leader.
+    pub last_led_term: Term,
     /// By member: the term and start time of the newest heartbeat round that it has answered.
     pub confirmed: BTreeMap<Incarnation, (Term, Duration)>,
     /// The recent configurations that may have been used to count a quorum, the newest last.
     pub configurations: Vec<Arc<Configuration>>,
     /// The start times of the most recent heartbeat rounds, by term and round.
     pub round_starts: BTreeMap<(Term, u64), Duration>,
-    /// In worlds with tables: `confirmed` and `configurations` at the end of each term that this process led.
+    /// In worlds with tables: `confirmed` and `configurations` at the end of each term that this process led. A read
+    /// that waits for a table may be answered after its term has ended.
     pub terms_led: BTreeMap<Term, Confirmations>,
-    /// The latest batch after which the disk was checked.
-    pub last_checked_batch: u64,
-    /// The latest term in which this process was leader.
-    pub last_led_term: Term,
     /// The number of regressions (followers that lost acknowledged entries) that the replica has reported.
     pub regressions_reported: u64,
+    /// The number of reported regressions, by this leader's term and the follower's id.
     pub regressions_by_peer: BTreeMap<(Term, NodeId), u64>,
-    pub peer_connections: PeerConnections,
-    /// The address probes in progress, each with the time at which it ends.
-    pub probes: Vec<(Duration, Address)>,
-    /// The state files beside the log.
-    pub files: Arc<StateFiles<ModelFs>>,
-    /// The values of `--peers` and `--join` with which the process started.
-    pub peers_and_join: (BTreeMap<u64, SocketAddr>, Vec<SocketAddr>),
-    /// Whether a leader has told the node that it was removed.
-    pub is_dismissed: bool,
-    /// In worlds with an operator: whether this process must or may be fenced.
+    /// In worlds with an operator: whether this process must or may be fenced, which means stopped for running on a
+    /// stale directory.
     pub fencing: FencingState,
-    /// The map that the replica lends to in-process readers.
-    pub lent: Option<LentMap>,
-    /// The index at which in-process readers read linearizably. Unlike `lent`, this field changes in the order of the replica's
-    /// other effects.
-    pub lent_linearizable_index: Option<Index>,
-    /// The stamp that an in-process client would copy into a read.
-    pub read_stamp: Option<ReadStamp>,
-    /// The commit index up to which the invariants were checked.
-    pub committed: Index,
-    pub applied: Index,
 }
 
 impl SimProcess {
+    /// Returns whether this node's newest configuration has a single member.
+    pub fn is_alone(&self) -> bool {
+        self.replica.raft().configuration().members_and_leaving_voters().count() == 1
+    }
+
     /// Saves the heartbeat confirmations of the last term that this process led, once that term has ended.
     pub fn note_end_of_term(&mut self) {
         if self.last_led_term > Term(0) && self.replica.soft_state().term > self.last_led_term {
-            let confirmations = || (self.confirmed.clone(), self.configurations.clone());
-            self.terms_led.entry(self.last_led_term).or_insert_with(confirmations);
+            self.terms_led.entry(self.last_led_term).or_insert_with(|| Confirmations {
+                confirmed: self.confirmed.clone(),
+                configurations: self.configurations.clone(),
+            });
         }
     }
 
@@ -109,6 +137,7 @@ impl SimProcess {
         if self.configurations.last().is_some_and(|last| Arc::ptr_eq(last, newest)) {
             return;
         }
+
         self.configurations.push(newest.clone());
         if self.configurations.len() > CONFIGURATIONS_KEPT {
             self.configurations.remove(0);

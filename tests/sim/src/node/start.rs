@@ -24,29 +24,55 @@ use crate::table_jobs::TableJobs;
 use crate::writer::SimLogWriter;
 
 impl SimNode {
-    /// Opens the directory as a starting process does.
+    /// Starts a process on the node's disk, at the true time `now`.
+    ///
+    /// # Errors
+    /// When the product refuses to open the directory. The text has the error and all its causes.
     pub fn open(&mut self, now: Duration) -> Result<(), String> {
+        let config = self.draw_config_for_start();
+        self.prepare_tables_for_start();
+
+        let opened = open::open_node_with_sizes(&self.disk, &self.options(config), CLUSTER, &self.sizes);
+        let opened = opened.map_err(|error| error_chain(&error))?;
+
+        self.process_number += 1;
+        self.repaired_by.clear();
+        self.disk_id = Some(opened.wal.disk_id());
+        self.process = Some(self.new_process(opened, now));
+        Ok(())
+    }
+
+    /// Returns the node's configuration, with a lower log bound if the world varies that bound from start to start.
+    fn draw_config_for_start(&mut self) -> NodeConfig {
         let mut config = self.config.clone();
-        if let Some(rng) = &mut self.log_bound_rng {
-            let lower = |bound: u64| (bound >> rng.pick(&[0, 2, 6])).max(MAX_RAFT_STATE_MIN);
-            config.max_raft_state = config.max_raft_state.map(lower);
-        }
-        if let Some(rng) = &mut self.table_rng
-            && (self.process_number == 0 || rng.below(4) == 0)
+        if let Some(rng) = &mut self.log_bound_rng
+            && let Some(bound) = config.max_raft_state
         {
-            self.sizes.tables = crate::tables::draw_table_sizes(rng);
-            self.scrub_period = Some(Duration::from_millis(rng.pick(&[500, 2_000, 8_000])));
+            let halvings: u32 = rng.pick(&[0, 2, 6]);
+            config.max_raft_state = Some((bound >> halvings).max(MAX_RAFT_STATE_MIN));
         }
+        config
+    }
+
+    /// Draws the table size limits for the first start and for one later start in four, and sets up the page cache.
+    fn prepare_tables_for_start(&mut self) {
+        if let Some(rng) = &mut self.table_rng {
+            let draws_sizes = self.process_number == 0 || rng.below(4) == 0;
+            if draws_sizes {
+                self.sizes.tables = crate::tables::draw_table_sizes(rng);
+                self.scrub_period = Some(Duration::from_millis(rng.pick(&[500, 2_000, 8_000])));
+            }
+        }
+
         self.sizes.tables.reads_per_job = if self.has_page_cache { 4 } else { 1 };
         if self.has_page_cache {
             self.disk.enable_page_cache();
         }
-        let opened = open::open_node_with_sizes(&self.disk, &self.options(config), CLUSTER, &self.sizes);
-        let opened = opened.map_err(|error| error_chain(&error))?;
-        self.process_number += 1;
-        self.repaired_by.clear();
-        self.disk_id = Some(opened.wal.disk_id());
-        self.process = Some(SimProcess {
+    }
+
+    /// Builds a process around the replica and the log that the product has opened.
+    fn new_process(&self, opened: OpenedNode<ModelFs>, now: Duration) -> SimProcess {
+        SimProcess {
             started_at: now,
             clock_frozen_since: None,
             clock_frozen_total: Duration::ZERO,
@@ -83,46 +109,65 @@ impl SimNode {
             fencing: FencingState::default(),
             regressions_reported: 0,
             regressions_by_peer: BTreeMap::new(),
-        });
-        Ok(())
+        }
     }
 
-    /// Opens the directory on `disk`, as a starting process does.
+    /// Opens the directory on `disk` with this node's options, as a starting process does. The node itself is
+    /// unchanged.
     pub fn open_on_disk(&self, disk: &ModelFs) -> Result<OpenedNode<ModelFs>, StartError> {
         open::open_node_with_sizes(disk, &self.options(self.config.clone()), CLUSTER, &self.sizes)
     }
 
+    /// Returns the options that the node's command line would give.
     fn options(&self, config: NodeConfig) -> NodeOptions {
-        let is_third = self.max_protocol == 2
-            && self.process_number >= self.protocol_3_from_start
-            && !self.sends_0_2_hello;
-        let is_fourth = self.process_number >= self.protocol_4_from_start && !self.is_release_0_3;
-        let is_fifth = is_fourth && self.process_number >= self.protocol_5_from_start;
-        let options = self
+        let mut options = self
             .with_advertise_flag(NodeOptions::of(config))
             .startup_wait(self.startup_wait)
-            .max_protocol(if is_third {
-                3 + u32::from(is_fourth) + u32::from(is_fifth)
-            } else {
-                self.max_protocol
-            })
+            .max_protocol(self.protocol_for_start())
             .join(self.join.iter().chain(&self.repaired_by).map(|address| (*address).into()));
-        let options = match self.wanted_role {
+
+        options = match self.wanted_role {
             JoinerWantedRole::Copy => options.without_vote(),
             JoinerWantedRole::Vote { replacing: Some(NodeId(id)) } => options.replacing(id),
             JoinerWantedRole::Vote { replacing: None } => options,
         };
-        let options = self.scrub_period.into_iter().fold(options, NodeOptions::scrub_period);
-        let options = if self.no_lead { options.no_lead() } else { options };
-        if self.log_follows_map { options.let_log_follow_map() } else { options }
+        if let Some(period) = self.scrub_period {
+            options = options.scrub_period(period);
+        }
+        if self.no_lead {
+            options = options.no_lead();
+        }
+        if self.log_follows_map {
+            options = options.let_log_follow_map();
+        }
+        options
     }
 
-    /// Adds the node's `--advertise` to `options`.
+    /// Returns the highest protocol that the next process speaks. A node is upgraded by its restarts, and each protocol
+    /// needs the one before.
+    fn protocol_for_start(&self) -> u32 {
+        let starts = self.process_number;
+        if self.max_protocol != 2 || self.sends_0_2_hello || starts < self.protocol_3_from_start {
+            self.max_protocol
+        } else if self.is_release_0_3 || starts < self.protocol_4_from_start {
+            3
+        } else if starts < self.protocol_5_from_start {
+            4
+        } else {
+            5
+        }
+    }
+
+    /// Adds the node's `--advertise`, if it has one, to `options`.
     pub fn with_advertise_flag(&self, options: NodeOptions) -> NodeOptions {
-        self.advertise.into_iter().fold(options, |options, address| options.advertise(address.into()))
+        match self.advertise {
+            Some(address) => options.advertise(address.into()),
+            None => options,
+        }
     }
 }
 
+/// Returns the messages of `error` and of all its causes, separated by colons.
 fn error_chain(error: &dyn std::error::Error) -> String {
     let mut message = error.to_string();
     let mut source = error.source();

@@ -1,19 +1,64 @@
-//! The checks that follow each run of a replica: what it has committed, what it has applied, and whom it has reported
-//! for losing entries.
+//! The checks that follow each run of a replica: how it has used its tables, what it has committed and applied, and whom
+//! it has reported for a *regression*, which is the loss of entries that a follower had acknowledged.
 
 use std::time::Duration;
 
+use raftmap::QuotaSource;
 use raftmap::node::core::replica::automatic_quota;
-use raftmap::raft::FollowerLogRegression;
+use raftmap::raft::{FollowerLogRegression, RoleKind};
+use raftmap::storage::types::Index;
 
-use crate::node::SimProcess;
+use crate::node::{Effect, EffectBuffer};
 use crate::world::World;
 
 /// An approximate upper bound of a message's delay.
 const MESSAGE_DELAY_MAX: Duration = Duration::from_secs(5);
 
 impl World {
+    /// Checks a node that waits for the repair of its damaged tables. `awaited_repair` says whether the node already waited
+    /// before this run, and `buffer` has the run's effects.
+    pub(super) fn check_wait_for_repair(
+        &mut self,
+        node_index: usize,
+        buffer: &EffectBuffer,
+        awaited_repair: bool,
+    ) {
+        let node = &mut self.nodes[node_index];
+        let Some(process) = &node.process else { return };
+        if !process.replica.tables().awaits_repair() {
+            return;
+        }
+
+        assert!(process.lent.is_none(), "a node that awaits repair lends its map");
+        node.last_index_awaiting_repair = process.replica.raft().last_index();
+
+        // The node transfers leadership when it begins to wait, and whenever it is elected.
+        let is_elected = buffer.others.iter().any(
+            |effect| matches!(effect, Effect::SoftStateChanged(state) if state.role == RoleKind::Leader),
+        );
+        if !awaited_repair || is_elected {
+            self.checker.election_budget += 2;
+        }
+    }
+
+    /// Checks that the replica has left all calls on tables to other threads, and notes whether its quota follows the disk.
+    /// `was_alone` says whether the node was the only member before this run.
+    pub(super) fn check_use_of_tables(&mut self, node_index: usize, was_alone: bool) {
+        if self.setup.tables.is_none() {
+            return;
+        }
+        let node = &self.nodes[node_index];
+        let Some(process) = &node.process else { return };
+
+        let is_alone = process.is_alone();
+        self.checker.has_quota_by_disk |=
+            is_alone || matches!(process.replica.quota().set_by, Some(QuotaSource::Disk { .. }));
+        node.check_replica_left_tables_alone(was_alone || is_alone);
+    }
+
+    /// Checks what the replica has committed, reported and applied since the last check.
     pub(super) fn check_replica_progress(&mut self, node_index: usize) {
+        // A world with an operator may have several clusters, and so has checks of its own.
         if self.has_operator() {
             self.check_after_replica_step(node_index);
             return self.check_recorded_addresses(node_index);
@@ -21,80 +66,106 @@ impl World {
         if !self.setup.checks_invariants {
             return;
         }
+
         let committed = self.checker.check_commit_progress(&self.nodes, node_index);
         let committed = self.expect_check(committed);
-        if let Some(model) = &mut self.model {
-            model.apply_committed(self.checker.committed());
-            // An entry must be visible once it is committed, unless a single node has yet to apply it from its tables.
-            let due = match self.nodes[node_index].process.as_ref().filter(|_| self.setup.tables.is_some()) {
-                Some(SimProcess { replica, .. })
-                    if replica.raft().configuration().members_and_leaving_voters().count() == 1 =>
-                {
-                    replica.map().applied_index().0
-                }
-                Some(_) => committed.0,
-                None => model.last_index(),
-            };
-            model.mark_visible_through(self.now, due);
-        }
-        let id = self.nodes[node_index].id();
-        let Some(process) = &mut self.nodes[node_index].process else { return };
+        self.advance_model(node_index, committed);
+
+        let node = &mut self.nodes[node_index];
+        let Some(process) = &mut node.process else { return };
         process.committed = committed;
         process.note_configuration();
-        self.nodes[node_index].configuration = process.configurations.last().cloned();
-        let Some(process) = &mut self.nodes[node_index].process else { return };
-        let (named, latest) = process.replica.follower_regressions();
-        if named > process.regressions_reported {
-            process.regressions_reported = named;
+        node.configuration = process.configurations.last().cloned();
+
+        let (reported, latest) = process.replica.follower_regressions();
+        if reported > process.regressions_reported {
+            process.regressions_reported = reported;
             self.check_reported_regression(node_index, latest);
         }
+
+        self.check_applied_entries(node_index, committed);
+    }
+
+    /// Applies newly committed entries to the reference model of the map, and notes which of them readers must now see.
+    fn advance_model(&mut self, node_index: usize, committed: Index) {
+        let Some(model) = &mut self.model else { return };
+        model.apply_committed(self.checker.committed());
+
+        // An entry must be visible once it is committed, unless a single node has yet to apply it from its tables.
+        let visible_through = match &self.nodes[node_index].process {
+            Some(process) if self.setup.tables.is_some() => {
+                if process.is_alone() {
+                    process.replica.map().applied_index().0
+                } else {
+                    committed.0
+                }
+            }
+            _ => model.last_index(),
+        };
+        model.mark_visible_through(self.now, visible_through);
+    }
+
+    /// Checks that the applied index never falls, that the map keeps to its quota, and that the map equals those of the
+    /// other nodes at the same index.
+    fn check_applied_entries(&mut self, node_index: usize, committed: Index) {
+        let id = self.nodes[node_index].id();
         let Some(process) = &mut self.nodes[node_index].process else { return };
         let applied = process.replica.map().applied_index();
-        if applied < process.applied {
-            panic!("{id} had applied {} and now has applied {applied}", process.applied);
+        assert!(
+            applied >= process.applied,
+            "{id} had applied {} and now has applied {applied}",
+            process.applied
+        );
+        if applied == process.applied {
+            return;
         }
-        if applied > process.applied {
-            process.applied = applied;
-            let is_limited = self.fault_schedule.is_running() && !self.checker.has_quota_by_disk;
-            if let Some(quota) = self.setup.memory.map(automatic_quota).filter(|_| is_limited) {
-                let used = process.replica.map().footprint();
-                assert!(used <= quota + quota / 8, "the map has outgrown its quota: {used} of {quota} bytes");
-            }
-            self.trace.record_event(self.now, node_index, "applied", applied.0, committed.0);
-            // A digest reads the whole map, so larger maps are compared less often. All nodes choose the same indexes.
-            let size = process.replica.map().len() as u64;
-            let seldom =
-                if self.setup.checks_disks_often { 1 } else { (size / 4).max(16).next_power_of_two() };
-            if applied.0.is_multiple_of(seldom) {
-                let map = process.replica.map().clone();
-                let digest = self.nodes[node_index].map_digest(&map);
-                let checked =
-                    digest.map_or(Ok(()), |digest| self.checker.check_map_digest(id, applied, digest));
-                self.expect_check(checked);
-            }
+        process.applied = applied;
+
+        let quota_follows_memory = self.fault_schedule.is_running() && !self.checker.has_quota_by_disk;
+        if quota_follows_memory && let Some(quota) = self.setup.memory.map(automatic_quota) {
+            let used = process.replica.map().footprint();
+            assert!(used <= quota + quota / 8, "the map has outgrown its quota: {used} of {quota} bytes");
+        }
+        self.trace.record_event(self.now, node_index, "applied", applied.0, committed.0);
+
+        // A digest reads the whole map, so larger maps are compared less often. All nodes choose the same indexes.
+        let keys = process.replica.map().len() as u64;
+        let interval = if self.setup.checks_disks_often { 1 } else { (keys / 4).max(16).next_power_of_two() };
+        if !applied.0.is_multiple_of(interval) {
+            return;
+        }
+        let map = process.replica.map().clone();
+        if let Some(digest) = self.nodes[node_index].map_digest(&map) {
+            let checked = self.checker.check_map_digest(id, applied, digest);
+            self.expect_check(checked);
         }
     }
 
     /// Checks that a member that a leader reports for losing acknowledged entries has really lost data.
     fn check_reported_regression(&mut self, node_index: usize, regression: Option<FollowerLogRegression>) {
         let Some(FollowerLogRegression { peer, acknowledged, shown }) = regression else { return };
-        let Some(place) = self.node_reached_as(node_index, peer) else { return };
-        let node = &self.nodes[place];
+        let Some(follower_index) = self.node_reached_as(node_index, peer) else { return };
+        let follower = &self.nodes[follower_index];
+
         // A message from before the member caught up may still be in flight.
-        let behind = node.shadow.durable.last() < acknowledged
-            || node.caught_up_at.is_some_and(|then| self.now < then + MESSAGE_DELAY_MAX);
-        // The leader may have stepped down since, in the same step.
+        let may_seem_behind = follower.shadow.durable.last() < acknowledged
+            || follower.caught_up_at.is_some_and(|then| self.now < then + MESSAGE_DELAY_MAX);
+
+        // Take the term that the leader last led, because it may have stepped down since, in the same run.
         let Some(term) = self.nodes[node_index].process.as_ref().map(|process| process.last_led_term) else {
             return;
         };
-        let losses = node.data_loss_terms.iter().filter(|latest| **latest >= term).count() as u64;
+        let losses = follower.data_loss_terms.iter().filter(|latest| **latest >= term).count() as u64;
+
         let Some(process) = &mut self.nodes[node_index].process else { return };
-        let named = process.regressions_by_peer.entry((term, peer)).or_default();
-        *named += 1;
-        // While the member is behind, an acknowledgement from before its loss may arrive late and be retracted again.
+        let reports = process.regressions_by_peer.entry((term, peer)).or_default();
+        *reports += 1;
+
+        // Each loss justifies one report. But while the member is behind, an acknowledgement from before its loss may
+        // arrive late and be retracted again.
         assert!(
-            losses > 0 && (*named <= losses || behind),
-            "{peer} lost data {losses} times, and is reported at {shown} after {acknowledged}, {named} times"
+            losses > 0 && (*reports <= losses || may_seem_behind),
+            "{peer} lost data {losses} times, and is reported at {shown} after {acknowledged}, {reports} times"
         );
         self.trace.sometimes("a leader reported a member that lost acknowledged entries");
     }

@@ -18,6 +18,7 @@ pub struct Load {
     pub is_open_loop: bool,
     /// The maximum of a client's writes that have a sequence number and no response yet.
     pub window: u64,
+    /// The number of keys that clients overwrite, and also of the keys to which they append at any one time.
     pub keys: u64,
     /// The maximum padding of a put's value, in bytes.
     pub filler_bytes_max: u64,
@@ -27,6 +28,7 @@ pub struct Load {
     pub slow_client_factor: u32,
     /// The longest pause between two calls.
     pub think_time_max: Duration,
+    /// How long a client tries to get the answer to a call.
     pub deadline: Duration,
     /// The share of calls with unknown outcome that are abandoned instead of retried, in thousandths.
     pub abandon_per_mille: u64,
@@ -58,21 +60,28 @@ impl Load {
 pub struct EnabledFaults {
     /// The longest time between two scheduled faults; `None`: no faults.
     pub interval_max: Option<Duration>,
+    /// Processes are killed. What they have written stays with the operating system.
     pub kill: bool,
+    /// Machines lose power, and with it writes that were not synced.
     pub power_cut: bool,
+    /// A power cut may also tear the sectors that were being written.
     pub torn_writes: bool,
     /// The share of recoveries that a crash interrupts, in thousandths.
     pub recovery_crash_per_mille: u64,
+    /// Processes stand still for a while.
     pub pause: bool,
     pub partition: bool,
     pub slow_disk: bool,
+    /// Single calls to a disk return errors.
     pub failing_disk_calls: bool,
     pub full_disk: bool,
+    /// One direction of one link becomes slow, and may lose or duplicate messages.
     pub bad_link: bool,
+    /// A node crashes several times in a row, each time soon after its start.
     pub crash_loop: bool,
     /// Clocks jump forward or freeze.
     pub clock_jump: bool,
-    /// Disks flip bits, skip syncs and misdirect writes, as far as the fault atlas permits.
+    /// Disks flip bits, skip syncs and misdirect writes, as far as the cluster can survive it (see `atlas`).
     pub disk_damage: bool,
     /// Data directories are rolled back, wiped or copied.
     pub directory_swap: bool,
@@ -88,15 +97,18 @@ pub struct EnabledFaults {
     pub membership_changes: bool,
     /// Some new members are learners, and some were removed before and are allowed back.
     pub learners_and_rejoins: bool,
+    /// An operator loses, clones and mixes up disks, and edits command lines (see `operator`).
     pub operator_mistakes: bool,
 }
 
 impl EnabledFaults {
     pub(super) fn draw(rng: &mut SimRng) -> Self {
-        let often = rng.pick(&[300, 500, 1_000, 2_000]);
+        let interval_ms = rng.pick(&[300, 500, 1_000, 2_000]);
+
+        // The kinds that are `false` here depend on other parameters, and are decided by the caller.
         let mut coin = || rng.below(2) == 0;
         Self {
-            interval_max: Some(millis(often)),
+            interval_max: Some(millis(interval_ms)),
             kill: coin(),
             power_cut: coin(),
             torn_writes: coin(),
@@ -121,6 +133,7 @@ impl EnabledFaults {
         }
     }
 
+    /// Returns the faults of a world in which nothing fails.
     pub fn none() -> Self {
         Self {
             interval_max: None,
@@ -152,6 +165,7 @@ impl EnabledFaults {
 /// The behaviour of links that are not partitioned.
 #[derive(Clone, Debug)]
 pub struct NetworkConditions {
+    /// The base delay of a message, in one direction.
     pub delay: Duration,
     /// The maximum random delay on top of `delay`. Jitter reorders messages.
     pub jitter: Duration,
@@ -168,7 +182,7 @@ pub struct NetworkConditions {
 }
 
 impl NetworkConditions {
-    /// Links that lose nothing.
+    /// Returns the conditions of links that lose nothing.
     pub fn reliable(delay: Duration) -> Self {
         Self { delay, jitter: delay, loss: 0, duplicated: 0, late: 0, broken: 0, uneven: false }
     }

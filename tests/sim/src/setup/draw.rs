@@ -31,6 +31,7 @@ impl Setup {
         }
     }
 
+    /// Draws a world with an operator who makes mistakes.
     fn draw_operator_world(seed: u64, features: Features) -> Self {
         let setup = if features.has(Feature::Restores) {
             Self::with_restores(seed)
@@ -49,46 +50,25 @@ impl Setup {
         }
     }
 
-    /// A world with random faults and no mistakes, in which every invariant is checked.
+    /// Draws a world with random faults and no operator, in which every invariant is checked.
     fn draw_ordinary_world(seed: u64, features: Features) -> Self {
         let mut setup = Self::draw_with_static_members(seed).with_drawn_files();
-        setup.protocols = Protocols::draw(&mut SimRng::new(seed, "protocols"), setup.nodes);
-        if features.has(Feature::Tables) {
-            setup.protocols = Protocols::AllV2;
-        }
-        (setup.protocol_3_from_start, setup.protocol_4_from_start) =
-            (Self::draw_protocol_3_start(seed), Self::draw_protocol_4_start(seed));
+        setup.draw_releases(features);
+
         let mut rng = SimRng::new(seed, "manners");
-        (setup.log_follows_map, setup.coalesces_ticks) = (rng.below(3) == 0, rng.below(4) > 0);
+        setup.log_follows_map = rng.below(3) == 0;
+        setup.coalesces_ticks = rng.below(4) > 0;
         setup.load.refreshes_members = true;
-        let mut hellos = SimRng::new(seed, "hellos");
-        setup.short_hello_bits = if hellos.below(4) == 0 { hellos.draw() } else { 0 };
-        if setup.protocols.needs_handshake() {
-            // At the end all nodes are upgraded, so none may stay broken.
-            (setup.faults.broken_minority, setup.faults.total_damage) = (false, false);
-        }
         if setup.protocols.allows_membership_changes() {
-            let faults = &mut setup.faults;
-            // The fault atlas assumes a fixed number of nodes, so here `directory_faults` damages disks instead.
-            (faults.disk_damage, faults.directory_swap, faults.membership_changes) = (false, false, true);
-            (setup.runs_recipes, setup.ends_with_restore) = (rng.below(2) == 0, rng.below(4) == 0);
-            setup.runs_recipes |= features.has(Feature::Tables) && features.has(Feature::Version5);
-            setup.sizes.history_bytes = rng.pick(&[1_000, 20_000, 1 << 20]);
-            let (limits, mut limits_dice) =
-                (&mut setup.sizes.read_snapshots, SimRng::new(seed, "read snapshots"));
-            limits.count = limits_dice.pick(&[2, 4_096]);
-            limits.lifetime = millis(limits_dice.pick(&[2_000, 300_000]));
-            limits.bytes = limits_dice.pick(&[4_000, 1 << 20]);
-            faults.learners_and_rejoins = rng.below(2) == 0;
-            // The leader waits ten seconds for a lost disk to come back.
-            setup.fault_duration =
-                setup.fault_duration.max(millis(SimRng::new(seed, "members").between(6_000, 16_000)));
+            setup.draw_changing_members(&mut rng, features);
         }
-        let mut quota = SimRng::new(seed, "quota");
+
         // Recipes need their writes to succeed, so their worlds have no quota.
-        if quota.below(4) == 0 && !setup.runs_recipes {
-            setup.memory = Some(6 * quota.pick(&[300, 1_000, 10_000]));
+        let mut quota_rng = SimRng::new(seed, "quota");
+        if quota_rng.below(4) == 0 && !setup.runs_recipes {
+            setup.memory = Some(6 * quota_rng.pick(&[300, 1_000, 10_000]));
         }
+
         if features.has(Feature::NoLead) {
             setup = setup.with_no_lead_members();
         }
@@ -96,6 +76,50 @@ impl Setup {
             return setup.with_tables();
         }
         if features.has(Feature::Packs) { setup.with_packs() } else { setup }
+    }
+
+    /// Draws which protocols the nodes speak, and when they are upgraded.
+    fn draw_releases(&mut self, features: Features) {
+        let seed = self.seed;
+        self.protocols = Protocols::draw(&mut SimRng::new(seed, "protocols"), self.nodes);
+        if features.has(Feature::Tables) {
+            self.protocols = Protocols::AllV2;
+        }
+        self.protocol_3_from_start = Self::draw_protocol_3_start(seed);
+        self.protocol_4_from_start = Self::draw_protocol_4_start(seed);
+
+        let mut hello_rng = SimRng::new(seed, "hellos");
+        self.short_hello_bits = if hello_rng.below(4) == 0 { hello_rng.draw() } else { 0 };
+
+        // At the end all nodes are upgraded, so none may stay broken.
+        if self.protocols.needs_handshake() {
+            self.faults.broken_minority = false;
+            self.faults.total_damage = false;
+        }
+    }
+
+    /// Enables membership changes, and draws what else only clusters of protocol 2 or later do.
+    fn draw_changing_members(&mut self, rng: &mut SimRng, features: Features) {
+        // The fault atlas assumes a fixed number of nodes, so here `directory_faults` damages disks instead.
+        self.faults.membership_changes = true;
+        self.faults.disk_damage = false;
+        self.faults.directory_swap = false;
+
+        self.runs_recipes = rng.below(2) == 0;
+        self.runs_recipes |= features.has(Feature::Tables) && features.has(Feature::Version5);
+        self.ends_with_restore = rng.below(4) == 0;
+        self.sizes.history_bytes = rng.pick(&[1_000, 20_000, 1 << 20]);
+        self.faults.learners_and_rejoins = rng.below(2) == 0;
+
+        let mut snapshot_rng = SimRng::new(self.seed, "read snapshots");
+        let limits = &mut self.sizes.read_snapshots;
+        limits.count = snapshot_rng.pick(&[2, 4_096]);
+        limits.lifetime = millis(snapshot_rng.pick(&[2_000, 300_000]));
+        limits.bytes = snapshot_rng.pick(&[4_000, 1 << 20]);
+
+        // Replacing a member takes long, because the leader first waits for the lost disk to come back.
+        let duration = millis(SimRng::new(self.seed, "members").between(6_000, 16_000));
+        self.fault_duration = self.fault_duration.max(duration);
     }
 
     /// Starts some members with `--no-lead`, unless the world has a single node or clocks that jump.
@@ -119,45 +143,35 @@ impl Setup {
         self
     }
 
-    /// A world on protocol 1, whose members never change.
+    /// Draws a world on protocol 1, whose members never change. Every other kind of world begins as such a world.
     pub fn draw_with_static_members(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, "setup");
         let nodes = rng.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 4, 5, 5, 6, 7]);
-        let heartbeat = rng.pick(&[10, 20, 50, 50, 100]);
-        let election_min = heartbeat * rng.between(4, 8);
-        let election_max = election_min + rng.between(10, 2 * election_min);
-        let timing = Timing {
-            heartbeat: millis(heartbeat),
-            election_min: millis(election_min),
-            election_max: millis(election_max),
-        };
+        let timing = draw_timing(&mut rng);
+
         // Total damage needs a record that every log has, with later records. That is rare if snapshots are frequent.
-        let total = SimRng::new(seed, "total damage").below(32) == 0;
+        let has_total_damage = SimRng::new(seed, "total damage").below(32) == 0;
         let max_raft_state = match rng.below(8) {
-            _ if total => None,
+            _ if has_total_damage => None,
             0 => None,
             1 | 2 => Some(rng.between(1_000, 4_000)),
             _ => Some((1_000 << rng.below(12)).min(1 << 20)),
         };
-        let segment_bytes = 16_384 << rng.below(7);
-        let mut limits = Limits {
-            key_bytes: 64,
-            // The largest entry must fit a segment.
-            value_bytes: if segment_bytes < 32_768 { 8_192 } else { 16_384 },
-            sessions: rng.pick(&[16, 64, 1_024]),
-            session_ttl_ms: rng.pick(&[3_000, 10_000, 3_600_000, 3_600_000]),
-            window: 1_024,
-        };
+        let segment_bytes: u64 = 16_384 << rng.below(7);
+        let mut limits = draw_limits(&mut rng, segment_bytes);
+
+        // The machines.
         let drift = rng.pick(&[0, 10, 200, 300]);
-        let clocks = (0..nodes).map(|_| rng.between(1_000 - drift, 1_000 + drift)).collect();
-        let syncs = (0..nodes).map(|_| rng.duration_between(millis(1) / 10, millis(10))).collect();
+        let clock_rates = (0..nodes).map(|_| rng.between(1_000 - drift, 1_000 + drift)).collect();
+        let sync_durations = (0..nodes).map(|_| rng.duration_between(millis(1) / 10, millis(10))).collect();
+        let wake_delay_max =
+            SimRng::new(seed, "threads").pick(&[WAKE_DELAY_MAX, WAKE_DELAY_MAX, WAKE_DELAY_MAX, millis(5)]);
+
         let mut sizes = draw_sizes(&mut rng, max_raft_state, &limits, segment_bytes);
-        sizes.writes_before_batching = SimRng::new(seed, "rounds").pick(&[
-            1,
-            3,
-            sizes.writes_before_batching,
-            sizes.writes_before_batching,
-        ]);
+        let usual_writes = sizes.writes_before_batching;
+        sizes.writes_before_batching = SimRng::new(seed, "rounds").pick(&[1, 3, usual_writes, usual_writes]);
+
+        // The clients.
         let mut load = Load::draw(&mut rng);
         load.is_open_loop = SimRng::new(seed, "open loop").below(8) == 0;
         if load.is_open_loop {
@@ -167,36 +181,29 @@ impl Setup {
             // A wiped disk must catch up within the recovery timeout.
             sizes.log.batch_bytes = sizes.log.batch_bytes.max(65_536);
         }
-        let (mut faults, mut net) = (EnabledFaults::draw(&mut rng), NetworkConditions::draw(&mut rng));
-        let mut deaths = SimRng::new(seed, "clients die");
-        faults.client_crash = deaths.below(4) == 0;
-        if faults.client_crash {
-            // Barely enough sessions, so that a restarted client waits until its old session expires.
-            limits.sessions = load.clients as u32 + deaths.below(3) as u32;
-            limits.session_ttl_ms = limits.session_ttl_ms.min(10_000);
-        }
-        if limits.sessions <= 16 {
-            // Late responses leave abandoned sessions, and a full session table must have room again within the recovery
-            // timeout.
-            limits.session_ttl_ms = limits.session_ttl_ms.min(10_000);
-        }
+
+        let mut faults = EnabledFaults::draw(&mut rng);
+        draw_client_crashes(seed, load.clients, &mut faults, &mut limits);
+
         // A log that is seldom compacted rarely needs new disk space.
         faults.full_disk &= max_raft_state.is_some_and(|bound| bound <= 16_000);
+
         // No disk may have lost the record before total damage removes it from all.
-        (faults.total_damage, faults.disk_damage, faults.directory_swap) =
-            (total, faults.disk_damage && !total, faults.directory_swap && !total);
-        net.duplicated = if nodes == 1 { 0 } else { net.duplicated };
-        let mut links = SimRng::new(seed, "links");
-        (net.uneven, net.broken) = (links.below(4) == 0, links.pick(&[0, 0, 0, 0, 0, 0, 5, 50]));
-        let wakeup =
-            SimRng::new(seed, "threads").pick(&[WAKE_DELAY_MAX, WAKE_DELAY_MAX, WAKE_DELAY_MAX, millis(5)]);
-        let offsets = (0..nodes).map(|_| rng.duration_between(millis(1), millis(86_400_000))).collect();
+        faults.total_damage = has_total_damage;
+        faults.disk_damage &= !has_total_damage;
+        faults.directory_swap &= !has_total_damage;
+
         // A clock jump allows one campaign, and a leadership transfer would add another.
         faults.graceful_stop = nodes > 1 && !faults.clock_jump && SimRng::new(seed, "leaving").below(4) == 0;
+
+        let net = draw_network(&mut rng, seed, nodes);
+        let clock_offsets = (0..nodes).map(|_| rng.duration_between(millis(1), millis(86_400_000))).collect();
+
         // The fault phase is long enough for each kind of fault to come up.
         let kinds = enabled_fault_names(&faults, nodes).len() as u32;
-        let safety =
-            millis(rng.between(2_500, 7_000)).max(faults.interval_max.unwrap_or_default() * kinds * 3 / 4);
+        let time_for_all_kinds = faults.interval_max.unwrap_or_default() * kinds * 3 / 4;
+        let fault_duration = millis(rng.between(2_500, 7_000)).max(time_for_all_kinds);
+
         Self {
             seed,
             nodes,
@@ -224,13 +231,13 @@ impl Setup {
             load,
             faults,
             net,
-            clock_rates: clocks,
-            clock_offsets: offsets,
-            sync_durations: syncs,
+            clock_rates,
+            clock_offsets,
+            sync_durations,
             read_slowdown: SimRng::new(seed, "slow reads").pick(&[1, 1, 10]),
             maintenance_slowdown: 1,
-            wake_delay_max: wakeup,
-            fault_duration: safety,
+            wake_delay_max,
+            fault_duration,
             planted_bug: None,
             hot_key: None,
             checks_invariants: true,
@@ -246,6 +253,7 @@ impl Setup {
         let most = (self.timing.election_min / 2).clamp(millis(16), millis(400));
         self.sync_durations.fill_with(|| rng.duration_between(millis(15), most));
         (self.read_slowdown, self.maintenance_slowdown) = (10, 10);
+
         // One read of the log fills one append, which here, as in production, is a good part of the uncommitted limit.
         self.sizes.append_bytes = self.sizes.append_bytes.max(self.sizes.uncommitted_bytes as usize / 4);
         self
@@ -289,8 +297,64 @@ impl Protocols {
     }
 }
 
-/// Half of the worlds have production's size limits, except for smaller segments. The others have limits small enough to be
-/// reached.
+/// Draws the heartbeat interval, and election timeouts that begin at four to eight heartbeats.
+fn draw_timing(rng: &mut SimRng) -> Timing {
+    let heartbeat = rng.pick(&[10, 20, 50, 50, 100]);
+    let election_min = heartbeat * rng.between(4, 8);
+    let election_max = election_min + rng.between(10, 2 * election_min);
+    Timing {
+        heartbeat: millis(heartbeat),
+        election_min: millis(election_min),
+        election_max: millis(election_max),
+    }
+}
+
+/// Draws the limits that clients see.
+fn draw_limits(rng: &mut SimRng, segment_bytes: u64) -> Limits {
+    Limits {
+        key_bytes: 64,
+        // The largest entry must fit a segment.
+        value_bytes: if segment_bytes < 32_768 { 8_192 } else { 16_384 },
+        sessions: rng.pick(&[16, 64, 1_024]),
+        session_ttl_ms: rng.pick(&[3_000, 10_000, 3_600_000, 3_600_000]),
+        window: 1_024,
+    }
+}
+
+/// Draws whether clients crash, and fits the limits of sessions to the sessions that clients abandon.
+fn draw_client_crashes(seed: u64, clients: usize, faults: &mut EnabledFaults, limits: &mut Limits) {
+    let mut rng = SimRng::new(seed, "clients die");
+    faults.client_crash = rng.below(4) == 0;
+    if faults.client_crash {
+        // Barely enough sessions, so that a restarted client waits until its old session expires.
+        limits.sessions = clients as u32 + rng.below(3) as u32;
+        limits.session_ttl_ms = limits.session_ttl_ms.min(10_000);
+    }
+
+    // Late responses leave abandoned sessions too. A full session table must have a free place again within the
+    // recovery timeout.
+    if limits.sessions <= 16 {
+        limits.session_ttl_ms = limits.session_ttl_ms.min(10_000);
+    }
+}
+
+/// Draws the conditions of the network.
+fn draw_network(rng: &mut SimRng, seed: u64, nodes: usize) -> NetworkConditions {
+    let mut net = NetworkConditions::draw(rng);
+
+    // Only messages between nodes are duplicated, so with a single node this fault could never take effect.
+    if nodes == 1 {
+        net.duplicated = 0;
+    }
+
+    let mut link_rng = SimRng::new(seed, "links");
+    net.uneven = link_rng.below(4) == 0;
+    net.broken = link_rng.pick(&[0, 0, 0, 0, 0, 0, 5, 50]);
+    net
+}
+
+/// Draws a node's internal limits. Half of the worlds have production's limits, except for those of the log's files.
+/// The others have limits small enough to be reached.
 fn draw_sizes(
     rng: &mut SimRng,
     max_raft_state: Option<u64>,
@@ -305,6 +369,7 @@ fn draw_sizes(
         spares: rng.between(1, 3) as usize,
         batch_bytes: rng.pick(&[4_096, 65_536, 4 << 20]),
     };
+
     if rng.below(2) == 0 {
         return NodeSizeLimits { log, ..usual };
     }
@@ -321,7 +386,8 @@ fn draw_sizes(
     }
 }
 
-/// One world in six has inboxes that are sometimes full. The largest input still fits an empty inbox.
+/// Draws the limits of a replica's inbox. One world in six has inboxes that are sometimes full. The largest input still
+/// fits an empty inbox.
 fn draw_inbox_bounds(rng: &mut SimRng, limits: &Limits) -> InboxLimits {
     if rng.below(6) > 0 {
         return InboxLimits::default();

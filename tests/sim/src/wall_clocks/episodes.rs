@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{ClockError, DAY, HOUR, MINUTE, SECOND, WallClockWorld};
 
 impl WallClockWorld {
-    /// The map is created under any clock. Only if that shows 1970 may the machine restart before the correction.
+    /// Creates the map under any clock. Only if that clock shows 1970 may the machine restart before the correction.
     pub(super) fn create_map(&mut self) {
         let error = ClockError::draw(&mut self.rng);
         self.note("the map was created under a wrong clock");
@@ -20,18 +20,19 @@ impl WallClockWorld {
         self.outlast(error);
     }
 
-    /// The clock jumps a few times, and is corrected within the boot or while the machine is off.
+    /// Lets the clock jump a few times, and corrects it within the boot or while the machine is off.
     pub(super) fn jump_within_boot(&mut self) {
         let mut errors = Vec::new();
         for _ in 0..self.rng.between(1, 5) {
-            errors.push(ClockError::draw(&mut self.rng));
-            self.note(match (errors[errors.len() - 1].0 > 0, self.run.is_some()) {
+            let error = ClockError::draw(&mut self.rng);
+            errors.push(error);
+            self.note(match (error.is_ahead(), self.run.is_some()) {
                 (true, true) => "the clock jumped ahead while the map was open",
                 (true, false) => "the clock jumped ahead while the map was closed",
                 (false, true) => "the clock jumped back while the map was open",
                 (false, false) => "the clock jumped back while the map was closed",
             });
-            self.set_clock(errors[errors.len() - 1]);
+            self.set_clock(error);
             self.take_steps();
         }
 
@@ -46,15 +47,17 @@ impl WallClockWorld {
         }
     }
 
-    /// The machine boots with a clock that the map cannot tell from a right one, and that is corrected within the boot.
+    /// Boots with a clock that the map may be unable to tell from a right one, and corrects the clock within the boot.
     pub(super) fn boot_with_any_clock(&mut self) {
         let error = ClockError::draw(&mut self.rng);
-        self.note(if error.0 > 0 {
+        self.note(if error.is_ahead() {
             "the clock was ahead at a boot"
         } else {
             "the clock was behind at a boot"
         });
         self.reboot(error);
+
+        // A clock that is ahead at a boot looks like a long time without power, and may end TTLs early.
         self.keys.values_mut().for_each(|key| key.early += error.ahead());
         self.take_steps();
 
@@ -62,7 +65,7 @@ impl WallClockWorld {
         self.outlast(error);
     }
 
-    /// The machine boots a few times with a clock that is far behind, and that may be corrected in steps.
+    /// Boots a few times with a clock that is far behind, and corrects the clock, perhaps in steps.
     pub(super) fn boot_far_behind(&mut self) {
         self.writes_ttls = self.rng.chance_per_mille(400);
         let keys_written = self.keys_written;
@@ -83,17 +86,22 @@ impl WallClockWorld {
             }
         }
 
-        match self.rng.chance_per_mille(300) {
-            true => self.reboot(ClockError::NONE),
-            false => self.set_clock(ClockError::NONE),
+        if self.rng.chance_per_mille(300) {
+            self.reboot(ClockError::NONE);
+        } else {
+            self.set_clock(ClockError::NONE);
         }
-        match self.keys_written == keys_written {
-            true => self.count_uncounted_time(),
-            false => self.note("a TTL was set under a late clock"),
+
+        // The map must now count the time between boots, unless that would end a TTL early that was set meanwhile.
+        if self.keys_written == keys_written {
+            self.count_uncounted_time();
+        } else {
+            self.note("a TTL was set under a late clock");
         }
     }
 
-    /// A clock that was a little ahead costs the time between boots once, up to its error. Spend that now.
+    /// Ends the after-effect of a clock that was slightly ahead. Such a clock makes the map count one time between
+    /// boots short, by up to the error. So this reboots once, and the next episode can be checked strictly.
     fn outlast(&mut self, error: ClockError) {
         if error.is_slightly_ahead() {
             self.settle();
@@ -101,10 +109,12 @@ impl WallClockWorld {
         }
     }
 
-    /// The map sees the right clock for more than a day, and gets keys whose TTLs the next episode can get wrong.
+    /// Shows the map the right clock for more than a day, and writes keys whose TTLs the next episode can get wrong.
     pub(super) fn settle(&mut self) {
         self.end_run();
         self.open_and_serve();
+
+        // Time that the map has not counted by now is lost for good.
         for key in self.keys.values_mut() {
             key.late += std::mem::take(&mut key.uncounted);
         }
@@ -117,12 +127,15 @@ impl WallClockWorld {
         self.check_keys();
     }
 
-    /// The clock is right, and nothing keeps the map from counting the time between boots.
+    /// Checks that the map has caught up on the time between boots. The clock must be right, with no exception in
+    /// force.
     pub(super) fn count_uncounted_time(&mut self) {
+        // The map has a minute to notice the corrected clock.
         match &mut self.run {
             Some(_) => self.run_for(MINUTE + SECOND),
             None => self.open_and_serve(),
         }
+
         if self.keys.values().any(|key| !key.uncounted.is_zero()) {
             self.note("the time between boots had to count");
         }

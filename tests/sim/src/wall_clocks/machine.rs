@@ -9,6 +9,7 @@ use raftmap::storage::model::PowerCutEffect;
 use super::{ClockError, DAY, MINUTE, SECOND, WallClockWorld};
 
 impl WallClockWorld {
+    /// Counts a mark, and adds it to the story that a failure prints.
     pub(super) fn note(&mut self, what: &'static str) {
         *self.counts.entry(what).or_default() += 1;
         self.story.push(format!("{:?}: {what}", self.now));
@@ -24,12 +25,13 @@ impl WallClockWorld {
         self.error = error;
     }
 
+    /// Reboots after a random time without power, with a clock that is wrong by `error`.
     pub(super) fn reboot(&mut self, error: ClockError) {
         let off = self.rng.duration_between(5 * SECOND, 5 * DAY);
         self.reboot_after(off, error);
     }
 
-    /// Cuts the power, perhaps under the running map, and boots after `off`.
+    /// Ends the map's run, cuts the power, and boots after `off` with a clock that is wrong by `error`.
     pub(super) fn reboot_after(&mut self, off: Duration, error: ClockError) {
         if self.run.is_some() {
             self.end_run();
@@ -48,11 +50,12 @@ impl WallClockWorld {
         self.set_clock(error);
     }
 
+    /// Allows every key to end later by `time`, until the map must have counted the time between boots.
     fn add_uncounted(&mut self, time: Duration) {
         self.keys.values_mut().for_each(|key| key.uncounted += time);
     }
 
-    /// Advances true time. Until the first open of a boot, that belongs to the time between boots.
+    /// Advances true time. Until the map has recorded this boot, the time counts as time between boots.
     fn pass_time(&mut self, time: Duration) {
         self.now += time;
         if self.recorded_at.is_none() {
@@ -60,7 +63,8 @@ impl WallClockWorld {
         }
     }
 
-    /// A few things that happen to the map. They take less than an hour each, so that no wrong clock lasts for a day.
+    /// Takes a few random steps, and checks the keys after each. A step takes less than an hour, so that no wrong clock
+    /// lasts for a day.
     pub(super) fn take_steps(&mut self) {
         for _ in 0..self.rng.between(1, 4) {
             let time = self.rng.duration_between(SECOND, 50 * MINUTE);
@@ -89,12 +93,14 @@ impl WallClockWorld {
         }
     }
 
+    /// Stops the process for `time`. The replica's own clock goes on.
     fn pause(&mut self, time: Duration) {
         self.note("the process was paused");
         self.pass_time(time);
         self.run.as_mut().unwrap().awake += time;
     }
 
+    /// Suspends the machine for `time`. The replica's own clock stands still, and the uptime goes on.
     pub(super) fn suspend(&mut self, time: Duration) {
         self.note("the machine was suspended");
         self.pass_time(time);

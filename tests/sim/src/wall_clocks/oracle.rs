@@ -7,11 +7,12 @@ use raftmap::wire::client::{Query, RequestBody, ResponseBody};
 
 use super::WallClockWorld;
 
-/// How far a TTL may be off without an allowance: the map takes two clocks that differ by a second for the same.
+/// How far a TTL may be off without an allowance. The map treats two clocks that differ by a second as equal.
 const PRECISION: Duration = Duration::from_millis(1_500);
 
 impl WallClockWorld {
-    /// Reads the TTLs of all keys as the map's own process does: from the lent map, if that may be read.
+    /// Reads the TTLs of all keys as the map's own process does: from the map that the replica has lent, if that may be
+    /// read, and otherwise by a request. A key that is gone gives `None`.
     fn read_ttls(&mut self) -> Vec<Option<WithTtl>> {
         let keys = self.keys.keys().map(|key| SelectedKey(key.clone().into())).collect();
         let select = ConditionalSelect { conditions: Vec::new(), wanted: SelectTarget::Ttls(keys) };
@@ -38,7 +39,7 @@ impl WallClockWorld {
         ttls
     }
 
-    /// Compares each key with true time, and returns those that are gone.
+    /// Compares each key with true time, and returns the names of the keys that are gone.
     pub(super) fn compare_keys(&mut self) -> Vec<String> {
         let (ttls, now) = (self.read_ttls(), self.now);
         let mut gone = Vec::new();
@@ -52,11 +53,15 @@ impl WallClockWorld {
                 self.story.join("\n"),
                 if is_early { "early" } else { "late" },
             );
-            gone.extend(end.is_none().then(|| name.clone()));
+
+            if end.is_none() {
+                gone.push(name.clone());
+            }
         }
         gone
     }
 
+    /// Compares each key with true time, and forgets the keys that have expired.
     pub(super) fn check_keys(&mut self) {
         for name in self.compare_keys() {
             self.keys.remove(&name);

@@ -24,7 +24,7 @@ impl WallClockWorld {
         &mut self.run.as_mut().unwrap().effects
     }
 
-    /// Opens the map as its program, as a guest that takes over, or as the command.
+    /// Opens the map as its own program does, as a guest of a shared map does that takes over, or as the command does.
     pub(super) fn open(&mut self) {
         let options = OpenOptions::new();
         // The command follows the wall clock only after a run that has stored an anchor.
@@ -42,10 +42,13 @@ impl WallClockWorld {
         }
     }
 
+    /// Begins a run, whose replica has not run yet. `is_alone` says that no other process was using the map, so that
+    /// the open cleans up after the last run.
     fn open_with(&mut self, options: OpenOptions, is_alone: bool) {
         self.story.push(format!("{:?}: an open", self.now));
         let options =
             options.memory(1 << 30).with_clocks_at_open(Some(BootId([self.boot; 16])), self.read_clocks());
+
         let opening = Opening { creates: true, cleans_up: is_alone };
         let opened =
             open_node(&self.disk, &host_options(Path::new("/map"), options, opening), CLUSTER).unwrap();
@@ -64,22 +67,22 @@ impl WallClockWorld {
         self.serve_until_ready();
     }
 
-    /// Runs the replica until an open would return.
+    /// Runs the replica until an open would return, and notes whether the anchor was stored.
     pub(super) fn serve_until_ready(&mut self) {
         // Nothing is known of the time before a map's first anchor, so the first run must have room for it.
         let has_anchor = self.counts.contains_key("the map stored its anchor");
         self.effects().lacks_room_for_anchor &= has_anchor;
 
         self.finish_cleanup();
-        match self.effects().lacks_room_for_anchor {
-            true => self.note("the disk had no room for the anchor"),
-            false => {
-                self.note("the map stored its anchor");
-                self.recorded_at = Some(self.now);
-            }
+        if self.effects().lacks_room_for_anchor {
+            self.note("the disk had no room for the anchor");
+        } else {
+            self.note("the map stored its anchor");
+            self.recorded_at = Some(self.now);
         }
     }
 
+    /// Runs the replica until it has finished the cleanup for which an open waits.
     fn finish_cleanup(&mut self) {
         self.serve(vec![ReplicaInput::Tick]);
         while self.run.as_ref().unwrap().replica.awaits_cleanup() {
@@ -94,7 +97,8 @@ impl WallClockWorld {
         self.kill();
     }
 
-    /// A read-only open, whose writes stay in memory: here on a copy of the disk.
+    /// Opens the map read-only, and checks its keys. The writes of such an open stay in memory, which is simulated by
+    /// putting the earlier disk back.
     pub(super) fn read_without_writing(&mut self) {
         if self.keys.is_empty() {
             return;
@@ -137,6 +141,7 @@ impl WallClockWorld {
         let clocks = self.read_clocks();
         let Run { replica, ticker, effects, awake, served_at, .. } = self.run.as_mut().unwrap();
         (effects.clocks, *served_at) = (clocks, self.now);
+
         loop {
             ticker.deliver_inputs_and_ticks(*awake, inputs.drain(..), replica, effects);
             while replica.advance(*awake, effects).unwrap() == ReplicaAdvanceOutcome::MoreWork {}
@@ -152,7 +157,7 @@ impl WallClockWorld {
         }
     }
 
-    /// Sends a request, and again as a client would if the replica is busy.
+    /// Sends a request and returns its answer. A refused request is sent again, as a client would send it.
     pub(super) fn call(&mut self, body: RequestBody) -> ResponseBody {
         for _ in 0..100 {
             let request = Request { id: 1, body: body.clone() };
@@ -165,6 +170,7 @@ impl WallClockWorld {
         panic!("{body:?} is refused for ever")
     }
 
+    /// Commits a transaction in a session of its own.
     pub(super) fn commit(&mut self, transaction: Transaction) {
         let ResponseBody::Opened { session } = self.call(RequestBody::Open) else { panic!("no session") };
         let id = RequestId { session, sequence: 1, acked_below: 1 };
@@ -172,6 +178,7 @@ impl WallClockWorld {
         self.call(RequestBody::Close { session });
     }
 
+    /// Writes a new key with this TTL, and expects the key to end on time.
     pub(super) fn write_key(&mut self, ttl: Duration) {
         self.keys_written += 1;
         let key = format!("key/{}", self.keys_written);

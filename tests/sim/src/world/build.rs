@@ -29,46 +29,9 @@ use crate::trace::Trace;
 use crate::transfer::SnapshotTransfers;
 
 impl World {
+    /// Builds the world of `setup` at time zero. No event has been handled yet, so no node runs.
     pub fn new(setup: Setup) -> Self {
         let seed = setup.seed;
-        let nodes = (0..setup.nodes).map(|at| {
-            let disk = ModelFs::new(SimRng::new(seed, &format!("disk {at}")).draw());
-            let mut node = SimNode::new(
-                setup.node_config(at),
-                setup.sizes,
-                disk,
-                setup.clock_rates[at],
-                setup.sync_durations[at],
-            );
-            node.inbox_bounds = setup.inbox;
-            node.log_follows_map = setup.log_follows_map;
-            node.no_lead = setup.no_lead_bits >> at & 1 == 1;
-            (node.max_protocol, node.protocol_3_from_start) =
-                (setup.protocols.max_protocol_of(at), setup.protocol_3_from_start);
-            node.is_release_0_3 = setup.protocol_4_from_start == u64::MAX && at == 0;
-            node.protocol_4_from_start =
-                if setup.protocol_4_from_start == u64::MAX { 0 } else { setup.protocol_4_from_start };
-            node.protocol_5_from_start = setup.protocol_5_from_start;
-            node.sends_0_2_hello = setup.short_hello_bits >> at & 1 == 1;
-            node.log_bound_rng = setup.varies_log_bound.then(|| SimRng::new(seed, &format!("bounds {at}")));
-            node.has_page_cache = setup.has_page_cache();
-            (node.table_rng, node.may_have_damaged_tables) = (setup.table_rng(at), setup.damages_tables());
-            if let Some(plan) = &setup.tight_disks {
-                plan.equip(&mut node);
-            }
-            node.clock_offset = setup.clock_offsets.get(at).copied().unwrap_or_default();
-            if setup.planted_bug == Some(PlantedBug::LyingDisks) {
-                let effect = FaultEffect::SyncLied(seed);
-                node.disk.schedule_fault(ScheduledFsFault {
-                    on: Some(FsOperation::SyncData),
-                    after: 40,
-                    effect,
-                    lasting: true,
-                });
-            }
-            node
-        });
-        let client = |at| Client::new(&setup, SimRng::new(seed, &format!("client {at}")));
         let mut world = Self {
             now: Duration::ZERO,
             queue: EventQueue::new(),
@@ -76,13 +39,13 @@ impl World {
             rngs: WorldRngs::new(seed),
             trace: Trace::default(),
 
-            nodes: nodes.collect(),
+            nodes: (0..setup.nodes).map(|index| new_node(&setup, index)).collect(),
             effect_buffer: EffectBuffer::default(),
             links: Links::new(setup.net.clone(), SimRng::new(seed, "net"), SimRng::new(seed, "each link")),
             connections_made: 0,
             transfers: SnapshotTransfers::default(),
 
-            clients: (0..setup.load.clients).map(client).collect(),
+            clients: (0..setup.load.clients).map(|index| new_client(&setup, index)).collect(),
             connections: ClientConnections::default(),
             history: Vec::new(),
             answered_calls: 0,
@@ -100,25 +63,88 @@ impl World {
             checked: BTreeMap::new(),
             setup,
         };
-        // Discards the marks that an earlier world left on this thread.
+
+        // Coverage marks are collected by thread. Discard those that an earlier world left on this one.
         take_marks(|_| {});
+
         world.schedule_initial_events();
         world
     }
 
+    /// Queues the start of the nodes, the clients' first calls, the first fault, and the end of the fault phase.
     fn schedule_initial_events(&mut self) {
-        match self.has_operator() {
-            true => self.deploy_cluster(),
-            false => (0..self.nodes.len()).for_each(|at| self.schedule_at(Duration::ZERO, Event::Start(at))),
+        if self.has_operator() {
+            self.deploy_cluster();
+        } else {
+            for node_index in 0..self.nodes.len() {
+                self.schedule_at(Duration::ZERO, Event::Start(node_index));
+            }
         }
+
         for client in 0..self.clients.len() {
-            (0..self.setup.load.pipeline)
-                .for_each(|_| self.schedule_at(Duration::ZERO, Event::IssueCall(client)));
+            for _ in 0..self.setup.load.pipeline {
+                self.schedule_at(Duration::ZERO, Event::IssueCall(client));
+            }
             self.start_recipes(client);
         }
+
         if self.setup.faults.interval_max.is_some() {
             self.schedule_next_fault();
         }
         self.schedule_at(self.setup.fault_duration, Event::EndFaults);
     }
+}
+
+fn new_client(setup: &Setup, index: usize) -> Client {
+    Client::new(setup, SimRng::new(setup.seed, &format!("client {index}")))
+}
+
+/// Builds the node with this index, on an empty disk.
+fn new_node(setup: &Setup, index: usize) -> SimNode {
+    let seed = setup.seed;
+    let disk = ModelFs::new(SimRng::new(seed, &format!("disk {index}")).draw());
+    let mut node = SimNode::new(
+        setup.node_config(index),
+        setup.sizes,
+        disk,
+        setup.clock_rates[index],
+        setup.sync_durations[index],
+    );
+    node.clock_offset = setup.clock_offsets.get(index).copied().unwrap_or_default();
+    set_release(&mut node, setup, index);
+
+    node.inbox_bounds = setup.inbox;
+    node.log_follows_map = setup.log_follows_map;
+    node.no_lead = setup.no_lead_bits >> index & 1 == 1;
+    node.log_bound_rng = setup.varies_log_bound.then(|| SimRng::new(seed, &format!("bounds {index}")));
+
+    node.has_page_cache = setup.has_page_cache();
+    node.table_rng = setup.table_rng(index);
+    node.may_have_damaged_tables = setup.damages_tables();
+    if let Some(plan) = &setup.tight_disks {
+        plan.equip(&mut node);
+    }
+
+    if setup.planted_bug == Some(PlantedBug::LyingDisks) {
+        node.disk.schedule_fault(ScheduledFsFault {
+            on: Some(FsOperation::SyncData),
+            after: 40,
+            effect: FaultEffect::SyncLied(seed),
+            lasting: true,
+        });
+    }
+    node
+}
+
+/// Sets which release the node acts as: the protocols that it speaks, and after how many starts it is upgraded.
+fn set_release(node: &mut SimNode, setup: &Setup, index: usize) {
+    node.max_protocol = setup.protocols.max_protocol_of(index);
+    node.sends_0_2_hello = setup.short_hello_bits >> index & 1 == 1;
+    node.protocol_3_from_start = setup.protocol_3_from_start;
+    node.protocol_5_from_start = setup.protocol_5_from_start;
+
+    // If the cluster is never to reach version 4, only the first node lacks that protocol, and holds the others back.
+    let is_held_below_4 = setup.protocol_4_from_start == u64::MAX;
+    node.is_release_0_3 = is_held_below_4 && index == 0;
+    node.protocol_4_from_start = if is_held_below_4 { 0 } else { setup.protocol_4_from_start };
 }

@@ -9,11 +9,15 @@ use super::report::ANSWERED_CALLS_MIN;
 use super::{Event, World};
 use crate::faults;
 use crate::net::LinkEnd;
-use crate::setup::Setup;
+
+/// The fault phase may last this many times as long as the setup plans.
+pub(super) const FAULT_PHASE_STRETCH_MAX: u32 = 3;
 
 impl World {
+    /// Calls the handler of `event`.
     pub(super) fn handle_event(&mut self, event: Event) {
         match event {
+            // Events for a node, which a pause defers.
             Event::Node(at, process_number, inner) => {
                 let event = Event::Node(at, process_number, inner);
                 if self.nodes[at].process_number == process_number && self.nodes[at].process.is_some() {
@@ -41,6 +45,8 @@ impl World {
                     world.deliver_note(to, from, number)
                 });
             }
+
+            // The cluster's users. Of these events, only a request arrives at a node.
             Event::Operator(step) => self.operator_step(step),
             Event::AdminRequest(number) => self.retry_admin_request(number),
             Event::Request { connection, bytes } => {
@@ -67,6 +73,8 @@ impl World {
             }
             Event::IssueCall(client) => self.issue_random_call(client),
             Event::ClientTick(client) => self.client_tick(client),
+
+            // Faults, and the recovery from them.
             Event::Start(at) => self.start_node(at),
             Event::Resume(at, process_number) => self.resume_node(at, process_number),
             Event::Fault => self.inject_next_fault(),
@@ -77,6 +85,8 @@ impl World {
             Event::RestoreLink(from, to) => self.links.restore_link(LinkEnd::Node(from), LinkEnd::Node(to)),
             Event::HealDisk(at) => self.heal_disk(at),
             Event::EndFailureAllowance(at) => self.maybe_end_failure_allowance(at),
+
+            // The end of the world.
             Event::EndFaults if self.needs_longer_fault_phase() => {
                 self.schedule_after(Duration::from_secs(1), Event::EndFaults)
             }
@@ -87,40 +97,53 @@ impl World {
         }
     }
 
-    /// Faults continue for up to three times as long, until each enabled kind has taken effect and clients have been served.
-    /// Otherwise the world would prove nothing.
+    /// Returns whether the fault phase must go on, because the world would be vacuous if the phase ended now. The phase
+    /// lasts until each enabled kind of fault has taken effect and clients have been served, within a limit.
     fn needs_longer_fault_phase(&self) -> bool {
-        let Setup { fault_duration: safety, reduction, .. } = &self.setup;
-        let waits = |(kind, count): (&String, &u64)| {
-            *count == 0 && !faults::FINAL_PHASE_FAULTS.contains(&kind.as_str())
-        };
-        reduction.until_ms.is_none()
-            && self.now < *safety * 3
-            && (self.answered_calls < ANSWERED_CALLS_MIN && !self.has_operator()
-                || self.faults_by_kind().iter().any(waits))
+        // A world that shrinking has cut short must end where it was cut.
+        let is_cut_short = self.setup.reduction.until_ms.is_some();
+        if is_cut_short || self.now >= self.setup.fault_duration * FAULT_PHASE_STRETCH_MAX {
+            return false;
+        }
+
+        // An operator's mistakes may rightly keep the cluster from serving.
+        if self.answered_calls < ANSWERED_CALLS_MIN && !self.has_operator() {
+            return true;
+        }
+
+        // Some kinds take effect only when the phase ends, so waiting for them would be in vain.
+        self.faults_by_kind()
+            .iter()
+            .any(|(kind, count)| *count == 0 && !faults::FINAL_PHASE_FAULTS.contains(&kind.as_str()))
     }
 
-    /// Runs `act`, or defers the event while the process is paused. A node that is down drops the event.
+    /// Handles `event` by calling `act`, or keeps the event for later if the node's process is paused. A node that is down
+    /// drops the event.
     fn run_or_defer_if_paused(&mut self, node_index: usize, event: Event, act: impl FnOnce(&mut Self)) {
-        match self.nodes[node_index].process.as_mut().map(|process| process.paused.as_mut()) {
-            None => {}
-            Some(Some(paused)) => paused.push(event),
-            Some(None) => act(self),
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+        match &mut process.paused {
+            Some(deferred) => deferred.push(event),
+            None => act(self),
         }
     }
 
-    fn resume_node(&mut self, node_index: usize, number: u64) {
-        if self.nodes[node_index].process_number != number || self.ending.is_broken(node_index) {
+    /// Ends the pause of a process, and queues the events that the process has missed.
+    fn resume_node(&mut self, node_index: usize, process_number: u64) {
+        if self.nodes[node_index].process_number != process_number || self.ending.is_broken(node_index) {
             return;
         }
         let Some(process) = &mut self.nodes[node_index].process else { return };
         self.checker.election_budget += 1;
         let mut missed = process.paused.take().unwrap_or_default();
+
         // A socket's buffer may have overflowed during the pause.
         if self.rngs.follow_up.below(2) == 0 {
             missed.retain(|event| !matches!(event, Event::Peer { .. }));
         }
+
         self.trace.record_event(self.now, node_index, "goes on", missed.len() as u64, 0);
-        missed.into_iter().for_each(|event| self.schedule_at(self.now, event));
+        for event in missed {
+            self.schedule_at(self.now, event);
+        }
     }
 }

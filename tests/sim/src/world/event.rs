@@ -20,83 +20,71 @@ pub enum Event {
     /// An event inside a node, by node index and process number. The event is dropped if that process has ended.
     Node(usize, u64, NodeEvent),
     /// A message between members, with the sender's disk id at the time of sending. The receiver's current process gets it.
-    Peer {
-        from: usize,
-        process_number: u64,
-        disk: DiskId,
-        to: usize,
-        bytes: Bytes,
-    },
-    /// A dial is answered or times out.
-    DialFinished {
-        from: usize,
-        process_number: u64,
-        dial: Dial,
-        is_answered: bool,
-    },
-    /// A `PeerNote` arrives on the connection with this number.
-    Note {
-        to: usize,
-        from: NodeId,
-        number: u64,
-    },
+    Peer { from: usize, process_number: u64, disk: DiskId, to: usize, bytes: Bytes },
+    /// A node's attempt to connect to a peer is answered, or times out.
+    DialFinished { from: usize, process_number: u64, dial: Dial, is_answered: bool },
+    /// A `PeerNote`, a control message outside Raft, arrives on the peer connection with this number.
+    Note { to: usize, from: NodeId, number: u64 },
+    /// The operator takes a step, in a world that has one.
     Operator(OperatorStep),
-    /// An administrator sends or retries a request.
+    /// An administrator sends or retries the request with this number.
     AdminRequest(u64),
-    Request {
-        connection: u64,
-        bytes: Bytes,
-    },
-    /// A client's pack of requests is due to be sent.
-    Pack {
-        client: usize,
-        connection: u64,
-    },
+    /// A client's frame, which holds one request or several, arrives at a node.
+    Request { connection: u64, bytes: Bytes },
+    /// The requests that a client has collected for one frame (a *pack*) are due to be sent.
+    Pack { client: usize, connection: u64 },
+    /// A response arrives at a client.
     Response {
         connection: u64,
         response: Box<Response>,
         /// The node's cluster information when it sent the response.
         info: ServerClusterInfo,
     },
-    Connected {
-        client: usize,
-        process_number: u64,
-        server: ServerId,
-        node: usize,
-        ok: bool,
-    },
-    Disconnect {
-        connection: u64,
-    },
+    /// A client's attempt to connect ends. `ok` says whether the network carried the handshake in time.
+    Connected { client: usize, process_number: u64, server: ServerId, node: usize, ok: bool },
+    /// A client notices that its connection is gone.
+    Disconnect { connection: u64 },
+    /// The next chunk of the snapshot transfer with this number arrives, or times out.
     SnapshotChunk(u64),
+    /// A client starts a random read or write.
     IssueCall(usize),
-    /// A client issues the next call of a recipe, unless it has restarted since.
+    /// A client issues the next call of a recipe (a watch, a transaction or a lock), unless it has restarted since.
     Recipe(usize, u64, Recipe),
+    /// A client's timer fires.
     ClientTick(usize),
+    /// A node's process starts.
     Start(usize),
+    /// A paused process goes on, unless its node has restarted since.
     Resume(usize, u64),
+    /// The next scheduled fault is injected.
     Fault,
     /// A node in a crash loop crashes again, unless it has restarted since.
     CrashLoopCrash(usize, u64),
     /// A frozen clock resumes, unless its node has restarted since.
     UnfreezeClock(usize, u64),
-    /// The nth attempt to replace a directory.
+    /// A node's data directory is to be replaced. The last field counts the earlier attempts.
     SwapDirectory(usize, DirectorySwap, u32),
     /// A partition ends.
     HealLinks,
-    /// One direction of a degraded link returns to normal.
+    /// The degraded link from the first node to the second returns to normal.
     RestoreLink(usize, usize),
+    /// The faults of a node's disk end.
     HealDisk(usize),
+    /// The time in which a disk fault excuses a node's failure may be over.
     EndFailureAllowance(usize),
+    /// The fault phase ends, unless the world needs a longer one.
     EndFaults,
+    /// The clients stop starting new calls.
     StopClients,
+    /// The world checks whether the cluster has converged since the faults ended.
     PollConvergence,
-    /// Checks that no node serves. Holds the number of answered calls at the previous check.
+    /// The world checks that no node serves. The field is the number of answered calls at the previous check, if any.
     CheckAllHalted(Option<u64>),
 }
 
 impl Event {
-    /// The numbers that identify the event in the trace. A message's bytes were hashed when it was sent.
+    /// Returns the numbers that stand for the event in the trace's hash: one for its kind, and two for its subject. A
+    /// message's bytes were hashed when the message was sent.
     pub(super) fn trace_numbers(&self) -> [u64; 3] {
         let pair = |kind: u64, a: usize, b: usize| [kind, a as u64, b as u64];
         match self {
@@ -138,12 +126,19 @@ impl Event {
 /// An event inside a node's process.
 #[derive(Clone, Copy, Debug)]
 pub enum NodeEvent {
+    /// The replica's timer fires.
     Tick,
+    /// The replica's thread wakes up to handle its inbox.
     Wake,
+    /// A sync of the log ends.
     Sync,
+    /// The job that prepares and removes log segments runs.
     SegmentMaintenance,
+    /// The log writer's timer fires.
     Alarm,
+    /// The next background job runs, such as writing a snapshot.
     Job,
+    /// The next read of log entries that were evicted from memory runs.
     ReadJob,
     /// The node closes idle peer connections, and dials the members that are due.
     PollPeers,
@@ -152,6 +147,7 @@ pub enum NodeEvent {
 }
 
 impl NodeEvent {
+    /// Returns the number that stands for the event in the trace's hash.
     fn trace_number(self) -> u64 {
         match self {
             Self::Tick => 1,

@@ -19,13 +19,16 @@ pub(super) const ANSWERED_CALLS_MIN: u64 = 50;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorldReport {
     pub features: Features,
+    /// The trace's hash. Two runs of one setup must give the same hash.
     pub hash: u64,
     /// The number of events that were recorded in the trace.
     pub events: u64,
     /// The number of events that were taken from the queue.
     pub events_handled: u64,
+    /// The simulated time at which the world ended.
     pub time: Duration,
     pub answered_calls: u64,
+    /// How often each coverage mark was hit.
     pub marks: MarkCounts,
     /// The number of operations that each checker examined.
     pub checked: BTreeMap<&'static str, u64>,
@@ -34,12 +37,13 @@ pub struct WorldReport {
 }
 
 impl WorldReport {
-    /// Whether the world is not vacuous: enough calls were answered, and every enabled kind of fault took effect.
+    /// Returns whether the world proves something: enough calls were answered, and every enabled kind of fault took
+    /// effect.
     pub fn is_meaningful(&self) -> bool {
         !self.is_idle() && self.faults.values().all(|count| *count > 0)
     }
 
-    /// Whether too few calls were answered.
+    /// Returns whether too few calls were answered.
     pub fn is_idle(&self) -> bool {
         self.answered_calls < ANSWERED_CALLS_MIN
     }
@@ -53,13 +57,14 @@ pub struct WorldFailure {
     pub message: String,
     /// The latest events, the nodes and the setup, as text.
     pub diagnostics: String,
+    /// The simulated time of the failure.
     pub at: Duration,
     /// The faults that were injected before the failure.
     pub injected: Vec<InjectedFault>,
 }
 
 impl WorldFailure {
-    /// The message and the world's features, on one line.
+    /// Returns the message and the world's features, on one line.
     pub fn summary(&self) -> String {
         format!("{} (features: {})", self.message.replace('\n', " "), self.features)
     }
@@ -80,66 +85,77 @@ impl World {
         }
     }
 
-    /// Every enabled kind of fault, and how often it took effect.
+    /// Returns the name of every enabled kind of fault, and how often that kind has taken effect.
     pub(super) fn faults_by_kind(&self) -> BTreeMap<String, u64> {
         let setup = &self.setup;
-        let kinds = faults::enabled_fault_names(&setup.faults, setup.nodes).into_iter();
-        let drawn = kinds.filter(|kind| {
-            setup.faults.interval_max.is_some() && !setup.reduction.disabled_kinds.contains(kind)
-        });
-        let manners = faults::enabled_unscheduled_faults(&setup.faults, setup.nodes)
-            .filter(|_| setup.faults.interval_max.is_some());
-        let mut faults: BTreeMap<String, u64> =
-            drawn.chain(manners.map(str::to_owned)).map(|kind| (kind, 0)).collect();
-        for struck in self.fault_schedule.injected.iter().filter(|struck| struck.took_effect) {
-            *faults.entry(struck.kind.clone()).or_default() += 1;
+        let mut counts: BTreeMap<String, u64> = BTreeMap::new();
+
+        // List the enabled kinds first, so that a kind without any effect shows as 0.
+        if setup.faults.interval_max.is_some() {
+            for kind in faults::enabled_fault_names(&setup.faults, setup.nodes) {
+                if !setup.reduction.disabled_kinds.contains(&kind) {
+                    counts.insert(kind, 0);
+                }
+            }
+            for kind in faults::enabled_unscheduled_faults(&setup.faults, setup.nodes) {
+                counts.insert(kind.to_owned(), 0);
+            }
         }
+
+        for fault in self.fault_schedule.injected.iter().filter(|fault| fault.took_effect) {
+            *counts.entry(fault.kind.clone()).or_default() += 1;
+        }
+
+        // Some kinds take effect later than they are injected, so only their coverage marks can count them.
         for (kind, marks) in faults::DELAYED_FAULT_MARKS {
-            if let Some(count) = faults.get_mut(kind) {
+            if let Some(count) = counts.get_mut(kind) {
                 *count = marks.iter().filter_map(|mark| self.trace.marks.get(mark)).sum();
             }
         }
-        let net = &setup.net;
-        let links = [
-            ("loss", net.loss, self.links.lost),
-            ("doubled", net.duplicated, self.links.duplicated),
-            ("late", net.late, self.links.late),
-            ("broken", net.broken, self.links.broken),
+
+        // The network's faults are not scheduled. They hit a share of all messages.
+        let link_faults = [
+            ("loss", setup.net.loss, self.links.lost),
+            ("doubled", setup.net.duplicated, self.links.duplicated),
+            ("late", setup.net.late, self.links.late),
+            ("broken", setup.net.broken, self.links.broken),
         ];
-        faults.extend(
-            links
-                .into_iter()
-                .filter(|(_, parts, _)| *parts > 0)
-                .map(|(kind, _, count)| (kind.to_owned(), count)),
-        );
-        faults
+        for (kind, per_mille, count) in link_faults {
+            if per_mille > 0 {
+                counts.insert(kind.to_owned(), count);
+            }
+        }
+        counts
     }
 
-    /// The latest events, the state of each node, and the setup, as text.
+    /// Returns the latest events, the state of each node, the setup, and the command that replays the world, as text.
     pub(super) fn diagnostics(&self) -> String {
         let mut story = self.trace.recent_events_text();
+
         for node in &self.nodes {
             let process = node.process.as_ref();
             let status = process.map(|process| (process.replica.raft().status(), process.replica.status()));
             let configuration = process.map(|process| process.replica.raft().configuration());
-            story.push_str(&format!("{:?}, {configuration:?}\n{status:#?}\n", node.incarnation()));
+            story += &format!("{:?}, {configuration:?}\n{status:#?}\n", node.incarnation());
             if self.has_operator() {
-                story.push_str(&format!(
+                story += &format!(
                     "machine {}: {:?} {:?} {:?}\n",
                     node.index(),
                     node.config.peers,
                     node.join,
                     node.volume
-                ));
+                );
             }
         }
+
         let Self { setup, now, .. } = self;
         story += &format!("members: {}\n", self.admin_requests.log.join(", "));
         story += &format!("{setup:#?}\nat {now:?}, the world of seed {}\n", setup.seed);
         story += &format!("features: {}\n", setup.features());
+        if let Some(command) = shrink::replay_command_if_reproducible(setup) {
+            story += &format!("{command}\n");
+        }
         story
-            + &shrink::replay_command_if_reproducible(setup)
-                .map_or_else(String::new, |command| command + "\n")
     }
 }
 

@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use super::dispatch::FAULT_PHASE_STRETCH_MAX;
 use super::{World, WorldFailure, WorldReport};
 use crate::final_checks::RECOVERY_TIMEOUT;
 use crate::setup::Setup;
@@ -43,32 +44,44 @@ impl World {
     /// # Errors
     /// When a check fails.
     pub fn try_run_to_end(&mut self) -> Result<WorldReport, WorldFailure> {
-        let lived = catch_unwind(AssertUnwindSafe(|| {
-            if let Some(plan) = self.setup.tight_disks.clone() {
-                self.run_on_tight_disks(plan);
-            }
-            self.run_event_loop();
-            match self.setup.checks_invariants {
-                true if self.ending.halted => self.check_linearizability(),
-                true => self.check_final_state(),
-                false if self.has_operator() => self.check_each_cluster_linearizable(),
-                false => {}
-            }
-        }));
-        lived.map(|()| self.report()).map_err(|payload| WorldFailure {
-            features: self.setup.features(),
-            message: panic_message(&*payload),
-            diagnostics: self.diagnostics(),
-            at: self.now,
-            injected: self.fault_schedule.injected.clone(),
-        })
+        match catch_unwind(AssertUnwindSafe(|| self.run_and_check())) {
+            Ok(()) => Ok(self.report()),
+            Err(payload) => Err(WorldFailure {
+                features: self.setup.features(),
+                message: panic_message(&*payload),
+                diagnostics: self.diagnostics(),
+                at: self.now,
+                injected: self.fault_schedule.injected.clone(),
+            }),
+        }
     }
 
+    /// Runs the remaining events, and then the final checks that suit the kind of world.
+    fn run_and_check(&mut self) {
+        if let Some(plan) = self.setup.tight_disks.clone() {
+            self.run_on_tight_disks(plan);
+        }
+        self.run_event_loop();
+
+        if !self.setup.checks_invariants {
+            // An operator's mistakes may have created several clusters, each with a history of its own.
+            if self.has_operator() {
+                self.check_each_cluster_linearizable();
+            }
+        } else if self.ending.halted {
+            // No final state is left, but what the clients were told must still be right.
+            self.check_linearizability();
+        } else {
+            self.check_final_state();
+        }
+    }
+
+    /// Handles events until the world is finished.
     pub fn run_event_loop(&mut self) {
         // The limit counts events instead of wall time, so that a hang is reproducible.
-        let most = (self.setup.fault_duration * 3 + RECOVERY_TIMEOUT)
-            .as_secs()
-            .saturating_mul(EVENTS_PER_SECOND_MAX);
+        let duration = self.setup.fault_duration * FAULT_PHASE_STRETCH_MAX + RECOVERY_TIMEOUT;
+        let most = duration.as_secs().saturating_mul(EVENTS_PER_SECOND_MAX);
+
         while !self.ending.is_finished {
             self.handle_next_event();
             assert!(self.events_handled <= most, "hung: {most} events and no end");
@@ -76,7 +89,10 @@ impl World {
     }
 }
 
+/// Returns the text of a panic. The payload is a `String` if the message was formatted, and a `&str` if it was a literal.
 fn panic_message(payload: &(dyn Any + Send)) -> String {
-    let text = payload.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("a panic without a message").to_owned()
+    if let Some(text) = payload.downcast_ref::<String>() {
+        return text.clone();
+    }
+    payload.downcast_ref::<&str>().copied().unwrap_or("a panic without a message").to_owned()
 }
