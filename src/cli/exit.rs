@@ -1,4 +1,8 @@
-//! Exit codes for scripts, and error messages.
+//! How a subcommand ends: its exit code, and its error message if it has failed.
+//!
+//! Scripts rely on the exit codes, above all on the difference between a write that was not done, which is safe to
+//! repeat, and a write whose outcome is unknown. A subcommand reports an error as a [`CliFailure`], which pairs a
+//! message with such a code. The `From` conversions at the end choose the code for the library's errors.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -11,9 +15,10 @@ use serde_json::{Map, Value};
 use super::terminal::output::{self, OutputStyle};
 use super::terminal::wording::with_flag_names;
 
-/// The documented exit codes.
+/// The exit codes that `raftmap --help` documents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CliExitCode {
+    /// The command succeeded.
     Done = 0,
     /// A negative result: the key is absent, the version does not match, or corruption was found.
     No = 1,
@@ -51,26 +56,32 @@ impl From<ProcessExitCode> for ExitCode {
     }
 }
 
+/// The result of a subcommand. An outcome that needs no error message, such as an absent key, is `Ok` with its exit
+/// code.
 pub(crate) type CliCommandResult = Result<CliExitCode, CliFailure>;
 
 /// An error message with its exit code.
 #[derive(Debug)]
 pub(crate) struct CliFailure {
     exit: CliExitCode,
-    /// Empty if nothing should be printed.
+    /// The message for the user. Empty if nothing should be printed.
     message: String,
     /// Extra fields for the `--json` error object.
     details: Map<String, Value>,
 }
 
-/// What the command adds to a message of the library, which knows neither its flags nor that there is a cluster. Each hint is
-/// found by a phrase, because an error may arrive inside another.
+/// Hints that the command appends to the library's error messages, as pairs of a phrase and the hint for a message with
+/// that phrase.
+///
+/// The library knows neither the command's flags nor whether there is a cluster. Hints are selected by text and not by
+/// type, because an error may arrive wrapped in another.
 const ERROR_MESSAGE_HINTS: [(&str, &str); 3] = [
     ("no answer within ", "`raftmap status` shows which nodes answer, and what they wait for"),
     ("no space left for the log", "the full disk is the leader's"),
     ("certificate does not allow", "so does `raftmap cert show`"),
 ];
 
+/// Appends the first matching hint from [`ERROR_MESSAGE_HINTS`] to a message, in parentheses.
 fn with_error_hint(message: String) -> String {
     match ERROR_MESSAGE_HINTS.iter().find(|(phrase, _)| message.contains(phrase)) {
         Some((_, hint)) => format!("{message} ({hint})"),
@@ -79,6 +90,7 @@ fn with_error_hint(message: String) -> String {
 }
 
 impl CliFailure {
+    /// Creates a failure. Where `message` names options of the library, they are replaced by the command's flags.
     pub(crate) fn new(exit: CliExitCode, message: impl ToString) -> Self {
         Self { exit, message: with_flag_names(&message.to_string()).into_owned(), details: Map::new() }
     }
@@ -87,6 +99,7 @@ impl CliFailure {
         &self.message
     }
 
+    /// Sets the extra fields of the `--json` error object.
     pub(crate) fn with_details(self, details: Map<String, Value>) -> Self {
         Self { details, ..self }
     }
@@ -96,25 +109,30 @@ impl CliFailure {
         Self { message: format!("{}; {more}", self.message), ..self }
     }
 
+    /// Replaces the exit code.
     pub(crate) fn with_exit(self, exit: CliExitCode) -> Self {
         Self { exit, ..self }
     }
 
+    /// Creates a failure for wrong arguments or a wrong configuration.
     pub(crate) fn usage(message: impl ToString) -> Self {
         Self::new(CliExitCode::Usage, message)
     }
 
+    /// Creates a failure for an operation that did not take effect, and never will.
     pub(crate) fn not_done(message: impl ToString) -> Self {
         Self::new(CliExitCode::NotDone, message)
     }
 
-    /// Prints the message to stderr, and with `--json` also an error object to stdout.
+    /// Prints the message to stderr, and with `--json` also an error object to stdout. Returns the failure's exit code.
     pub(crate) fn print(self, style: OutputStyle) -> CliExitCode {
         if self.message.is_empty() {
             return self.exit;
         }
+
         let message = with_error_hint(hide_private_keys(&self.message).into_owned());
         super::terminal::stderr::queue_stderr_message(&format!("raftmap: {message}"), true);
+
         if style == OutputStyle::Json {
             let mut object = self.details;
             object.insert("error".into(), message.into());
@@ -145,7 +163,8 @@ impl From<raftmap::Error> for CliFailure {
     }
 }
 
-/// A failure to print a result. A broken pipe is not an error: the reader has read all it wants.
+/// Converts an error in printing a result. A broken pipe counts as success, because the reader has read all that it
+/// wants.
 impl From<io::Error> for CliFailure {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {

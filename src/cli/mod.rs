@@ -1,7 +1,13 @@
-//! The command line: subcommands, logging and exit codes.
+//! The `raftmap` command: it parses the command line, runs a subcommand, and sets the exit code.
 //!
-//! Each subcommand has a file in `commands` with its arguments and one function that runs it. That function returns an [`Exit`]
-//! or a [`CliFailure`]. Only this file prints failures and sets the exit code.
+//! Each subcommand has a module with its arguments and one function that runs it. That function returns an exit code or
+//! a [`CliFailure`], which [`main`] prints.
+//!
+//! - `commands` has the subcommands, except for `torture` and `demo`, which are in `torture`.
+//! - `args` has the flags and parsers that several subcommands share.
+//! - `terminal` has standard output, standard error, progress lines and signals.
+//!
+//! The doc comments on the types that derive clap's traits are the text of `--help`.
 
 mod allocator;
 mod args;
@@ -34,6 +40,7 @@ use self::torture::demo;
 /// How long the runtime waits for remaining tasks after a command has finished.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// The text at the end of `raftmap --help`.
 const HELP_EXAMPLES: &str = "\
 Examples:
   raftmap demo      three nodes, killed and restarted under load, then checked
@@ -140,15 +147,18 @@ enum CliSubcommand {
     Man(man::ManPagesArgs),
 }
 
-/// Uses half the CPUs (1 to 8 threads) for network I/O. Each node also has a runtime of its own and a log writer thread, and with
-/// more workers, passing a request between threads costs more than it gains.
+/// Builds the runtime for the command's network I/O, with one thread per two CPUs and at most eight.
+///
+/// Each node also has a runtime of its own and a log writer thread. With more threads, passing a request between them
+/// would cost more than it gains.
 fn build_runtime() -> std::io::Result<tokio::runtime::Runtime> {
     let threads =
         std::thread::available_parallelism().map_or(1, |processors| (processors.get() / 2).clamp(1, 8));
     tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
 }
 
-/// Exits with code 2 on invalid arguments.
+/// Parses the command line. Exits the process after printing the help or the version, or with code 2 if the arguments
+/// are invalid.
 fn parse_command_line() -> Cli {
     let matches = ignore_empty_env_variables(Cli::command()).try_get_matches();
     let matches = matches.and_then(|matches| private_keys::refuse_keys_as_paths(&matches).map(|()| matches));
@@ -161,13 +171,16 @@ fn parse_command_line() -> Cli {
     })
 }
 
-/// Treats empty environment variables as unset, and those of switches also if they say no: a switch that is present requires or
-/// excludes other flags, whatever its value.
+/// Makes `command` and its subcommands treat an empty environment variable as unset.
+///
+/// The variable of a switch (a flag without a value) also counts as unset if it says no, as in `false` or `0`.
+/// Otherwise clap would regard the switch as present, and would require or exclude other flags because of it.
 fn ignore_empty_env_variables(command: clap::Command) -> clap::Command {
     let command = command.mut_args(|arg| {
         let Some(value) = arg.get_env().and_then(std::env::var_os) else { return arg };
         // The help would show the value, which may be a key or a password that was put there by mistake.
         let arg = arg.hide_env_values(true);
+
         let is_switch = matches!(arg.get_action(), ArgAction::SetTrue);
         let says_no = ["false", "f", "no", "n", "off", "0"].iter().any(|no| value.eq_ignore_ascii_case(no));
         match is_switch {
@@ -176,13 +189,16 @@ fn ignore_empty_env_variables(command: clap::Command) -> clap::Command {
             false => arg,
         }
     });
+
     command.mut_subcommands(ignore_empty_env_variables)
 }
 
 /// Parses the command line, runs the command, and returns the exit code.
 pub(crate) fn main() -> ExitCode {
     let cli = parse_command_line();
-    // These hold a whole map, and start no other program that would inherit the setting.
+
+    // These subcommands hold a whole map in memory, and start no other program that would inherit the allocator's
+    // settings.
     if matches!(
         cli.command,
         CliSubcommand::Serve(_)
@@ -197,11 +213,14 @@ pub(crate) fn main() -> ExitCode {
             _ => None,
         });
     }
+
     stderr::route_panics();
     logging::init_logging(&cli.command);
+
     let style = if cli.json { OutputStyle::Json } else { OutputStyle::Human };
     let writes_backup_to_stdout =
         matches!(&cli.command, CliSubcommand::Backup(args) if args.writes_backup_to_stdout());
+
     let outcome = match build_runtime() {
         Ok(runtime) => {
             let outcome = runtime.block_on(dispatch(cli.command, style));
@@ -211,6 +230,8 @@ pub(crate) fn main() -> ExitCode {
         }
         Err(error) => Err(CliFailure::not_done(format!("cannot start: {error}"))),
     };
+
+    // A JSON error object must not end up in a backup on standard output.
     let exit = outcome.unwrap_or_else(|failure| {
         failure.print(if writes_backup_to_stdout { OutputStyle::Human } else { style }).into()
     });
@@ -218,8 +239,10 @@ pub(crate) fn main() -> ExitCode {
     exit.into()
 }
 
+/// Runs the subcommand, and returns the process's exit code.
 async fn dispatch(command: CliSubcommand, style: OutputStyle) -> Result<ProcessExitCode, CliFailure> {
     signals::ignore_sigxfsz().map_err(|error| CliFailure::not_done(format!("cannot start: {error}")))?;
+
     let ended = match command {
         CliSubcommand::Serve(args) => serve::run(*args).await,
         CliSubcommand::Init(args) => init::run(args, style).await,
@@ -231,6 +254,7 @@ async fn dispatch(command: CliSubcommand, style: OutputStyle) -> Result<ProcessE
         CliSubcommand::Cas(args) => args.run(style).await,
         CliSubcommand::Transact(args) => args.run(style).await,
         CliSubcommand::Touch(args) => args.run(style).await,
+        // `lock` passes on the exit status of the command that it runs.
         CliSubcommand::Lock(args) => return args.run().await,
         CliSubcommand::Scan(args) => args.run(style).await,
         CliSubcommand::Watch(args) => args.run(style).await,

@@ -1,15 +1,16 @@
-//! Seeded random numbers for reproducible runs. Not for secrets.
+//! Seeded random numbers, with which `bench` and `torture` make their runs reproducible. They are not fit for secrets.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
 use raftmap::storage::random::SplitMix64;
 
-/// An independent stream of the same seed, one for each `number`.
+/// Returns the generator with the given `number` for a run's `seed`. Each part of a run, such as a client, takes its
+/// own number, so that its draws do not depend on those of the other parts.
 pub(crate) fn random_stream(seed: u64, number: u64) -> SplitMix64 {
     SplitMix64(SplitMix64(seed).draw() ^ SplitMix64(!number).draw())
 }
 
-/// A random seed that is short enough to retype.
+/// Returns a random seed of at most nine digits, which is short enough to retype.
 pub(crate) fn random_seed() -> u64 {
     RandomState::new().build_hasher().finish() % 1_000_000_000
 }

@@ -1,5 +1,12 @@
-//! One attempt at one task, on its own thread. It reads the task's input and writes complete, fsynced files named with the
-//! attempt number. The worker then decides whether that output is committed.
+//! An attempt: one execution of one map or reduce task, on its own thread.
+//!
+//! - A map attempt feeds a part of an input file to the program, sorts the output, and writes one file for each reduce
+//!   task.
+//! - A reduce attempt merges its file from every map task, feeds the pairs to the program, and writes one result file.
+//!
+//! Several attempts at the same task may run at once, so each writes its fsynced files under temporary names that
+//! contain its number. An attempt never touches the replicated map. The worker that started it then *commits* it, if it
+//! was the first to finish, and renames its files.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -16,33 +23,40 @@ use super::sorted::SortedListReader;
 use super::sorter::MapOutputSorter;
 use super::{commands, library};
 
+/// Everything that a thread needs to execute one task.
 pub(super) struct TaskAttempt {
     pub(super) task: TaskId,
-    /// The version of the task's key when it was claimed, which is unique to this attempt.
+    /// The attempt's number: the version that the task's key got when the task was claimed. No other attempt has this
+    /// number.
     pub(super) number: u64,
-    /// The input of every map task and, once all are done, the committed attempt of each.
+    /// The part of an input file that each map task reads, indexed by task number.
     pub(super) parts: Arc<Vec<InputSplit>>,
+    /// The number of each map task's committed attempt, indexed by task number. Empty until all map tasks are done.
     pub(super) maps: Arc<Vec<u64>>,
     pub(super) program: Program,
     pub(super) paths: JobPaths,
+    /// The job's number of reduce tasks.
     pub(super) reducers: u32,
     pub(super) limits: TaskAttemptLimits,
+    /// The progress counter and the stop switch that this attempt shares with its worker.
     pub(super) control: Arc<TaskAttemptControl>,
 }
 
 /// The resource limits of one attempt.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TaskAttemptLimits {
+    /// The memory for sorting, in bytes.
     pub(super) memory: usize,
+    /// The number of files that a merge may read at once.
     pub(super) open_files: usize,
 }
 
 /// Why an attempt did not succeed.
 #[derive(Debug)]
 pub(super) enum TaskAttemptFailure {
-    /// The program failed, with this error output.
+    /// The program failed, with this error output. The failure counts toward the task's limit of tries.
     Program(String),
-    /// A local error: this machine cannot run the task.
+    /// This machine cannot run the task. The worker leaves the job, and other workers continue.
     Local(Error),
     /// The attempt was told to stop.
     Stopped,
@@ -59,13 +73,17 @@ impl TaskAttempt {
     pub(super) fn run(&self) -> Result<(), TaskAttemptFailure> {
         let result = catch_unwind(AssertUnwindSafe(|| self.run_and_sync()));
         let result = result.unwrap_or_else(|panic| Err(TaskAttemptFailure::Program(panic_message(&*panic))));
+
+        // Stopping an attempt kills its command, which must not count as a failure of the program.
         let result = if self.control.is_stopped() { Err(TaskAttemptFailure::Stopped) } else { result };
+
         if result.is_err() {
             self.paths.remove_attempt_files(self.number);
         }
         result
     }
 
+    /// Runs the task, and then syncs the work folder so that the names of the new files are durable too.
     fn run_and_sync(&self) -> Result<(), TaskAttemptFailure> {
         match self.task.kind {
             TaskKind::Map => self.run_map(self.task.number)?,
@@ -74,19 +92,24 @@ impl TaskAttempt {
         Ok(sync_folder(&self.paths.work)?)
     }
 
+    /// Runs the map task with the number `map`. A reduce attempt also calls this, to recreate lost map output.
     fn run_map(&self, map: u32) -> Result<(), TaskAttemptFailure> {
         let scratch = |number| self.scratch_path(number);
         let mut sorter = MapOutputSorter::new(self.reducers, self.limits.memory, &scratch, &self.control);
+
         let part = self.parts.get(map as usize);
         let part = part.ok_or_else(|| Error::Damaged(format!("the job has no file for map {map}")))?;
         let lines = part.open(&self.paths.dir).map_err(|error| match error {
-            // The input file has changed. Other workers see that too, unless this machine has a different copy.
+            // The input file has changed. Other workers would most likely see the same, so this counts as a failure of
+            // the task and not of this machine.
             Error::Refused(message) => TaskAttemptFailure::Program(format!(
                 "{message}. Put it back, or, {}",
                 self.paths.restart_instructions()
             )),
             error => error.into(),
         })?;
+
+        // A part in which no line starts needs no program, but still gets its empty output files.
         if let Some(lines) = lines {
             match &self.program {
                 Program::Commands { map, .. } => {
@@ -97,6 +120,7 @@ impl TaskAttempt {
                 }
             }
         }
+
         let path_of = |reduce| self.paths.attempt_map_output(map, reduce, self.number);
         Ok(sorter.finish(self.limits.open_files, path_of)?)
     }
@@ -108,12 +132,14 @@ impl TaskAttempt {
         else {
             return reduced;
         };
+
         let lost: Vec<u32> =
             self.all_map_task_numbers().filter(|map| !self.is_map_output_intact(*map)).collect();
         // A missing work directory means that the job is over.
         if lost.is_empty() || !self.paths.work.exists() {
             return reduced;
         }
+
         for map in lost {
             tracing::warn!(map, "map output is lost or damaged: running the map task again");
             self.run_map(map)?;
@@ -123,6 +149,7 @@ impl TaskAttempt {
                 self.reducers,
             )?;
         }
+
         self.run_reduce_without_retry()
     }
 
@@ -130,7 +157,7 @@ impl TaskAttempt {
         0..self.maps.len() as u32
     }
 
-    /// The output of a map task for this reduce task.
+    /// Returns a function that opens the output of map task `map` for this reduce task.
     fn map_output_opener(&self, map: u32) -> ListOpener<'_> {
         let attempt = self.maps.get(map as usize).copied().unwrap_or_default();
         Box::new(move || {
@@ -139,6 +166,7 @@ impl TaskAttempt {
         })
     }
 
+    /// Returns whether the output of map task `map` for this reduce task can be read to its end.
     fn is_map_output_intact(&self, map: u32) -> bool {
         let read = || -> Result<(), Error> {
             let mut part = self.merge_map_outputs(map..map + 1)?;
@@ -148,11 +176,13 @@ impl TaskAttempt {
         read().is_ok()
     }
 
+    /// Opens the output of the map tasks `maps` for this reduce task, as one sorted sequence.
     fn merge_map_outputs(&self, maps: std::ops::Range<u32>) -> Result<SortedListMerge<'_>, Error> {
         let parts = maps.map(|map| self.map_output_opener(map));
         SortedListMerge::new(&self.control, parts, self.limits.open_files, |number| self.scratch_path(number))
     }
 
+    /// Feeds the merged output of all map tasks to the reduce program, and writes the result under its temporary name.
     fn run_reduce_without_retry(&self) -> Result<(), TaskAttemptFailure> {
         let merge = self.merge_map_outputs(self.all_map_task_numbers())?;
         let path = self.paths.attempt_result_file(self.task.number, self.number);
@@ -164,14 +194,15 @@ impl TaskAttempt {
         }
     }
 
-    /// The path of a spill file. Like every file of an attempt, its name contains the attempt number.
+    /// Returns the path of this attempt's scratch file `number`, for sorting or merging. The name contains the
+    /// attempt's number, so the file is removed with the attempt's other files.
     fn scratch_path(&self, number: usize) -> PathBuf {
         let kind = self.task.kind.name();
         self.paths.work.join(format!("{kind}-{}.{}.{number}", self.task.number, self.number))
     }
 }
 
-/// The message of a panic.
+/// Returns the error output that is recorded for a program that has panicked.
 fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let message = panic.downcast_ref::<String>().map(String::as_str);
     let message = message.or_else(|| panic.downcast_ref::<&str>().copied());

@@ -1,4 +1,12 @@
 //! Runs map and reduce programs in any language, as `sh` commands that read and print lines.
+//!
+//! A command blocks when one of its pipes is full, so [`run_with_pipes`] serves all three pipes at once: one thread
+//! feeds standard input, one collects standard error, and the calling thread reads standard output. Input and output
+//! bytes count as the task's progress, which keeps other workers from taking the task over.
+//!
+//! A command may leave a background process behind that keeps standard input or standard error open. The two helper
+//! threads must not wait for that process, so they also poll an *exit pipe*, whose write end is closed as soon as the
+//! command has exited.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, PipeReader, Read, Write};
@@ -20,14 +28,15 @@ use super::merge::SortedListMerge;
 use super::sorted::{MAP_OUTPUT_PAIR_BYTES_MAX, MapOutputPair};
 use super::sorter::MapOutputSorter;
 
-/// The I/O buffer size.
+/// The size in bytes of the buffers for a command's input and output.
 const COMMAND_IO_BUFFER_BYTES: usize = 256 * 1024;
-/// Bytes kept from the end of a command's standard error, for the failure message.
+/// The number of bytes that are kept from the end of a command's standard error, for the failure message.
 const COMMAND_STDERR_TAIL_BYTES_MAX: usize = 2_000;
-/// The capacity of a pipe, so that one read drains it.
+/// The default capacity of a pipe in bytes. One read into a buffer of this size drains the pipe.
 const PIPE_CAPACITY_BYTES: usize = 64 * 1024;
 
-/// Runs the map command over the lines of a part, and sorts what it prints.
+/// Runs the map command in the directory `dir`, feeds it `lines`, and adds each line that it prints to `sorter`. `part`
+/// is the part of an input file from which `lines` reads.
 pub(super) fn run_map_command(
     command: &str,
     part: &InputSplit,
@@ -40,6 +49,7 @@ pub(super) fn run_map_command(
     let (number, count) = part.number;
     shell.env("RAFTMAP_FILE", &part.name).env("RAFTMAP_PART", number.to_string());
     shell.env("RAFTMAP_PARTS", count.to_string());
+
     let feed = |mut stdin: CommandStdin<'_>| {
         let mut file = BufReader::with_capacity(COMMAND_IO_BUFFER_BYTES, &mut lines.file);
         while file.get_ref().limit() > 0 || !file.buffer().is_empty() {
@@ -58,15 +68,18 @@ pub(super) fn run_map_command(
         }
         Ok(())
     };
+
     run_with_pipes(shell, control, feed, |stdout| {
         for_each_line(stdout, control, |line| {
+            // The key ends at the first tab. The tab stays with the rest, so that the line can be reproduced exactly.
             let (key, rest) = line.split_at(memchr(b'\t', line).unwrap_or(line.len()));
             sorter.add(MapOutputPair { key, rest })
         })
     })
 }
 
-/// Runs the reduce command over the merged lines, and writes what it prints to `path`.
+/// Runs the reduce command in the directory `dir`, feeds it the pairs of `merge` as lines, and writes what it prints to
+/// the file at `path`.
 pub(super) fn run_reduce_command(
     command: &str,
     mut merge: SortedListMerge<'_>,
@@ -83,14 +96,17 @@ pub(super) fn run_reduce_command(
             for bytes in [pair.key, pair.rest, b"\n"] {
                 lines.extend_from_slice(bytes);
             }
+
             // The command need not read all of its input.
             if write_repeated(&mut stdin, &mut lines, times).is_err() {
                 return Ok(());
             }
         }
+
         let _broken = stdin.flush();
         Ok(())
     };
+
     run_with_pipes(shell_command(command, dir), control, feed, |stdout| {
         let file = File::create(path).map_err(Error::io_error_mapper("write", path))?;
         let mut stdout = BufReader::with_capacity(COMMAND_IO_BUFFER_BYTES, stdout);
@@ -100,13 +116,15 @@ pub(super) fn run_reduce_command(
     })
 }
 
-/// Writes `line` `times` times, in batches.
+/// Writes `line` to `out` as often as `times` says. To need fewer writes, first extends `line` with copies of itself,
+/// up to the size of an I/O buffer.
 fn write_repeated(out: &mut impl Write, line: &mut Vec<u8>, mut times: u64) -> io::Result<()> {
     let length = line.len();
     let at_once = times.min((COMMAND_IO_BUFFER_BYTES / length) as u64).max(1);
     for _ in 1..at_once {
         line.extend_from_within(..length);
     }
+
     while times > 0 {
         let now = times.min(at_once);
         out.write_all(&line[..length * now as usize])?;
@@ -115,7 +133,7 @@ fn write_repeated(out: &mut impl Write, line: &mut Vec<u8>, mut times: u64) -> i
     Ok(())
 }
 
-/// A writer that reports the written bytes as progress.
+/// A writer that counts the bytes written as a task's progress.
 struct ProgressCountingWriter<'a, W>(W, &'a TaskAttemptControl);
 
 impl<W: Write> Write for ProgressCountingWriter<'_, W> {
@@ -130,10 +148,12 @@ impl<W: Write> Write for ProgressCountingWriter<'_, W> {
     }
 }
 
-/// A command's standard input. Writes fail once the command has `ended`, even if a leftover process holds the pipe open.
+/// A command's standard input. A write that would block fails with `BrokenPipe` once the command has exited, even if a
+/// background process holds the pipe open.
 struct CommandStdin<'a> {
-    /// Non-blocking.
+    /// The pipe to the command, in non-blocking mode.
     pipe: ChildStdin,
+    /// The read end of the exit pipe, which becomes ready when the command has exited.
     ended: &'a PipeReader,
 }
 
@@ -144,6 +164,8 @@ impl Write for CommandStdin<'_> {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 written => return written,
             }
+
+            // The pipe is full. Wait until the command reads from it, or exits.
             let mut ready = [PollFd::new(&self.pipe, PollFlags::OUT), PollFd::new(self.ended, PollFlags::IN)];
             retry_on_intr(|| poll(&mut ready, None))?;
             if !ready[1].revents().is_empty() {
@@ -157,16 +179,19 @@ impl Write for CommandStdin<'_> {
     }
 }
 
+/// Prepares `sh -c command` to run in `dir`, with pipes for its three standard streams.
 fn shell_command(command: &str, dir: &Path) -> Command {
     let mut shell = Command::new("sh");
-    // A separate process group, so that the command can be killed together with its children.
+    // The command gets its own process group, so that it can be killed together with its children.
     shell.arg("-c").arg(command).current_dir(dir).process_group(0);
     shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     shell
 }
 
-/// Runs a command to completion, while `feed` writes its input and `read` consumes its output. Processes that it leaves behind
-/// keep running, and are waited for only while they hold its standard output.
+/// Runs a command to completion, while `feed` writes its input on another thread and `read` consumes its output.
+///
+/// Background processes that the command leaves behind keep running. This function waits for them only while they hold
+/// the command's standard output open.
 fn run_with_pipes(
     mut shell: Command,
     control: &TaskAttemptControl,
@@ -176,6 +201,7 @@ fn run_with_pipes(
     let (ended, end) = io::pipe().map_err(Error::io_error_mapper("run", Path::new("sh")))?;
     let mut child = spawn_process(&mut shell).map_err(Error::io_error_mapper("run", Path::new("sh")))?;
     control.register_child(&child);
+
     let stdin = child.stdin.take();
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();
@@ -184,19 +210,23 @@ fn run_with_pipes(
     };
     ioctl_fionbio(&stdin, true)
         .map_err(|error| Error::io_error_mapper("run", Path::new("sh"))(error.into()))?;
+
     thread::scope(|scope| {
         let fed = with_signals_blocked(|| scope.spawn(|| feed(CommandStdin { pipe: stdin, ended: &ended })));
         let stderr_output = with_signals_blocked(|| scope.spawn(|| stderr_tail(stderr, &ended)));
+
         let read = read(stdout);
         if read.is_err() {
             control.kill_group();
         }
+
         let status =
             control.wait_for_child(&mut child).map_err(Error::io_error_mapper("wait for", Path::new("sh")));
         drop(end);
         let fed = fed.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         let stderr_output = stderr_output.join().unwrap_or_default();
-        // Check the feeder first: the result of a command that got partial input is meaningless.
+
+        // Report an error in feeding first: the result of a command that got only part of its input is meaningless.
         fed?;
         read?;
         match status? {
@@ -212,7 +242,8 @@ fn format_exit_status(status: ExitStatus) -> String {
     format!("({status})")
 }
 
-/// Collects the tail of a command's standard error, from a line start on, until the command has `ended`.
+/// Reads a command's standard error until it is closed or the exit pipe `ended` becomes ready. Returns the last lines,
+/// for a failure message.
 fn stderr_tail(mut stderr: ChildStderr, ended: &PipeReader) -> String {
     let mut kept = Vec::new();
     let mut buffer = vec![0; PIPE_CAPACITY_BYTES];
@@ -223,6 +254,7 @@ fn stderr_tail(mut stderr: ChildStderr, ended: &PipeReader) -> String {
         let [stderr_output, over] = ready.map(|pipe| !pipe.revents().is_empty());
         let read = if stderr_output { stderr.read(&mut buffer).unwrap_or(0) } else { 0 };
         goes_on = polled.is_ok() && read > 0 && !over;
+
         kept.extend_from_slice(&buffer[..read]);
         if kept.len() > COMMAND_STDERR_TAIL_BYTES_MAX {
             kept.drain(..kept.len() - COMMAND_STDERR_TAIL_BYTES_MAX);
@@ -230,6 +262,7 @@ fn stderr_tail(mut stderr: ChildStderr, ended: &PipeReader) -> String {
             kept.drain(..line);
         }
     }
+
     let mut message = String::from_utf8_lossy(&kept).into_owned();
     if !message.is_empty() && !message.ends_with('\n') {
         message.push('\n');
@@ -237,20 +270,21 @@ fn stderr_tail(mut stderr: ChildStderr, ended: &PipeReader) -> String {
     message
 }
 
-/// Calls `take` for each line, without its newline.
+/// Calls `take` for each line that a command prints, without the line's newline. The last line needs no newline.
 fn for_each_line(
     stdout: ChildStdout,
     control: &TaskAttemptControl,
     mut take: impl FnMut(&[u8]) -> Result<(), TaskAttemptFailure>,
 ) -> Result<(), TaskAttemptFailure> {
     let mut stdout = BufReader::with_capacity(COMMAND_IO_BUFFER_BYTES, stdout);
-    // The partial line at the end of the previous buffer.
+    // The start of a line whose end has not been read yet.
     let mut begun = Vec::new();
     loop {
         let buffer = stdout.fill_buf().map_err(Error::io_error_mapper("read from", Path::new("sh")))?;
         if buffer.is_empty() {
             return if begun.is_empty() { Ok(()) } else { take(&begun) };
         }
+
         let length = buffer.len();
         let mut left = buffer;
         while let Some(end) = memchr(b'\n', left) {
@@ -263,12 +297,14 @@ fn for_each_line(
             }
             left = &left[end + 1..];
         }
+
         begun.extend_from_slice(left);
         if begun.len() > MAP_OUTPUT_PAIR_BYTES_MAX {
             return Err(TaskAttemptFailure::Program(format!(
                 "it printed a line of more than {MAP_OUTPUT_PAIR_BYTES_MAX} bytes"
             )));
         }
+
         stdout.consume(length);
         control.add_progress(length as u64);
     }

@@ -1,4 +1,4 @@
-//! The errors of a job, or of one worker's part in it.
+//! The error with which a MapReduce job, or one process's work on it, ends.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,25 +13,26 @@ pub enum Error {
     /// The job cannot be created or resumed with these parameters. Nothing was started: change the request.
     #[error("{0}")]
     Refused(String),
-    /// The map has no job of this name.
+    /// The replicated map has no job of this name.
     #[error("there is no job `{0}`")]
     NoJob(String),
     /// A program failed three times at one task, and the job has stopped. Fix the program and run the job again to resume it.
     #[error("{what}, and the job stops. Its last error output:\n{said}")]
     Failed {
-        /// As in `map 3 (books/emma.txt) failed 3 times`.
+        /// The task that failed, as in `map 3 (books/emma.txt) failed 3 times`.
         what: String,
         /// The tail of the program's standard error, and its exit status.
         said: String,
     },
-    /// This machine cannot read or write a file of the job. Other workers continue, and this one can rejoin once that is fixed.
+    /// This machine cannot read or write a file of the job. Other workers continue, and this process can join again
+    /// once the cause is fixed.
     #[error("cannot {what} {}", path.display())]
     File {
         /// The operation that failed.
         what: &'static str,
         /// The file or folder.
         path: PathBuf,
-        /// Why it failed.
+        /// The error from the operating system.
         source: io::Error,
     },
     /// Data that the job wrote earlier is missing or corrupt.
@@ -46,7 +47,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// For `map_err`: wraps an I/O error with the operation and the path.
+    /// Returns a function for `map_err` that turns an I/O error into `Error::File`. `what` is the verb in the message
+    /// "cannot … PATH", such as `read`.
     pub(super) fn io_error_mapper(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::File { what, path: path.into(), source }
     }

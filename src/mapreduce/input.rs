@@ -1,7 +1,11 @@
-//! A job's input files, and the parts (input splits) in which they are read.
+//! A job's input files, and their division into *parts* (input splits). Each part is the input of one map task.
 //!
-//! A part consists of the lines that *start* in its range of `--split` bytes. So every line is in exactly one part, and parts are
-//! planned without reading the file. A file that is not plain text is a single part.
+//! A file is divided into ranges of the job's *split size*, and a part consists of the lines that *start* in its range.
+//! So every line is in exactly one part, and the parts can be planned without reading the file. A file that is not
+//! plain text is a single part.
+//!
+//! For example, with a split size of 3 the file `a\nbb\nccc\n` has three ranges. The first part is `a\nbb\n`, the
+//! second is `ccc\n`, and the third is empty, because no line starts in its range.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
@@ -11,11 +15,15 @@ use serde::{Deserialize, Serialize};
 
 use super::error::Error;
 
-/// A file with a NUL byte among this many leading bytes is not plain text: UTF-16, compressed files and archives all have one.
+/// The number of bytes at the start of a file that are searched for a NUL byte. A file with such a byte is not plain
+/// text: UTF-16, compressed files and archives all contain one.
 const BINARY_DETECTION_BYTES: u64 = 64 * 1024;
 
-/// An input file: its name, its size, and whether it stays whole although it exceeds the split size. Workers of version 0.2.0,
-/// which would split it, cannot parse an entry with that third field.
+/// An input file as it is stored in the replicated map: a JSON array of its name, its size in bytes, and whether it
+/// stays whole although it exceeds the split size.
+///
+/// The third field is written only if it is `true`. Workers of release 0.2.0 split every large file. They cannot parse
+/// an entry with that field, and so cannot join a job that they would split wrongly.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct InputFile(
     pub(super) String,
@@ -23,16 +31,18 @@ pub(super) struct InputFile(
     #[serde(default, skip_serializing_if = "std::ops::Not::not")] pub(super) bool,
 );
 
-/// What one map task reads.
+/// The part of an input file that one map task reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct InputSplit {
     /// The file name as given in the job.
     pub(super) name: String,
-    /// The size of the whole file.
+    /// The size of the whole file in bytes, when the job was created.
     size: u64,
-    /// The part's number within its file, from 1, and the file's number of parts.
+    /// The part's number within its file, counted from 1, and the file's number of parts.
     pub(super) number: (u64, u64),
+    /// The offset at which the part's range begins. The part's first line starts at or after this offset.
     from: u64,
+    /// The offset at which the part's range ends. The part's last line may reach beyond this offset.
     to: u64,
 }
 
@@ -45,14 +55,14 @@ impl std::fmt::Display for InputSplit {
 }
 
 impl InputFile {
-    /// The number of parts. An empty file has one.
+    /// Returns the file's number of parts for a split size of `split` bytes. An empty file has one part.
     pub(super) fn split_count(&self, split: u64) -> u64 {
         let Self(_, size, is_whole) = self;
         if *is_whole { 1 } else { size.div_ceil(split.max(1)).max(1) }
     }
 }
 
-/// All parts of all files, in order: one for each map task.
+/// Returns the parts of all files for a split size of `split` bytes, in the order of the map tasks.
 pub(super) fn all_input_splits(files: &[InputFile], split: u64) -> impl Iterator<Item = InputSplit> {
     files.iter().flat_map(move |file @ InputFile(name, size, _)| {
         let count = file.split_count(split);
@@ -66,7 +76,8 @@ pub(super) fn all_input_splits(files: &[InputFile], split: u64) -> impl Iterator
     })
 }
 
-/// Checks that each input file is readable, and records its size and whether it stays whole.
+/// Checks that each input file is readable, and returns its size and whether it stays whole. Relative `names` start at
+/// `dir`, and `split` is the split size in bytes.
 pub(super) fn inspect_input_files(dir: &Path, names: &[String], split: u64) -> Result<Vec<InputFile>, Error> {
     let input = |name: &String| {
         let path = dir.join(name);
@@ -76,22 +87,29 @@ pub(super) fn inspect_input_files(dir: &Path, names: &[String], split: u64) -> R
         if !metadata.is_file() {
             return Err(Error::Refused(format!("{} is not a file", path.display())));
         }
+
+        // A file within the split size has a single part anyway, so its content does not matter.
         let mut head = Vec::new();
         if metadata.len() > split {
             file.take(BINARY_DETECTION_BYTES).read_to_end(&mut head).map_err(refuse)?;
         }
         Ok(InputFile(name.clone(), metadata.len(), head.contains(&0)))
     };
+
     names.iter().map(input).collect()
 }
 
+/// An open part of an input file.
 pub(super) struct InputSplitReader {
+    /// The file's path, for error messages.
     pub(super) path: PathBuf,
+    /// The file, positioned at the part's first line and limited to the end of its last line.
     pub(super) file: io::Take<File>,
 }
 
 impl InputSplit {
-    /// Opens the part. `None` if no line starts in it, so that there is nothing to do.
+    /// Opens the part for reading, where a relative file name starts at `dir`. Returns `None` if no line starts in the
+    /// part's range. Fails with `Error::Refused` if the file's size has changed since the job was created.
     pub(super) fn open(&self, dir: &Path) -> Result<Option<InputSplitReader>, Error> {
         let path = dir.join(&self.name);
         let mut file = File::open(&path).map_err(Error::io_error_mapper("read", &path))?;
@@ -103,6 +121,8 @@ impl InputSplit {
                 self.size
             )));
         }
+
+        // Move both ends of the range forward to the start of a line.
         let mut find = || {
             let from = next_line_start_offset(&file, self.from, size)?;
             let to = next_line_start_offset(&file, self.to, size)?;
@@ -110,6 +130,8 @@ impl InputSplit {
             Ok((from, to))
         };
         let (from, to) = find().map_err(Error::io_error_mapper("read", &path))?;
+
+        // The first part is always mapped, so that the program also runs for an empty file.
         if from == to && self.from > 0 {
             return Ok(None);
         }
@@ -117,11 +139,12 @@ impl InputSplit {
     }
 }
 
-/// The offset of the first line that starts at or after `at`.
+/// Returns the offset of the first line that starts at or after `at`, or the file's `size` if there is no such line.
 fn next_line_start_offset(mut file: &File, at: u64, size: u64) -> io::Result<u64> {
     if at == 0 || at >= size {
         return Ok(at.min(size));
     }
+
     // Start one byte early: a line that starts exactly at `at` is preceded by a newline.
     file.seek(SeekFrom::Start(at - 1))?;
     Ok(at - 1 + BufReader::new(file).skip_until(b'\n')? as u64)

@@ -1,4 +1,7 @@
-//! A job's parameters, and their checks.
+//! [`Job`], the caller's description of a MapReduce job, and the checks of that description.
+//!
+//! `Job::to_parameters` turns the description into the `JobParameters` that are stored in the replicated map. A later
+//! call resumes the job only if it arrives at the same parameters.
 
 use std::fs;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -12,14 +15,15 @@ use super::program::Program;
 use super::record::{JobParameters, JobRecord};
 use super::sorter::REDUCERS_MAX;
 
-/// Byte limit of a job's name, which is part of its keys.
+/// The maximum length of a job's name in bytes. The name is part of every key of the job.
 const JOB_NAME_BYTES_MAX: usize = 200;
-/// With a shorter task timeout, a worker that merely waits for CPU time on a busy machine would lose its tasks.
+/// The shortest task timeout allowed. With a shorter timeout, a worker that merely waits for CPU time on a busy machine
+/// would lose its tasks.
 const TASK_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
 /// A job: its input files, its output folder, and how the work is split.
 ///
-/// Running a job that already exists in the map, with the same parameters, resumes it.
+/// Running a job that already exists in the replicated map, with the same parameters, resumes that job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Job {
@@ -29,10 +33,10 @@ pub struct Job {
     pub files: Vec<PathBuf>,
     /// The output folder, for `mr-out-0` and so on. It must be empty, and is created if missing.
     pub out: PathBuf,
-    /// Reduce tasks, 1 to 65,535: one result for each. Default 10.
+    /// The number of reduce tasks, from 1 to 65,535. Each writes one result file. Default 10.
     pub reducers: u32,
-    /// The split size. Larger text files are split at line ends, with one map task per part; compressed files and other files
-    /// that are not plain text stay whole. Default 64 MiB.
+    /// The split size in bytes. Larger text files are split at line ends, with one map task per part; compressed files
+    /// and other files that are not plain text stay whole. Default 64 MiB.
     pub split: u64,
     /// The task timeout: a task whose worker sends no heartbeat for this long is reassigned. At least 500 ms; default 10 s.
     #[doc(alias("task_timeout"))]
@@ -40,7 +44,8 @@ pub struct Job {
 }
 
 impl Job {
-    /// A job with everything else at its default.
+    /// Returns a job that reads `files` and writes its results to the folder `out`, with defaults for all other
+    /// settings.
     pub fn new(files: impl IntoIterator<Item = impl Into<PathBuf>>, out: impl Into<PathBuf>) -> Self {
         let out = out.into();
         Self {
@@ -63,6 +68,7 @@ impl Job {
         self.check_output_folder(Path::new(&parameters.out))
     }
 
+    /// Fails if `out`, the absolute path of the output folder, holds anything that does not belong to this job.
     pub(super) fn check_output_folder(&self, out: &Path) -> Result<(), Error> {
         let Some(other) = foreign_output_file(out, &self.name)? else { return Ok(()) };
         Err(Error::Refused(format!(
@@ -71,11 +77,13 @@ impl Job {
         )))
     }
 
+    /// Returns the names of the input files, in order. Fails if a name is not UTF-8.
     pub(super) fn input_names(&self) -> Result<Vec<String>, Error> {
         self.inputs_except_output_folder().map(path_as_utf8).collect()
     }
 
-    /// The input files, excluding the output folder, which `--out results *` also matches from the second run on.
+    /// Returns the input files without the output folder. In a command line such as `--out results *`, the wildcard
+    /// also matches the output folder from the second run on.
     fn inputs_except_output_folder(&self) -> impl Iterator<Item = &Path> {
         let name = self.out.file_name();
         let out = canonical_or_same(&self.out);
@@ -83,7 +91,8 @@ impl Job {
         self.files.iter().map(PathBuf::as_path).filter(move |file| !is_out(file))
     }
 
-    /// Whether the total size of the input files has changed since the job was created.
+    /// Returns whether the total size of the input files differs from their size when the job was created. Returns
+    /// `false` if the size of a file cannot be read.
     pub(super) fn has_input_size_changed(&self, record: &JobRecord) -> bool {
         let size = |file: &Path| {
             fs::metadata(Path::new(&record.parameters.dir).join(file)).ok().map(|metadata| metadata.len())
@@ -92,6 +101,7 @@ impl Job {
         bytes.is_some_and(|bytes| bytes != record.bytes)
     }
 
+    /// Validates the job's settings, and returns them in the form that is stored in the replicated map.
     pub(super) fn to_parameters(&self, program: &Program) -> Result<JobParameters, Error> {
         let refuse = |parameters: String| Err(Error::Refused(parameters));
         let odd = |character: char| character == '/' || character.is_control();
@@ -105,6 +115,7 @@ impl Job {
                 self.name.escape_debug()
             ));
         }
+
         if !(1..=REDUCERS_MAX).contains(&self.reducers) {
             return refuse(format!("{} reducers: 1 to {REDUCERS_MAX} are possible", self.reducers));
         }
@@ -114,6 +125,7 @@ impl Job {
         if self.patience < TASK_TIMEOUT_MIN {
             return refuse(format!("task timeout {:?} is below {TASK_TIMEOUT_MIN:?}", self.patience));
         }
+
         let (map, reduce) = program.shell_commands();
         let dir = std::env::current_dir().map_err(Error::io_error_mapper("use", Path::new(".")))?;
         let mut names = blake3::Hasher::new();
@@ -124,6 +136,7 @@ impl Job {
         for name in &files {
             names.update(name.as_bytes()).update(&[0]);
         }
+
         Ok(JobParameters {
             map,
             reduce,
@@ -138,17 +151,17 @@ impl Job {
     }
 }
 
-/// A random number, used as a unique id.
+/// Returns a random number for use as a unique id. The standard library seeds each `RandomState` differently.
 pub(super) fn random_id() -> u64 {
     RandomState::new().build_hasher().finish()
 }
 
-/// The canonical path of a folder, or `path` itself if it cannot be resolved.
+/// Returns the canonical form of `path`, or `path` itself if it cannot be resolved.
 pub(super) fn canonical_or_same(path: &Path) -> PathBuf {
     fs::canonicalize(path).unwrap_or_else(|_| path.into())
 }
 
-/// Paths are stored in the map as UTF-8.
+/// Converts a path to a string, because paths are stored in JSON. Fails if the path is not UTF-8.
 fn path_as_utf8(path: &Path) -> Result<String, Error> {
     let refuse = || Error::Refused(format!("{} is not UTF-8: give it another name", path.display()));
     path.to_str().map(str::to_owned).ok_or_else(refuse)

@@ -1,4 +1,7 @@
-//! The layout of a job's files. All workers must see the same folders.
+//! The names of a job's files, and the operations on them. All workers must see the same folders.
+//!
+//! Results go to the job's *output folder* (`OUT`). All other files are in its *work folder*, which is removed when the
+//! job is done. An *attempt* is one execution of a task, and has a number that is unique within the job.
 //!
 //! | path                        | holds                                                                       |
 //! |-----------------------------|-----------------------------------------------------------------------------|
@@ -7,9 +10,10 @@
 //! | `…/mr-X-Y`                  | the output of map task X for reduce task Y                                  |
 //! | `…/mr-….A`                  | map output or a result of attempt A: may be partial or uncommitted          |
 //!
-//! An attempt writes and fsyncs files named with its number. One `compare_and_put` then commits the attempt, and only after that
-//! are its files renamed. A crash in between leaves the commit in the map and complete files under their temporary names. Readers
-//! therefore try both names, and the worker that finishes the job renames any remaining results.
+//! An attempt writes and fsyncs files under temporary names, which end in its number. One `compare_and_put` on the
+//! task's key then *commits* the attempt, and only after that are its files renamed. A crash in between leaves a
+//! committed attempt whose complete files still have their temporary names. Readers therefore try both names, and the
+//! worker that finishes the job renames any remaining results.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,25 +27,28 @@ pub const FOLDER: &str = ".raftmap";
 /// The data directory of a job's embedded node, if it has one, inside [`FOLDER`].
 pub const NODE: &str = "node";
 
+/// The folders of one job.
 #[derive(Clone, Debug)]
 pub(super) struct JobPaths {
     /// The job's name.
     name: String,
     /// The working directory of commands, and the base of relative paths.
     pub(super) dir: PathBuf,
+    /// The output folder, which receives the results.
     pub(super) out: PathBuf,
-    /// The job's own folder for intermediate files. Its presence shows that a machine shares the job's file system.
+    /// The work folder, for intermediate files. A machine that sees this folder shares the job's file system.
     pub(super) work: PathBuf,
 }
 
 impl JobPaths {
+    /// Returns the folders of the job `name`, as its record in the replicated map gives them.
     pub(super) fn for_job(name: &str, job: &JobRecord) -> Self {
         let out = PathBuf::from(&job.parameters.out);
         let work = out.join(FOLDER).join(format!("{}-{name}", job.run));
         Self { name: name.into(), dir: PathBuf::from(&job.parameters.dir), work, out }
     }
 
-    /// Instructions for restarting the job from scratch.
+    /// Returns the instructions, for a message to the user, on how to restart the job from scratch.
     pub(super) fn restart_instructions(&self) -> String {
         job_restart_instructions(&self.name, &self.out)
     }
@@ -50,11 +57,12 @@ impl JobPaths {
         fs::create_dir_all(&self.work).map_err(Error::io_error_mapper("make", &self.work))
     }
 
-    /// Checks that this machine sees the job's files.
+    /// Checks that this machine sees the job's work folder and the working directory of its commands.
     pub(super) fn check_job_folders(&self) -> Result<(), Error> {
         if self.work.is_dir() && self.dir.is_dir() {
             return Ok(());
         }
+
         let missing = if self.dir.is_dir() { &self.work } else { &self.dir };
         Err(Error::Refused(format!(
             "{} is not on this machine: workers must see the job's files under the same names. If it was removed: {}",
@@ -63,24 +71,28 @@ impl JobPaths {
         )))
     }
 
-    /// The output of task `map` for task `reduce`.
+    /// Returns the final path of the output of map task `map` for reduce task `reduce`.
     fn map_output(&self, map: u32, reduce: u32) -> PathBuf {
         self.work.join(format!("mr-{map}-{reduce}"))
     }
 
+    /// Returns the final path of the result of reduce task `reduce`.
     pub(super) fn result_file(&self, reduce: u32) -> PathBuf {
         self.out.join(format!("mr-out-{reduce}"))
     }
 
+    /// Returns the temporary path to which `attempt` writes the output of map task `map` for reduce task `reduce`.
     pub(super) fn attempt_map_output(&self, map: u32, reduce: u32, attempt: u64) -> PathBuf {
         path_with_attempt_suffix(&self.map_output(map, reduce), attempt)
     }
 
+    /// Returns the temporary path to which `attempt` writes the result of reduce task `reduce`.
     pub(super) fn attempt_result_file(&self, reduce: u32, attempt: u64) -> PathBuf {
         path_with_attempt_suffix(&self.work.join(format!("mr-out-{reduce}")), attempt)
     }
 
-    /// Opens the committed output of a finished map task, under its final or its temporary name.
+    /// Opens the output of the finished map task `map` for reduce task `reduce`, under its final or its temporary name.
+    /// `attempt` is the map task's committed attempt. Returns the file and the path at which it was found.
     pub(super) fn open_map_output(
         &self,
         map: u32,
@@ -89,13 +101,16 @@ impl JobPaths {
     ) -> Result<(File, PathBuf), Error> {
         let last = self.map_output(map, reduce);
         let first = self.attempt_map_output(map, reduce, attempt);
+
         let open = |path: &PathBuf| Ok((File::open(path)?, path.clone()));
-        // The file may be renamed between two tries, but only once.
+        // Another worker may rename the file between the first two tries. A file is renamed only once, so a third try
+        // is enough.
         let opened = open(&last).or_else(|_| open(&first)).or_else(|_| open(&last));
         opened.map_err(Error::io_error_mapper("read", &last))
     }
 
-    /// Renames the files of a committed attempt to their final names. Idempotent.
+    /// Renames the files of a committed attempt to their final names. Several workers may do this for the same attempt.
+    /// `reducers` is the job's number of reduce tasks, and matters only for a map task.
     pub(super) fn rename_committed_files(
         &self,
         task: TaskId,
@@ -121,7 +136,7 @@ impl JobPaths {
         self.remove_files_if(|name| attempt_in_file_name(name) == Some(attempt));
     }
 
-    /// Removes the files in the work folder whose names are `unwanted`.
+    /// Removes each file in the work folder for whose name `unwanted` returns `true`.
     pub(super) fn remove_files_if(&self, unwanted: impl Fn(&str) -> bool) {
         // A file that cannot be removed only wastes space until the job is done.
         for entry in fs::read_dir(&self.work).into_iter().flatten().flatten() {
@@ -131,17 +146,19 @@ impl JobPaths {
         }
     }
 
-    /// Removes everything except the results.
+    /// Removes all files of the job except its results.
     pub(super) fn remove_work_folder(&self) {
         let _gone = fs::remove_dir_all(&self.work);
-        // Succeeds only if the parent is empty: it may hold a node's data or another job.
+
+        // Removing the parent succeeds only if it is empty. It may still hold a node's data or another job.
         if let Some(folder) = self.work.parent() {
             let _used = fs::remove_dir(folder);
         }
     }
 }
 
-/// Instructions for restarting a job from scratch.
+/// Returns the instructions, for a message to the user, on how to restart the job `name` from scratch. `out` is the
+/// job's output folder.
 pub(super) fn job_restart_instructions(name: &str, out: &Path) -> String {
     let out = out.display();
     let key = job_key(name);
@@ -152,11 +169,12 @@ fn path_with_attempt_suffix(path: &Path, attempt: u64) -> PathBuf {
     path.with_extension(attempt.to_string())
 }
 
-/// The attempt number in a file name.
+/// Returns the attempt number in a file's name, such as 17 for `mr-3-0.17`. Returns `None` for a final name.
 pub(super) fn attempt_in_file_name(name: &str) -> Option<u64> {
     name.split('.').nth(1)?.parse().ok()
 }
 
+/// Renames a file, and also succeeds if the file already has its new name.
 fn rename_idempotent(from: &Path, to: &Path) -> Result<(), Error> {
     match fs::rename(from, to) {
         // Another worker has already renamed it.
@@ -165,20 +183,24 @@ fn rename_idempotent(from: &Path, to: &Path) -> Result<(), Error> {
     }
 }
 
+/// Fsyncs a folder, which makes the names of its files durable.
 pub(super) fn sync_folder(folder: &Path) -> Result<(), Error> {
     File::open(folder).and_then(|folder| folder.sync_all()).map_err(Error::io_error_mapper("sync", folder))
 }
 
-/// An entry of `out` that prevents the job `name` from using that folder: anything except the job's own leftovers.
+/// Returns the name of an entry that prevents the job `name` from using `out` as its output folder, or `None` if the
+/// folder is free. The only entries allowed are the job's own work folders and an embedded node's data.
 pub(super) fn foreign_output_file(out: &Path, name: &str) -> Result<Option<String>, Error> {
     if let Some(entry) = directory_entry_names(out)?.into_iter().find(|entry| entry != FOLDER) {
         return Ok(Some(entry));
     }
+
     let others = |entry: &String| entry != NODE && job_name_of(entry) != Some(name);
     Ok(directory_entry_names(&out.join(FOLDER))?.into_iter().find(others))
 }
 
-/// Removes the folders of processes that lost the race to create this job.
+/// Removes all work folders for the job `name` except the one in `paths`. Processes that lost the race to create the
+/// job, or crashed while creating it, leave such folders behind.
 pub(super) fn remove_stale_work_folders(name: &str, paths: &JobPaths) {
     let folder = paths.out.join(FOLDER);
     for entry in directory_entry_names(&folder).unwrap_or_default() {
@@ -189,12 +211,12 @@ pub(super) fn remove_stale_work_folders(name: &str, paths: &JobPaths) {
     }
 }
 
-/// The job name in the name of a work folder.
+/// Returns the job's name from the name of a work folder, which has the form `RUN-NAME`.
 fn job_name_of(folder: &str) -> Option<&str> {
     folder.split_once('-').map(|(_, name)| name)
 }
 
-/// Names in a folder; none where it does not exist.
+/// Returns the names of the entries in a folder. A folder that does not exist counts as empty.
 fn directory_entry_names(folder: &Path) -> Result<Vec<String>, Error> {
     let names = fs::read_dir(folder).and_then(|entries| {
         entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()

@@ -1,4 +1,8 @@
-//! Runs map and reduce programs written in Rust, in this process.
+//! Runs map and reduce programs that are written in Rust, in this process.
+//!
+//! This is the counterpart of the module `commands`, for a program that implements [`MapReduce`]. The program's
+//! functions return no errors and cannot be interrupted. So an error that occurs while a function runs is kept, and
+//! reported after the function has returned.
 
 use std::fs::File;
 use std::io::{BufWriter, Read, Write};
@@ -15,7 +19,8 @@ use super::program::{MapReduce, Values};
 use super::sorted::MapOutputPair;
 use super::sorter::MapOutputSorter;
 
-/// Maps some lines of the file `name`.
+/// Reads `lines`, a part of the input file `name`, into memory and calls the map function on it. Adds the emitted pairs
+/// to `sorter`.
 pub(super) fn run_map_function(
     program: &dyn MapReduce,
     name: &str,
@@ -25,6 +30,7 @@ pub(super) fn run_map_function(
 ) -> Result<(), TaskAttemptFailure> {
     let mut content = Vec::new();
     lines.file.read_to_end(&mut content).map_err(Error::io_error_mapper("read", &lines.path))?;
+
     let mut result = Ok(());
     program.map(name, &content, &mut |key, rest| {
         control.add_progress(1);
@@ -36,7 +42,8 @@ pub(super) fn run_map_function(
     result
 }
 
-/// Reduces each key in turn, and writes the results to `path`.
+/// Calls the reduce function for each key in `merge`, and writes one line `key<TAB>value` per key to an fsynced file at
+/// `path`.
 pub(super) fn run_reduce_function(
     program: &dyn MapReduce,
     merge: SortedListMerge<'_>,
@@ -45,37 +52,46 @@ pub(super) fn run_reduce_function(
     let mut file = BufWriter::new(File::create(path).map_err(Error::io_error_mapper("write", path))?);
     let mut pairs = GroupedPairs { merge, next: None, left: 0, error: None };
     pairs.advance();
+
     while let Some((key, _)) = pairs.next.clone() {
         if pairs.merge.control.is_stopped() {
             return Err(TaskAttemptFailure::Stopped);
         }
+
         let mut values = pairs.values_of(&key);
         let value = program.reduce(&key, Values(&mut values));
         // Skip the values that the program did not consume.
         values.for_each(drop);
+
         let line = [&key[..], b"\t", &value, b"\n"];
         line.into_iter()
             .try_for_each(|bytes| file.write_all(bytes))
             .map_err(Error::io_error_mapper("write", path))?;
     }
+
     if let Some(error) = pairs.error {
         return Err(error.into());
     }
+
     let file =
         file.into_inner().map_err(|error| Error::io_error_mapper("write", path)(error.into_error()))?;
     Ok(file.sync_all().map_err(Error::io_error_mapper("write", path))?)
 }
 
+/// Presents the sorted pairs of a merge as one iterator of values per key. The merge returns equal pairs once with a
+/// count, and the iterator repeats them.
 struct GroupedPairs<'w> {
     merge: SortedListMerge<'w>,
-    /// The next key and value. `left` is the number of its remaining repetitions.
+    /// The next key and value, or `None` at the end of the merge or after an error.
     next: Option<(Bytes, Bytes)>,
+    /// How many more times the value in `next` must be returned.
     left: u64,
     /// The error that ended the iteration early.
     error: Option<Error>,
 }
 
 impl GroupedPairs<'_> {
+    /// Moves to the next pair of the merge. An error ends the iteration, and is kept in `error`.
     fn advance(&mut self) {
         self.next = match self.merge.next_counted_pair() {
             Ok(Some((pair, times))) => {
@@ -90,6 +106,8 @@ impl GroupedPairs<'_> {
         };
     }
 
+    /// Returns an iterator that consumes the pairs with `key` and yields their values. It stops at the first pair with
+    /// another key.
     fn values_of(&mut self, key: &Bytes) -> impl Iterator<Item = Bytes> {
         let key = key.clone();
         std::iter::from_fn(move || {

@@ -1,4 +1,11 @@
-//! A k-way merge of sorted lists. If there are more lists than may be open at once, some are first merged on disk.
+//! A k-way merge of sorted lists of pairs, in the file format of the module `sorted`.
+//!
+//! A map task uses it to merge the files that its sort has spilled, and a reduce task to merge the output of all map
+//! tasks. A heap of open lists yields the pairs in order.
+//!
+//! There may be more lists than files may be open. Groups of lists are then merged into *scratch files* first. With 20
+//! lists and a limit of 8, for example, two groups of 8 become two scratch files, and the final merge reads those and
+//! the remaining 4 lists.
 
 use std::cmp::Ordering;
 use std::collections::binary_heap::PeekMut;
@@ -10,19 +17,24 @@ use super::control::TaskAttemptControl;
 use super::error::Error;
 use super::sorted::{MapOutputPair, SortedListReader, SortedListWriter};
 
-/// A list that is not open yet. An empty one opens as [`None`].
+/// A function that opens a list, so that the list takes no file descriptor until it is merged. It returns `None` if the
+/// list is empty.
 pub(super) type ListOpener<'a> = Box<dyn FnOnce() -> Result<Option<SortedListReader>, Error> + 'a>;
 
+/// Yields the pairs of several sorted lists in sorted order.
 pub(super) struct SortedListMerge<'w> {
-    /// The progress and stop state of the attempt that reads the merge.
+    /// The progress counter and the stop switch of the task execution that reads the merge.
     pub(super) control: &'w TaskAttemptControl,
-    /// The list with the smallest pair is on top.
+    /// The lists that are not exhausted. The list whose current pair is the smallest is on top.
     lists: BinaryHeap<MergeHeapEntry>,
-    /// Whether the pair on top has been returned already.
+    /// Whether the pair on top has been returned already. The caller borrows that pair from its list, so the list can
+    /// advance only in the next call.
     seen: bool,
+    /// The scratch files of this merge, which are removed when the merge is dropped.
     _scratch: ScratchFiles,
 }
 
+/// An open list, ordered by its current pair.
 struct MergeHeapEntry(SortedListReader);
 
 /// Temporary files, removed on drop.
@@ -30,7 +42,8 @@ struct MergeHeapEntry(SortedListReader);
 struct ScratchFiles(Vec<PathBuf>);
 
 impl<'w> SortedListMerge<'w> {
-    /// Merges `sources`, with at most `open_max` open at once. `scratch` names the intermediate files.
+    /// Starts a merge of `sources` that reads at most `open_max` lists at once, where a limit below 2 counts as 2.
+    /// `scratch` returns the path of the scratch file with a given number.
     pub(super) fn new<'a>(
         control: &'w TaskAttemptControl,
         sources: impl IntoIterator<Item = ListOpener<'a>>,
@@ -39,6 +52,8 @@ impl<'w> SortedListMerge<'w> {
     ) -> Result<Self, Error> {
         let mut sources = sources.into_iter().collect::<VecDeque<_>>();
         let mut written = ScratchFiles::default();
+
+        // Replace the first lists by their merge until few enough lists are left.
         while sources.len() > open_max.max(2) {
             let path = scratch(written.0.len());
             written.0.push(path.clone());
@@ -48,9 +63,11 @@ impl<'w> SortedListMerge<'w> {
                 SortedListReader::open(file, path, 0)
             }));
         }
+
         Ok(Self { _scratch: written, ..Self::open(control, sources)? })
     }
 
+    /// Opens all `sources` at once, and starts a merge of those that are not empty.
     fn open<'a>(
         control: &'w TaskAttemptControl,
         sources: impl IntoIterator<Item = ListOpener<'a>>,
@@ -60,23 +77,27 @@ impl<'w> SortedListMerge<'w> {
         Ok(Self { control, lists, seen: false, _scratch: ScratchFiles::default() })
     }
 
-    /// The next pair and its count in its list. Equal pairs are consecutive. Fails once the attempt is told to stop.
+    /// Returns the next pair and how often it occurs in its list, or `None` at the end. A pair that is in several lists
+    /// is returned once for each, consecutively. Fails with `Error::Stopped` once the task is told to stop.
     pub(super) fn next_counted_pair(&mut self) -> Result<Option<(MapOutputPair<'_>, u64)>, Error> {
         self.control.add_progress(1);
         if self.control.is_stopped() {
             return Err(Error::Stopped);
         }
+
+        // Move past the pair that the previous call returned, and drop its list if that was the last pair.
         if self.seen
             && let Some(mut top) = self.lists.peek_mut()
             && !top.0.advance()?
         {
             PeekMut::pop(top);
         }
+
         self.seen = true;
         Ok(self.lists.peek().map(|list| (list.0.pair(), list.0.repeat_count())))
     }
 
-    /// Writes everything as one more list.
+    /// Writes all remaining pairs to `writer` as one list.
     pub(super) fn append_to(mut self, writer: &mut SortedListWriter) -> Result<(), Error> {
         while let Some((pair, times)) = self.next_counted_pair()? {
             writer.add(pair, times)?;
@@ -85,6 +106,8 @@ impl<'w> SortedListMerge<'w> {
         Ok(())
     }
 
+    /// Writes all remaining pairs to a scratch file at `path`. The file is not synced, because no one reads it after a
+    /// crash.
     fn write_to_file(self, path: &Path) -> Result<(), Error> {
         let mut writer = SortedListWriter::create(path)?;
         self.append_to(&mut writer)?;
@@ -100,7 +123,7 @@ impl Drop for ScratchFiles {
     }
 }
 
-/// Reversed, because `BinaryHeap` is a max-heap and the list with the smallest pair must be on top.
+/// The order is reversed, because `BinaryHeap` is a max-heap and the list with the smallest pair must be on top.
 impl Ord for MergeHeapEntry {
     fn cmp(&self, other: &Self) -> Ordering {
         other.0.pair().cmp(&self.0.pair())

@@ -1,7 +1,11 @@
 //! MapReduce on top of the replicated map: input files, a map and a reduce program, and a sorted shuffle in between.
 //!
-//! There is no coordinator. All task state (pending, assigned, done) is stored in the replicated map, where each worker finds its
-//! next task. So any process may crash at any time: the others continue, and finished tasks are not repeated.
+//! A *job* consists of *tasks*: one map task for each part of an input file, and one reduce task for each result file.
+//! A *worker* is a process that runs tasks, and an *attempt* is one execution of a task by a worker.
+//!
+//! There is no coordinator. The state of every task (waiting, running or done) is stored in the replicated map, where
+//! each worker finds its next task. So any process may crash at any time: the others continue, and finished tasks are
+//! not repeated. The data itself passes through files, which all workers must be able to see.
 //!
 //! ```
 //! use raftmap::mapreduce::{self, Job, MapReduce, Values, Workers};
@@ -41,21 +45,25 @@
 //!
 //! # How it works
 //!
-//! A job has the key `mapreduce/job/NAME`, and each task one under `mapreduce/task/NAME/`.
+//! A job has the key `mapreduce/job/NAME`, and each of its tasks has a key under `mapreduce/task/NAME/`.
 //!
-//! - **Claiming.** A worker claims a task with `compare_and_put` on its key: waiting tasks first, in order. All map tasks finish
-//!   before any reduce task starts.
-//! - **Timeouts.** A worker updates its task's key every third of `--task-timeout`. Another worker may take over after observing
-//!   one version for the whole timeout. It counts only the time it spent observing, on its own clock, so machines never compare
-//!   clocks. Updates stop if a command neither reads nor prints for six timeouts; an idle worker then starts a second attempt.
-//! - **Committing.** An attempt writes and syncs files named with its number. One `compare_and_put` records the first attempt to
-//!   finish, and only then are its files renamed to `mr-X-Y` or `mr-out-Y`. After a crash between the two, readers try both
-//!   names, and the worker that finishes the job renames the rest. A slower attempt's files are removed.
-//! - **Lost files.** If a map task's output is missing or corrupt, the reduce task maps that input again.
-//! - **Sorting.** A map task sorts in memory, spills sorted runs to disk, and merges them at the end. Equal lines are stored once
-//!   with a count, and repeated for the reduce command. A reduce task merges the map outputs, at most 128 at a time.
+//! - **Claiming.** A worker claims a task with a `compare_and_put` on the task's key. It takes the waiting tasks first,
+//!   in order. All map tasks finish before any reduce task starts.
+//! - **Timeouts.** A worker sends a *heartbeat*, an update of its task's key, three times per task timeout
+//!   ([`Job::patience`]). Another worker may take the task over once it has seen the key unchanged for a whole timeout.
+//!   Each worker measures that time on its own clock, so machines never compare clocks. The heartbeats also stop if a
+//!   command neither reads nor prints for six timeouts, and an idle worker then starts a second attempt.
+//! - **Committing.** An attempt writes and syncs files whose names contain the attempt's number. One `compare_and_put`
+//!   records the first attempt to finish, and only then are its files renamed to `mr-X-Y` (the output of map task X for
+//!   reduce task Y) or `mr-out-Y` (a result). A worker may crash between these two steps, so readers try both names,
+//!   and the worker that finishes the job renames the remaining results. A slower attempt's files are removed.
+//! - **Lost files.** If a map task's output is missing or corrupt, the reduce task that needs it maps that input again.
+//! - **Sorting.** A map task sorts its output in memory, spills sorted lists to disk, and merges them at the end. Equal
+//!   lines are stored once with a count, and repeated for the reduce command. A reduce task merges the map outputs, at
+//!   most 128 at a time.
 //!
-//! A file with a NUL byte in its first 64 KiB is never split, so a Rust program gets it in memory whole.
+//! A file with a NUL byte in its first 64 KiB is not plain text and is never split, so a Rust program gets the whole
+//! file in memory.
 
 mod attempt;
 mod commands;
@@ -100,7 +108,8 @@ use crate::Clerk;
 
 /// A job stops once its program has failed this many times at one task.
 pub const TRIES: u32 = 3;
-/// The number of lists that one attempt merges at once. The open file limit decides within this range.
+/// The lower and upper limit on the number of files that one attempt merges at once. Within this range, the number
+/// follows from the process's limit on open files.
 const MERGE_OPEN_FILES_RANGE: std::ops::RangeInclusive<usize> = 8..=128;
 
 /// The resources that this process contributes to a job.
@@ -111,12 +120,12 @@ pub struct Workers {
     pub count: usize,
     /// Sort memory per task, in bytes; more data spills to files. Default 64 MiB.
     pub memory: usize,
-    /// Assumes that all earlier workers of the job are dead, and takes over their tasks without waiting for the task timeout. Set
-    /// it only if no other process can reach the map.
+    /// Whether to assume that all earlier workers of the job are dead, and to take over their tasks without waiting for
+    /// the task timeout. Set this only if no other process can reach the replicated map.
     pub alone: bool,
-    /// Receives progress updates.
+    /// The channel that receives the job's progress while this process works on the job.
     pub progress: Option<Sender<Progress>>,
-    /// Shared by all clones.
+    /// Whether `stop` has been called. All clones share this flag.
     stopped: Arc<AtomicBool>,
 }
 
@@ -138,6 +147,7 @@ impl Workers {
         self.stopped.load(Ordering::Relaxed)
     }
 
+    /// Returns the memory and the number of open files that each attempt in this process may use.
     fn attempt_limits(&self) -> TaskAttemptLimits {
         // Leave half of the file descriptors to the rest of this process.
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 2 / self.count.max(1) as u64;
@@ -147,6 +157,7 @@ impl Workers {
         TaskAttemptLimits { memory: self.memory, open_files }
     }
 
+    /// Sends the job's progress to the caller's channel. Calls `progress` only if there is a channel.
     fn report_progress(&self, progress: impl FnOnce() -> Progress) {
         if let Some(sender) = &self.progress {
             sender.send_replace(progress());
@@ -154,9 +165,10 @@ impl Workers {
     }
 }
 
-/// Runs a job to completion, or resumes an existing job with the same parameters. On return, all results are durable under their
-/// final names. Needs a tokio runtime. Dropping the future also stops this process's work, but only [`Workers::stop`] releases
-/// its tasks to other workers.
+/// Creates a job and works on it until it is done. If the job already exists with the same parameters, resumes it.
+///
+/// On success, all results are durable under their final names. Needs a tokio runtime. Dropping the future also stops
+/// this process's work, but only [`Workers::stop`] releases its tasks to other workers.
 ///
 /// # Errors
 /// See [`Error`]. Finished tasks are kept for the next call.
@@ -169,16 +181,19 @@ pub async fn run(
     let store = RetryingClient::new(clerk);
     let program = program.into();
     let record = submit::create_or_resume_job(&store, job, &program).await?;
+
     let before = record.is_done();
     let paths = JobPaths::for_job(&job.name, &record);
     if before {
         check_results_exist(&paths, &record)?;
     }
     let changed = before && job.has_input_size_changed(&record);
+
     Ok(Progress { before, changed, ..work_until_done(store, &job.name, record, program, workers).await? })
 }
 
-/// Works on an existing job until it ends. The program must be the same, and the job's files must have the same paths here.
+/// Works on the existing job `name` until it ends. `program` must be the program that the job was created with, and the
+/// job's files must have the same paths on this machine.
 ///
 /// # Errors
 /// As [`run`]; [`Error::NoJob`] if the job does not exist.
@@ -191,14 +206,17 @@ pub async fn join(
     let store = RetryingClient::new(clerk);
     let record = submit::find_job(&store, name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value;
     let before = record.is_done();
+
     let program = program.into();
     if program.shell_commands() != (record.parameters.map.clone(), record.parameters.reduce.clone()) {
         return Err(Error::Refused(format!("the job `{name}` runs another program")));
     }
+
     Ok(Progress { before, ..work_until_done(store, name, record, program, workers).await? })
 }
 
-/// Works on a job until it is done, if it is not yet.
+/// Runs a worker until the job is done, and then deletes the job's intermediate files and task keys. A job that is
+/// already done is only cleaned up.
 async fn work_until_done(
     store: RetryingClient,
     name: &str,
@@ -215,6 +233,7 @@ async fn work_until_done(
             Err(error) => Err(error),
         }
     };
+
     let record = match worked {
         Err(error @ (Error::Map(_) | Error::Stopped)) => return Err(error),
         // The worker that finishes a job deletes its files and keys, which causes errors in workers that are still running.
@@ -224,11 +243,12 @@ async fn work_until_done(
         },
         Ok(record) => record,
     };
+
     worker::clean_up_done_job(&store, name, &record).await;
     Ok(Progress::for_done_job(name, &record))
 }
 
-/// The map and reduce commands of an existing job.
+/// Returns the map and reduce commands of the existing job `name`.
 ///
 /// # Errors
 /// [`Error::NoJob`]; [`Error::Refused`] if the job runs a Rust program.
@@ -238,6 +258,7 @@ pub async fn commands_of(clerk: &Clerk, name: &str) -> Result<Program, Error> {
         .ok_or_else(|| Error::NoJob(name.into()))?
         .value
         .parameters;
+
     match (parameters.map, parameters.reduce) {
         (Some(map), Some(reduce)) => Ok(Program::commands(map, reduce)),
         _ => Err(Error::Refused(format!(
@@ -246,7 +267,7 @@ pub async fn commands_of(clerk: &Clerk, name: &str) -> Result<Program, Error> {
     }
 }
 
-/// Fails if a result of a finished job was deleted: running the job again does not recreate it.
+/// Fails if a result file of a finished job is missing, because running the job again would not recreate the file.
 fn check_results_exist(paths: &JobPaths, record: &JobRecord) -> Result<(), Error> {
     let missing = (0..record.parameters.reducers)
         .map(|reduce| paths.result_file(reduce))

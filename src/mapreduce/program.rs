@@ -1,32 +1,34 @@
-//! What a job runs: two commands, or a Rust program.
+//! The program that a MapReduce job runs: either two shell commands, or a Rust type that implements [`MapReduce`].
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// A map and a reduce function.
+/// The map function and the reduce function of a job that is written in Rust.
 ///
-/// They may run several times for one task, concurrently and in several processes; only one attempt is committed. A panic counts
-/// as a failure, like a failed command: the task is tried three times in all.
+/// The functions may run several times for one task, concurrently and in several processes, and the output of only one
+/// attempt is kept. A panic counts as a failure, like a failed command: the task is tried three times in all.
 pub trait MapReduce: Send + Sync + 'static {
-    /// Emits keys and values for the `content` of a file. A file larger than the job's `split` is split at line ends, with one
-    /// call per part.
+    /// Calls `emit` with each key and value for the `content` of the input file `file`. A file larger than the job's
+    /// `split` is split at line ends, with one call per part.
     fn map(&self, file: &str, content: &[u8], emit: &mut dyn FnMut(&[u8], &[u8]));
 
-    /// Reduces all `values` of a key, sorted bytewise, to one value. The output is a line `key<TAB>value`.
+    /// Reduces all `values` of a key, which arrive sorted bytewise, to one value. The result file gets a line
+    /// `key<TAB>value`.
     fn reduce(&self, key: &[u8], values: Values<'_>) -> Vec<u8>;
 }
 
-/// What a job runs.
+/// The program that a job runs.
 #[derive(Clone)]
 #[non_exhaustive]
 pub enum Program {
     /// Two shell commands, run with `sh -c`.
     Commands {
-        /// Runs once for a file, its content on standard input and its name in `RAFTMAP_FILE`; prints lines
-        /// `key<TAB>value`.
+        /// The command that runs for each input file, or for each part of a large file. It gets the content on standard
+        /// input and the file's name in `RAFTMAP_FILE`, and prints lines of the form `key<TAB>value`.
         map: String,
-        /// Runs once for a reduce task, reads such lines in order, and prints the result.
+        /// The command that runs for each reduce task. It reads the map command's lines in sorted order, and prints the
+        /// result.
         reduce: String,
     },
     /// A Rust program, run in this process.
@@ -34,12 +36,13 @@ pub enum Program {
 }
 
 impl Program {
-    /// Two commands for `sh -c`.
+    /// Returns the program that runs the commands `map` and `reduce` with `sh -c`.
     pub fn commands(map: impl Into<String>, reduce: impl Into<String>) -> Self {
         Self::Commands { map: map.into(), reduce: reduce.into() }
     }
 
-    /// The map and reduce commands as stored in the job record; `None` for a Rust program.
+    /// Returns the map command and the reduce command as the job's record stores them. Both are `None` for a Rust
+    /// program.
     pub(super) fn shell_commands(&self) -> (Option<String>, Option<String>) {
         match self {
             Self::Commands { map, reduce } => (Some(map.clone()), Some(reduce.clone())),
@@ -65,7 +68,7 @@ impl std::fmt::Debug for Program {
     }
 }
 
-/// The values of one key.
+/// An iterator over the values of one key, in bytewise order. [`MapReduce::reduce`] receives it.
 pub struct Values<'a>(pub(super) &'a mut dyn Iterator<Item = Bytes>);
 
 impl Iterator for Values<'_> {

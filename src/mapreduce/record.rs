@@ -1,4 +1,7 @@
-//! A job's keys in the replicated map. Each value is JSON, so that the output of `raftmap scan mapreduce/` is readable.
+//! The keys and records by which a MapReduce job is stored in the replicated map.
+//!
+//! Each value is JSON, so that the output of `raftmap scan mapreduce/` is readable. Later releases must read these
+//! records, which is why some fields have other names in JSON.
 //!
 //! | key                               | value                                                                       |
 //! |-----------------------------------|-----------------------------------------------------------------------------|
@@ -7,9 +10,15 @@
 //! | `mapreduce/task/NAME/RUN/map/N`   | [`TaskRecord`] N; absent until it is first claimed                           |
 //! | `mapreduce/task/NAME/RUN/reduce/N`| as for `map/N`                                                              |
 //!
-//! A job exists exactly while its job key does: the key is written after all pages, and removed with one `delete`. `RUN` is a
-//! random id per job, so leftovers of an earlier job with the same name are never mistaken for this job's. When a job is done,
-//! only its job key remains.
+//! A job exists exactly while its job key does: the key is written after all input pages, and removed with one
+//! `delete`. When a job is done, only its job key remains.
+//!
+//! Two terms tell repetitions apart:
+//!
+//! - The *run* id (`RUN`) is drawn at random when a job is created. Keys that an earlier job with the same name has
+//!   left behind have another run id, and so are never mistaken for this job's.
+//! - A new *round* of the same run begins whenever a failed job is resumed. Only the failures of the current round
+//!   count toward a task's limit of tries.
 
 use std::time::Duration;
 
@@ -19,69 +28,89 @@ use super::input::InputFile;
 
 /// The format version of all records here. A job with another format is left untouched.
 pub(super) const JOB_RECORD_FORMAT_VERSION: u32 = 1;
-/// Limit on the bytes of file names in a page, small enough for any reasonable cluster limits.
+/// The size in bytes at which the list of input files is cut into pages. A page is one value, so it is kept small
+/// enough for any reasonable limit that a cluster has on values.
 const INPUT_LIST_PAGE_BYTES: usize = 32 * 1024;
 
-/// The key prefix of all jobs.
+/// The prefix of the keys that hold job records.
 pub(super) const JOB_KEY_PREFIX: &str = "mapreduce/job/";
+/// The prefix of the keys that hold input pages and task records.
 const TASK_KEY_PREFIX: &str = "mapreduce/task/";
 
-/// A job's parameters, which must match to resume it. A command may change while no task has finished with the old command.
+/// The parameters that define a job. A call resumes an existing job only if its parameters match, except that a command
+/// may change while no task has finished with the old command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct JobParameters {
-    /// Commands for `sh -c`; `None` for a Rust program.
+    /// The map command for `sh -c`, or `None` for a Rust program.
     pub(super) map: Option<String>,
+    /// The reduce command for `sh -c`, or `None` for a Rust program.
     pub(super) reduce: Option<String>,
+    /// The number of reduce tasks.
     pub(super) reducers: u32,
     /// The working directory of commands, and the base of relative paths.
     pub(super) dir: String,
+    /// The absolute path of the output folder.
     pub(super) out: String,
+    /// The size in bytes above which an input file is split into several map tasks.
     pub(super) split: u64,
+    /// The number of input files.
     pub(super) files: u32,
     /// A digest of the files' names, in their order.
     pub(super) names: String,
 }
 
+/// The value of a job's key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct JobRecord {
+    /// The format version, which must equal [`JOB_RECORD_FORMAT_VERSION`].
     pub(super) format: u32,
     pub(super) state: JobState,
-    /// The job's random id, used in its task keys and in the name of its work folder.
+    /// The job's random run id, which is part of its task keys and of the name of its work folder.
     pub(super) run: String,
-    /// How often the job was resumed after failing. Failures from earlier rounds no longer count.
+    /// The current round: how often the job has been resumed after failing.
     pub(super) round: u32,
+    /// The task timeout in milliseconds. A running task whose key stays unchanged for this long may be taken over.
     #[serde(rename = "patience_ms")]
     pub(super) timeout_ms: u64,
-    /// The total size of the input files.
+    /// The total size of the input files in bytes.
     pub(super) bytes: u64,
+    /// The number of map tasks.
     pub(super) maps: u32,
+    /// The number of pages in the list of input files.
     pub(super) pages: u32,
     #[serde(flatten)]
     pub(super) parameters: JobParameters,
 }
 
+/// Whether a job is running, has failed or is done.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum JobState {
+    /// Workers may claim the job's tasks.
     Running,
-    /// Why the job stopped, such as a task's final failure, and the program's error output.
+    /// The job has stopped, and all workers leave. Running the job again resumes it.
     Failed {
+        /// Why the job stopped, such as the task that failed too often.
         #[serde(rename = "what")]
         reason: String,
+        /// The program's last error output.
         #[serde(rename = "said")]
         error_output: String,
     },
-    /// All results have their final names. Records the number of program failures, and of reassigned map and reduce tasks.
+    /// All results have their final names. The task keys are then deleted, so their statistics are kept here.
     Done {
+        /// The number of program failures.
         failed: u32,
+        /// The number of reassignments of map tasks, followed by that of reduce tasks.
         given_again: [u32; 2],
     },
 }
 
-/// One of a job's tasks. Shown as `map 3`.
+/// Identifies one of a job's tasks. It is displayed as in `map 3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TaskId {
     pub(super) kind: TaskKind,
+    /// The task's number among the tasks of its kind, counted from 0.
     pub(super) number: u32,
 }
 
@@ -91,7 +120,7 @@ pub(super) enum TaskKind {
     Reduce,
 }
 
-/// The stored state of a task. Each change is one `compare_and_put`.
+/// The value of a task's key. Each change is one `compare_and_put`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TaskRecord {
     #[serde(flatten)]
@@ -99,30 +128,36 @@ pub(super) struct TaskRecord {
     /// How often the task was assigned to a worker.
     #[serde(rename = "given")]
     pub(super) assignments: u32,
-    /// How often its program failed, and in which of the job's rounds.
+    /// How often the task's program has failed in the round `round`.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) failed: u32,
+    /// The round of the job to which `failed` refers.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) round: u32,
-    /// The worker on which the task last failed, and the program's error output there.
+    /// The name of the claim under which the program last failed. Empty if it has not failed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) failed_by: String,
+    /// The error output of the program's last failure.
     #[serde(rename = "said", default, skip_serializing_if = "String::is_empty")]
     pub(super) error_output: String,
 }
 
+/// Whether a task is waiting, running or done. The field `by` is the name of a claim: the name of a worker, followed by
+/// a number that differs for each task that the worker claims.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "lowercase")]
 pub(super) enum TaskState {
+    /// Any worker may claim the task.
     #[default]
     Waiting,
-    /// The worker renews its lease on the task by incrementing `beat`, which creates a new version of the key.
+    /// A worker has claimed the task. It renews the claim by incrementing `beat`, which gives the key a new version.
     Running { by: String, beat: u32 },
-    /// Final. `attempt` is the committed attempt: the version of the key when it claimed the task.
+    /// The task is finished, and its record never changes again. `attempt` is the number of the execution whose output
+    /// counts: the version that its claim gave the key.
     Done { by: String, attempt: u64 },
 }
 
-/// Names and sizes of some of the files.
+/// A consecutive part of a job's list of input files, stored under one key.
 pub(super) type InputPage = Vec<InputFile>;
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands out references")]
@@ -131,6 +166,8 @@ fn is_zero(number: &u32) -> bool {
 }
 
 impl JobRecord {
+    /// Returns the task timeout: how long a running task's key must stay unchanged before another worker may take the
+    /// task over.
     pub(super) fn worker_heartbeat_timeout(&self) -> Duration {
         Duration::from_millis(self.timeout_ms)
     }
@@ -148,12 +185,12 @@ impl JobRecord {
 }
 
 impl TaskRecord {
-    /// The number of failures in `round`.
+    /// Returns how often the task's program has failed in `round`.
     pub(super) fn failures_in_round(&self, round: u32) -> u32 {
         if self.round == round { self.failed } else { 0 }
     }
 
-    /// The state after worker `by` claims the task.
+    /// Returns the record after a worker has claimed the task under the name `by`.
     pub(super) fn claimed_by(&self, by: &str) -> Self {
         Self {
             state: TaskState::Running { by: by.into(), beat: 0 },
@@ -162,7 +199,8 @@ impl TaskRecord {
         }
     }
 
-    /// The state after the program failed on worker `by`: waiting again, unless another worker has claimed the task since.
+    /// Returns the record after the program has failed under the claim `by` in `round`. The task waits again, unless
+    /// another worker has claimed it since.
     pub(super) fn after_failure(&self, by: &str, round: u32, error_output: String) -> Self {
         Self {
             failed: self.failures_in_round(round) + 1,
@@ -173,12 +211,14 @@ impl TaskRecord {
         }
     }
 
-    /// The state after worker `by` releases the task.
+    /// Returns the record after the claim `by` is given up. The task waits again, unless another worker has claimed or
+    /// finished it since.
     pub(super) fn released_by(&self, by: &str) -> Self {
         let state = if self.is_running_on(by) { TaskState::Waiting } else { self.state.clone() };
         Self { state, ..self.clone() }
     }
 
+    /// Returns whether the task is running under the claim with the name `who`.
     pub(super) fn is_running_on(&self, who: &str) -> bool {
         matches!(&self.state, TaskState::Running { by, .. } if by == who)
     }
@@ -203,46 +243,50 @@ impl std::fmt::Display for TaskId {
     }
 }
 
+/// Returns the key of the record of the job `name`.
 pub(super) fn job_key(name: &str) -> String {
     format!("{JOB_KEY_PREFIX}{name}")
 }
 
-/// The name of the job with this key.
+/// Returns the name of the job whose record has this key, or `None` for any other key.
 pub(super) fn job_name_in_key(key: &[u8]) -> Option<&str> {
     std::str::from_utf8(key).ok()?.strip_prefix(JOB_KEY_PREFIX)
 }
 
-/// The key prefix of the tasks of this job and of earlier jobs with its name.
+/// Returns the key prefix of the pages and tasks of all runs of the job `name`, including earlier jobs with that name.
 pub(super) fn job_runs_key_prefix(name: &str) -> String {
     format!("{TASK_KEY_PREFIX}{name}/")
 }
 
-/// The key prefix of one job's pages and tasks.
+/// Returns the key prefix of the pages and tasks of one run of the job `name`.
 pub(super) fn job_run_key_prefix(name: &str, run: &str) -> String {
     format!("{TASK_KEY_PREFIX}{name}/{run}/")
 }
 
+/// Returns the key of one page of a job's list of input files.
 pub(super) fn input_list_page_key(name: &str, run: &str, page: u32) -> String {
     format!("{}input/{page:06}", job_run_key_prefix(name, run))
 }
 
-/// The key prefix of the tasks of one kind.
+/// Returns the key prefix of a job's tasks of one kind.
 pub(super) fn tasks_key_prefix(name: &str, run: &str, kind: TaskKind) -> String {
     format!("{}{}/", job_run_key_prefix(name, run), kind.name())
 }
 
-/// Task numbers are zero-padded, so that keys sort numerically.
+/// Returns a task's key. The task's number is padded with zeros, so that the keys sort in numerical order.
 pub(super) fn task_key(name: &str, run: &str, task: TaskId) -> String {
     format!("{}{:010}", tasks_key_prefix(name, run, task.kind), task.number)
 }
 
+/// Returns the task number with which a task's key ends, or `None` if the key is malformed.
 pub(super) fn task_number_in_key(key: &[u8]) -> Option<u32> {
     std::str::from_utf8(key).ok()?.rsplit('/').next()?.parse().ok()
 }
 
-/// The files' names and sizes, cut into pages.
+/// Cuts the list of input files into pages of about [`INPUT_LIST_PAGE_BYTES`] at most.
 pub(super) fn split_into_pages(files: &[InputFile]) -> Vec<InputPage> {
     let mut pages = Vec::new();
+    // Begin as if a page were full, so that the first file opens a page.
     let mut bytes = usize::MAX;
     for file in files {
         let more = file.0.len() + 24;
@@ -250,6 +294,7 @@ pub(super) fn split_into_pages(files: &[InputFile]) -> Vec<InputPage> {
             pages.push(InputPage::new());
             bytes = 0;
         }
+
         bytes += more;
         if let Some(page) = pages.last_mut() {
             page.push(file.clone());

@@ -1,13 +1,17 @@
-//! The file format of sorted pairs. Equal pairs are adjacent, so they are stored once, with a count.
+//! The file format in which sorted map output reaches the reduce tasks, with its writer and its reader.
+//!
+//! A *pair* is a key and a *rest*. For a Rust program the rest is the value. For a line printed by a command, the rest
+//! is everything after the key, including the tab if there is one, so that the line can be reproduced exactly.
+//!
+//! A file holds one or more *lists* of sorted pairs. Equal pairs are adjacent in a list, so they are stored once, with
+//! a count. A list is a sequence of checksummed blocks that ends with an empty block, so a truncated file is detected.
+//! Each block has this layout:
 //!
 //! | bytes | field                                                                     |
 //! |-------|---------------------------------------------------------------------------|
 //! | 4     | length of the block's content, little-endian; 0: no more blocks            |
 //! | 4     | CRC-32 of the content                                                      |
 //! | …     | pairs: count, length of the key, length of the rest (LEB128), key, rest    |
-//!
-//! A pair is a key and a rest. For a line printed by a command, the rest includes the tab, if any, so that the line is reproduced
-//! exactly. A file may hold several such lists in sequence.
 
 use std::fs::File;
 use std::io::{BufWriter, Read, Seek, SeekFrom, Write};
@@ -15,27 +19,33 @@ use std::path::{Path, PathBuf};
 
 use super::error::Error;
 
-/// A key and its value may take 16 MiB together.
+/// The maximum size of a pair's key and rest together, in bytes.
 pub(super) const MAP_OUTPUT_PAIR_BYTES_MAX: usize = 16 << 20;
-/// A block is closed once it reaches this size.
+/// The size in bytes at which a block is closed. A pair never spans blocks, so a block can be larger by up to one pair.
 const SORTED_LIST_FILE_BLOCK_BYTES: usize = 64 * 1024;
-/// Three numbers of ten bytes at most.
+/// The maximum size in bytes of the header before a pair's key: three LEB128 numbers of at most ten bytes each.
 const PAIR_HEADER_BYTES_MAX: usize = 30;
 
-/// Ordered bytewise by key, then by value.
+/// One record of a map program's output. Pairs are ordered bytewise by key, and then by rest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct MapOutputPair<'a> {
     pub(super) key: &'a [u8],
+    /// The value. For a command's line, this includes the tab before the value.
     pub(super) rest: &'a [u8],
 }
 
+/// Writes lists of sorted pairs to a new file.
 pub(super) struct SortedListWriter {
     file: BufWriter<File>,
+    /// The file's path, for error messages.
     path: PathBuf,
+    /// The content of the block that is being filled.
     block: Vec<u8>,
-    /// The latest pair, held back because an equal pair may follow.
+    /// The key and the rest of the latest pair, which is held back because an equal pair may follow.
     last: Vec<u8>,
+    /// The length of the held-back pair's key.
     key: usize,
+    /// The count of the held-back pair, or 0 if no pair is held back.
     times: u64,
 }
 
@@ -46,12 +56,13 @@ impl SortedListWriter {
         Ok(Self { file, path: path.into(), block: Vec::new(), last: Vec::new(), key: 0, times: 0 })
     }
 
-    /// Pairs must be added in sorted order.
+    /// Adds `times` occurrences of `pair` to the current list. Pairs must be added in sorted order.
     pub(super) fn add(&mut self, pair: MapOutputPair<'_>, times: u64) -> Result<(), Error> {
         if self.times > 0 && self.last_pair() == pair {
             self.times += times;
             return Ok(());
         }
+
         self.flush_last_pair()?;
         self.last.extend_from_slice(pair.key);
         self.last.extend_from_slice(pair.rest);
@@ -60,11 +71,13 @@ impl SortedListWriter {
         Ok(())
     }
 
+    /// Returns the pair that is held back.
     fn last_pair(&self) -> MapOutputPair<'_> {
         let (key, rest) = self.last.split_at(self.key);
         MapOutputPair { key, rest }
     }
 
+    /// Encodes the held-back pair, if there is one, into the block. Writes the block if it is full.
     fn flush_last_pair(&mut self) -> Result<(), Error> {
         if self.times > 0 {
             for number in [self.times, self.key as u64, (self.last.len() - self.key) as u64] {
@@ -73,9 +86,11 @@ impl SortedListWriter {
             self.block.append(&mut self.last);
             self.times = 0;
         }
+
         if self.block.len() >= SORTED_LIST_FILE_BLOCK_BYTES { self.write_block() } else { Ok(()) }
     }
 
+    /// Writes the current block with its header, even if it is empty, and begins a new block.
     fn write_block(&mut self) -> Result<(), Error> {
         let length = self.block.len() as u32;
         let crc = crc32fast::hash(&self.block);
@@ -86,17 +101,19 @@ impl SortedListWriter {
         written.map_err(Error::io_error_mapper("write", &self.path))
     }
 
-    /// Ends this list and returns where the next one begins.
+    /// Ends the current list, and returns the offset in the file at which the next list begins.
     pub(super) fn end_list(&mut self) -> Result<u64, Error> {
         self.flush_last_pair()?;
         if !self.block.is_empty() {
             self.write_block()?;
         }
+
+        // An empty block marks the end of the list.
         self.write_block()?;
         self.file.stream_position().map_err(Error::io_error_mapper("write", &self.path))
     }
 
-    /// Flushes the file and, with `sync`, fsyncs it.
+    /// Flushes the file, and also fsyncs it if `sync` is set. The last list must have been ended.
     pub(super) fn finish(mut self, sync: bool) -> Result<(), Error> {
         let flushed = self.file.flush();
         flushed
@@ -105,6 +122,7 @@ impl SortedListWriter {
     }
 }
 
+/// Appends `number` in LEB128: seven bits per byte, lowest first, with the top bit set in every byte but the last.
 fn put_varint(block: &mut Vec<u8>, mut number: u64) {
     while number > 0x7f {
         block.push(number as u8 | 0x80);
@@ -113,31 +131,37 @@ fn put_varint(block: &mut Vec<u8>, mut number: u64) {
     block.push(number as u8);
 }
 
-/// Iterates over one list.
+/// A cursor over one list in a file. It starts on the list's first pair.
 pub(super) struct SortedListReader {
     file: File,
+    /// The file's path, for error messages.
     path: PathBuf,
+    /// The content of the current block.
     block: Vec<u8>,
-    /// Where the next pair begins in the block.
+    /// The offset in `block` at which the next pair begins.
     next: usize,
-    /// The offsets of the current pair's key, rest and end.
+    /// The offsets in `block` at which the current pair's key begins, its rest begins, and its rest ends.
     bounds: [usize; 3],
+    /// The count of the current pair.
     times: u64,
 }
 
 impl SortedListReader {
-    /// Opens the list that starts at byte `at`, positioned on its first pair; `None` if the list is empty.
+    /// Opens the list that starts at the offset `at` in `file`, and moves to its first pair. Returns `None` if the list
+    /// is empty.
     pub(super) fn open(mut file: File, path: PathBuf, at: u64) -> Result<Option<Self>, Error> {
         file.seek(SeekFrom::Start(at)).map_err(Error::io_error_mapper("read", &path))?;
         let mut reader = Self { file, path, block: Vec::new(), next: 0, bounds: [0; 3], times: 0 };
         Ok(reader.advance()?.then_some(reader))
     }
 
+    /// Returns the current pair.
     pub(super) fn pair(&self) -> MapOutputPair<'_> {
         let [key, rest, end] = self.bounds;
         MapOutputPair { key: &self.block[key..rest], rest: &self.block[rest..end] }
     }
 
+    /// Returns how often the current pair occurs in the list.
     pub(super) fn repeat_count(&self) -> u64 {
         self.times
     }
@@ -147,30 +171,37 @@ impl SortedListReader {
         if self.next == self.block.len() && !self.read_block()? {
             return Ok(false);
         }
+
         let damaged = || Error::Damaged(format!("{} has a pair that does not fit", self.path.display()));
         let mut at = self.next;
         let [times, key, rest] = [(); 3].map(|()| read_varint(&self.block, &mut at));
         let (Some(times), Some(key), Some(rest)) = (times, key, rest) else { return Err(damaged()) };
+
         let end = |from: usize, length: u64| {
             usize::try_from(length).ok().and_then(|length| from.checked_add(length))
         };
         let middle = end(at, key).ok_or_else(damaged)?;
         let last = end(middle, rest).filter(|last| *last <= self.block.len()).ok_or_else(damaged)?;
+
         self.times = times;
         self.bounds = [at, middle, last];
         self.next = last;
         Ok(true)
     }
 
+    /// Reads the next block and verifies its checksum. Returns `false` if it is the empty block that ends the list.
     fn read_block(&mut self) -> Result<bool, Error> {
         let mut header = [0; 8];
         self.file.read_exact(&mut header).map_err(Error::io_error_mapper("read", &self.path))?;
         let [a, b, c, d, crc @ ..] = header;
         let length = u32::from_le_bytes([a, b, c, d]) as usize;
+
+        // Check the length before allocating, because the header may be corrupt.
         let damaged = |what| Error::Damaged(format!("{} has {what}", self.path.display()));
         if length > SORTED_LIST_FILE_BLOCK_BYTES + MAP_OUTPUT_PAIR_BYTES_MAX + PAIR_HEADER_BYTES_MAX {
             return Err(damaged("a block that is too long"));
         }
+
         self.block.resize(length, 0);
         self.next = 0;
         self.file.read_exact(&mut self.block).map_err(Error::io_error_mapper("read", &self.path))?;
@@ -181,6 +212,8 @@ impl SortedListReader {
     }
 }
 
+/// Reads a LEB128 number at the offset `at`, and moves `at` past it. Returns `None` if the number is cut off or too
+/// long.
 fn read_varint(block: &[u8], at: &mut usize) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {

@@ -1,8 +1,18 @@
 //! An external sort of a map task's output, into one file per reduce task.
 //!
-//! Pairs are collected in memory. When memory is full they are sorted and written as one spill, with a list for each reduce task;
-//! at the end the spills are merged. Duplicate pairs are counted rather than stored: map output often repeats the same line, and
-//! sorting, writing and merging every copy would be most of the work. The reduce task still receives every copy.
+//! The output consists of *pairs*: a key, and the *rest* of its line. A hash of the key selects the pair's reduce task,
+//! or *reducer*.
+//!
+//! 1. [`MapOutputSorter::add`] collects the pairs in memory.
+//! 2. When the memory is full, the pairs are sorted and written to a *spill*: a temporary file with one sorted list for
+//!    each reducer.
+//! 3. [`MapOutputSorter::finish`] writes each reducer's file, by merging that reducer's lists from all spills. If
+//!    nothing was spilled, it writes the files straight from memory.
+//!
+//! Map output often repeats the same pair, as in a word count, and sorting, writing and merging every copy would be
+//! most of the work. So a hash table keeps each distinct pair once, with a count. The reduce task still receives every
+//! copy. If the output turns out to have few duplicates, the sorter gives up the table and collects the pairs in a
+//! plain list.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -15,46 +25,61 @@ use super::error::Error;
 use super::merge::{ListOpener, SortedListMerge};
 use super::sorted::{MAP_OUTPUT_PAIR_BYTES_MAX, MapOutputPair, SortedListReader, SortedListWriter};
 
-/// Reduce tasks are numbered in two bytes.
+/// The maximum number of reduce tasks in a job.
 pub(super) const REDUCERS_MAX: u32 = u16::MAX as u32;
-/// After this many distinct pairs, the sorter decides whether deduplication is worthwhile.
+/// When the hash table holds this many distinct pairs, the sorter decides whether deduplication is worthwhile. It keeps
+/// the table only if it has counted at least as many duplicates.
 const DEDUPLICATION_SAMPLE_PAIRS: usize = 1 << 16;
-/// Pairs of up to this many bytes are stored inline, which saves a second cache miss.
+/// The size in bytes up to which a pair is stored inside its `BufferedPair`, which saves a second cache miss.
 const INLINE_PAIR_BYTES: usize = 16;
 
+/// Sorts the output of one attempt at a map task. Dropping the sorter removes its spills.
 pub(super) struct MapOutputSorter<'a> {
+    /// The job's number of reduce tasks.
     reducers: u32,
+    /// The memory limit in bytes. It is at most `u32::MAX`, so that an offset into `text` fits in four bytes.
     memory: usize,
-    /// The bytes of pairs that are not stored inline.
+    /// The keys and rests of the pairs that are too long to be stored inline, one after another.
     text: Vec<u8>,
-    /// The deduplication table; `None` once deduplication is turned off.
+    /// The hash table of the distinct pairs in memory, or `None` once deduplication is turned off.
     seen: Option<HashTable<BufferedPair>>,
+    /// The number of duplicates that the hash table has absorbed.
     repeated: usize,
-    /// The pairs that are not in `seen`.
+    /// The pairs in memory once deduplication is turned off. The hash table is also emptied into this list for sorting.
     pairs: Vec<BufferedPair>,
+    /// The spills that have been written so far.
     spills: Vec<SpillFile>,
+    /// Returns the path of the temporary file with a given number.
     spill_path: &'a dyn Fn(usize) -> PathBuf,
+    /// The attempt's progress counter and stop switch.
     control: &'a TaskAttemptControl,
 }
 
-/// A pair in memory.
+/// A pair in memory, with its count and its reducer.
 struct BufferedPair {
-    /// The key and rest inline, or their offset in `text`.
+    /// The key followed by the rest, if together they fit. Otherwise the first four bytes are their little-endian
+    /// offset in the sorter's `text`.
     start: [u8; INLINE_PAIR_BYTES],
+    /// The length of the key in bytes.
     key: u32,
+    /// The length of the rest in bytes.
     rest: u32,
+    /// How often the pair has occurred.
     times: u32,
+    /// The number of the reduce task that receives the pair.
     reducer: u32,
 }
 
+/// A temporary file with one sorted list of pairs for each reducer.
 struct SpillFile {
     path: PathBuf,
-    /// Where the list of each reduce task begins.
+    /// The offset at which each reducer's list begins, indexed by reducer.
     starts: Vec<u64>,
 }
 
 impl<'a> MapOutputSorter<'a> {
-    /// Uses about `memory` bytes at most. `spill_path` names the spill files.
+    /// Creates a sorter for `reducers` reduce tasks that uses at most about `memory` bytes. `spill_path` returns the
+    /// path of the temporary file with a given number.
     pub(super) fn new(
         reducers: u32,
         memory: usize,
@@ -74,17 +99,21 @@ impl<'a> MapOutputSorter<'a> {
         }
     }
 
+    /// Adds one pair of the map program's output, after spilling if the memory is full. A pair above the size limit
+    /// counts as a failure of the program.
     pub(super) fn add(&mut self, pair: MapOutputPair<'_>) -> Result<(), TaskAttemptFailure> {
         let hash = if self.seen.is_some() { pair_hash_for_deduplication(pair) } else { 0 };
         if self.count_if_duplicate(pair, hash) {
             return Ok(());
         }
+
         let length = pair.key.len() + pair.rest.len();
         if length > MAP_OUTPUT_PAIR_BYTES_MAX {
             return Err(TaskAttemptFailure::Program(format!(
                 "it made a key and value of {length} bytes; the limit is {MAP_OUTPUT_PAIR_BYTES_MAX}"
             )));
         }
+
         if self.is_full(length) {
             self.spill()?;
         }
@@ -92,17 +121,20 @@ impl<'a> MapOutputSorter<'a> {
         Ok(())
     }
 
-    /// Increments the count of a duplicate pair. Returns `false` if the pair is not in the table.
+    /// Counts one more occurrence of `pair` if the hash table holds it, and returns whether it did so. A pair whose
+    /// count is at its maximum needs a second entry.
     fn count_if_duplicate(&mut self, pair: MapOutputPair<'_>, hash: u64) -> bool {
         let (Some(seen), text) = (&mut self.seen, &self.text) else { return false };
         let same = |kept: &BufferedPair| kept.pair(text) == pair && kept.times < u32::MAX;
         let Some(kept) = seen.find_mut(hash, same) else { return false };
+
         kept.times += 1;
         self.repeated += 1;
         true
     }
 
-    /// Leaves headroom: a growing table coexists with its old allocation, and later with the list to be sorted.
+    /// Returns whether the pairs in memory must be spilled before a pair of `more` bytes is added. A sorter without
+    /// pairs is never full, so a pair of any size can be added.
     fn is_full(&self, more: usize) -> bool {
         let (pairs, room) = match &self.seen {
             Some(seen) => (seen.len(), self.memory / 4 / size_of::<BufferedPair>()),
@@ -111,6 +143,7 @@ impl<'a> MapOutputSorter<'a> {
         pairs > 0 && (pairs >= room || self.text.len() + more > self.memory / 4)
     }
 
+    /// Stores a new pair in memory. `of_pair` is the pair's hash, which is used only while deduplication is on.
     fn buffer_pair(&mut self, pair: MapOutputPair<'_>, of_pair: u64) {
         let mut start = [0; INLINE_PAIR_BYTES];
         let length = pair.key.len() + pair.rest.len();
@@ -122,9 +155,11 @@ impl<'a> MapOutputSorter<'a> {
             self.text.extend_from_slice(pair.key);
             self.text.extend_from_slice(pair.rest);
         }
+
         let key = pair.key.len() as u32;
         let rest = pair.rest.len() as u32;
         let kept = BufferedPair { start, key, rest, times: 1, reducer: reducer_of(pair.key, self.reducers) };
+
         let text = &self.text;
         match &mut self.seen {
             Some(seen) => {
@@ -138,6 +173,7 @@ impl<'a> MapOutputSorter<'a> {
         }
     }
 
+    /// Moves all pairs in memory to `pairs`, and sorts them by reducer, then by key, then by rest.
     fn sort(&mut self) {
         let text = &self.text;
         self.pairs.extend(self.seen.iter_mut().flat_map(HashTable::drain));
@@ -145,12 +181,15 @@ impl<'a> MapOutputSorter<'a> {
             .sort_unstable_by(|a, b| a.reducer.cmp(&b.reducer).then_with(|| a.pair(text).cmp(&b.pair(text))));
     }
 
+    /// Writes the pairs in memory to a new spill, and empties the memory.
     fn spill(&mut self) -> Result<(), Error> {
         self.sort();
+
         let path = (self.spill_path)(self.spills.len());
         let mut writer = SortedListWriter::create(&path)?;
         // Register the file first, so that it is removed even if writing fails.
         self.spills.push(SpillFile { path, starts: Vec::new() });
+
         let mut starts = vec![0];
         let mut left = self.pairs.as_slice();
         for reducer in 0..self.reducers {
@@ -161,18 +200,22 @@ impl<'a> MapOutputSorter<'a> {
         if let Some(spill) = self.spills.last_mut() {
             spill.starts = starts;
         }
+
         self.text.clear();
         self.pairs.clear();
         Ok(())
     }
 
-    /// Writes and fsyncs one file per reduce task, at the paths given by `path_of`.
+    /// Writes and fsyncs one file per reducer, at the path that `path_of` returns for the reducer's number. A merge of
+    /// spills reads at most `open_max` files at once.
     pub(super) fn finish(mut self, open_max: usize, path_of: impl Fn(u32) -> PathBuf) -> Result<(), Error> {
         if !self.spills.is_empty() {
             self.spill()?;
             return (0..self.reducers)
                 .try_for_each(|reducer| self.merge_spills(reducer, open_max, path_of(reducer)));
         }
+
+        // All pairs are still in memory, so no merge is needed.
         self.sort();
         let mut left = self.pairs.as_slice();
         for reducer in 0..self.reducers {
@@ -186,7 +229,9 @@ impl<'a> MapOutputSorter<'a> {
         Ok(())
     }
 
+    /// Merges the lists for `reducer` from all spills into an fsynced file at `path`.
     fn merge_spills(&self, reducer: u32, open_max: usize, path: PathBuf) -> Result<(), Error> {
+        // The merge's own temporary files are numbered after the spills.
         let scratch = |number| (self.spill_path)(self.spills.len() + number);
         let mut writer = SortedListWriter::create(&path)?;
         SortedListMerge::new(
@@ -209,6 +254,7 @@ impl Drop for MapOutputSorter<'_> {
 }
 
 impl SpillFile {
+    /// Returns a function that opens this spill's list for `reducer`.
     fn list_opener(&self, reducer: u32) -> ListOpener<'_> {
         Box::new(move || {
             let file = File::open(&self.path).map_err(Error::io_error_mapper("read", &self.path))?;
@@ -222,6 +268,7 @@ impl SpillFile {
 }
 
 impl BufferedPair {
+    /// Returns the pair's key and rest. `text` is the sorter's buffer for the pairs that are not stored inline.
     fn pair<'t>(&'t self, text: &'t [u8]) -> MapOutputPair<'t> {
         let length = (self.key + self.rest) as usize;
         let [a, b, c, d, ..] = self.start;
@@ -234,7 +281,7 @@ impl BufferedPair {
     }
 }
 
-/// Writes the pairs of one reduce task, which come first, and returns the others.
+/// Writes the pairs for `reducer`, which must be at the start of the sorted slice `pairs`. Returns the remaining pairs.
 fn write_pairs_of_reducer<'p>(
     writer: &mut SortedListWriter,
     pairs: &'p [BufferedPair],
@@ -246,19 +293,22 @@ fn write_pairs_of_reducer<'p>(
     Ok(others)
 }
 
-/// The reduce task of a key, as in the labs of MIT 6.5840. All workers must compute the same value.
+/// Returns the number of the reduce task that receives `key`, by the same formula as in the labs of MIT 6.5840. All
+/// workers must compute the same value.
 fn reducer_of(key: &[u8], reducers: u32) -> u32 {
     (fnv1a(FNV_OFFSET_BASIS, key) & 0x7fff_ffff) % reducers
 }
 
-/// The hash for the deduplication table, which uses the highest and the lowest bits.
+/// Returns a pair's hash for the deduplication table. The table uses both the highest and the lowest bits of a 64-bit
+/// hash, so a multiplication spreads the 32 bits of FNV-1a over all 64.
 fn pair_hash_for_deduplication(pair: MapOutputPair<'_>) -> u64 {
     u64::from(fnv1a(fnv1a(FNV_OFFSET_BASIS, pair.key), pair.rest)).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
 
+/// The initial state of the 32-bit FNV-1a hash.
 const FNV_OFFSET_BASIS: u32 = 0x811c_9dc5;
 
-/// FNV-1a.
+/// Returns the 32-bit FNV-1a hash of `bytes`, continuing from the state `start`.
 fn fnv1a(start: u32, bytes: &[u8]) -> u32 {
     bytes.iter().fold(start, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
 }

@@ -1,4 +1,7 @@
-//! The status and progress of jobs.
+//! The progress of MapReduce jobs, as it is reported to the caller.
+//!
+//! A process that works on a job builds a [`Progress`] from its own view of the tasks. [`status`] builds one from the
+//! replicated map alone, so any client can watch a job without taking part in it.
 
 use super::error::Error;
 use super::layout::job_restart_instructions;
@@ -19,19 +22,19 @@ pub struct Progress {
     pub name: String,
     /// Whether the job is running, has failed or is done.
     pub stage: Stage,
-    /// The folder for its results.
+    /// The absolute path of the folder for the job's results.
     pub out: String,
-    /// Its map tasks.
+    /// The counts of the job's map tasks.
     pub maps: Tally,
-    /// Its reduce tasks.
+    /// The counts of the job's reduce tasks.
     pub reduces: Tally,
-    /// How often a program failed.
+    /// How often the map or the reduce program has failed.
     pub failed: u32,
-    /// The job was already done before this call.
+    /// Whether the job was already done before the call that returned this value.
     pub before: bool,
-    /// The size of the input files has changed since the job ran: the results are those of the old input.
+    /// Whether the size of the input files has changed since the job ran. The results are then those of the old input.
     pub changed: bool,
-    /// The running tasks and their workers, as recorded in the map. Only [`status`] fills this in.
+    /// The running tasks and their workers, as recorded in the replicated map. Only [`status`] fills this in.
     pub hands: Vec<TaskAssignment>,
 }
 
@@ -54,11 +57,12 @@ pub enum Stage {
 pub struct TaskAssignment {
     /// The task, as in `map 3`.
     pub task: String,
-    /// The worker: host name, process, and a sequence number of the tasks that it has claimed.
+    /// The worker: its machine's name, its process, and a number that counts the worker's claims.
     pub by: String,
 }
 
 impl Progress {
+    /// Returns the progress of the job `name`, given its record and the counts of its map and reduce tasks.
     pub(super) fn new(name: &str, record: &JobRecord, maps: Tally, reduces: Tally) -> Self {
         let stage = match &record.state {
             JobState::Running => Stage::Running,
@@ -70,16 +74,17 @@ impl Progress {
         Self { name, stage, out, maps, reduces, ..Self::default() }
     }
 
-    /// Instructions, as text, for running the same job again from scratch.
+    /// Returns instructions for the user on how to run the same job again from scratch.
     pub fn anew(&self) -> String {
         job_restart_instructions(&self.name, self.out.as_ref())
     }
 
-    /// The progress of a finished job, whose task keys are deleted.
+    /// Returns the progress of a finished job. Its task keys are deleted, so all counts come from its record.
     pub(super) fn for_done_job(name: &str, record: &JobRecord) -> Self {
         let JobState::Done { failed, given_again: [maps, reduces] } = record.state else {
             return Self::default();
         };
+
         let done = |kind, given_again| {
             let all = record.task_count(kind);
             Tally { all, done: all, under_way: 0, given_again }
@@ -88,7 +93,7 @@ impl Progress {
     }
 }
 
-/// The progress of the job `name`, or of all jobs if `name` is `None`.
+/// Returns the progress of the job `name`, or of all jobs if `name` is `None`.
 ///
 /// # Errors
 /// [`Error::NoJob`] if there is no job of this name, or an error of the replicated map.
@@ -106,14 +111,17 @@ pub async fn status(clerk: &Clerk, name: Option<&str>) -> Result<Vec<Progress>, 
         }
         return Ok(all);
     };
+
     let record = find_job(&store, name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value;
     Ok(vec![read_progress(&store, name, &record).await?])
 }
 
+/// Returns the progress of the job `name`, for which it reads the keys of all tasks unless the job is done.
 async fn read_progress(store: &RetryingClient, name: &str, record: &JobRecord) -> Result<Progress, Error> {
     if record.is_done() {
         return Ok(Progress::for_done_job(name, record));
     }
+
     let mut tallies = Vec::new();
     let mut hands = Vec::new();
     let mut failed = 0;
@@ -130,6 +138,7 @@ async fn read_progress(store: &RetryingClient, name: &str, record: &JobRecord) -
         failed += tasks.failure_count();
         tallies.push(tasks.counts_by_state());
     }
+
     let [maps, reduces] = tallies[..] else { return Err(Error::NoJob(name.into())) };
     Ok(Progress { hands, failed, ..Progress::new(name, record, maps, reduces) })
 }

@@ -1,4 +1,8 @@
-//! Calls to the replicated map, retried until their outcome is known, so that a job survives elections and server failures.
+//! The client through which MapReduce reads and writes its JSON records in the replicated map.
+//!
+//! A job should survive elections and server failures, so every call is retried for up to a minute. Reads and deletes
+//! are idempotent, and are simply repeated. A compare-and-swap is not: if an unanswered swap has succeeded, a
+//! repetition would report a mismatch. Its outcome is therefore determined before it is sent again.
 
 use std::time::{Duration, Instant};
 
@@ -9,21 +13,24 @@ use tokio::task::{JoinError, JoinSet};
 use super::error::Error;
 use crate::{Clerk, Compared, Pair, Scan, Written};
 
-/// The deadline of one attempt. The next attempt goes to another server.
+/// The deadline for one try of a call. The next try goes to another server.
 const STORE_CALL_ATTEMPT_DEADLINE: Duration = Duration::from_secs(2);
 /// The pause before retrying a call that was refused immediately.
 const CALL_RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// A worker gives up after this long without a response. Other workers continue, or the job resumes when it is run again.
+/// How long a call is retried before the worker gives up. Other workers continue, or the job resumes when it is run
+/// again.
 const STORE_CALL_GIVE_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Limit on concurrent deletes.
+/// The maximum number of deletes that are in flight at once.
 const DELETES_IN_FLIGHT_MAX: usize = 64;
 
+/// A client of the replicated map that retries its calls, and encodes values as JSON.
 #[derive(Clone, Debug)]
 pub(super) struct RetryingClient {
     clerk: Clerk,
 }
 
+/// A key's decoded value, with the version at which it was read.
 #[derive(Clone, Debug)]
 pub(super) struct VersionedValue<T> {
     pub(super) version: u64,
@@ -35,6 +42,7 @@ impl RetryingClient {
         Self { clerk: clerk.with_deadline(STORE_CALL_ATTEMPT_DEADLINE) }
     }
 
+    /// Reads `key` and parses its value as JSON. Returns `None` if the key is absent.
     pub(super) async fn get<T: DeserializeOwned>(
         &self,
         key: &str,
@@ -45,8 +53,10 @@ impl RetryingClient {
             .transpose()
     }
 
-    /// Compare-and-swap: stores `value` if `key` is at `version` (0: absent) and returns the new version, or `None` on a
-    /// mismatch. No two calls may have the same key and value.
+    /// Stores `value` if `key` is at `version`, where 0 means that the key is absent. Returns the new version, or
+    /// `None` if the key has another version.
+    ///
+    /// No two calls may have the same key and value, because a call may have to recognize its own write by the value.
     pub(super) async fn compare_and_swap(
         &self,
         key: &str,
@@ -55,15 +65,18 @@ impl RetryingClient {
     ) -> Result<Option<u64>, Error> {
         let value = serde_json::to_vec(value).map_err(|error| corrupt_record_error(key, &error))?;
         let end = Instant::now() + STORE_CALL_GIVE_UP_TIMEOUT;
+
         let mut result = self.clerk.compare_and_put(key, version, &value).await;
         loop {
             result = match result {
                 Ok(Compared::Swapped { version }) => return Ok(Some(version)),
                 Ok(Compared::Mismatch { .. }) => return Ok(None),
+                // No answer came in time. Ask for the outcome of the same write, instead of sending a second one.
                 Err(crate::Error::Unknown(pending)) if Instant::now() < end => {
                     pending.resolve(STORE_CALL_ATTEMPT_DEADLINE).await.and_then(Written::compared)
                 }
-                // The outcome is unknown, but reading the key reveals it: no other call writes this value.
+                // The cluster has forgotten this client's writes, and cannot tell the outcome. Reading the key reveals
+                // it, because no other call writes this value.
                 Err(crate::Error::SessionExpired) => {
                     let found = retry_idempotent(&self.clerk, || self.clerk.get(key)).await?;
                     match found {
@@ -74,6 +87,7 @@ impl RetryingClient {
                         _ => self.clerk.compare_and_put(key, version, &value).await,
                     }
                 }
+                // The write was not executed, so it is safe to send it again.
                 Err(error) if is_retryable(&self.clerk, &error) && Instant::now() < end => {
                     tokio::time::sleep(CALL_RETRY_PAUSE).await;
                     self.clerk.compare_and_put(key, version, &value).await
@@ -83,7 +97,8 @@ impl RetryingClient {
         }
     }
 
-    /// Deletes the keys with `prefix` that are `unwanted` and whose version is below `before`.
+    /// Deletes each key that begins with `prefix`, for which `unwanted` returns `true`, and whose version is below
+    /// `before`.
     pub(super) async fn delete_matching(
         &self,
         prefix: &str,
@@ -91,6 +106,7 @@ impl RetryingClient {
         before: u64,
     ) -> Result<(), Error> {
         let pairs = self.scan_all(Scan::prefix(prefix)).await?;
+
         let mut deleting = JoinSet::new();
         for pair in pairs.into_iter().filter(|pair| pair.version < before && unwanted(&pair.key)) {
             if deleting.len() == DELETES_IN_FLIGHT_MAX {
@@ -100,13 +116,14 @@ impl RetryingClient {
             // Deletes are idempotent, so retrying is safe.
             deleting.spawn(async move { retry_idempotent(&clerk, || clerk.delete(&pair.key)).await });
         }
+
         while !deleting.is_empty() {
             flatten_delete_result(deleting.join_next().await)?;
         }
         Ok(())
     }
 
-    /// All pairs of a scan.
+    /// Returns all pairs of a scan, reading as many pages as it takes.
     pub(super) async fn scan_all(&self, scan: Scan) -> Result<Vec<Pair>, Error> {
         let mut pairs = Vec::new();
         let mut next = Some(scan);
@@ -119,11 +136,13 @@ impl RetryingClient {
     }
 }
 
+/// Returns the error of a finished delete task, if it has one. `deleted` is the result of `JoinSet::join_next`.
 fn flatten_delete_result(deleted: Option<Result<Result<bool, Error>, JoinError>>) -> Result<(), Error> {
     // The delete tasks do not panic, and only a runtime shutdown cancels them.
     deleted.and_then(Result::ok).transpose().map(|_| ())
 }
 
+/// Parses the value of `key` as JSON. A malformed value is reported as `Error::Damaged`.
 pub(super) fn parse_json<T: DeserializeOwned>(key: &str, value: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(value).map_err(|error| corrupt_record_error(key, &error))
 }
@@ -132,7 +151,7 @@ fn corrupt_record_error(key: &str, error: &serde_json::Error) -> Error {
     Error::Damaged(format!("the map's `{key}`: {error}"))
 }
 
-/// Retries an idempotent call: a read or a delete.
+/// Repeats an idempotent call, a read or a delete, until it succeeds, fails permanently or has taken too long.
 async fn retry_idempotent<T, F>(clerk: &Clerk, mut call: impl FnMut() -> F) -> Result<T, Error>
 where
     F: Future<Output = crate::Result<T>>,
@@ -141,7 +160,8 @@ where
     loop {
         match call().await {
             Ok(value) => return Ok(value),
-            // The call has waited already, so it needs no pause.
+            // The outcome is unknown, which does not matter for an idempotent call. The call has waited already, so it
+            // needs no pause.
             Err(error) if error.is_in_doubt() && Instant::now() < deadline => {}
             Err(error) if is_retryable(clerk, &error) && Instant::now() < deadline => {
                 tokio::time::sleep(CALL_RETRY_PAUSE).await
@@ -151,7 +171,8 @@ where
     }
 }
 
-/// Whether the call was not executed, and a retry may succeed.
+/// Returns whether `error` means that the call was not executed and that a retry may succeed. A retry cannot succeed if
+/// every server has refused this client's identity or cluster id.
 fn is_retryable(clerk: &Clerk, error: &crate::Error) -> bool {
     error.is_transient() && !(matches!(error, crate::Error::NotConnected { .. }) && clerk.is_refused_by_all())
 }

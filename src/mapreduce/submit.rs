@@ -1,4 +1,14 @@
-//! Creates a job in the replicated map, or finds it there and resumes it.
+//! Creates a MapReduce job in the replicated map, or finds it there and resumes it.
+//!
+//! Several processes may submit the same job at once, and any of them may crash midway. A job therefore comes into
+//! being, or changes, by a single compare-and-swap on its key. A process that loses such a race reads the key again and
+//! starts over.
+//!
+//! - To **create** a job, a process makes the job's work folder, stores the list of input files, and writes the job's
+//!   key last. These carry a random *run* id, so the preparations of different processes do not collide.
+//! - To **resume** a job, the parameters must match the stored ones. Only the task timeout may differ, and a command
+//!   that no task has finished with, so that the user can fix a broken command. A failed job resumes in a new *round*,
+//!   in which the earlier failures no longer count.
 
 use std::fs;
 use std::path::Path;
@@ -15,10 +25,10 @@ use super::record::{
 use super::store::{RetryingClient, VersionedValue, parse_json};
 use crate::Scan;
 
-/// Limit on the map tasks of one job.
+/// The maximum number of map tasks in a job. Every worker keeps the state of all tasks in memory.
 const MAP_TASKS_MAX: u64 = 1_000_000;
 
-/// Finds or creates the job. A failed job is resumed.
+/// Creates the job, or resumes it if it exists, and returns its record. The job is then either running or done.
 pub(super) async fn create_or_resume_job(
     store: &RetryingClient,
     job: &Job,
@@ -39,6 +49,8 @@ pub(super) async fn create_or_resume_job(
     }
 }
 
+/// Reads the record of the job `name`. Returns `None` if there is no such job, and fails if the record has another
+/// format version.
 pub(super) async fn find_job(
     store: &RetryingClient,
     name: &str,
@@ -46,23 +58,28 @@ pub(super) async fn find_job(
     let found: Option<VersionedValue<serde_json::Value>> = store.get(&job_key(name)).await?;
     let Some(found) = found else { return Ok(None) };
     check_job_record_format(name, &found.value)?;
+
     let value = serde_json::from_value(found.value);
     let value = value.map_err(|error| Error::Damaged(format!("the map's `{}`: {error}", job_key(name))))?;
     Ok(Some(VersionedValue { version: found.version, value }))
 }
 
-/// Checks the format number before the record is parsed, because another format may have other fields.
+/// Fails unless a job's record has the format version of this program. Call it before the record is parsed, because
+/// another format may have other fields.
 pub(super) fn check_job_record_format(name: &str, record: &serde_json::Value) -> Result<(), Error> {
     let format = record.get("format").and_then(serde_json::Value::as_u64);
     if format == Some(JOB_RECORD_FORMAT_VERSION.into()) {
         return Ok(());
     }
+
     let format = format.map_or("none".into(), |format| format.to_string());
     Err(Error::Refused(format!(
         "the job `{name}` has format {format}, this program supports {JOB_RECORD_FORMAT_VERSION}: use the version that created it"
     )))
 }
 
+/// Resumes the existing job, whose record `found` was read from `key`, with the `parameters` that the caller asks for.
+/// Returns the job's new record, or `None` if the caller must read the key again and retry.
 async fn resume_job(
     store: &RetryingClient,
     job: &Job,
@@ -73,6 +90,7 @@ async fn resume_job(
     let paths = JobPaths::for_job(&job.name, &found.value);
     let version = found.version;
     let record = found.value;
+
     let refuse = |difference: String| {
         Err(Error::Refused(format!(
             "there is a job `{}` with different parameters: {difference}. Use the same parameters to resume it, or name \
@@ -87,6 +105,7 @@ async fn resume_job(
     if !record.is_done() {
         paths.check_job_folders()?;
     }
+
     if let Some((kind, difference)) = first_command_difference(&record.parameters, parameters) {
         if record.is_done() || !reset_tasks(store, &job.name, &record, kind).await? {
             return refuse(format!("{difference}, and some of the work is done"));
@@ -101,6 +120,7 @@ async fn resume_job(
             return Ok(None);
         }
     }
+
     let timeout_ms = job.patience.as_millis().try_into().unwrap_or(u64::MAX);
     let next = match record.state {
         JobState::Done { .. } => return Ok(Some(record)),
@@ -114,11 +134,15 @@ async fn resume_job(
             JobRecord { state: JobState::Running, round, timeout_ms, parameters, ..record }
         }
     };
+
     Ok(store.compare_and_swap(key, version, &next).await?.map(|_| next))
 }
 
-/// Resets every task of `kind` to waiting, so that a worker still running one notices before it can commit. Returns `false` if
-/// one of them is already done.
+/// Resets every task of `kind` to waiting, before the command for that kind is replaced. Returns `false` if one of
+/// those tasks is already done.
+///
+/// The reset gives each key a new version. A worker that still runs the old command then fails its next
+/// compare-and-swap, and reads the job's record before it can commit.
 async fn reset_tasks(
     store: &RetryingClient,
     name: &str,
@@ -133,6 +157,7 @@ async fn reset_tasks(
             if task.is_done() {
                 return Ok(false);
             }
+
             let next = TaskRecord {
                 assignments: task.assignments,
                 round: record.round.saturating_add(1),
@@ -140,18 +165,22 @@ async fn reset_tasks(
             };
             all &= next == task || store.compare_and_swap(&key, pair.version, &next).await?.is_some();
         }
+
         if all {
             return Ok(true);
         }
     }
 }
 
-/// Describes the first difference among the parameters that cannot change once the job exists.
+/// Describes the first difference among the parameters that cannot change once the job exists, or returns `None` if
+/// they match. `there` holds the stored parameters, and `asked` the caller's.
 fn first_parameter_difference(there: &JobParameters, asked: &JobParameters) -> Option<String> {
+    // Two different paths may name the same output folder.
     let is_same = there.out == asked.out
         || canonical_or_same(Path::new(&there.out)) == canonical_or_same(Path::new(&asked.out));
     let out =
         if is_same { None } else { describe_difference("the folder for results", &there.out, &asked.out) };
+
     describe_difference("reducers", &there.reducers, &asked.reducers)
         .or(out)
         .or_else(|| describe_difference("the current directory", &there.dir, &asked.dir))
@@ -162,7 +191,8 @@ fn first_parameter_difference(there: &JobParameters, asked: &JobParameters) -> O
         })
 }
 
-/// The first kind of task whose command differs, and the difference.
+/// Returns the first kind of task whose command differs between the stored parameters (`there`) and the caller's
+/// (`asked`), with a description of the difference.
 fn first_command_difference(there: &JobParameters, asked: &JobParameters) -> Option<(TaskKind, String)> {
     let command = |parameters: &Option<String>| parameters.clone().unwrap_or_else(|| "a Rust program".into());
     let map = describe_difference("map", &command(&there.map), &command(&asked.map));
@@ -171,10 +201,13 @@ fn first_command_difference(there: &JobParameters, asked: &JobParameters) -> Opt
     map.or_else(|| reduce().map(|difference| (TaskKind::Reduce, difference)))
 }
 
+/// Describes how the parameter `what` differs between the stored job (`there`) and the request (`asked`). Returns
+/// `None` if the values are equal.
 fn describe_difference<T: PartialEq + std::fmt::Debug>(what: &str, there: &T, asked: &T) -> Option<String> {
     (there != asked).then(|| format!("{what} is {there:?} there, and not {asked:?}"))
 }
 
+/// Creates the job under `key`, and returns its record. Returns `None` if another process has created the job first.
 async fn create_job(
     store: &RetryingClient,
     job: &Job,
@@ -189,6 +222,7 @@ async fn create_job(
         )));
     }
     job.check_output_folder(Path::new(&parameters.out))?;
+
     let pages = split_into_pages(&files);
     let record = JobRecord {
         format: JOB_RECORD_FORMAT_VERSION,
@@ -201,6 +235,7 @@ async fn create_job(
         pages: pages.len() as u32,
         parameters: parameters.clone(),
     };
+
     let paths = JobPaths::for_job(&job.name, &record);
     let is_new = !paths.out.exists();
     let made = async {
@@ -213,6 +248,7 @@ async fn create_job(
         store.compare_and_swap(key, 0, &record).await
     };
     let made = made.await;
+
     match made {
         Ok(Some(version)) => {
             // Remove the folders and pages left by crashed attempts to create this job, and tasks written late by workers of an

@@ -1,37 +1,48 @@
-//! This process's view of a job's tasks of one kind, and the choice of the next task. Pure: time is passed in.
+//! One worker's view of a job's map tasks or reduce tasks, and the choice of the task to claim next.
 //!
-//! Workers never compare clocks. A worker may take over a running task once it has *observed* the task's version unchanged for
-//! the task timeout. Time during which the worker does not poll the map does not count.
+//! Each task has a key in the replicated map. The worker polls those keys and records them in a [`PhaseTaskTable`].
+//! This module does no I/O and reads no clock.
+//!
+//! A worker that runs a task keeps rewriting the task's key, which raises the key's version. If the version stays the
+//! same for the *task timeout*, the task may be taken over. Workers never compare clocks: each measures the timeout in
+//! its own *observed time*, which advances only while the worker polls. For example, with a timeout of 10 s, a worker
+//! that was cut off for a minute adds only 2.5 s. The other workers may have been unable to write during that minute
+//! too.
 
 use std::time::Duration;
 
 use super::record::{TaskRecord, TaskState};
 
-/// One poll adds at most the task timeout divided by this to the observed time. A worker that has not polled for long has no
-/// evidence that others were silent; yet if every poll is slow, this many polls still suffice.
+/// The least number of polls that must find a task unchanged before the task times out. One poll adds at most the task
+/// timeout divided by this number to the observed time.
+///
+/// A worker that has not polled for a long time has no evidence that the others were silent. Yet on a machine where
+/// every poll is slow, this many polls still detect a dead worker.
 const POLLS_PER_TIMEOUT_MIN: u32 = 4;
 
-/// The tasks of one kind, by number.
+/// The last known state of all tasks of one kind (map or reduce).
 #[derive(Debug)]
 pub(super) struct PhaseTaskTable {
+    /// The tasks, indexed by task number.
     known: Vec<ObservedTask>,
-    /// All tasks below this number are done.
+    /// The number of the first task that is not done, or the number of tasks if all are done.
     first_open: usize,
-    /// No task from this number on is known to have a key.
+    /// One more than the highest task number for which a key has been seen.
     end: usize,
-    /// When the latest poll of the map began.
+    /// When the latest poll of the replicated map began, measured from the worker's start.
     last_poll: Duration,
-    /// The total observed time up to that poll.
+    /// The observed time at the latest poll.
     observed: Duration,
 }
 
 /// A task as it was last seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ObservedTask {
-    /// 0 if the task has no key because it was never claimed.
+    /// The version of the task's key, or 0 if the task has no key because it was never claimed.
     pub(super) version: u64,
     /// The observed time at which this version was first seen.
     since: Duration,
+    /// The value of the task's key at this version.
     pub(super) task: TaskRecord,
 }
 
@@ -50,28 +61,34 @@ pub struct Tally {
 }
 
 impl PhaseTaskTable {
+    /// Returns a table of `count` tasks, all of which are waiting.
     pub(super) fn new(count: u32) -> Self {
         let known = vec![ObservedTask::default(); count as usize];
         Self { known, first_open: 0, end: 0, last_poll: Duration::ZERO, observed: Duration::ZERO }
     }
 
-    /// Records a task's state as read from the map. Returns whether it is newer than the known state.
+    /// Records that the key of task `number` holds `task` at `version`. Returns whether the table has changed, which is
+    /// not the case if the version is not newer or the task is already done.
     pub(super) fn record_state(&mut self, number: u32, version: u64, task: TaskRecord) -> bool {
         let number = number as usize;
         let Some(known) = self.known.get_mut(number) else { return false };
-        // A response may be stale, and done is final.
+
+        // A response may be stale, and a task that is done stays done.
         let is_news = version > known.version && !known.task.is_done();
         if is_news {
             *known = ObservedTask { version, since: self.observed, task };
         }
+
         self.end = self.end.max(number + 1);
         while self.known.get(self.first_open).is_some_and(|known| known.task.is_done()) {
             self.first_open += 1;
         }
+
         is_news
     }
 
-    /// Advances the observed time. Call it before each poll of the map.
+    /// Advances the observed time by the time since the last poll, up to a fraction of the task `timeout`. The worker
+    /// calls this before each poll.
     pub(super) fn advance_observed_time(&mut self, now: Duration, timeout: Duration) {
         self.observed += now.saturating_sub(self.last_poll).min(timeout / POLLS_PER_TIMEOUT_MIN);
         self.last_poll = now;
@@ -86,8 +103,11 @@ impl PhaseTaskTable {
         }
     }
 
-    /// The task to claim next: a waiting task, or else one whose worker has timed out. A task that `failed_here` is left to other
-    /// workers for the duration `left`.
+    /// Returns the number and the state of the task to claim next: the first waiting task, or else the first running
+    /// task whose key has not changed for `timeout`.
+    ///
+    /// `failed_here` tells whether a task last failed in this process. Such a task is left to other workers until it
+    /// has waited for the duration `left`.
     pub(super) fn next_claimable(
         &self,
         timeout: Duration,
@@ -102,19 +122,23 @@ impl PhaseTaskTable {
             matches!(known.task.state, TaskState::Running { .. })
                 && self.observed.saturating_sub(known.since) >= timeout
         };
+
         self.find_unfinished(waits).or_else(|| self.find_unfinished(silent))
     }
 
+    /// Returns the number and the state of the first task that is `wanted`, skipping the finished tasks at the start of
+    /// the table.
     fn find_unfinished(&self, wanted: impl Fn(&ObservedTask) -> bool) -> Option<(u32, &ObservedTask)> {
         let open = self.known.iter().enumerate().skip(self.first_open);
         open.map(|(number, known)| (number as u32, known)).find(|(_, known)| wanted(known))
     }
 
+    /// Returns a copy of the last known state of task `number`.
     pub(super) fn get(&self, number: u32) -> ObservedTask {
         self.known.get(number as usize).cloned().unwrap_or_default()
     }
 
-    /// The running tasks, whose keys must be polled for changes.
+    /// Returns the numbers of the running tasks, whose keys must be polled for changes.
     pub(super) fn running_tasks(&self) -> Vec<u32> {
         let open = self.known.iter().enumerate().skip(self.first_open);
         open.filter(|(_, known)| matches!(known.task.state, TaskState::Running { .. }))
@@ -122,7 +146,7 @@ impl PhaseTaskTable {
             .collect()
     }
 
-    /// The task number from which to scan for new keys.
+    /// Returns the task number from which to scan for new keys.
     pub(super) fn first_unseen_number(&self) -> u32 {
         self.end as u32
     }
@@ -131,7 +155,8 @@ impl PhaseTaskTable {
         self.first_open == self.known.len()
     }
 
-    /// The committed attempt of each task; 0 for a task that is not done.
+    /// Returns the number of each task's committed attempt, which is the execution whose output counts. The number is 0
+    /// for a task that is not done.
     pub(super) fn committed_attempts(&self) -> Vec<u64> {
         let attempt = |known: &ObservedTask| match known.task.state {
             TaskState::Done { attempt, .. } => attempt,
@@ -140,6 +165,7 @@ impl PhaseTaskTable {
         self.known.iter().map(attempt).collect()
     }
 
+    /// Counts the tasks in each state, and their reassignments.
     pub(super) fn counts_by_state(&self) -> Tally {
         let mut tally = Tally { all: self.known.len() as u32, ..Tally::default() };
         for ObservedTask { task, .. } in &self.known {
@@ -153,6 +179,7 @@ impl PhaseTaskTable {
         tally
     }
 
+    /// Returns the sum of the program failures that the tasks' records hold.
     pub(super) fn failure_count(&self) -> u32 {
         self.known.iter().map(|known| known.task.failed).sum()
     }

@@ -1,4 +1,11 @@
-//! The flags that name a cluster, and the client or addresses that they give.
+//! The flags that name a cluster (`--servers`, `--identity`, `--cluster-id`, `--timeout`), and the connections made
+//! from them.
+//!
+//! Most commands call [`ClusterConnectionArgs::connect`] for a `Clerk`, the library's client, which finds the leader by
+//! itself. Commands that ask each node separately call [`ClusterConnectionArgs::addresses`].
+//!
+//! An *identity* is the directory with the client's certificate. Every cluster has a random *cluster id*, and
+//! `--cluster-id` *pins* it: a server with another id is refused.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -31,29 +38,38 @@ pub(crate) struct ClusterConnectionArgs {
 }
 
 impl ClusterConnectionArgs {
+    /// Returns the library's connection options for these flags.
     pub(crate) fn options(&self) -> ConnectOptions {
         ConnectOptions { identity: self.identity.clone() }
     }
 
-    /// Whether `--servers` is on the command line. The environment's servers are only a default.
+    /// Returns whether `--servers` was given on the command line, and not only by `RAFTMAP_SERVERS`. The variable is
+    /// only a default, so it does not conflict with other flags.
     pub(super) fn has_servers_flag(&self) -> bool {
+        // clap fills `servers` from either source, so look at the raw arguments.
         let mut flags = std::env::args_os().take_while(|word| word != "--");
         !self.servers.is_empty() && flags.any(|word| word.as_encoded_bytes().starts_with(b"--servers"))
     }
 
-    /// The rights in this identity's certificate, if it is restricted.
+    /// Returns the rights to which the identity's certificate restricts this client. Returns `None` if there is no
+    /// identity, if it cannot be read, or if it is not restricted.
     pub(crate) fn certificate_rights(&self) -> Option<Rights> {
         identity::show(self.identity.as_deref()?).ok()?.name.role.rights()
     }
 
-    /// A key that this identity may write, if it may write any: for a request that must name a key, and changes nothing.
+    /// Returns a key that this identity may write, if it may write any. The key is meant for a write request that must
+    /// name a key but changes nothing.
+    ///
+    /// It is the shortest prefix that the certificate allows writes to, or an arbitrary key if writes are not limited
+    /// to a prefix.
     pub(crate) fn key_within_write_rights(&self) -> Vec<u8> {
         let rights = self.certificate_rights();
         let shortest = rights.iter().flat_map(Rights::writable).min_by_key(|prefix| prefix.len());
         shortest.filter(|prefix| !prefix.is_empty()).unwrap_or(b"i").to_vec()
     }
 
-    /// The `--servers` list, or else the standalone node.
+    /// Returns the addresses in `--servers`. Without that flag, returns the address of the standalone node, which
+    /// `raftmap serve` runs by default, and fails if that node is not running.
     pub(crate) fn servers(&self) -> Result<Vec<Address>, CliFailure> {
         if self.servers.is_empty() {
             return Ok(vec![standalone::wait_for_standalone_node(self.timeout)?.into()]);
@@ -61,11 +77,14 @@ impl ClusterConnectionArgs {
         Ok(self.servers.concat())
     }
 
-    /// Resolves the servers, skipping names that do not resolve: a dead machine's name may be gone too. With `--cluster-id`,
-    /// keeps only the servers that report that id.
+    /// Resolves the servers to socket addresses. With `--cluster-id`, keeps only the servers that report that id.
+    ///
+    /// A name that does not resolve is skipped, because a dead machine's name may be gone too. Fails only if no address
+    /// is left.
     pub(crate) async fn addresses(&self) -> Result<Vec<SocketAddr>, CliFailure> {
         let mut addresses = Vec::new();
         let mut unknown = Vec::new();
+
         let resolve_and_check_id = |server| tokio::spawn(self.clone().resolve_and_check_id(server));
         for located in self.servers()?.into_iter().map(resolve_and_check_id).collect::<Vec<_>>() {
             match located.await.unwrap_or_else(|error| Err(error.to_string())) {
@@ -73,12 +92,16 @@ impl ClusterConnectionArgs {
                 Err(why) => unknown.push(why),
             }
         }
+
         if addresses.is_empty() { Err(CliFailure::not_done(unknown.join("; "))) } else { Ok(addresses) }
     }
 
+    /// Resolves one server's name and, with `--cluster-id`, keeps the addresses that report that id. If no address is
+    /// left, returns the reason as text.
     async fn resolve_and_check_id(self, server: Address) -> Result<Vec<SocketAddr>, String> {
         let addresses = resolve_server_address(&server).await?;
         let Some(pinned) = self.cluster_id else { return Ok(addresses) };
+
         let mut found = Vec::new();
         let mut why = String::new();
         for address in addresses {
@@ -91,21 +114,23 @@ impl ClusterConnectionArgs {
                 Err(error) => why = format!("{server}: {}", chain(&error)),
             }
         }
+
         if found.is_empty() { Err(why) } else { Ok(found) }
     }
 
-    /// A client with this command's timeout. Its calls fail once the servers belong to a different cluster.
+    /// Returns a client with this command's timeout. Its calls fail once the servers belong to another cluster than the
+    /// one that answered first, as after a restore.
     pub(crate) fn connect(&self) -> Result<Clerk, CliFailure> {
         Ok(self.connect_allowing_cluster_change()?.with_one_cluster())
     }
 
-    /// Like [`Self::connect`], but new calls continue after the cluster has changed.
+    /// Returns a client like [`Self::connect`], except that new calls continue after the cluster has changed.
     pub(crate) fn connect_allowing_cluster_change(&self) -> Result<Clerk, CliFailure> {
         Ok(connect(&self.servers()?, &self.options(), self.cluster_id)?.with_deadline(self.timeout))
     }
 }
 
-/// A client of these servers, pinned where a cluster id is given.
+/// Returns a client of `servers`. If `cluster_id` is given, the client refuses servers of any other cluster.
 pub(crate) fn connect(
     servers: &[Address],
     options: &ConnectOptions,
@@ -119,7 +144,7 @@ pub(crate) fn connect(
     clerk.map_err(|error| CliFailure::usage(chain(&error)))
 }
 
-/// Why `--cluster-id` refuses a server.
+/// Returns the message for a server that reports the cluster id `found`, while `--cluster-id` is `pinned`.
 pub(crate) fn cluster_id_mismatch_message(
     server: &Address,
     found: Option<ClusterUuid>,
@@ -129,7 +154,8 @@ pub(crate) fn cluster_id_mismatch_message(
     format!("{server} {what}, and --cluster-id is {pinned}")
 }
 
-/// Resolves a name, which may stand for several servers, to at least one address.
+/// Resolves a name, which may stand for several servers, to at least one address. Returns the reason as text if there
+/// is none.
 pub(crate) async fn resolve_server_address(server: &Address) -> Result<Vec<SocketAddr>, String> {
     let found = tokio::net::lookup_host(server.as_str()).await;
     let found = dedup_addresses_preferring_ipv4(

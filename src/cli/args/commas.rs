@@ -1,9 +1,12 @@
-//! Flags that take a comma-separated list.
+//! Parses flags that take a comma-separated list, such as `--servers a:7001,b:7001`.
 
-/// The items of one occurrence of a flag.
+/// The items of one occurrence of a flag. A flag that can be repeated has the type `Vec<CommaList<T>>`.
 pub(crate) type CommaList<T> = Vec<T>;
 
-/// Parses the list, allowing a trailing comma. Any other empty item is rejected: it usually comes from an unset shell variable.
+/// Returns a parser for a list whose items are parsed by `item`.
+///
+/// A trailing comma is allowed. Any other empty item is passed to `item`, which should refuse it: such an item usually
+/// comes from an unset shell variable.
 pub(crate) fn comma_list_parser<T>(
     item: fn(&str) -> Result<T, String>,
 ) -> impl Fn(&str) -> Result<CommaList<T>, String> + Clone {

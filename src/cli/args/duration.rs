@@ -1,21 +1,24 @@
-//! Durations on the command line: `500ms`, `1.5s`, `1h30m`, `7d`. A unit is required, because tools disagree on the default.
+//! Parses durations on the command line: `500ms`, `1.5s`, `1h30m`, `7d`.
+//!
+//! A unit is required, because tools disagree on the default unit. clap calls these parsers, and shows their error
+//! strings to the user.
 
 use std::time::Duration;
 
 use humantime::DurationError;
 
-/// Parses a duration, rounded down to whole milliseconds.
+/// Parses a duration of at most one year, rounded down to whole milliseconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let too_long = || format!("`{text}` is longer than the maximum of one year ({}h)", 365 * 24);
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(format!("`{text}` has no unit: write {text}ms, {text}s or {text}m"));
     }
+
     match humantime::parse_duration(text) {
         // `M` means minutes in some programs and months in others.
         Ok(_) if text.contains('M') => {
             Err(format!("`{text}` is ambiguous: write m for minutes, or d for days"))
         }
-        // A year exceeds any useful timeout, and is far from overflowing an `Instant`.
         Ok(time) if time > DURATION_ARGUMENT_MAX => Err(too_long()),
         Ok(time) => Ok(time - Duration::from_nanos((time.subsec_nanos() % 1_000_000).into())),
         Err(DurationError::NumberOverflow) => Err(too_long()),
@@ -25,7 +28,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// As [`parse_duration`], but not zero.
+/// Parses a duration as [`parse_duration`] does, but refuses zero.
 pub(crate) fn parse_positive_duration(text: &str) -> Result<Duration, String> {
     match parse_duration(text)? {
         Duration::ZERO => Err(format!("`{text}` is too short: at least 1ms is needed")),
@@ -33,7 +36,8 @@ pub(crate) fn parse_positive_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// As [`parse_positive_duration`], for a setting that is usually in milliseconds: `500m` is probably a typo there.
+/// Parses a positive duration for a setting that is usually given in milliseconds. Refuses ten minutes or more if they
+/// are written with a bare `m`, because `500m` is probably a typo for `500ms`.
 pub(crate) fn parse_short_duration(text: &str) -> Result<Duration, String> {
     let duration = parse_positive_duration(text)?;
     match text.trim().strip_suffix('m').and_then(|number| number.trim().parse::<u64>().ok()) {
@@ -44,6 +48,7 @@ pub(crate) fn parse_short_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// The longest duration that is accepted. A year exceeds any useful timeout, and is far from overflowing an `Instant`.
 const DURATION_ARGUMENT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 #[cfg(test)]

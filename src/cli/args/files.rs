@@ -1,4 +1,7 @@
-//! Opens input text files, which may be gzipped or in UTF-16.
+//! Opens the text files that commands read, which may be gzipped or in UTF-16.
+//!
+//! The format is detected from the first two bytes and not from the file's name, so it also works for a pipe. A pipe
+//! cannot seek, so the bytes that were inspected are chained back in front of the remaining input.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -8,10 +11,10 @@ use raftmap::gzip::GzipReader;
 
 use super::utf16::Utf16Reader;
 
-/// The gzip magic bytes.
+/// The two bytes with which every gzip file begins.
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 
-/// A file's text in UTF-8.
+/// A reader of a file's text, after decompression and conversion to UTF-8.
 pub(crate) type TextReader = Box<dyn BufRead + Send>;
 
 /// Opens a text file; `-` is stdin. Decompresses gzip, and converts UTF-16 (which PowerShell's `>` writes) to UTF-8.
@@ -23,14 +26,17 @@ pub(crate) fn open_text_file(file: &Path) -> io::Result<TextReader> {
     }
 }
 
+/// Returns the text in `bytes`: decompressed if it is gzip, and then converted to UTF-8 if it is UTF-16.
 pub(crate) fn decompress_and_decode(bytes: impl Read + Send + 'static) -> io::Result<TextReader> {
     let (head, bytes) = read_first_two_bytes(bytes)?;
     let is_packed = head == GZIP_MAGIC;
+
     let bytes = io::Cursor::new(head).chain(bytes);
     if is_packed { decode_utf16_if_marked(GzipReader::new(bytes)) } else { decode_utf16_if_marked(bytes) }
 }
 
-/// Input without a byte order mark of UTF-16 passes through unchanged.
+/// Converts the input to UTF-8 if it begins with a byte order mark of UTF-16, and drops that mark. Any other input
+/// passes through unchanged.
 fn decode_utf16_if_marked(bytes: impl Read + Send + 'static) -> io::Result<TextReader> {
     let (head, bytes) = read_first_two_bytes(BufReader::new(bytes))?;
     Ok(match head[..] {
@@ -40,6 +46,7 @@ fn decode_utf16_if_marked(bytes: impl Read + Send + 'static) -> io::Result<TextR
     })
 }
 
+/// Returns the first two bytes, or fewer if the input is shorter, and the reader of the remaining input.
 fn read_first_two_bytes<R: Read>(mut bytes: R) -> io::Result<(Vec<u8>, R)> {
     let mut head = Vec::new();
     bytes.by_ref().take(2).read_to_end(&mut head)?;

@@ -1,7 +1,11 @@
-//! The flags that name a map: a cluster, or with `--dir` the directory of a private map.
+//! The flags that select the map for a command: a cluster, or with `--dir` the directory of a private map.
 //!
-//! The command is a guest of the program that hosts the map. Without one, it opens the map itself, in a way that keeps no program out:
-//! a read takes no lock, and a write gives way to a program that starts.
+//! A *private map* has no network, and lives inside the user's *program*. If the program shares the map, it is the
+//! map's *host*, and other processes can join it as *guests* through a local socket.
+//!
+//! With `--dir`, the command becomes a guest if there is a host. Otherwise it opens the map itself, in a way that never
+//! keeps the program from starting: a command that reads takes no lock on the directory, and a command that writes
+//! hosts the map only until a program asks for it.
 
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
@@ -16,10 +20,11 @@ use raftmap::{Clerk, Node, OpenOptions};
 use super::cluster::ClusterConnectionArgs;
 use crate::cli::exit::{CliExitCode, CliFailure, chain};
 
-/// The pause between two attempts while another process has the directory.
+/// The pause between two attempts to open a map while another process has its directory.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// The map that the command has opened, until [`close_opened_map`].
+/// The private map that the command has opened. It is kept here so that it runs until `main` calls
+/// [`close_opened_map`].
 static OPENED: Mutex<Option<Node>> = Mutex::new(None);
 
 /// Which map a call goes to.
@@ -40,26 +45,33 @@ impl Deref for MapArgs {
     }
 }
 
-/// What a command does with the map.
+/// What a command does with the map, which determines how a private map is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MapUse {
+    /// The command only reads.
     Read,
+    /// The command writes.
     Write,
-    /// These two are about what the program does, and so need it to run.
+    /// The command watches for changes. Only a running program makes changes, so a private map must have a host.
     Watch,
+    /// The command takes a lock, which coordinates it with a running program. So a private map must have a host.
     Lock,
 }
 
 /// A private map that the command has open.
 pub(crate) struct OpenedMap {
+    /// A client of the map, with the command's timeout.
     pub(crate) clerk: Clerk,
+    /// The handle for reading the map's status.
     pub(crate) monitor: Monitor,
-    /// For a command that reads: another process hosts it.
+    /// Whether another process hosts the map. This is meaningful only for [`MapUse::Read`], because a command that
+    /// writes may be the host itself.
     pub(crate) is_hosted: bool,
 }
 
 impl MapArgs {
-    /// A client with this command's timeout. Except for a watch, its calls fail once the map is another one.
+    /// Returns a client of the selected map, with this command's timeout. Except for a watch, its calls fail once the
+    /// map has been replaced by one with another cluster id, as after a restore.
     pub(crate) async fn open(&self, map_use: MapUse) -> Result<Clerk, CliFailure> {
         let clerk = match &self.dir {
             Some(dir) => self.open_dir(dir, map_use).await?.clerk,
@@ -68,14 +80,18 @@ impl MapArgs {
         Ok(if map_use == MapUse::Watch { clerk } else { clerk.with_one_cluster() })
     }
 
+    /// Opens the private map in `dir`, which stays open until [`close_opened_map`]. Fails if `--servers` is given too,
+    /// or if the map does not have the id in `--cluster-id`.
     pub(crate) async fn open_dir(&self, dir: &Path, map_use: MapUse) -> Result<OpenedMap, CliFailure> {
         if self.cluster.has_servers_flag() {
             return Err(CliFailure::usage("--dir and --servers name different maps: give one of them"));
         }
+
         let (node, is_hosted) = open_beside_program(dir, map_use, self.timeout).await?;
         let opened =
             OpenedMap { clerk: node.with_deadline(self.timeout), monitor: node.monitor(), is_hosted };
         *OPENED.lock().unwrap_or_else(PoisonError::into_inner) = Some(node);
+
         match self.cluster_id.filter(|pinned| opened.clerk.cluster_id() != Some(*pinned)) {
             Some(pinned) => Err(CliFailure::not_done(format!(
                 "the map in {} does not have --cluster-id {pinned}",
@@ -86,8 +102,8 @@ impl MapArgs {
     }
 }
 
-/// Opens the map in `dir`, and tries again until `timeout` while another process is in the way. Also returns whether the command has
-/// opened it as a guest.
+/// Opens the map in `dir`, and tries again until `timeout` while another process is in the way. Also returns whether
+/// the map was opened as a shared map.
 async fn open_beside_program(
     dir: &Path,
     map_use: MapUse,
@@ -113,6 +129,8 @@ async fn open_beside_program(
     }
 }
 
+/// Makes one attempt to open the map in `dir` in the way that `map_use` needs. Also returns whether the map was opened
+/// as a shared map.
 async fn try_open(dir: &Path, map_use: MapUse, timeout: Duration) -> Result<(Node, bool), StartError> {
     let options = OpenOptions::new().lock_timeout(Duration::ZERO).keep_clock().for_command(timeout);
     let as_guest = async |options| Ok((Node::open_with(dir, options).await?, true));
@@ -126,7 +144,8 @@ async fn try_open(dir: &Path, map_use: MapUse, timeout: Duration) -> Result<(Nod
             joined => joined,
         },
         MapUse::Write => match as_guest(options.clone().shared().lock_timeout(timeout)).await {
-            // No program can share a map that can have no socket, or whose directory cannot be locked. Any other cause comes back.
+            // Sharing is impossible if the directory cannot hold a socket or cannot be locked, so no program shares
+            // this map either. If the error has another cause, the second open reports it again.
             Err(StartError::Storage(OpenError::Io { .. }) | StartError::ForeignFile { .. }) => {
                 alone(options).await
             }
@@ -135,10 +154,12 @@ async fn try_open(dir: &Path, map_use: MapUse, timeout: Duration) -> Result<(Nod
     }
 }
 
+/// Turns an error from opening the map in `dir` into a message with advice, and an exit code.
 fn open_failure(error: &StartError, dir: &Path, map_use: MapUse) -> CliFailure {
     let no_host = |advice: &str| {
         CliFailure::not_done(format!("no process shares the map in {}, and {advice}", dir.display()))
     };
+
     match error {
         StartError::NoHost { .. } if map_use == MapUse::Write => no_host(
             "only the owner of its files writes to them, since another user's would lock the program out: run this command as that \
@@ -166,7 +187,8 @@ fn storage_failure(error: &StartError) -> CliFailure {
     CliFailure::new(CliExitCode::Storage, chain(error))
 }
 
-/// Closes the map of `--dir`, if the command has opened one. Its writes are durable already.
+/// Closes the map of `--dir`, if the command has opened one. Errors are ignored, because the map's writes are durable
+/// already.
 pub(crate) async fn close_opened_map() {
     let opened = OPENED.lock().unwrap_or_else(PoisonError::into_inner).take();
     if let Some(node) = opened {

@@ -1,4 +1,10 @@
-//! Parsers and defaults for arguments that several subcommands share.
+//! The flags, parsers and defaults that several subcommands share.
+//!
+//! - `cluster`, `map` and `standalone` determine which map a command talks to.
+//! - `address`, `members`, `commas`, `duration` and `size` parse single values, with errors that show the right
+//!   spelling.
+//! - `files`, `utf16` and `spool` handle arguments that name a file or a standard stream.
+//! - `private_keys` keeps a private key that was passed by mistake out of paths and messages.
 
 pub(super) mod address;
 pub(super) mod cluster;

@@ -1,6 +1,7 @@
 //! Refuses a private key that is given in place of a path, as in `RAFTMAP_IDENTITY="$(cat key.pem)"`.
 //!
-//! Hiding the key in messages would not be enough: a command may create the path, and report that as its result.
+//! Hiding the key in error messages would not be enough, because a command may create a file with that path and report
+//! the path as its result.
 
 use std::path::PathBuf;
 
@@ -8,10 +9,11 @@ use clap::ArgMatches;
 use clap::error::ErrorKind;
 use raftmap::net::identity::find_private_key;
 
-/// Fails if any path among the arguments, or among the variables that stand for them, holds a private key.
+/// Fails if any path argument of the command or its subcommand contains a private key. This includes paths that come
+/// from environment variables.
 pub(crate) fn refuse_keys_as_paths(matches: &ArgMatches) -> Result<(), clap::Error> {
     for id in matches.ids() {
-        // The lookup fails for an argument of another type.
+        // The lookup fails for an argument that is not a path, which leaves nothing to check.
         let mut paths = matches.try_get_many::<PathBuf>(id.as_str()).ok().flatten().into_iter().flatten();
         if paths.any(|path| find_private_key(&path.to_string_lossy()).is_some()) {
             let message = format!(
@@ -22,11 +24,13 @@ pub(crate) fn refuse_keys_as_paths(matches: &ArgMatches) -> Result<(), clap::Err
             return Err(clap::Error::raw(ErrorKind::ValueValidation, message));
         }
     }
+
     matches.subcommand().map_or(Ok(()), |(_, matches)| refuse_keys_as_paths(matches))
 }
 
-/// Returns the message for a command line that was refused. It quotes no argument if one of them holds a key: the shell
-/// splits an unquoted key into several arguments, and only the first can be recognized.
+/// Returns the message for an invalid command line. If any argument contains a private key, the message quotes no
+/// argument at all: the shell splits an unquoted key into several arguments, and only the first of them can be
+/// recognized.
 pub(crate) fn usage_error_without_keys(error: &clap::Error) -> String {
     let has_key = std::env::args_os().any(|word| find_private_key(&word.to_string_lossy()).is_some());
     let quotes_arguments = error.context().next().is_some();
@@ -36,5 +40,6 @@ pub(crate) fn usage_error_without_keys(error: &clap::Error) -> String {
             error.kind()
         );
     }
+
     error.to_string()
 }

@@ -1,4 +1,7 @@
-//! Sizes on the command line: `4096`, `64KiB`, `512Mi`, `1.5GiB`, `2GB`.
+//! Parses and formats sizes on the command line: `4096`, `64KiB`, `512Mi`, `1.5GiB`, `2GB`.
+//!
+//! Spellings that a user could easily mean otherwise, such as `64M`, are refused. clap calls these parsers, and shows
+//! their error strings to the user.
 
 /// Parses a size in bytes. Units with an `i` are powers of 1,024, the others of 1,000.
 pub(crate) fn parse_byte_size(text: &str) -> Result<u64, String> {
@@ -15,7 +18,8 @@ pub(crate) fn parse_byte_size(text: &str) -> Result<u64, String> {
     }
 }
 
-/// As [`parse_byte_size`], for a setting in which fewer than `BYTES` bytes are seldom meant: such a size needs a unit, if only `B`.
+/// Parses a size for a setting in which fewer than `BYTES` bytes are seldom meant. A smaller number must have a unit,
+/// if only `B`, because the user has probably forgotten the unit. Zero is refused.
 pub(crate) fn parse_size_with_unit<const BYTES: u64>(text: &str) -> Result<u64, String> {
     let bytes = parse_byte_size(text)?;
     let number = text.trim();
@@ -24,6 +28,7 @@ pub(crate) fn parse_size_with_unit<const BYTES: u64>(text: &str) -> Result<u64, 
             "`{text}` is no bytes at all: write a size such as 64MiB, or leave it out for the default"
         ));
     }
+
     if bytes < BYTES && !number.ends_with(char::is_alphabetic) {
         return Err(format!(
             "`{text}` has no unit, and is very little as bytes: write {number}KiB, {number}MiB or {number}GiB, or {number}B if \
@@ -33,7 +38,7 @@ pub(crate) fn parse_size_with_unit<const BYTES: u64>(text: &str) -> Result<u64, 
     Ok(bytes)
 }
 
-/// As [`parse_byte_size`], with `never` for no bound.
+/// Parses a size as [`parse_byte_size`] does, or the word `never` for no limit.
 pub(crate) fn parse_size_limit(text: &str) -> Result<SizeLimit, String> {
     if text == "never" {
         Ok(SizeLimit(None))
@@ -42,7 +47,8 @@ pub(crate) fn parse_size_limit(text: &str) -> Result<SizeLimit, String> {
     }
 }
 
-/// An optional size limit. A newtype, because clap treats an `Option` field as an optional argument.
+/// A limit in bytes, or `None` for no limit. This is a newtype because clap treats an `Option` field as an optional
+/// argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SizeLimit(pub(crate) Option<u64>);
 
@@ -59,12 +65,14 @@ fn size_too_large_message(text: &str) -> String {
     format!("`{text}` is more than the maximum of {} bytes", u64::MAX)
 }
 
-/// Formats a size in the largest unit that gives at least 1. A result without a decimal point is exact.
+/// Formats a size in the largest unit up to GiB that gives at least 1, rounded down to one decimal. A result without a
+/// decimal point is exact.
 pub(crate) fn format_bytes(bytes: u64) -> String {
     let units = [("GiB", 1u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
     let Some((name, unit)) = units.into_iter().find(|(_, unit)| bytes >= *unit) else {
         return format!("{bytes}B");
     };
+
     let whole = bytes / unit;
     let tenths = bytes % unit * 10 / unit;
     if bytes.is_multiple_of(unit) { format!("{whole}{name}") } else { format!("{whole}.{tenths}{name}") }

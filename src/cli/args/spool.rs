@@ -1,5 +1,7 @@
-//! `-` in place of a backup file. A backup for standard output passes through a temporary file without a name, so that it is verified
-//! whole before any of it is sent, and a slow pipe holds up no member.
+//! Handles `-` in place of the name of a backup file, which means standard input or standard output.
+//!
+//! A backup for standard output is first *spooled*: written to a temporary file without a name. So the whole backup is
+//! verified before any of it is sent, and a slow pipe does not hold up the member that supplies it.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -14,14 +16,16 @@ use raftmap::storage::os::{OsFs, STDIN_PATH};
 use crate::cli::exit::{CliExitCode, CliFailure, chain};
 use crate::cli::terminal::{output, progress};
 
+/// The number of bytes that are copied to standard output at a time.
 const COPY_STEP_BYTES: usize = 1 << 20;
 
-/// Whether this argument means standard input or output.
+/// Returns whether a path argument is `-`, which means standard input or standard output.
 pub(crate) fn is_standard_stream(path: &Path) -> bool {
     path == Path::new("-")
 }
 
-/// The path by which the library reads the source that this argument means. Warns of one that gives less than it seems to.
+/// Returns the path from which the library reads the backup that `argument` names. Prints a warning if it is the
+/// snapshot file of a data directory, which lacks the writes in that directory's log.
 pub(crate) fn backup_source_path(argument: PathBuf) -> PathBuf {
     let path = if is_standard_stream(&argument) { STDIN_PATH.into() } else { argument };
     if let Ok(Some(kind @ PathKind::Snapshot)) = OsFs.path_kind(&path) {
@@ -30,7 +34,7 @@ pub(crate) fn backup_source_path(argument: PathBuf) -> PathBuf {
     path
 }
 
-/// Refuses to write a backup to a terminal.
+/// Fails if standard output is a terminal, which is no place for a backup.
 pub(crate) fn check_stdout_takes_backup() -> Result<(), CliFailure> {
     match io::stdout().is_terminal() {
         true => Err(CliFailure::usage(
@@ -40,11 +44,13 @@ pub(crate) fn check_stdout_takes_backup() -> Result<(), CliFailure> {
     }
 }
 
-/// Writes the backup to standard output. Unlike for other output, a reader that leaves early is an error.
+/// Copies a spooled backup to standard output, and shows the progress. A reader that closes the pipe early is an error
+/// here, unlike for other output, because its backup is incomplete.
 pub(crate) async fn copy_to_stdout(backup: VerifiedBackup) -> Result<(), CliFailure> {
     let length = backup.summary().bytes;
     let sent = Arc::new(AtomicU64::new(0));
     let position = sent.clone();
+
     let copy = move || {
         let mut out = output::stdout();
         for offset in (0..length).step_by(COPY_STEP_BYTES) {
@@ -53,6 +59,7 @@ pub(crate) async fn copy_to_stdout(backup: VerifiedBackup) -> Result<(), CliFail
         }
         out.flush()
     };
+
     let doing =
         || progress::with_byte_count("writing the backup", position.load(Ordering::Relaxed), Some(length));
     progress::show_progress_during_blocking(doing, copy).await.map_err(|error| {
@@ -63,7 +70,7 @@ pub(crate) async fn copy_to_stdout(backup: VerifiedBackup) -> Result<(), CliFail
     })
 }
 
-/// The temporary file of such a backup cannot be written.
+/// Returns the failure to report when the temporary file of a spooled backup cannot be written.
 pub(crate) fn temp_file_failure(error: &BackupError) -> CliFailure {
     let message = format!(
         "cannot pass the backup through {}: {}; set TMPDIR to a directory with room for it",

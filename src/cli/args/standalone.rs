@@ -1,6 +1,10 @@
-//! The standalone node: `raftmap serve` runs it when given no arguments, and commands without `--servers` connect to it.
+//! The defaults of the *standalone node*: the cluster of one that `raftmap serve` runs when it is given no arguments.
 //!
-//! Its data directory is in the user's state directory, so a restart finds the same keys from any working directory.
+//! Commands without `--servers` connect to this node, so both sides take its address from here. Its data directory is
+//! in the user's state directory, so a restart finds the same keys from any working directory.
+//!
+//! Nodes speak QUIC over UDP, where a missing listener shows only as a timeout. To learn at once whether a local node
+//! is running, this module tries to bind the node's address itself.
 
 use std::env;
 use std::ffi::OsString;
@@ -15,17 +19,21 @@ use raftmap::{ConnectOptions, NodeConfig};
 use super::address::parse_listen_address;
 use crate::cli::exit::{CliExitCode, CliFailure};
 
+/// The node id of the standalone node.
 pub(crate) const STANDALONE_NODE_ID: u64 = 1;
-/// Differs from the ports in the cluster examples, so that this node never answers in place of a member that is briefly down.
+/// The default port of the standalone node. It differs from the ports in the cluster examples, so that this node never
+/// answers in place of a member that is briefly down.
 const STANDALONE_PORT: u16 = 7238;
 /// The environment variable that overrides the address, for both the node and the commands.
 const STANDALONE_ADDRESS_VARIABLE: &str = "RAFTMAP_ADDRESS";
 /// How long a node that was just started may take to bind its address.
 const STANDALONE_BIND_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The interval at which a command checks whether the node has bound its address.
 const STANDALONE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Timeout of a status request to a local node.
+/// The timeout of the status request that finds out whether a node or another program occupies an address.
 const STANDALONE_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Returns the address of the standalone node: the value of `RAFTMAP_ADDRESS`, or else the default port on loopback.
 pub(crate) fn standalone_address() -> Result<SocketAddr, CliFailure> {
     match non_empty_env_variable(STANDALONE_ADDRESS_VARIABLE) {
         None => Ok((Ipv4Addr::LOCALHOST, STANDALONE_PORT).into()),
@@ -34,26 +42,30 @@ pub(crate) fn standalone_address() -> Result<SocketAddr, CliFailure> {
     }
 }
 
-/// The default data directory, next to the development identity.
+/// Returns the default data directory: `raftmap/data` in `$XDG_STATE_HOME`, or else in `~/.local/state`. The
+/// certificates that nodes on loopback use by default are stored next to it.
 pub(crate) fn default_data_directory() -> Result<PathBuf, CliFailure> {
     // Service accounts often have a home directory that does not exist.
     let home = || env::home_dir().filter(|home| home.is_dir());
     let state = non_empty_env_variable("XDG_STATE_HOME").map(PathBuf::from);
     let state = state.or_else(|| home().map(|home| home.join(".local/state")));
+
     state.map(|state| state.join("raftmap/data")).ok_or_else(|| {
         CliFailure::usage("there is no home directory to keep the data in: name a directory with --dir DIR")
     })
 }
 
-/// Reads an environment variable. Empty counts as unset.
+/// Returns the value of an environment variable, or `None` if it is unset or empty.
 fn non_empty_env_variable(name: &str) -> Option<OsString> {
     env::var_os(name).filter(|value| !value.is_empty())
 }
 
-/// The address for a command without `--servers`. Waits for a starting node to bind it, up to `timeout` or [`STANDALONE_BIND_WAIT_MAX`].
+/// Returns the address for a command without `--servers`, once a process listens on it. The node may have been started
+/// a moment ago, so this waits for the shorter of `timeout` and [`STANDALONE_BIND_WAIT_MAX`] before it fails.
 pub(crate) fn wait_for_standalone_node(timeout: Duration) -> Result<SocketAddr, CliFailure> {
     let address = standalone_address()?;
     let end = Instant::now() + timeout.min(STANDALONE_BIND_WAIT_MAX);
+
     while can_bind(address) {
         if Instant::now() >= end {
             return Err(CliFailure::not_done(format!(
@@ -66,22 +78,25 @@ pub(crate) fn wait_for_standalone_node(timeout: Duration) -> Result<SocketAddr, 
     Ok(address)
 }
 
-/// Whether the address is local and can be bound, which means that no node listens on it.
+/// Returns whether the address is local and can be bound, which means that no node listens on it.
 fn can_bind(address: SocketAddr) -> bool {
     UdpSocket::bind(address).is_ok()
 }
 
+/// Returns whether binding the address fails because another socket has it.
 fn is_address_in_use(address: SocketAddr) -> bool {
     UdpSocket::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
-/// Fails at once, naming the cause, if the node's address is in use. The exception is a previous process of this node that is
-/// still exiting: startup waits for that process.
+/// Fails at once, naming the cause, if the address on which the node is to listen is in use. The exception is a
+/// previous process of this node that is still exiting, for which the node's startup waits.
 pub(crate) async fn check_address_is_free(config: &NodeConfig) -> Result<(), CliFailure> {
     let listen = config.listen;
     if !is_address_in_use(listen) {
         return Ok(());
     }
+
+    // Identify the occupant by whether it answers as a node, and whether this node's data directory is locked.
     let options = ConnectOptions { identity: config.identity.clone() };
     let answers = raftmap::admin::status(listen, &options, STANDALONE_STATUS_TIMEOUT).await.is_ok();
     match raftmap::storage::in_use(&OsFs, &config.dir) {
@@ -97,11 +112,12 @@ pub(crate) async fn check_address_is_free(config: &NodeConfig) -> Result<(), Cli
                  look as well"
             )))
         }
+        // Either the directory's holder does not answer and is presumably exiting, or the address has become free.
         Some(_) | None => Ok(()),
     }
 }
 
-/// The lines of the startup hint: the data directory, and a command to try against this node.
+/// Returns the lines that the standalone node prints at startup: its data directory, and a command to try against it.
 pub(crate) fn standalone_startup_hint(config: &NodeConfig) -> Vec<String> {
     let dir = std::path::absolute(&config.dir).unwrap_or_else(|_| config.dir.clone());
     let data = format!("raftmap: its data directory is {}", dir.display());
@@ -109,6 +125,8 @@ pub(crate) fn standalone_startup_hint(config: &NodeConfig) -> Vec<String> {
         // A node with its own certificates needs `--identity` on commands, so the sample command would not work.
         return vec![data];
     }
+
+    // The sample command needs `--servers` unless it would find this node by default.
     let found = non_empty_env_variable("RAFTMAP_SERVERS").is_none()
         && standalone_address().is_ok_and(|address| address == config.listen);
     let servers = if found { String::new() } else { format!(" --servers {}", config.listen) };

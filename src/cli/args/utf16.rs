@@ -1,39 +1,50 @@
-//! Converts UTF-16 to UTF-8 without repairing it.
+//! A streaming converter from UTF-16 to UTF-8, for input files.
+//!
+//! The converter does not repair malformed input. An unpaired surrogate or a cut-off character becomes a byte that is
+//! invalid in UTF-8, so the parser that reads the text refuses that line instead of importing altered data.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, Read};
 
-/// Stands for half a character. UTF-8 never has this byte, so the parser refuses its line; U+FFFD would pass for text.
+/// The output for a malformed character. This byte never occurs in UTF-8, whereas the usual replacement U+FFFD would
+/// pass for text.
 const INVALID_UTF8_BYTE: u8 = 0xff;
 
-/// Reads UTF-8 from UTF-16.
+/// Reads UTF-16 from `R`, and yields it as UTF-8.
 pub(super) struct Utf16Reader<R> {
     input: R,
+    /// Combines two bytes to a code unit, in the input's byte order.
     unit: fn([u8; 2]) -> u16,
-    /// The start of a character whose end has not arrived.
+    /// The bytes at the start of a character whose end has not arrived yet.
     undecoded: Vec<u8>,
+    /// The UTF-8 that the caller has not read yet.
     decoded: VecDeque<u8>,
 }
 
 impl<R: BufRead> Utf16Reader<R> {
-    /// `input` starts after the byte order mark, and `unit` has its order.
+    /// Creates a reader for `input`, which must start after the byte order mark. `unit` is `u16::from_le_bytes` or
+    /// `u16::from_be_bytes`, as that mark demands.
     pub(super) fn new(input: R, unit: fn([u8; 2]) -> u16) -> Self {
         Self { input, unit, undecoded: Vec::new(), decoded: VecDeque::new() }
     }
 
-    /// Decodes what has arrived. `false` at the end of the input.
+    /// Reads the next buffer of input, and decodes all complete characters. Returns `false` at the end of the input.
     fn decode_available_input(&mut self) -> io::Result<bool> {
         let arrived = self.input.fill_buf()?;
         let length = arrived.len();
         self.undecoded.extend_from_slice(arrived);
         self.input.consume(length);
+
         if length == 0 {
             self.decoded.extend(self.undecoded.drain(..).next().map(|_| INVALID_UTF8_BYTE));
             return Ok(false);
         }
+
+        // A high surrogate at the end waits for its partner in the next buffer, and so does an odd byte.
         let mut units: Vec<u16> = self.undecoded.as_chunks().0.iter().copied().map(self.unit).collect();
         units.pop_if(|unit| (0xd800..0xdc00).contains(unit));
         self.undecoded.drain(..2 * units.len());
+
         for char in char::decode_utf16(units) {
             match char {
                 Ok(char) => self.decoded.extend(char.encode_utf8(&mut [0; 4]).as_bytes()),

@@ -1,11 +1,15 @@
-//! Results on stdout: human-readable text, or with `--json` one object on the last line. Everything else goes to stderr.
+//! Prints the results of commands to stdout: as text for people, or with `--json` as one object on the last line.
+//! Everything that is not a result goes to stderr.
 //!
-//! Keys and values are bytes. In JSON, valid UTF-8 appears under the field's name (`"value"`), and other bytes as base64 under
-//! the name plus `_base64` (`"value_base64"`). Tables escape characters that would break a line.
+//! A command prints a single result with [`OutputStyle::print`], and a long list with a [`ListPrinter`]. These rules
+//! apply:
 //!
-//! A terminal receives only [`printable`] text. A pipe or a file receives values and lists unchanged.
-//!
-//! A broken pipe (`| head`, `| grep -q`) is not a failure, and is not reported.
+//! - Keys and values are bytes. In JSON, valid UTF-8 appears under the field's name (`"value"`), and other bytes as
+//!   base64 under the name plus `_base64` (`"value_base64"`). Text tables escape the characters that would break a
+//!   line.
+//! - Stored data could contain escape sequences, so a terminal receives only text that the module [`printable`] has
+//!   escaped. A pipe or a file receives values and lists unchanged.
+//! - A broken pipe (`| head`, `| grep -q`) is not a failure, and is not reported.
 
 use std::io::{self, BufWriter, ErrorKind, IsTerminal, Write};
 use std::time::Duration;
@@ -16,22 +20,23 @@ use serde_json::{Map, Value};
 
 use super::stderr;
 
-/// Part of the line that `serve` prints once its log is open.
+/// Part of the line that `serve` prints once its log is open. `torture` looks for this text in the output of its nodes.
 pub(crate) const SERVE_LISTENING_MESSAGE: &str = "listens on";
 
-/// Delay before retrying a write that would block.
+/// The delay before retrying a write that would block.
 const OUTPUT_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OutputStyle {
+    /// Text for people.
     Human,
-    /// One object on one line.
+    /// One JSON object on one line.
     Json,
 }
 
 impl OutputStyle {
-    /// Prints a result. Only the closure for this style is called.
+    /// Prints a result: the text from `human` or the object from `json`. Only the closure for this style is called.
     pub(crate) fn print(
         self,
         human: impl FnOnce() -> String,
@@ -44,7 +49,7 @@ impl OutputStyle {
     }
 }
 
-/// Prints a line; an empty text prints nothing.
+/// Prints `text` and a newline, with control characters escaped. An empty text prints nothing.
 pub(crate) fn print_line(text: &str) -> io::Result<()> {
     if text.is_empty() {
         return Ok(());
@@ -52,11 +57,12 @@ pub(crate) fn print_line(text: &str) -> io::Result<()> {
     write_to_stdout(&[printable::escape_controls(text).as_bytes(), b"\n"])
 }
 
-/// Prints bytes as they are, except on a terminal.
+/// Prints bytes unchanged, or escaped if stdout is a terminal.
 pub(crate) fn print_bytes(bytes: &[u8]) -> io::Result<()> {
     write_to_stdout(&[bytes])
 }
 
+/// Writes `parts` one after another and flushes stdout. A broken pipe counts as success.
 fn write_to_stdout(parts: &[&[u8]]) -> io::Result<()> {
     let mut out = stdout();
     let mut printed = parts.iter().try_for_each(|part| out.write_all(part));
@@ -64,14 +70,15 @@ fn write_to_stdout(parts: &[&[u8]]) -> io::Result<()> {
     printed.or_else(|error| if error.kind() == ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
 }
 
-/// Locks stdout, after flushing stderr to keep the two in order.
+/// Locks stdout and returns a writer for it. Flushes stderr first, so that earlier messages appear before the result.
 pub(crate) fn stdout() -> TerminalEscapingStdout {
     stderr::flush_stderr();
     let out = io::stdout().lock();
     TerminalEscapingStdout { is_terminal: out.is_terminal(), out: RetryingWriter(out) }
 }
 
-/// The only way to stdout. Each write holds whole characters.
+/// The locked stdout, through which all results pass. If stdout is a terminal, each write is escaped by itself, so a
+/// write must not end in the middle of a UTF-8 character.
 pub(crate) struct TerminalEscapingStdout {
     out: RetryingWriter<io::StdoutLock<'static>>,
     is_terminal: bool,
@@ -114,17 +121,19 @@ impl From<OutputStyle> for ListOutputStyle {
 pub(crate) struct ListPrinter {
     out: BufWriter<TerminalEscapingStdout>,
     style: ListOutputStyle,
-    /// The text to write before the next JSON array element.
+    /// The text to write before the next element of the JSON array: the opening of the object at first, and then a
+    /// comma.
     before: String,
 }
 
 impl ListPrinter {
-    /// `name` is the array's key in the JSON object.
+    /// Locks stdout and begins a list. `name` is the array's key in the JSON object.
     pub(crate) fn new(style: ListOutputStyle, name: &str) -> Self {
         Self { out: BufWriter::new(stdout()), style, before: format!("{{\"{name}\":[") }
     }
 
-    /// Prints an item. Only the closure for the list's style is called.
+    /// Prints an item: the text from `human` or the object from `json`. Only the closure for the list's style is
+    /// called.
     pub(crate) fn push(
         &mut self,
         human: impl FnOnce() -> String,
@@ -144,7 +153,7 @@ impl ListPrinter {
         self.out.flush()
     }
 
-    /// Completes the list. `fields` are added to the JSON object.
+    /// Completes the list and flushes it. In the style `Json`, `fields` follow the array in the enclosing object.
     pub(crate) fn end(mut self, fields: &[(&str, Value)]) -> io::Result<()> {
         if self.style == ListOutputStyle::Json {
             let before = if self.before == "," { "" } else { &self.before };
@@ -155,7 +164,8 @@ impl ListPrinter {
         self.out.flush()
     }
 
-    /// Abandons an incomplete list, ending the current line so that the error object starts on a new one.
+    /// Abandons an incomplete list after a failure. Ends the line of an unfinished JSON array, so that the error object
+    /// starts on a new line.
     pub(crate) fn abandon(mut self) {
         if self.style == ListOutputStyle::Json && self.before == "," {
             // The caller reports the original failure anyway.
@@ -164,15 +174,17 @@ impl ListPrinter {
     }
 }
 
-/// Prints a line to stderr without blocking.
+/// Prints an informational line to stderr without blocking.
 pub(crate) fn print_note(text: &str) {
     stderr::queue_stderr_message(text, false);
 }
 
-/// A writer that retries on `WouldBlock`: another process may have made a shared pipe or terminal non-blocking.
+/// A writer that retries on `WouldBlock`. That error can occur on stdout and stderr, because another process may have
+/// made a shared pipe or terminal non-blocking.
 pub(crate) struct RetryingWriter<W>(pub(crate) W);
 
 impl<W> RetryingWriter<W> {
+    /// Calls `act` on the inner writer until the result is anything but `WouldBlock`.
     fn retry<T>(&mut self, mut act: impl FnMut(&mut W) -> io::Result<T>) -> io::Result<T> {
         loop {
             match act(&mut self.0) {
@@ -193,7 +205,7 @@ impl<W: Write> Write for RetryingWriter<W> {
     }
 }
 
-/// A JSON object with a `key` field.
+/// Returns a JSON object that holds `key` in the field `key`, or in `key_base64` if it is not UTF-8.
 pub(crate) fn json_object_with_key(key: &[u8]) -> Map<String, Value> {
     let mut object = Map::new();
     insert_bytes_field(&mut object, "key", key);
@@ -219,16 +231,19 @@ pub(crate) fn escape_for_terminal(bytes: &[u8]) -> String {
     text
 }
 
+/// Appends each byte to `text` as an escape of the form `\xNN`.
 fn push_hex_escapes(bytes: &[u8], text: &mut String) {
     text.extend(bytes.iter().map(|byte| format!("\\x{byte:02x}")));
 }
 
-/// Formats a table. The first `left` columns are left-aligned, the others right-aligned.
+/// Formats `rows` as a text table below the column titles in `heading`. The first `left` columns are left-aligned, and
+/// the others right-aligned.
 pub(crate) fn format_text_table(heading: &[&str], rows: &[Vec<String>], left: usize) -> String {
     let cells = |row: &Vec<String>| {
         Vec::from_iter(row.iter().map(|cell| printable::escape_to_one_line(cell).into_owned()))
     };
     let rows = &Vec::from_iter(rows.iter().map(cells));
+
     let widths: Vec<usize> = heading
         .iter()
         .enumerate()
@@ -237,12 +252,14 @@ pub(crate) fn format_text_table(heading: &[&str], rows: &[Vec<String>], left: us
             cells.chain([title.chars().count()]).max().unwrap_or(0)
         })
         .collect();
+
     let heading: Vec<String> = heading.iter().map(|title| (*title).to_owned()).collect();
     let lines: Vec<String> =
         [&heading].into_iter().chain(rows).map(|row| align_row(row, &widths, left)).collect();
     lines.join("\n")
 }
 
+/// Pads each cell of a row to its column's width, and joins the cells. The first `left` cells are left-aligned.
 fn align_row(row: &[String], widths: &[usize], left: usize) -> String {
     let cells = row.iter().zip(widths).enumerate().map(|(column, (cell, width))| {
         let width = *width;

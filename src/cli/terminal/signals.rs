@@ -1,4 +1,6 @@
-//! Signal handling.
+//! How the command reacts to Unix signals.
+//!
+//! A long-running command such as `serve` uses the functions here to get this behaviour:
 //!
 //! | signal | default action | here |
 //! |---|---|---|
@@ -6,6 +8,12 @@
 //! | SIGHUP with a terminal | terminate | graceful shutdown; ignored under `nohup` |
 //! | SIGHUP without a terminal, SIGUSR1, SIGUSR2 | terminate | ignored: tools send them to reload settings or reopen logs |
 //! | SIGXFSZ | core dump | the write that exceeds the file size limit fails |
+//!
+//! A *wrapper* such as `raftmap lock`, which runs a child command, instead catches signals with a
+//! [`ForwardedSignalListener`] and passes them on to the child.
+//!
+//! Once Tokio has registered a signal, the signal's default action is gone for good, even if the listener is dropped.
+//! To ignore a signal, it is therefore enough to register it.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -21,22 +29,26 @@ use tokio::sync::oneshot;
 /// By shell convention, a process killed by a signal exits with this plus the signal's number.
 const SIGNAL_EXIT_CODE_BASE: i32 = 128;
 
-/// Makes a write beyond the file size limit return an error. Once Tokio has registered a signal, it no longer kills the process.
+/// Makes a write beyond the file size limit return an error, instead of killing the process.
 pub(crate) fn ignore_sigxfsz() -> io::Result<()> {
     signal(SignalKind::from_raw(Signal::XFSZ.as_raw())).map(drop)
 }
 
-/// Ignores the signals that other services take as a request to reload.
+/// Ignores the signals that other services take as a request to reload. SIGHUP is among them only if the process has no
+/// terminal, because otherwise it means that the terminal has closed.
 pub(crate) fn ignore_reload_signals() -> io::Result<()> {
     signal(SignalKind::user_defined1()).map(drop)?;
     signal(SignalKind::user_defined2()).map(drop)?;
     if has_terminal() { Ok(()) } else { signal(SignalKind::hangup()).map(drop) }
 }
 
-/// Resolves on SIGTERM, SIGINT, or when the terminal closes. After this call, those signals no longer kill the process.
+/// Returns a future that resolves on SIGTERM, on SIGINT, or when the terminal closes, with the signal's name for a
+/// message. After this call, those signals no longer kill the process.
 pub(crate) fn stop_signal_future() -> io::Result<impl Future<Output = &'static str>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+
+    // Listening for SIGHUP would undo the effect of `nohup`.
     let closes = has_terminal() && !ignores_hangup();
     let mut hangup = closes.then(|| signal(SignalKind::hangup())).transpose()?;
     let hangup = async move {
@@ -45,6 +57,7 @@ pub(crate) fn stop_signal_future() -> io::Result<impl Future<Output = &'static s
             None => std::future::pending().await,
         }
     };
+
     Ok(async move {
         tokio::select! {
             _ = terminate.recv() => "SIGTERM",
@@ -60,20 +73,24 @@ pub(crate) const STOP_SIGNALS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal:
 /// The signals of job control that suspend a process.
 pub(crate) const SUSPEND_SIGNALS: [Signal; 3] = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
 
-/// Catches the signals that a wrapper forwards to its child command, so that they do not kill the wrapper.
+/// Catches the signals that a wrapper forwards to its child command, so that they do not kill the wrapper. Holds each
+/// signal with the stream of its deliveries.
 pub(crate) struct ForwardedSignalListener(Vec<(Signal, tokio::signal::unix::Signal)>);
 
 impl ForwardedSignalListener {
+    /// Catches the stop signals, and the other common signals that would terminate the process.
     pub(crate) fn new() -> io::Result<Self> {
         Self::of(STOP_SIGNALS.into_iter().chain([Signal::HUP, Signal::USR1, Signal::USR2, Signal::ALARM]))
     }
 
-    /// A signal that this process ignores stays ignored, so that the command inherits that.
+    /// Catches the signals in `all`, except those that this process ignores. An ignored signal must stay ignored, so
+    /// that the child command inherits that setting.
     pub(crate) fn of(all: impl Iterator<Item = Signal>) -> io::Result<Self> {
         let ignored = fs::read_to_string("/proc/self/status")
             .ok()
             .and_then(|status| ignored_signal_mask(&status))
             .unwrap_or(0);
+
         let caught = all.filter(|one| ignored & 1 << (one.as_raw() - 1) == 0);
         caught
             .map(|one| Ok((one, signal(SignalKind::from_raw(one.as_raw()))?)))
@@ -81,6 +98,7 @@ impl ForwardedSignalListener {
             .map(Self)
     }
 
+    /// Waits for any of the caught signals, and returns it.
     pub(crate) async fn next(&mut self) -> Signal {
         std::future::poll_fn(|context| {
             let came = self
@@ -92,7 +110,8 @@ impl ForwardedSignalListener {
         .await
     }
 
-    /// Waits for a signal that should stop the wrapper while it has no child command.
+    /// Waits for a stop signal or SIGHUP, and discards all other signals. A wrapper uses this while it has no child
+    /// command to forward signals to.
     pub(crate) async fn next_stop(&mut self) -> Signal {
         loop {
             let one = self.next().await;
@@ -103,12 +122,14 @@ impl ForwardedSignalListener {
     }
 }
 
-/// Whether the signal probably came from the keyboard. The terminal sends those to the whole foreground process group.
+/// Returns whether `signal` probably came from the keyboard. The terminal sends such a signal to the whole foreground
+/// process group, so a child in this process's group has received it already.
 pub(crate) fn came_from_keyboard(signal: Signal) -> bool {
     let foreground = || tcgetpgrp(File::open("/dev/tty").ok()?).ok();
     [Signal::INT, Signal::QUIT].contains(&signal) && foreground() == Some(getpgrp())
 }
 
+/// Returns the name of a stop signal or of SIGHUP for a message, and "a signal" for any other.
 pub(crate) fn signal_name(signal: Signal) -> &'static str {
     let names = [
         (Signal::TERM, "SIGTERM"),
@@ -119,7 +140,8 @@ pub(crate) fn signal_name(signal: Signal) -> &'static str {
     names.into_iter().find(|(one, _)| *one == signal).map_or("a signal", |(_, name)| name)
 }
 
-/// Makes a stop signal exit the process immediately again. Call it when only printing remains, which may block on the reader.
+/// Makes a stop signal end the process immediately, after an earlier [`stop_signal_future`] has disabled the default
+/// action. Call this when only printing remains, which may block if the reader is slow.
 pub(crate) fn exit_on_stop_signal() {
     if let Ok(stop_signal) = stop_signal_future() {
         tokio::spawn(async {
@@ -129,23 +151,26 @@ pub(crate) fn exit_on_stop_signal() {
     }
 }
 
+/// Returns whether the process has a controlling terminal.
 fn has_terminal() -> bool {
     File::open("/dev/tty").is_ok()
 }
 
-/// Whether SIGHUP is ignored, as under `nohup`. Returns true if `/proc` does not say, which leaves SIGHUP handling unchanged.
+/// Returns whether SIGHUP is ignored, as under `nohup`. Also returns `true` if `/proc` does not say, so that the caller
+/// leaves the handling of SIGHUP unchanged.
 fn ignores_hangup() -> bool {
     let Ok(status) = fs::read_to_string("/proc/self/status") else { return true };
     ignored_signal_mask(&status).is_none_or(|signals| signals & 1 << (Signal::HUP.as_raw() - 1) != 0)
 }
 
-/// The bit mask of ignored signals, parsed from `/proc/PID/status`.
+/// Returns the mask of ignored signals from the text of `/proc/PID/status`, or `None` if the text has no such mask. Bit
+/// 0 stands for signal 1.
 fn ignored_signal_mask(status: &str) -> Option<u64> {
     let signals = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
     u64::from_str_radix(signals.trim(), 16).ok()
 }
 
-/// Sends a signal to a process. Returns `false` if the process does not exist.
+/// Sends a signal to the process with the id `process`. Returns `false` if the process does not exist.
 pub(crate) fn send_signal(process: u32, signal: Signal) -> io::Result<bool> {
     match Pid::from_raw(process.cast_signed()).map(|process| kill_process(process, signal)) {
         Some(Ok(())) => Ok(true),
@@ -154,17 +179,20 @@ pub(crate) fn send_signal(process: u32, signal: Signal) -> io::Result<bool> {
     }
 }
 
-/// Resolves at EOF on stdin: the parent that held the other end of the pipe has exited or was killed.
+/// Waits for the end of stdin, discarding all input. If the parent process holds the other end of the pipe, the end of
+/// stdin shows that the parent has exited or was killed.
 pub(crate) async fn wait_for_stdin_eof() {
     let (ended, wait) = oneshot::channel::<()>();
-    // A detached thread: on shutdown the runtime would wait for a blocking read that may never return.
-    // If the thread cannot start, `ended` is dropped: the process must not outlive its parent unnoticed.
+    // Read on a detached thread, because at shutdown the runtime would wait for a blocking read that may never return.
+    // If the thread cannot start, `ended` is dropped and this function returns at once: the process must not outlive
+    // its parent unnoticed.
     let _detached = std::thread::Builder::new().name("raftmap-stdin".into()).spawn(move || {
         let mut buffer = [0; 64];
         let mut stdin = io::stdin().lock();
         while matches!(stdin.read(&mut buffer), Ok(1..)) {}
         drop(ended);
     });
+
     let _dropped = wait.await;
 }
 

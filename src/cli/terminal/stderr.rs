@@ -1,8 +1,11 @@
-//! Non-blocking stderr, so that a node keeps running when its log is no longer read.
+//! A stderr that never blocks, so that a node keeps running when no one reads its log any more.
 //!
-//! Output is queued, and a thread writes it line by line. Lines that do not fit in the queue or cannot be written are dropped and
-//! counted. The count is reported once writing resumes. Messages and log events are made [`printable`] here, and lose any
-//! private key that they quote.
+//! Output goes to a queue of bounded size, and a thread writes it from there line by line. Lines that do not fit in the
+//! queue, or cannot be written, are lost. Once writing resumes, a notice gives their number.
+//!
+//! Two kinds of text pass through here: the command's own *messages* ([`queue_stderr_message`]), and the *events* of
+//! the log ([`StderrLogWriter`]). Both may quote a user's data. So any private key in them is hidden, and the module
+//! [`printable`] escapes them to a single line.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,26 +18,31 @@ use raftmap::printable;
 use super::output::RetryingWriter;
 use super::wording::with_flag_names;
 
-/// Capacity of the queue in bytes.
+/// The capacity of the queue in bytes.
 const STDERR_QUEUE_BYTES_MAX: usize = 1 << 20;
 /// How long to wait for the queue to drain before the process exits or prints its result.
 const STDERR_FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The log target of the command's own messages in JSON. `RAFTMAP_LOG` does not filter it.
+/// The log target under which the command's own messages appear in a JSON log. `RAFTMAP_LOG` does not filter this
+/// target.
 pub(crate) const CLI_MESSAGE_LOG_TARGET: &str = "raftmap::note";
 
+/// The queue for this process's stderr.
 static QUEUE: StderrQueue = StderrQueue::new();
+/// Whether the log is in JSON, in which case everything else on stderr must be JSON too.
 static IS_JSON: AtomicBool = AtomicBool::new(false);
 
-/// Sends the command's own messages through the log from now on, which must write JSON.
+/// Sends the command's own messages through the log from now on. Call this once a logger that writes JSON is installed.
 pub(crate) fn use_json_on_stderr() {
     IS_JSON.store(true, Ordering::Relaxed);
 }
 
-/// Queues a message of the command itself, as opposed to one of the library's log. It is one line, whatever a key in it holds.
+/// Queues one of the command's own messages as a single line, even if `text` contains line breaks. In a JSON log,
+/// `is_error` selects the level `ERROR` instead of `INFO`.
 pub(crate) fn queue_stderr_message(text: &str, is_error: bool) {
     let text = hide_private_keys(text);
     let text = &*with_flag_names(&text);
+
     let bare = text.strip_prefix("raftmap: ").unwrap_or(text);
     match (IS_JSON.load(Ordering::Relaxed), is_error) {
         (false, _) => queue_stderr_lines(format!("{}\n", printable::escape_to_one_line(text)).as_bytes()),
@@ -43,7 +51,8 @@ pub(crate) fn queue_stderr_message(text: &str, is_error: bool) {
     }
 }
 
-/// Prints a refusal of the command line, before anything is queued.
+/// Prints the message for an invalid command line. Nothing has been queued at that point, so the message is written
+/// directly.
 pub(crate) fn print_usage_error(text: &str) {
     let text = hide_private_keys(text);
 
@@ -51,7 +60,8 @@ pub(crate) fn print_usage_error(text: &str) {
     let _gone = RetryingWriter(io::stderr()).write_all(printable::escape_controls(&text).as_bytes());
 }
 
-/// Queues whole lines, each with its newline, as they are: never a user's text.
+/// Queues bytes without escaping them, and starts the writer thread on first use. The caller must have escaped any text
+/// that comes from a user.
 pub(crate) fn queue_stderr_lines(lines: &[u8]) {
     static HAS_WRITER_THREAD: OnceLock<bool> = OnceLock::new();
     let thread = || std::thread::Builder::new().name("raftmap-stderr".into());
@@ -68,12 +78,13 @@ pub(crate) fn flush_stderr() {
     QUEUE.flush(STDERR_FLUSH_TIMEOUT);
 }
 
-/// The number of lines that were dropped so far.
+/// Returns the number of lines that were dropped because the queue was full, since the process started.
 pub(crate) fn dropped_stderr_lines() -> usize {
     QUEUE.lock().dropped
 }
 
-/// Sends panic messages through the queue too: other threads may be waiting for the panicking thread, so it must not block.
+/// Installs a panic hook that sends the panic's message through the queue. A panicking thread must not block on stderr,
+/// because other threads may be waiting for it.
 pub(crate) fn route_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();
@@ -83,6 +94,7 @@ pub(crate) fn route_panics() {
         } else {
             String::new()
         };
+
         queue_stderr_message(
             format!("thread '{}' {panic}\n{trace}", thread.name().unwrap_or("?")).trim_end(),
             true,
@@ -91,7 +103,7 @@ pub(crate) fn route_panics() {
     }));
 }
 
-/// A [`Write`] adapter for [`queue_stderr_lines`], for the log. Each write is a whole event, and becomes one line.
+/// The writer to which the logger sends its events. Each write must be a whole event, and is queued as one line.
 pub(crate) struct StderrLogWriter;
 
 impl Write for StderrLogWriter {
@@ -105,7 +117,9 @@ impl Write for StderrLogWriter {
     }
 }
 
-/// A line feed within an event is escaped: what follows it would pass for another event.
+/// Returns a log event as one printable line, with private keys hidden and with the command's flags in place of the
+/// library's option names. A line feed within the event is escaped, because the text after it would pass for another
+/// event.
 fn escape_log_event(event: &str) -> String {
     let event = &*hide_private_keys(event);
     format!(
@@ -114,18 +128,21 @@ fn escape_log_event(event: &str) -> String {
     )
 }
 
+/// The bounded queue between the threads that print and the thread that writes to stderr.
 struct StderrQueue {
     state: Mutex<StderrQueueState>,
+    /// Notified when lines are queued, and when the writer thread has finished a batch.
     changed: Condvar,
 }
 
 struct StderrQueueState {
-    /// At most [`STDERR_QUEUE_BYTES_MAX`].
+    /// The lines that the writer thread has not taken yet, at most [`STDERR_QUEUE_BYTES_MAX`] bytes.
     waiting: Vec<u8>,
-    /// Lines dropped since the last that was written.
+    /// The number of lines that were dropped or could not be written, and that no notice has reported yet.
     lost: usize,
-    /// Lines dropped since the start, for lack of room.
+    /// The total number of lines that were dropped because the queue was full.
     dropped: usize,
+    /// Whether the writer thread is still writing the batch that it has taken.
     writing: bool,
 }
 
@@ -139,6 +156,7 @@ impl StderrQueue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Adds `lines` to the queue, or drops all of them if they do not fit.
     fn queue_lines(&self, lines: &[u8]) {
         let mut state = self.lock();
         if state.waiting.len() + lines.len() <= STDERR_QUEUE_BYTES_MAX {
@@ -150,21 +168,23 @@ impl StderrQueue {
         self.changed.notify_all();
     }
 
+    /// Waits until everything in the queue has been written, but no longer than `within`.
     fn flush(&self, within: Duration) {
         let busy = |state: &mut StderrQueueState| state.writing || !state.waiting.is_empty();
         drop(self.changed.wait_timeout_while(self.lock(), within, busy));
     }
 
-    /// The writer thread's loop. Never returns.
+    /// Runs the writer thread's loop, which writes the queued lines to `out`. Never returns.
     fn write_forever(&self, out: impl Write) {
         let mut out = RetryingWriter(out);
         loop {
             let (lines, lost) = self.take_lines();
             let mut failed = 0;
-            // One write per line: other processes may write to the same file.
+            // Write each line by itself, so that it stays whole if other processes write to the same file.
             for line in lines.split_inclusive(|byte| *byte == b'\n') {
                 failed += usize::from(out.write_all(line).is_err());
             }
+
             if lost > 0 {
                 let message =
                     format!("{lost} lines were dropped here: standard error was not read fast enough");
@@ -177,6 +197,7 @@ impl StderrQueue {
                 };
                 failed += if out.write_all(message.as_bytes()).is_err() { lost } else { 0 };
             }
+
             let mut state = self.lock();
             state.writing = false;
             state.lost += failed;
@@ -184,7 +205,8 @@ impl StderrQueue {
         }
     }
 
-    /// Waits for something to write.
+    /// Waits until the queue holds lines, and takes them all. Also takes the number of lost lines that must be reported
+    /// after them.
     fn take_lines(&self) -> (Vec<u8>, usize) {
         let idle = |state: &mut StderrQueueState| state.waiting.is_empty();
         let waited = self.changed.wait_while(self.lock(), idle);

@@ -1,4 +1,8 @@
-//! Notifications for a service manager (`sd_notify`). Without its socket nothing is sent, and nothing is checked.
+//! Reports the state of `raftmap serve` to systemd, by the `sd_notify` protocol.
+//!
+//! The service manager names a Unix socket in the environment, and the service sends datagrams such as `READY=1` to it.
+//! A node reports that it has started, its readiness as a line for `systemctl status`, signs of life for the watchdog,
+//! and that it is stopping. Without the socket nothing is sent, and the node's state is not polled.
 
 use std::convert::Infallible;
 use std::ffi::OsStr;
@@ -8,19 +12,21 @@ use std::time::Duration;
 
 use raftmap::Monitor;
 
-/// The variable that names the manager's socket.
+/// The environment variable that names the service manager's socket.
 pub(crate) const SYSTEMD_SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
-/// Between two readiness checks.
+/// The interval between two checks of the node's readiness.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// How long a notification waits for room in the manager's queue.
+/// How long a notification may wait if the queue of the service manager's socket is full.
 const SYSTEMD_NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reports that the node has started, then its readiness whenever that changes. The start does not wait for a quorum: the other
-/// members may be started only after this one.
+/// Reports that the node has started, and from then on reports its readiness and feeds the watchdog. Never returns.
+///
+/// The start is reported without waiting for a quorum, because systemd may start the other members only after this one.
 pub(crate) async fn report_status_to_systemd(monitor: Monitor) -> Infallible {
     if std::env::var_os(SYSTEMD_SOCKET_VARIABLE).is_none() {
         return std::future::pending().await;
     }
+
     notify_systemd("READY=1");
     tokio::select! {
         never = report_readiness_to_systemd(&monitor) => never,
@@ -28,27 +34,32 @@ pub(crate) async fn report_status_to_systemd(monitor: Monitor) -> Infallible {
     }
 }
 
+/// Polls whether the node is ready for requests, and reports each change as the service's status text.
 async fn report_readiness_to_systemd(monitor: &Monitor) -> Infallible {
     let mut reported = String::new();
     loop {
         let status =
             monitor.readiness().await.map_or_else(|error| error.to_string(), |verdict| verdict.to_string());
         if status != reported {
-            // A line break would begin another assignment, and `systemctl status` prints the text.
+            // Escape the text: a line break would begin another assignment, and `systemctl status` prints the text to a
+            // terminal.
             notify_systemd(&format!("STATUS={}", raftmap::printable::escape_to_one_line(&status)));
             reported = status;
         }
+
         tokio::time::sleep(READINESS_POLL_INTERVAL).await;
     }
 }
 
-/// If the manager expects signs of life (`WatchdogSec=`), sends them while the replica responds, with or without a quorum.
+/// Sends signs of life as long as the node responds, with or without a quorum. Does nothing unless the service manager
+/// expects them from this process (`WatchdogSec=`).
 async fn feed_systemd_watchdog(monitor: &Monitor) -> Infallible {
     let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
     let is_ours = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
     let Some(timeout) = number("WATCHDOG_USEC").filter(|timeout| is_ours && *timeout > 0) else {
         return std::future::pending().await;
     };
+
     loop {
         if monitor.report().await.is_ok() {
             notify_systemd("WATCHDOG=1");
@@ -57,10 +68,12 @@ async fn feed_systemd_watchdog(monitor: &Monitor) -> Infallible {
     }
 }
 
+/// Tells the service manager that the node has begun to shut down.
 pub(crate) fn notify_systemd_of_stopping() {
     notify_systemd("STOPPING=1");
 }
 
+/// Sends an assignment such as `READY=1` to the service manager, if there is one. A failure is only logged.
 fn notify_systemd(assignment: &str) {
     let Some(socket) = std::env::var_os(SYSTEMD_SOCKET_VARIABLE) else { return };
     if let Err(error) = send_systemd_notification(&socket, assignment) {
@@ -68,6 +81,7 @@ fn notify_systemd(assignment: &str) {
     }
 }
 
+/// Sends `assignment` as one datagram to the socket with the name `socket`.
 fn send_systemd_notification(socket: &OsStr, assignment: &str) -> io::Result<()> {
     let sender = UnixDatagram::unbound()?;
     // A manager that does not read must not hold up this process.
@@ -75,7 +89,7 @@ fn send_systemd_notification(socket: &OsStr, assignment: &str) -> io::Result<()>
     sender.send_to_addr(format!("{assignment}\n").as_bytes(), &systemd_socket_address(socket)?).map(drop)
 }
 
-/// A path, or on Linux an abstract name after `@`.
+/// Returns the address for a socket's name, which is a path or, on Linux, an abstract name after `@`.
 fn systemd_socket_address(socket: &OsStr) -> io::Result<SocketAddr> {
     #[cfg(target_os = "linux")]
     if let Some(name) = socket.as_encoded_bytes().strip_prefix(b"@") {

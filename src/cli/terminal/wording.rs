@@ -1,8 +1,14 @@
-//! The library's messages name its Rust options and functions. The command shows its own flags and subcommands in their place.
+//! Adapts the library's messages to the command line.
+//!
+//! The library's messages advise in terms of Rust, as in "use `NodeOptions::join`". A user of the command needs a flag
+//! or a subcommand instead, here `--join`. Error messages and log events therefore pass through [`with_flag_names`].
 
 use std::borrow::Cow;
 
-/// Each phrase of the library, and what the command says for it. A phrase comes before any that is a part of it.
+/// Pairs of a phrase in the library's messages and the text that the command shows in its place.
+///
+/// The replacements are made in order, so a phrase must come before any shorter phrase that it contains. A replacement
+/// must have no `"` and no backslash, so that a message in JSON stays valid.
 const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     (
         raftmap::storage::ADVICE,
@@ -44,11 +50,14 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     ("`net::identity`", "raftmap cert"),
 ];
 
-/// A message in the command's words. JSON stays valid. Never for keys or values.
+/// Returns `message` with the library's option and function names replaced by the command's flags and subcommands.
+/// Never apply this to a user's keys or values.
 pub(crate) fn with_flag_names(message: &str) -> Cow<'_, str> {
+    // Every phrase contains a backtick, so most messages need no search.
     if !message.contains('`') {
         return message.into();
     }
+
     OPTION_NAMES_AS_FLAGS
         .iter()
         .fold(message.to_owned(), |message, (library, command)| message.replace(library, command))
