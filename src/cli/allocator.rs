@@ -31,23 +31,22 @@ const REEXEC_MARKER_VARIABLE: &str = "_RAFTMAP_REEXECUTED";
 ///
 /// Returns only if no restart is needed or possible. Call this before the first thread starts.
 pub(super) fn reexec_with_allocator_settings(memory: Option<u64>) {
-    let is_limited =
+    let has_ulimit =
         [Resource::As, Resource::Data].into_iter().any(|resource| getrlimit(resource).current.is_some());
-    let is_small = memory.is_some_and(|bytes| bytes <= SMALL_MEMORY_MAX);
+    let has_little_memory = memory.is_some_and(|bytes| bytes <= SMALL_MEMORY_MAX);
 
     let mut settings = Vec::new();
-    if is_limited {
+    if has_ulimit {
         settings.extend(ONE_ARENA);
     }
-    if is_small {
+    if has_little_memory {
         settings.extend(LONG_BUFFERS_ARE_UNMAPPED);
     }
     settings.retain(|(name, _)| std::env::var_os(name).is_none());
 
-    if !cfg!(all(target_os = "linux", target_env = "gnu"))
-        || settings.is_empty()
-        || std::env::var_os(REEXEC_MARKER_VARIABLE).is_some()
-    {
+    let uses_glibc = cfg!(all(target_os = "linux", target_env = "gnu"));
+    let has_restarted = std::env::var_os(REEXEC_MARKER_VARIABLE).is_some();
+    if !uses_glibc || settings.is_empty() || has_restarted {
         return;
     }
 
@@ -57,7 +56,11 @@ pub(super) fn reexec_with_allocator_settings(memory: Option<u64>) {
 
     // If the user ran the program through the dynamic loader, the executable is the loader. It has removed its own
     // arguments, so the command line cannot be repeated.
-    if !program.file_name().is_some_and(|file| file.as_encoded_bytes().starts_with(b"ld-")) {
-        let _goes_on_as_it_is = Command::new(program).arg0(name).args(arguments).envs(settings).exec();
+    let is_loader = program.file_name().is_some_and(|file| file.as_encoded_bytes().starts_with(b"ld-"));
+    if is_loader {
+        return;
     }
+
+    // `exec` returns only if it fails. The process then continues with the default settings.
+    let _error = Command::new(program).arg0(name).args(arguments).envs(settings).exec();
 }

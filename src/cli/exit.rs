@@ -138,7 +138,7 @@ impl CliFailure {
             object.insert("error".into(), message.into());
             object.insert("exit_code".into(), (self.exit as u8).into());
             // If stdout is closed, the exit code still reports the failure.
-            let _gone = output::print_line(&Value::from(object).to_string());
+            let _ignored = output::print_line(&Value::from(object).to_string());
         }
         self.exit
     }

@@ -14,31 +14,44 @@ use super::terminal::stderr;
 
 /// Parses the value of `RAFTMAP_LOG`, or returns a message that says what is wrong with it.
 fn parse_log_filter(filter: &str) -> Result<Targets, String> {
-    let directive = |text: &str| {
-        let (module, level) =
-            text.rsplit_once('=').map_or((None, text), |(module, level)| (Some(module), level));
-        let level = match level.trim().to_lowercase().as_str() {
-            "warning" => "warn".into(),
-            "err" | "fatal" | "critical" => "error".into(),
-            "notice" => "info".into(),
-            level => level.to_owned(),
-        };
-        match module {
-            Some(module) => Ok(format!("{}={level}", module.trim())),
-            None if level.parse::<LevelFilter>().is_ok() => Ok(level),
-            None if ["raftmap", "quinn", "rustls"].iter().any(|name| level.starts_with(name)) => Ok(level),
-            None => Err(format!("`{}` is not a log level", text.trim())),
+    let mut directives = Vec::new();
+    for text in filter.split(',') {
+        if !text.trim().is_empty() {
+            directives.push(normalize_directive(text)?);
         }
-    };
+    }
+    directives.join(",").parse().map_err(|error| format!("{error}"))
+}
 
-    let directives = filter.split(',').filter(|text| !text.trim().is_empty()).map(directive);
-    directives.collect::<Result<Vec<_>, _>>()?.join(",").parse().map_err(|error| format!("{error}"))
+/// Returns one directive in the spelling that `Targets` parses.
+///
+/// A bare word must be a level, or begin with the name of a crate that logs. `Targets` would take any other word, such
+/// as a misspelled level, for a module's name, and would disable all other logging.
+fn normalize_directive(text: &str) -> Result<String, String> {
+    if let Some((module, level)) = text.rsplit_once('=') {
+        return Ok(format!("{}={}", module.trim(), normalize_level(level)));
+    }
+
+    let word = normalize_level(text);
+    let is_level = word.parse::<LevelFilter>().is_ok();
+    let is_module = ["raftmap", "quinn", "rustls"].iter().any(|name| word.starts_with(name));
+    if is_level || is_module { Ok(word) } else { Err(format!("`{}` is not a log level", text.trim())) }
+}
+
+/// Returns a level in lower case, and translates the names that other logging systems use.
+fn normalize_level(level: &str) -> String {
+    match level.trim().to_lowercase().as_str() {
+        "warning" => "warn".into(),
+        "err" | "fatal" | "critical" => "error".into(),
+        "notice" => "info".into(),
+        level => level.to_owned(),
+    }
 }
 
 /// Installs the global logger for `command`. The default level is `info` for `serve` and `warn` for the other commands.
 /// An invalid `RAFTMAP_LOG` is ignored with a warning.
 pub(super) fn init_logging(command: &CliSubcommand) {
-    let usual = Targets::new().with_default(match command {
+    let default_targets = Targets::new().with_default(match command {
         CliSubcommand::Serve(_) => LevelFilter::INFO,
         // The embedded nodes start on empty data directories, and start and stop one by one: each would warn about that.
         CliSubcommand::Bench(args) if args.embedded => LevelFilter::ERROR,
@@ -46,12 +59,14 @@ pub(super) fn init_logging(command: &CliSubcommand) {
     });
 
     let filter = std::env::var("RAFTMAP_LOG").ok().filter(|filter| !filter.trim().is_empty());
-    let targets = filter.as_deref().map_or_else(|| Ok(usual.clone()), parse_log_filter);
-    let failed = targets.as_ref().err().cloned();
+    let (targets, filter_error) = match filter.as_deref().map(parse_log_filter) {
+        Some(Ok(targets)) => (targets, None),
+        Some(Err(error)) => (default_targets, Some(error)),
+        None => (default_targets, None),
+    };
 
     let layer = tracing_subscriber::fmt::layer().with_writer(|| stderr::StderrLogWriter).with_ansi(false);
     let registry = tracing_subscriber::registry();
-    let targets = targets.unwrap_or(usual);
     if matches!(command, CliSubcommand::Serve(args) if args.log_format == serve::LogFormat::Json) {
         // The command's own messages then go through the log too, and must pass whatever the filter says.
         let targets = targets.with_target(stderr::CLI_MESSAGE_LOG_TARGET, LevelFilter::INFO);
@@ -62,7 +77,7 @@ pub(super) fn init_logging(command: &CliSubcommand) {
     }
 
     // The warning had to wait until the logger was installed.
-    if let Some(error) = failed {
+    if let Some(error) = filter_error {
         tracing::warn!(%error, asked = filter, "RAFTMAP_LOG is ignored: name a level, as in `debug` or `warn,raftmap=debug`");
     }
 }

@@ -160,15 +160,24 @@ fn build_runtime() -> std::io::Result<tokio::runtime::Runtime> {
 /// Parses the command line. Exits the process after printing the help or the version, or with code 2 if the arguments
 /// are invalid.
 fn parse_command_line() -> Cli {
-    let matches = ignore_empty_env_variables(Cli::command()).try_get_matches();
-    let matches = matches.and_then(|matches| private_keys::refuse_keys_as_paths(&matches).map(|()| matches));
-    matches.and_then(|matches| Cli::from_arg_matches(&matches)).unwrap_or_else(|error| {
-        if !error.use_stderr() {
-            error.exit();
-        }
-        stderr::print_usage_error(&private_keys::usage_error_without_keys(&error));
-        std::process::exit(error.exit_code())
-    })
+    let error = match try_parse_command_line() {
+        Ok(cli) => return cli,
+        Err(error) => error,
+    };
+
+    // clap also returns `--help` and `--version` as errors, which it prints to stdout.
+    if !error.use_stderr() {
+        error.exit();
+    }
+
+    stderr::print_usage_error(&private_keys::usage_error_without_keys(&error));
+    std::process::exit(error.exit_code())
+}
+
+fn try_parse_command_line() -> Result<Cli, clap::Error> {
+    let matches = ignore_empty_env_variables(Cli::command()).try_get_matches()?;
+    private_keys::refuse_keys_as_paths(&matches)?;
+    Cli::from_arg_matches(&matches)
 }
 
 /// Makes `command` and its subcommands treat an empty environment variable as unset.
@@ -183,37 +192,40 @@ fn ignore_empty_env_variables(command: clap::Command) -> clap::Command {
 
         let is_switch = matches!(arg.get_action(), ArgAction::SetTrue);
         let says_no = ["false", "f", "no", "n", "off", "0"].iter().any(|no| value.eq_ignore_ascii_case(no));
-        match is_switch {
-            _ if value.is_empty() || is_switch && says_no => arg.env(Resettable::Reset),
-            true => arg.value_parser(BoolishValueParser::new()),
-            false => arg,
+        if value.is_empty() || (is_switch && says_no) {
+            arg.env(Resettable::Reset)
+        } else if is_switch {
+            // Accept `1`, `yes` and `on` as well as `true`.
+            arg.value_parser(BoolishValueParser::new())
+        } else {
+            arg
         }
     });
 
     command.mut_subcommands(ignore_empty_env_variables)
 }
 
+/// Restarts the process with other allocator settings, if `command` needs them.
+///
+/// Only the subcommands that hold a whole map in memory do. They start no other program that would inherit the settings.
+fn tune_allocator(command: &CliSubcommand) {
+    match command {
+        CliSubcommand::Serve(args) => {
+            // The node's memory is the smaller of `--memory` and the system's limit, as far as they are known.
+            let memory = args.memory.into_iter().chain(raftmap::NodeOptions::system_memory()).min();
+            allocator::reexec_with_allocator_settings(memory);
+        }
+        CliSubcommand::Backup(_) | CliSubcommand::Restore(_) | CliSubcommand::Export(_) => {
+            allocator::reexec_with_allocator_settings(None);
+        }
+        _ => {}
+    }
+}
+
 /// Parses the command line, runs the command, and returns the exit code.
 pub(crate) fn main() -> ExitCode {
     let cli = parse_command_line();
-
-    // These subcommands hold a whole map in memory, and start no other program that would inherit the allocator's
-    // settings.
-    if matches!(
-        cli.command,
-        CliSubcommand::Serve(_)
-            | CliSubcommand::Backup(_)
-            | CliSubcommand::Restore(_)
-            | CliSubcommand::Export(_)
-    ) {
-        allocator::reexec_with_allocator_settings(match &cli.command {
-            CliSubcommand::Serve(args) => {
-                args.memory.into_iter().chain(raftmap::NodeOptions::system_memory()).min()
-            }
-            _ => None,
-        });
-    }
-
+    tune_allocator(&cli.command);
     stderr::route_panics();
     logging::init_logging(&cli.command);
 
@@ -243,7 +255,7 @@ pub(crate) fn main() -> ExitCode {
 async fn dispatch(command: CliSubcommand, style: OutputStyle) -> Result<ProcessExitCode, CliFailure> {
     signals::ignore_sigxfsz().map_err(|error| CliFailure::not_done(format!("cannot start: {error}")))?;
 
-    let ended = match command {
+    let outcome = match command {
         CliSubcommand::Serve(args) => serve::run(*args).await,
         CliSubcommand::Init(args) => init::run(args, style).await,
         CliSubcommand::Put(args) => args.run(style).await,
@@ -275,5 +287,5 @@ async fn dispatch(command: CliSubcommand, style: OutputStyle) -> Result<ProcessE
         CliSubcommand::Completions(args) => completions::run(&args, Cli::command(), style),
         CliSubcommand::Man(args) => man::run(&args, Cli::command(), style),
     };
-    ended.map(ProcessExitCode::from)
+    outcome.map(ProcessExitCode::from)
 }

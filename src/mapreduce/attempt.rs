@@ -32,7 +32,7 @@ pub(super) struct TaskAttempt {
     /// The part of an input file that each map task reads, indexed by task number.
     pub(super) parts: Arc<Vec<InputSplit>>,
     /// The number of each map task's committed attempt, indexed by task number. Empty until all map tasks are done.
-    pub(super) maps: Arc<Vec<u64>>,
+    pub(super) committed_map_attempts: Arc<Vec<u64>>,
     pub(super) program: Program,
     pub(super) paths: JobPaths,
     /// The job's number of reduce tasks.
@@ -71,11 +71,15 @@ impl From<Error> for TaskAttemptFailure {
 impl TaskAttempt {
     /// Runs the task. On success its files are durable; otherwise they are removed.
     pub(super) fn run(&self) -> Result<(), TaskAttemptFailure> {
-        let result = catch_unwind(AssertUnwindSafe(|| self.run_and_sync()));
-        let result = result.unwrap_or_else(|panic| Err(TaskAttemptFailure::Program(panic_message(&*panic))));
+        let mut result = match catch_unwind(AssertUnwindSafe(|| self.run_and_sync())) {
+            Ok(result) => result,
+            Err(panic) => Err(TaskAttemptFailure::Program(panic_message(&*panic))),
+        };
 
         // Stopping an attempt kills its command, which must not count as a failure of the program.
-        let result = if self.control.is_stopped() { Err(TaskAttemptFailure::Stopped) } else { result };
+        if self.control.is_stopped() {
+            result = Err(TaskAttemptFailure::Stopped);
+        }
 
         if result.is_err() {
             self.paths.remove_attempt_files(self.number);
@@ -128,18 +132,22 @@ impl TaskAttempt {
     /// Runs the reduce task. If map output is unreadable, reruns those map tasks and tries once more.
     fn run_reduce(&self) -> Result<(), TaskAttemptFailure> {
         let reduced = self.run_reduce_without_retry();
-        let Err(TaskAttemptFailure::Local(Error::Damaged(_) | Error::File { what: "read", .. })) = reduced
-        else {
+        let has_read_failed = matches!(
+            reduced,
+            Err(TaskAttemptFailure::Local(Error::Damaged(_) | Error::File { what: "read", .. }))
+        );
+        if !has_read_failed {
             return reduced;
-        };
+        }
 
         let lost: Vec<u32> =
             self.all_map_task_numbers().filter(|map| !self.is_map_output_intact(*map)).collect();
-        // A missing work directory means that the job is over.
+        // A missing work folder means that the job is over, and another worker has cleaned up.
         if lost.is_empty() || !self.paths.work.exists() {
             return reduced;
         }
 
+        // These map tasks are already marked as done, so their new output needs no commit.
         for map in lost {
             tracing::warn!(map, "map output is lost or damaged: running the map task again");
             self.run_map(map)?;
@@ -154,12 +162,12 @@ impl TaskAttempt {
     }
 
     fn all_map_task_numbers(&self) -> std::ops::Range<u32> {
-        0..self.maps.len() as u32
+        0..self.committed_map_attempts.len() as u32
     }
 
     /// Returns a function that opens the output of map task `map` for this reduce task.
     fn map_output_opener(&self, map: u32) -> ListOpener<'_> {
-        let attempt = self.maps.get(map as usize).copied().unwrap_or_default();
+        let attempt = self.committed_map_attempts.get(map as usize).copied().unwrap_or_default();
         Box::new(move || {
             let (file, path) = self.paths.open_map_output(map, self.task.number, attempt)?;
             SortedListReader::open(file, path, 0)
@@ -169,8 +177,8 @@ impl TaskAttempt {
     /// Returns whether the output of map task `map` for this reduce task can be read to its end.
     fn is_map_output_intact(&self, map: u32) -> bool {
         let read = || -> Result<(), Error> {
-            let mut part = self.merge_map_outputs(map..map + 1)?;
-            while part.next_counted_pair()?.is_some() {}
+            let mut pairs = self.merge_map_outputs(map..map + 1)?;
+            while pairs.next_counted_pair()?.is_some() {}
             Ok(())
         };
         read().is_ok()
@@ -178,8 +186,8 @@ impl TaskAttempt {
 
     /// Opens the output of the map tasks `maps` for this reduce task, as one sorted sequence.
     fn merge_map_outputs(&self, maps: std::ops::Range<u32>) -> Result<SortedListMerge<'_>, Error> {
-        let parts = maps.map(|map| self.map_output_opener(map));
-        SortedListMerge::new(&self.control, parts, self.limits.open_files, |number| self.scratch_path(number))
+        let lists = maps.map(|map| self.map_output_opener(map));
+        SortedListMerge::new(&self.control, lists, self.limits.open_files, |number| self.scratch_path(number))
     }
 
     /// Feeds the merged output of all map tasks to the reduce program, and writes the result under its temporary name.

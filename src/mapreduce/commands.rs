@@ -46,29 +46,11 @@ pub(super) fn run_map_command(
     sorter: &mut MapOutputSorter<'_>,
 ) -> Result<(), TaskAttemptFailure> {
     let mut shell = shell_command(command, dir);
-    let (number, count) = part.number;
-    shell.env("RAFTMAP_FILE", &part.name).env("RAFTMAP_PART", number.to_string());
-    shell.env("RAFTMAP_PARTS", count.to_string());
+    shell.env("RAFTMAP_FILE", &part.name);
+    shell.env("RAFTMAP_PART", part.number.to_string());
+    shell.env("RAFTMAP_PARTS", part.count.to_string());
 
-    let feed = |mut stdin: CommandStdin<'_>| {
-        let mut file = BufReader::with_capacity(COMMAND_IO_BUFFER_BYTES, &mut lines.file);
-        while file.get_ref().limit() > 0 || !file.buffer().is_empty() {
-            let copied = match io::copy(&mut (&mut file).take(COMMAND_IO_BUFFER_BYTES as u64), &mut stdin) {
-                Ok(0) => {
-                    return Err(Error::io_error_mapper("read", &lines.path)(
-                        io::ErrorKind::UnexpectedEof.into(),
-                    ));
-                }
-                Ok(copied) => copied,
-                // The command need not read all of its input.
-                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
-                Err(error) => return Err(Error::io_error_mapper("read", &lines.path)(error)),
-            };
-            control.add_progress(copied);
-        }
-        Ok(())
-    };
-
+    let feed = |stdin: CommandStdin<'_>| feed_input_lines(&mut lines, stdin, control);
     run_with_pipes(shell, control, feed, |stdout| {
         for_each_line(stdout, control, |line| {
             // The key ends at the first tab. The tab stays with the rest, so that the line can be reproduced exactly.
@@ -76,6 +58,29 @@ pub(super) fn run_map_command(
             sorter.add(MapOutputPair { key, rest })
         })
     })
+}
+
+/// Copies a part of an input file to a map command, one buffer at a time so that progress is counted on the way.
+fn feed_input_lines(
+    lines: &mut InputSplitReader,
+    mut stdin: CommandStdin<'_>,
+    control: &TaskAttemptControl,
+) -> Result<(), Error> {
+    let mut file = BufReader::with_capacity(COMMAND_IO_BUFFER_BYTES, &mut lines.file);
+    while file.get_ref().limit() > 0 || !file.buffer().is_empty() {
+        let mut chunk = (&mut file).take(COMMAND_IO_BUFFER_BYTES as u64);
+        match io::copy(&mut chunk, &mut stdin) {
+            // The file has become shorter since it was opened.
+            Ok(0) => {
+                return Err(Error::io_error_mapper("read", &lines.path)(io::ErrorKind::UnexpectedEof.into()));
+            }
+            Ok(copied) => control.add_progress(copied),
+            // The command need not read all of its input.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
+            Err(error) => return Err(Error::io_error_mapper("read", &lines.path)(error)),
+        }
+    }
+    Ok(())
 }
 
 /// Runs the reduce command in the directory `dir`, feeds it the pairs of `merge` as lines, and writes what it prints to
@@ -87,64 +92,74 @@ pub(super) fn run_reduce_command(
     dir: &Path,
     control: &TaskAttemptControl,
 ) -> Result<(), TaskAttemptFailure> {
-    let feed = |stdin: CommandStdin<'_>| {
-        let mut stdin =
-            BufWriter::with_capacity(COMMAND_IO_BUFFER_BYTES, ProgressCountingWriter(stdin, control));
-        let mut lines = Vec::new();
-        while let Some((pair, times)) = merge.next_counted_pair()? {
-            lines.clear();
-            for bytes in [pair.key, pair.rest, b"\n"] {
-                lines.extend_from_slice(bytes);
-            }
-
-            // The command need not read all of its input.
-            if write_repeated(&mut stdin, &mut lines, times).is_err() {
-                return Ok(());
-            }
-        }
-
-        let _broken = stdin.flush();
-        Ok(())
-    };
-
+    let feed = |stdin: CommandStdin<'_>| feed_merged_pairs(&mut merge, stdin, control);
     run_with_pipes(shell_command(command, dir), control, feed, |stdout| {
         let file = File::create(path).map_err(Error::io_error_mapper("write", path))?;
         let mut stdout = BufReader::with_capacity(COMMAND_IO_BUFFER_BYTES, stdout);
-        io::copy(&mut stdout, &mut ProgressCountingWriter(&file, control))
+        io::copy(&mut stdout, &mut ProgressCountingWriter { inner: &file, control })
             .map_err(Error::io_error_mapper("write", path))?;
         Ok(file.sync_all().map_err(Error::io_error_mapper("write", path))?)
     })
+}
+
+/// Writes the pairs of `merge` to a reduce command, one line for each occurrence of a pair.
+fn feed_merged_pairs(
+    merge: &mut SortedListMerge<'_>,
+    stdin: CommandStdin<'_>,
+    control: &TaskAttemptControl,
+) -> Result<(), Error> {
+    let stdin = ProgressCountingWriter { inner: stdin, control };
+    let mut stdin = BufWriter::with_capacity(COMMAND_IO_BUFFER_BYTES, stdin);
+    let mut line = Vec::new();
+
+    while let Some((pair, times)) = merge.next_counted_pair()? {
+        line.clear();
+        for bytes in [pair.key, pair.rest, b"\n"] {
+            line.extend_from_slice(bytes);
+        }
+
+        // A failed write is no error, because the command need not read all of its input.
+        if write_repeated(&mut stdin, &mut line, times).is_err() {
+            return Ok(());
+        }
+    }
+
+    let _ignored = stdin.flush();
+    Ok(())
 }
 
 /// Writes `line` to `out` as often as `times` says. To need fewer writes, first extends `line` with copies of itself,
 /// up to the size of an I/O buffer.
 fn write_repeated(out: &mut impl Write, line: &mut Vec<u8>, mut times: u64) -> io::Result<()> {
     let length = line.len();
-    let at_once = times.min((COMMAND_IO_BUFFER_BYTES / length) as u64).max(1);
-    for _ in 1..at_once {
+    let copies_per_write = times.min((COMMAND_IO_BUFFER_BYTES / length) as u64).max(1);
+    for _ in 1..copies_per_write {
         line.extend_from_within(..length);
     }
 
     while times > 0 {
-        let now = times.min(at_once);
-        out.write_all(&line[..length * now as usize])?;
-        times -= now;
+        let copies = times.min(copies_per_write);
+        out.write_all(&line[..length * copies as usize])?;
+        times -= copies;
     }
     Ok(())
 }
 
 /// A writer that counts the bytes written as a task's progress.
-struct ProgressCountingWriter<'a, W>(W, &'a TaskAttemptControl);
+struct ProgressCountingWriter<'a, W> {
+    inner: W,
+    control: &'a TaskAttemptControl,
+}
 
 impl<W: Write> Write for ProgressCountingWriter<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.0.write(bytes)?;
-        self.1.add_progress(written as u64);
+        let written = self.inner.write(bytes)?;
+        self.control.add_progress(written as u64);
         Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
+        self.inner.flush()
     }
 }
 
@@ -154,7 +169,7 @@ struct CommandStdin<'a> {
     /// The pipe to the command, in non-blocking mode.
     pipe: ChildStdin,
     /// The read end of the exit pipe, which becomes ready when the command has exited.
-    ended: &'a PipeReader,
+    exit_pipe: &'a PipeReader,
 }
 
 impl Write for CommandStdin<'_> {
@@ -166,9 +181,11 @@ impl Write for CommandStdin<'_> {
             }
 
             // The pipe is full. Wait until the command reads from it, or exits.
-            let mut ready = [PollFd::new(&self.pipe, PollFlags::OUT), PollFd::new(self.ended, PollFlags::IN)];
+            let mut ready =
+                [PollFd::new(&self.pipe, PollFlags::OUT), PollFd::new(self.exit_pipe, PollFlags::IN)];
             retry_on_intr(|| poll(&mut ready, None))?;
-            if !ready[1].revents().is_empty() {
+            let has_exited = !ready[1].revents().is_empty();
+            if has_exited {
                 return Err(io::ErrorKind::BrokenPipe.into());
             }
         }
@@ -198,8 +215,9 @@ fn run_with_pipes(
     feed: impl FnOnce(CommandStdin<'_>) -> Result<(), Error> + Send,
     read: impl FnOnce(ChildStdout) -> Result<(), TaskAttemptFailure>,
 ) -> Result<(), TaskAttemptFailure> {
-    let (ended, end) = io::pipe().map_err(Error::io_error_mapper("run", Path::new("sh")))?;
-    let mut child = spawn_process(&mut shell).map_err(Error::io_error_mapper("run", Path::new("sh")))?;
+    let sh = Path::new("sh");
+    let (exit_pipe, exit_pipe_writer) = io::pipe().map_err(Error::io_error_mapper("run", sh))?;
+    let mut child = spawn_process(&mut shell).map_err(Error::io_error_mapper("run", sh))?;
     control.register_child(&child);
 
     let stdin = child.stdin.take();
@@ -208,33 +226,35 @@ fn run_with_pipes(
     let (Some(stdin), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
         return Err(TaskAttemptFailure::Program("it has no pipes".into()));
     };
-    ioctl_fionbio(&stdin, true)
-        .map_err(|error| Error::io_error_mapper("run", Path::new("sh"))(error.into()))?;
+
+    // Make standard input non-blocking, so that the feeder can watch the exit pipe while it waits.
+    ioctl_fionbio(&stdin, true).map_err(|error| Error::io_error_mapper("run", sh)(error.into()))?;
 
     thread::scope(|scope| {
-        let fed = with_signals_blocked(|| scope.spawn(|| feed(CommandStdin { pipe: stdin, ended: &ended })));
-        let stderr_output = with_signals_blocked(|| scope.spawn(|| stderr_tail(stderr, &ended)));
+        let feeder = with_signals_blocked(|| {
+            scope.spawn(|| feed(CommandStdin { pipe: stdin, exit_pipe: &exit_pipe }))
+        });
+        let stderr_reader = with_signals_blocked(|| scope.spawn(|| stderr_tail(stderr, &exit_pipe)));
 
-        let read = read(stdout);
-        if read.is_err() {
+        let read_result = read(stdout);
+        if read_result.is_err() {
             control.kill_group();
         }
 
-        let status =
-            control.wait_for_child(&mut child).map_err(Error::io_error_mapper("wait for", Path::new("sh")));
-        drop(end);
-        let fed = fed.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        let stderr_output = stderr_output.join().unwrap_or_default();
+        // Once the command has exited, close the exit pipe so that both helper threads finish.
+        let status = control.wait_for_child(&mut child).map_err(Error::io_error_mapper("wait for", sh));
+        drop(exit_pipe_writer);
+        let feed_result = feeder.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let stderr_output = stderr_reader.join().unwrap_or_default();
 
         // Report an error in feeding first: the result of a command that got only part of its input is meaningless.
-        fed?;
-        read?;
-        match status? {
-            status if status.success() => Ok(()),
-            status => {
-                Err(TaskAttemptFailure::Program(format!("{stderr_output}{}", format_exit_status(status))))
-            }
+        feed_result?;
+        read_result?;
+        let status = status?;
+        if status.success() {
+            return Ok(());
         }
+        Err(TaskAttemptFailure::Program(format!("{stderr_output}{}", format_exit_status(status))))
     })
 }
 
@@ -242,28 +262,33 @@ fn format_exit_status(status: ExitStatus) -> String {
     format!("({status})")
 }
 
-/// Reads a command's standard error until it is closed or the exit pipe `ended` becomes ready. Returns the last lines,
+/// Reads a command's standard error until it is closed or `exit_pipe` becomes ready. Returns the last lines,
 /// for a failure message.
-fn stderr_tail(mut stderr: ChildStderr, ended: &PipeReader) -> String {
-    let mut kept = Vec::new();
+fn stderr_tail(mut stderr: ChildStderr, exit_pipe: &PipeReader) -> String {
+    let mut tail = Vec::new();
     let mut buffer = vec![0; PIPE_CAPACITY_BYTES];
-    let mut goes_on = true;
-    while goes_on {
-        let mut ready = [PollFd::new(&stderr, PollFlags::IN), PollFd::new(ended, PollFlags::IN)];
+    loop {
+        let mut ready = [PollFd::new(&stderr, PollFlags::IN), PollFd::new(exit_pipe, PollFlags::IN)];
         let polled = retry_on_intr(|| poll(&mut ready, None));
-        let [stderr_output, over] = ready.map(|pipe| !pipe.revents().is_empty());
-        let read = if stderr_output { stderr.read(&mut buffer).unwrap_or(0) } else { 0 };
-        goes_on = polled.is_ok() && read > 0 && !over;
+        let [is_readable, has_exited] = ready.map(|pipe| !pipe.revents().is_empty());
 
-        kept.extend_from_slice(&buffer[..read]);
-        if kept.len() > COMMAND_STDERR_TAIL_BYTES_MAX {
-            kept.drain(..kept.len() - COMMAND_STDERR_TAIL_BYTES_MAX);
-            let line = memchr(b'\n', &kept).map_or(0, |end| end + 1);
-            kept.drain(..line);
+        // Read even if the command has exited, because its last output may still be in the pipe.
+        let length = if is_readable { stderr.read(&mut buffer).unwrap_or(0) } else { 0 };
+        tail.extend_from_slice(&buffer[..length]);
+
+        // Drop the oldest bytes, and then the rest of the line that was cut.
+        if tail.len() > COMMAND_STDERR_TAIL_BYTES_MAX {
+            tail.drain(..tail.len() - COMMAND_STDERR_TAIL_BYTES_MAX);
+            let next_line = memchr(b'\n', &tail).map_or(0, |end| end + 1);
+            tail.drain(..next_line);
+        }
+
+        if polled.is_err() || length == 0 || has_exited {
+            break;
         }
     }
 
-    let mut message = String::from_utf8_lossy(&kept).into_owned();
+    let mut message = String::from_utf8_lossy(&tail).into_owned();
     if !message.is_empty() && !message.ends_with('\n') {
         message.push('\n');
     }
@@ -278,28 +303,28 @@ fn for_each_line(
 ) -> Result<(), TaskAttemptFailure> {
     let mut stdout = BufReader::with_capacity(COMMAND_IO_BUFFER_BYTES, stdout);
     // The start of a line whose end has not been read yet.
-    let mut begun = Vec::new();
+    let mut partial_line = Vec::new();
     loop {
         let buffer = stdout.fill_buf().map_err(Error::io_error_mapper("read from", Path::new("sh")))?;
         if buffer.is_empty() {
-            return if begun.is_empty() { Ok(()) } else { take(&begun) };
+            return if partial_line.is_empty() { Ok(()) } else { take(&partial_line) };
         }
 
         let length = buffer.len();
-        let mut left = buffer;
-        while let Some(end) = memchr(b'\n', left) {
-            if begun.is_empty() {
-                take(&left[..end])?;
+        let mut unread = buffer;
+        while let Some(end) = memchr(b'\n', unread) {
+            if partial_line.is_empty() {
+                take(&unread[..end])?;
             } else {
-                begun.extend_from_slice(&left[..end]);
-                take(&begun)?;
-                begun.clear();
+                partial_line.extend_from_slice(&unread[..end]);
+                take(&partial_line)?;
+                partial_line.clear();
             }
-            left = &left[end + 1..];
+            unread = &unread[end + 1..];
         }
 
-        begun.extend_from_slice(left);
-        if begun.len() > MAP_OUTPUT_PAIR_BYTES_MAX {
+        partial_line.extend_from_slice(unread);
+        if partial_line.len() > MAP_OUTPUT_PAIR_BYTES_MAX {
             return Err(TaskAttemptFailure::Program(format!(
                 "it printed a line of more than {MAP_OUTPUT_PAIR_BYTES_MAX} bytes"
             )));

@@ -40,8 +40,8 @@ impl TaskAttemptControl {
         self.progress.load(Ordering::Relaxed)
     }
 
-    pub(super) fn add_progress(&self, some: u64) {
-        self.progress.fetch_add(some, Ordering::Relaxed);
+    pub(super) fn add_progress(&self, amount: u64) {
+        self.progress.fetch_add(amount, Ordering::Relaxed);
     }
 
     /// Registers the attempt's command, which runs in its own process group.
@@ -60,15 +60,16 @@ impl TaskAttemptControl {
     pub(super) fn kill_group(&self) {
         let group = self.group.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(group) = *group {
-            let _ended = kill_process_group(group, Signal::KILL);
+            let _ignored = kill_process_group(group, Signal::KILL);
         }
     }
 
     /// Waits for the registered command to exit, and returns its exit status.
     pub(super) fn wait_for_child(&self, child: &mut Child) -> io::Result<ExitStatus> {
         // Wait without reaping, and clear the group first: once the child is reaped, its pid may be reused.
-        let ended = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        while let Err(rustix::io::Errno::INTR) = waitid(WaitId::Pid(Pid::from_child(child)), ended) {}
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        while let Err(rustix::io::Errno::INTR) = waitid(WaitId::Pid(Pid::from_child(child)), options) {}
+
         *self.group.lock().unwrap_or_else(PoisonError::into_inner) = None;
         child.wait()
     }

@@ -38,8 +38,10 @@ pub(super) struct InputSplit {
     pub(super) name: String,
     /// The size of the whole file in bytes, when the job was created.
     size: u64,
-    /// The part's number within its file, counted from 1, and the file's number of parts.
-    pub(super) number: (u64, u64),
+    /// The part's number within its file, counted from 1.
+    pub(super) number: u64,
+    /// The file's number of parts.
+    pub(super) count: u64,
     /// The offset at which the part's range begins. The part's first line starts at or after this offset.
     from: u64,
     /// The offset at which the part's range ends. The part's last line may reach beyond this offset.
@@ -55,6 +57,16 @@ impl std::fmt::Display for InputSplit {
 }
 
 impl InputFile {
+    /// Returns the file's name as given in the job.
+    pub(super) fn name(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns the file's size in bytes.
+    pub(super) fn size(&self) -> u64 {
+        self.1
+    }
+
     /// Returns the file's number of parts for a split size of `split` bytes. An empty file has one part.
     pub(super) fn split_count(&self, split: u64) -> u64 {
         let Self(_, size, is_whole) = self;
@@ -69,7 +81,8 @@ pub(super) fn all_input_splits(files: &[InputFile], split: u64) -> impl Iterator
         (1..=count).map(move |part| InputSplit {
             name: name.clone(),
             size: *size,
-            number: (part, count),
+            number: part,
+            count,
             from: (part - 1) * split,
             to: if part == count { *size } else { part * split },
         })
@@ -79,24 +92,26 @@ pub(super) fn all_input_splits(files: &[InputFile], split: u64) -> impl Iterator
 /// Checks that each input file is readable, and returns its size and whether it stays whole. Relative `names` start at
 /// `dir`, and `split` is the split size in bytes.
 pub(super) fn inspect_input_files(dir: &Path, names: &[String], split: u64) -> Result<Vec<InputFile>, Error> {
-    let input = |name: &String| {
-        let path = dir.join(name);
-        let refuse = |error| Error::Refused(format!("cannot read {}: {error}", path.display()));
-        let file = File::open(&path).map_err(refuse)?;
-        let metadata = file.metadata().map_err(refuse)?;
-        if !metadata.is_file() {
-            return Err(Error::Refused(format!("{} is not a file", path.display())));
-        }
+    names.iter().map(|name| inspect_input_file(dir, name, split)).collect()
+}
 
-        // A file within the split size has a single part anyway, so its content does not matter.
-        let mut head = Vec::new();
-        if metadata.len() > split {
-            file.take(BINARY_DETECTION_BYTES).read_to_end(&mut head).map_err(refuse)?;
-        }
-        Ok(InputFile(name.clone(), metadata.len(), head.contains(&0)))
-    };
+fn inspect_input_file(dir: &Path, name: &str, split: u64) -> Result<InputFile, Error> {
+    let path = dir.join(name);
+    let refuse = |error| Error::Refused(format!("cannot read {}: {error}", path.display()));
+    let file = File::open(&path).map_err(refuse)?;
+    let metadata = file.metadata().map_err(refuse)?;
+    if !metadata.is_file() {
+        return Err(Error::Refused(format!("{} is not a file", path.display())));
+    }
 
-    names.iter().map(input).collect()
+    // A file within the split size has a single part anyway, so its content does not matter.
+    let mut head = Vec::new();
+    if metadata.len() > split {
+        file.take(BINARY_DETECTION_BYTES).read_to_end(&mut head).map_err(refuse)?;
+    }
+    let stays_whole = head.contains(&0);
+
+    Ok(InputFile(name.into(), metadata.len(), stays_whole))
 }
 
 /// An open part of an input file.
@@ -123,13 +138,13 @@ impl InputSplit {
         }
 
         // Move both ends of the range forward to the start of a line.
-        let mut find = || {
+        let mut seek_to_lines = || {
             let from = next_line_start_offset(&file, self.from, size)?;
             let to = next_line_start_offset(&file, self.to, size)?;
             file.seek(SeekFrom::Start(from))?;
             Ok((from, to))
         };
-        let (from, to) = find().map_err(Error::io_error_mapper("read", &path))?;
+        let (from, to) = seek_to_lines().map_err(Error::io_error_mapper("read", &path))?;
 
         // The first part is always mapped, so that the program also runs for an empty file.
         if from == to && self.from > 0 {

@@ -94,22 +94,53 @@ impl Job {
     /// Returns whether the total size of the input files differs from their size when the job was created. Returns
     /// `false` if the size of a file cannot be read.
     pub(super) fn has_input_size_changed(&self, record: &JobRecord) -> bool {
-        let size = |file: &Path| {
-            fs::metadata(Path::new(&record.parameters.dir).join(file)).ok().map(|metadata| metadata.len())
-        };
-        let bytes: Option<u64> = self.inputs_except_output_folder().map(size).sum();
-        bytes.is_some_and(|bytes| bytes != record.bytes)
+        let dir = Path::new(&record.parameters.dir);
+        let mut bytes = 0;
+        for file in self.inputs_except_output_folder() {
+            let Ok(metadata) = fs::metadata(dir.join(file)) else { return false };
+            bytes += metadata.len();
+        }
+        bytes != record.bytes
     }
 
     /// Validates the job's settings, and returns them in the form that is stored in the replicated map.
     pub(super) fn to_parameters(&self, program: &Program) -> Result<JobParameters, Error> {
-        let refuse = |parameters: String| Err(Error::Refused(parameters));
-        let odd = |character: char| character == '/' || character.is_control();
+        self.check_settings()?;
+
+        let (map, reduce) = program.shell_commands();
+        let dir = std::env::current_dir().map_err(Error::io_error_mapper("use", Path::new(".")))?;
+        let files = self.input_names()?;
+        if files.is_empty() {
+            return Err(Error::Refused("there are no files to map: name at least one".into()));
+        }
+
+        // Make the output path absolute, and normalize it as far as is possible without the file system.
+        let out: PathBuf = dir.join(&self.out).components().collect();
+
+        Ok(JobParameters {
+            map,
+            reduce,
+            reducers: self.reducers,
+            out: path_as_utf8(&out)?,
+            dir: path_as_utf8(&dir)?,
+            split: self.split,
+            files: files.len().try_into().unwrap_or(u32::MAX),
+            names: digest_of_names(&files),
+        })
+    }
+
+    /// Checks the job's name, and that its numeric settings are within their limits.
+    fn check_settings(&self) -> Result<(), Error> {
+        let refuse = |message: String| Err(Error::Refused(message));
+
         if self.name.is_empty() {
             let out = self.out.display();
             return refuse(format!("the folder `{out}` gives the job no name: add --job NAME"));
         }
-        if self.name.len() > JOB_NAME_BYTES_MAX || self.name.contains(odd) {
+
+        // The name becomes one segment of the job's keys, and part of a folder's name.
+        let is_forbidden = |character: char| character == '/' || character.is_control();
+        if self.name.len() > JOB_NAME_BYTES_MAX || self.name.contains(is_forbidden) {
             return refuse(format!(
                 "`{}` is not a valid job name: use 1 to {JOB_NAME_BYTES_MAX} bytes without `/`",
                 self.name.escape_debug()
@@ -125,30 +156,23 @@ impl Job {
         if self.patience < TASK_TIMEOUT_MIN {
             return refuse(format!("task timeout {:?} is below {TASK_TIMEOUT_MIN:?}", self.patience));
         }
-
-        let (map, reduce) = program.shell_commands();
-        let dir = std::env::current_dir().map_err(Error::io_error_mapper("use", Path::new(".")))?;
-        let mut names = blake3::Hasher::new();
-        let files = self.input_names()?;
-        if files.is_empty() {
-            return refuse("there are no files to map: name at least one".into());
-        }
-        for name in &files {
-            names.update(name.as_bytes()).update(&[0]);
-        }
-
-        Ok(JobParameters {
-            map,
-            reduce,
-            reducers: self.reducers,
-            // Normalised as far as that is possible without accessing the file system.
-            out: path_as_utf8(&dir.join(&self.out).components().collect::<PathBuf>())?,
-            dir: path_as_utf8(&dir)?,
-            split: self.split,
-            files: files.len().try_into().unwrap_or(u32::MAX),
-            names: names.finalize().to_hex()[..16].into(),
-        })
+        Ok(())
     }
+
+    /// Returns the task timeout in milliseconds, as the job's record stores it.
+    pub(super) fn task_timeout_ms(&self) -> u64 {
+        self.patience.as_millis().try_into().unwrap_or(u64::MAX)
+    }
+}
+
+/// Returns a digest of 16 hexadecimal digits that identifies the input files' names and their order.
+fn digest_of_names(names: &[String]) -> String {
+    let mut hasher = blake3::Hasher::new();
+    for name in names {
+        // No path contains a NUL byte, so it separates the names unambiguously.
+        hasher.update(name.as_bytes()).update(&[0]);
+    }
+    hasher.finalize().to_hex()[..16].into()
 }
 
 /// Returns a random number for use as a unique id. The standard library seeds each `RandomState` differently.

@@ -99,14 +99,14 @@ impl JobPaths {
         reduce: u32,
         attempt: u64,
     ) -> Result<(File, PathBuf), Error> {
-        let last = self.map_output(map, reduce);
-        let first = self.attempt_map_output(map, reduce, attempt);
+        let final_path = self.map_output(map, reduce);
+        let temporary_path = self.attempt_map_output(map, reduce, attempt);
 
         let open = |path: &PathBuf| Ok((File::open(path)?, path.clone()));
         // Another worker may rename the file between the first two tries. A file is renamed only once, so a third try
         // is enough.
-        let opened = open(&last).or_else(|_| open(&first)).or_else(|_| open(&last));
-        opened.map_err(Error::io_error_mapper("read", &last))
+        let opened = open(&final_path).or_else(|_| open(&temporary_path)).or_else(|_| open(&final_path));
+        opened.map_err(Error::io_error_mapper("read", &final_path))
     }
 
     /// Renames the files of a committed attempt to their final names. Several workers may do this for the same attempt.
@@ -141,18 +141,18 @@ impl JobPaths {
         // A file that cannot be removed only wastes space until the job is done.
         for entry in fs::read_dir(&self.work).into_iter().flatten().flatten() {
             if entry.file_name().to_str().is_some_and(&unwanted) {
-                let _left = fs::remove_file(entry.path());
+                let _ignored = fs::remove_file(entry.path());
             }
         }
     }
 
     /// Removes all files of the job except its results.
     pub(super) fn remove_work_folder(&self) {
-        let _gone = fs::remove_dir_all(&self.work);
+        let _ignored = fs::remove_dir_all(&self.work);
 
         // Removing the parent succeeds only if it is empty. It may still hold a node's data or another job.
         if let Some(folder) = self.work.parent() {
-            let _used = fs::remove_dir(folder);
+            let _ignored = fs::remove_dir(folder);
         }
     }
 }
@@ -195,8 +195,8 @@ pub(super) fn foreign_output_file(out: &Path, name: &str) -> Result<Option<Strin
         return Ok(Some(entry));
     }
 
-    let others = |entry: &String| entry != NODE && job_name_of(entry) != Some(name);
-    Ok(directory_entry_names(&out.join(FOLDER))?.into_iter().find(others))
+    let is_foreign = |entry: &String| entry != NODE && job_name_of(entry) != Some(name);
+    Ok(directory_entry_names(&out.join(FOLDER))?.into_iter().find(is_foreign))
 }
 
 /// Removes all work folders for the job `name` except the one in `paths`. Processes that lost the race to create the
@@ -206,7 +206,7 @@ pub(super) fn remove_stale_work_folders(name: &str, paths: &JobPaths) {
     for entry in directory_entry_names(&folder).unwrap_or_default() {
         let path = folder.join(&entry);
         if job_name_of(&entry) == Some(name) && path != paths.work {
-            let _left = fs::remove_dir_all(path);
+            let _ignored = fs::remove_dir_all(path);
         }
     }
 }

@@ -50,7 +50,7 @@ pub(super) fn run_reduce_function(
     path: &Path,
 ) -> Result<(), TaskAttemptFailure> {
     let mut file = BufWriter::new(File::create(path).map_err(Error::io_error_mapper("write", path))?);
-    let mut pairs = GroupedPairs { merge, next: None, left: 0, error: None };
+    let mut pairs = GroupedPairs { merge, next: None, repeats_left: 0, error: None };
     pairs.advance();
 
     while let Some((key, _)) = pairs.next.clone() {
@@ -63,10 +63,9 @@ pub(super) fn run_reduce_function(
         // Skip the values that the program did not consume.
         values.for_each(drop);
 
-        let line = [&key[..], b"\t", &value, b"\n"];
-        line.into_iter()
-            .try_for_each(|bytes| file.write_all(bytes))
-            .map_err(Error::io_error_mapper("write", path))?;
+        for bytes in [&key[..], b"\t", &value, b"\n"] {
+            file.write_all(bytes).map_err(Error::io_error_mapper("write", path))?;
+        }
     }
 
     if let Some(error) = pairs.error {
@@ -85,7 +84,7 @@ struct GroupedPairs<'w> {
     /// The next key and value, or `None` at the end of the merge or after an error.
     next: Option<(Bytes, Bytes)>,
     /// How many more times the value in `next` must be returned.
-    left: u64,
+    repeats_left: u64,
     /// The error that ended the iteration early.
     error: Option<Error>,
 }
@@ -95,7 +94,7 @@ impl GroupedPairs<'_> {
     fn advance(&mut self) {
         self.next = match self.merge.next_counted_pair() {
             Ok(Some((pair, times))) => {
-                self.left = times;
+                self.repeats_left = times;
                 Some((Bytes::copy_from_slice(pair.key), Bytes::copy_from_slice(pair.rest)))
             }
             Ok(None) => None,
@@ -111,10 +110,15 @@ impl GroupedPairs<'_> {
     fn values_of(&mut self, key: &Bytes) -> impl Iterator<Item = Bytes> {
         let key = key.clone();
         std::iter::from_fn(move || {
-            let value = self.next.as_ref().filter(|next| next.0 == key)?.1.clone();
+            let (next_key, value) = self.next.as_ref()?;
+            if *next_key != key {
+                return None;
+            }
+            let value = value.clone();
+
             self.merge.control.add_progress(1);
-            self.left -= 1;
-            if self.left == 0 {
+            self.repeats_left -= 1;
+            if self.repeats_left == 0 {
                 self.advance();
             }
             Some(value)
@@ -154,7 +158,7 @@ mod tests {
             writer.add(MapOutputPair { key, rest: b"" }, times).unwrap();
         }
         writer.end_list().unwrap();
-        writer.finish(false).unwrap();
+        writer.finish().unwrap();
         let source = || SortedListReader::open(File::open(&path).unwrap(), path.clone(), 0);
         let merge =
             SortedListMerge::new(&control, [Box::new(source) as ListOpener<'_>], 2, |_| unreachable!())

@@ -29,7 +29,7 @@ pub(super) struct SortedListMerge<'w> {
     lists: BinaryHeap<MergeHeapEntry>,
     /// Whether the pair on top has been returned already. The caller borrows that pair from its list, so the list can
     /// advance only in the next call.
-    seen: bool,
+    is_top_returned: bool,
     /// The scratch files of this merge, which are removed when the merge is dropped.
     _scratch: ScratchFiles,
 }
@@ -50,21 +50,22 @@ impl<'w> SortedListMerge<'w> {
         open_max: usize,
         scratch: impl Fn(usize) -> PathBuf,
     ) -> Result<Self, Error> {
+        let open_max = open_max.max(2);
         let mut sources = sources.into_iter().collect::<VecDeque<_>>();
-        let mut written = ScratchFiles::default();
+        let mut scratch_files = ScratchFiles::default();
 
         // Replace the first lists by their merge until few enough lists are left.
-        while sources.len() > open_max.max(2) {
-            let path = scratch(written.0.len());
-            written.0.push(path.clone());
-            Self::open(control, sources.drain(..open_max.max(2)))?.write_to_file(&path)?;
+        while sources.len() > open_max {
+            let path = scratch(scratch_files.0.len());
+            scratch_files.0.push(path.clone());
+            Self::open(control, sources.drain(..open_max))?.write_to_file(&path)?;
             sources.push_back(Box::new(move || {
                 let file = File::open(&path).map_err(Error::io_error_mapper("read", &path))?;
                 SortedListReader::open(file, path, 0)
             }));
         }
 
-        Ok(Self { _scratch: written, ..Self::open(control, sources)? })
+        Ok(Self { _scratch: scratch_files, ..Self::open(control, sources)? })
     }
 
     /// Opens all `sources` at once, and starts a merge of those that are not empty.
@@ -72,9 +73,19 @@ impl<'w> SortedListMerge<'w> {
         control: &'w TaskAttemptControl,
         sources: impl IntoIterator<Item = ListOpener<'a>>,
     ) -> Result<Self, Error> {
-        let lists = sources.into_iter().filter_map(|open| open().transpose());
-        let lists = lists.map(|list| list.map(MergeHeapEntry)).collect::<Result<_, _>>()?;
-        Ok(Self { control, lists, seen: false, _scratch: ScratchFiles::default() })
+        let mut lists = Vec::new();
+        for open in sources {
+            if let Some(list) = open()? {
+                lists.push(MergeHeapEntry(list));
+            }
+        }
+
+        Ok(Self {
+            control,
+            lists: BinaryHeap::from(lists),
+            is_top_returned: false,
+            _scratch: ScratchFiles::default(),
+        })
     }
 
     /// Returns the next pair and how often it occurs in its list, or `None` at the end. A pair that is in several lists
@@ -86,14 +97,16 @@ impl<'w> SortedListMerge<'w> {
         }
 
         // Move past the pair that the previous call returned, and drop its list if that was the last pair.
-        if self.seen
+        if self.is_top_returned
             && let Some(mut top) = self.lists.peek_mut()
-            && !top.0.advance()?
         {
-            PeekMut::pop(top);
+            let has_more = top.0.advance()?;
+            if !has_more {
+                PeekMut::pop(top);
+            }
         }
 
-        self.seen = true;
+        self.is_top_returned = true;
         Ok(self.lists.peek().map(|list| (list.0.pair(), list.0.repeat_count())))
     }
 
@@ -111,14 +124,14 @@ impl<'w> SortedListMerge<'w> {
     fn write_to_file(self, path: &Path) -> Result<(), Error> {
         let mut writer = SortedListWriter::create(path)?;
         self.append_to(&mut writer)?;
-        writer.finish(false)
+        writer.finish()
     }
 }
 
 impl Drop for ScratchFiles {
     fn drop(&mut self) {
         for path in &self.0 {
-            let _left = std::fs::remove_file(path);
+            let _ignored = std::fs::remove_file(path);
         }
     }
 }
@@ -161,7 +174,7 @@ mod tests {
                 writer.add(MapOutputPair { key: &key, rest: &rest }, 1).unwrap();
             }
             writer.end_list().unwrap();
-            writer.finish(false).unwrap();
+            writer.finish().unwrap();
         }
         expected.sort_unstable();
         let control = TaskAttemptControl::default();

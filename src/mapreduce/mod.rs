@@ -149,9 +149,11 @@ impl Workers {
 
     /// Returns the memory and the number of open files that each attempt in this process may use.
     fn attempt_limits(&self) -> TaskAttemptLimits {
-        // Leave half of the file descriptors to the rest of this process.
-        let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 2 / self.count.max(1) as u64;
-        let open_files = usize::try_from(files)
+        // Leave half of the file descriptors to the rest of this process, and share the other half among the tasks.
+        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let per_task = descriptors / 2 / self.count.max(1) as u64;
+
+        let open_files = usize::try_from(per_task)
             .unwrap_or(usize::MAX)
             .clamp(*MERGE_OPEN_FILES_RANGE.start(), *MERGE_OPEN_FILES_RANGE.end());
         TaskAttemptLimits { memory: self.memory, open_files }
@@ -225,7 +227,7 @@ async fn work_until_done(
     workers: &Workers,
 ) -> Result<Progress, Error> {
     let run = record.run.clone();
-    let worked = if record.is_done() {
+    let outcome = if record.is_done() {
         Ok(record)
     } else {
         match MapReduceWorker::new(store.clone(), name, record, program, workers.clone()).await {
@@ -234,9 +236,10 @@ async fn work_until_done(
         }
     };
 
-    let record = match worked {
+    let record = match outcome {
         Err(error @ (Error::Map(_) | Error::Stopped)) => return Err(error),
-        // The worker that finishes a job deletes its files and keys, which causes errors in workers that are still running.
+        // The worker that finishes a job deletes its files and keys, which causes errors in workers that are still
+        // running. Such an error is harmless if this same job is done.
         Err(error) => match submit::find_job(&store, name).await {
             Ok(Some(found)) if found.value.run == run && found.value.is_done() => found.value,
             _ => return Err(error),
@@ -269,16 +272,17 @@ pub async fn commands_of(clerk: &Clerk, name: &str) -> Result<Program, Error> {
 
 /// Fails if a result file of a finished job is missing, because running the job again would not recreate the file.
 fn check_results_exist(paths: &JobPaths, record: &JobRecord) -> Result<(), Error> {
-    let missing = (0..record.parameters.reducers)
-        .map(|reduce| paths.result_file(reduce))
-        .find(|result| !result.exists());
-    missing.map_or(Ok(()), |result| {
-        Err(Error::Refused(format!(
-            "the job is done, and {} is gone: {}",
-            result.display(),
-            paths.restart_instructions()
-        )))
-    })
+    for reduce in 0..record.parameters.reducers {
+        let result = paths.result_file(reduce);
+        if !result.exists() {
+            return Err(Error::Refused(format!(
+                "the job is done, and {} is gone: {}",
+                result.display(),
+                paths.restart_instructions()
+            )));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

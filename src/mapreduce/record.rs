@@ -31,6 +31,8 @@ pub(super) const JOB_RECORD_FORMAT_VERSION: u32 = 1;
 /// The size in bytes at which the list of input files is cut into pages. A page is one value, so it is kept small
 /// enough for any reasonable limit that a cluster has on values.
 const INPUT_LIST_PAGE_BYTES: usize = 32 * 1024;
+/// The bytes that are counted for a file's entry in a page, in addition to its name: its size and JSON's punctuation.
+const INPUT_ENTRY_OVERHEAD_BYTES: usize = 24;
 
 /// The prefix of the keys that hold job records.
 pub(super) const JOB_KEY_PREFIX: &str = "mapreduce/job/";
@@ -168,7 +170,7 @@ fn is_zero(number: &u32) -> bool {
 impl JobRecord {
     /// Returns the task timeout: how long a running task's key must stay unchanged before another worker may take the
     /// task over.
-    pub(super) fn worker_heartbeat_timeout(&self) -> Duration {
+    pub(super) fn task_timeout(&self) -> Duration {
         Duration::from_millis(self.timeout_ms)
     }
 
@@ -218,9 +220,9 @@ impl TaskRecord {
         Self { state, ..self.clone() }
     }
 
-    /// Returns whether the task is running under the claim with the name `who`.
-    pub(super) fn is_running_on(&self, who: &str) -> bool {
-        matches!(&self.state, TaskState::Running { by, .. } if by == who)
+    /// Returns whether the task is running under the name `claim`.
+    pub(super) fn is_running_on(&self, claim: &str) -> bool {
+        matches!(&self.state, TaskState::Running { by, .. } if by == claim)
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -287,15 +289,15 @@ pub(super) fn task_number_in_key(key: &[u8]) -> Option<u32> {
 pub(super) fn split_into_pages(files: &[InputFile]) -> Vec<InputPage> {
     let mut pages = Vec::new();
     // Begin as if a page were full, so that the first file opens a page.
-    let mut bytes = usize::MAX;
+    let mut page_bytes = usize::MAX;
     for file in files {
-        let more = file.0.len() + 24;
-        if bytes.saturating_add(more) > INPUT_LIST_PAGE_BYTES {
+        let entry_bytes = file.name().len() + INPUT_ENTRY_OVERHEAD_BYTES;
+        if page_bytes.saturating_add(entry_bytes) > INPUT_LIST_PAGE_BYTES {
             pages.push(InputPage::new());
-            bytes = 0;
+            page_bytes = 0;
         }
 
-        bytes += more;
+        page_bytes += entry_bytes;
         if let Some(page) = pages.last_mut() {
             page.push(file.clone());
         }

@@ -44,47 +44,56 @@ pub(super) struct SortedListWriter {
     /// The key and the rest of the latest pair, which is held back because an equal pair may follow.
     last: Vec<u8>,
     /// The length of the held-back pair's key.
-    key: usize,
+    last_key_len: usize,
     /// The count of the held-back pair, or 0 if no pair is held back.
-    times: u64,
+    last_times: u64,
 }
 
 impl SortedListWriter {
     pub(super) fn create(path: &Path) -> Result<Self, Error> {
         let file = File::create(path).map_err(Error::io_error_mapper("write", path))?;
         let file = BufWriter::new(file);
-        Ok(Self { file, path: path.into(), block: Vec::new(), last: Vec::new(), key: 0, times: 0 })
+        Ok(Self {
+            file,
+            path: path.into(),
+            block: Vec::new(),
+            last: Vec::new(),
+            last_key_len: 0,
+            last_times: 0,
+        })
     }
 
     /// Adds `times` occurrences of `pair` to the current list. Pairs must be added in sorted order.
     pub(super) fn add(&mut self, pair: MapOutputPair<'_>, times: u64) -> Result<(), Error> {
-        if self.times > 0 && self.last_pair() == pair {
-            self.times += times;
+        if self.last_times > 0 && self.last_pair() == pair {
+            self.last_times += times;
             return Ok(());
         }
 
         self.flush_last_pair()?;
         self.last.extend_from_slice(pair.key);
         self.last.extend_from_slice(pair.rest);
-        self.key = pair.key.len();
-        self.times = times;
+        self.last_key_len = pair.key.len();
+        self.last_times = times;
         Ok(())
     }
 
     /// Returns the pair that is held back.
     fn last_pair(&self) -> MapOutputPair<'_> {
-        let (key, rest) = self.last.split_at(self.key);
+        let (key, rest) = self.last.split_at(self.last_key_len);
         MapOutputPair { key, rest }
     }
 
     /// Encodes the held-back pair, if there is one, into the block. Writes the block if it is full.
     fn flush_last_pair(&mut self) -> Result<(), Error> {
-        if self.times > 0 {
-            for number in [self.times, self.key as u64, (self.last.len() - self.key) as u64] {
+        if self.last_times > 0 {
+            for number in
+                [self.last_times, self.last_key_len as u64, (self.last.len() - self.last_key_len) as u64]
+            {
                 put_varint(&mut self.block, number);
             }
             self.block.append(&mut self.last);
-            self.times = 0;
+            self.last_times = 0;
         }
 
         if self.block.len() >= SORTED_LIST_FILE_BLOCK_BYTES { self.write_block() } else { Ok(()) }
@@ -113,12 +122,15 @@ impl SortedListWriter {
         self.file.stream_position().map_err(Error::io_error_mapper("write", &self.path))
     }
 
-    /// Flushes the file, and also fsyncs it if `sync` is set. The last list must have been ended.
-    pub(super) fn finish(mut self, sync: bool) -> Result<(), Error> {
-        let flushed = self.file.flush();
-        flushed
-            .and_then(|()| if sync { self.file.get_ref().sync_all() } else { Ok(()) })
-            .map_err(Error::io_error_mapper("write", &self.path))
+    /// Flushes the file without syncing it. The last list must have been ended.
+    pub(super) fn finish(mut self) -> Result<(), Error> {
+        self.file.flush().map_err(Error::io_error_mapper("write", &self.path))
+    }
+
+    /// Flushes and fsyncs the file. The last list must have been ended.
+    pub(super) fn finish_and_sync(mut self) -> Result<(), Error> {
+        self.file.flush().map_err(Error::io_error_mapper("write", &self.path))?;
+        self.file.get_ref().sync_all().map_err(Error::io_error_mapper("write", &self.path))
     }
 }
 
@@ -152,7 +164,8 @@ impl SortedListReader {
     pub(super) fn open(mut file: File, path: PathBuf, at: u64) -> Result<Option<Self>, Error> {
         file.seek(SeekFrom::Start(at)).map_err(Error::io_error_mapper("read", &path))?;
         let mut reader = Self { file, path, block: Vec::new(), next: 0, bounds: [0; 3], times: 0 };
-        Ok(reader.advance()?.then_some(reader))
+        let has_pair = reader.advance()?;
+        Ok(has_pair.then_some(reader))
     }
 
     /// Returns the current pair.
@@ -168,25 +181,37 @@ impl SortedListReader {
 
     /// Moves to the next pair. Returns `false` at the end of the list.
     pub(super) fn advance(&mut self) -> Result<bool, Error> {
-        if self.next == self.block.len() && !self.read_block()? {
-            return Ok(false);
+        if self.next == self.block.len() {
+            let has_more = self.read_block()?;
+            if !has_more {
+                return Ok(false);
+            }
         }
 
-        let damaged = || Error::Damaged(format!("{} has a pair that does not fit", self.path.display()));
-        let mut at = self.next;
-        let [times, key, rest] = [(); 3].map(|()| read_varint(&self.block, &mut at));
-        let (Some(times), Some(key), Some(rest)) = (times, key, rest) else { return Err(damaged()) };
+        match self.decode_pair() {
+            Some(()) => Ok(true),
+            None => Err(Error::Damaged(format!("{} has a pair that does not fit", self.path.display()))),
+        }
+    }
 
-        let end = |from: usize, length: u64| {
-            usize::try_from(length).ok().and_then(|length| from.checked_add(length))
-        };
-        let middle = end(at, key).ok_or_else(damaged)?;
-        let last = end(middle, rest).filter(|last| *last <= self.block.len()).ok_or_else(damaged)?;
+    /// Makes the pair at the offset `next` the current pair. Returns `None`, and changes nothing, if that pair is
+    /// malformed or reaches beyond the block.
+    fn decode_pair(&mut self) -> Option<()> {
+        let mut at = self.next;
+        let times = read_varint(&self.block, &mut at)?;
+        let key_len = usize::try_from(read_varint(&self.block, &mut at)?).ok()?;
+        let rest_len = usize::try_from(read_varint(&self.block, &mut at)?).ok()?;
+
+        let rest_start = at.checked_add(key_len)?;
+        let rest_end = rest_start.checked_add(rest_len)?;
+        if rest_end > self.block.len() {
+            return None;
+        }
 
         self.times = times;
-        self.bounds = [at, middle, last];
-        self.next = last;
-        Ok(true)
+        self.bounds = [at, rest_start, rest_end];
+        self.next = rest_end;
+        Some(())
     }
 
     /// Reads the next block and verifies its checksum. Returns `false` if it is the empty block that ends the list.
@@ -240,7 +265,7 @@ mod tests {
             }
             starts.push(writer.end_list().unwrap());
         }
-        writer.finish(true).unwrap();
+        writer.finish_and_sync().unwrap();
         starts
     }
 

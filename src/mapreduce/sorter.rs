@@ -37,14 +37,14 @@ const INLINE_PAIR_BYTES: usize = 16;
 pub(super) struct MapOutputSorter<'a> {
     /// The job's number of reduce tasks.
     reducers: u32,
-    /// The memory limit in bytes. It is at most `u32::MAX`, so that an offset into `text` fits in four bytes.
+    /// The memory limit in bytes. It is at most `u32::MAX`, so an offset into `long_pair_bytes` fits in four bytes.
     memory: usize,
     /// The keys and rests of the pairs that are too long to be stored inline, one after another.
-    text: Vec<u8>,
+    long_pair_bytes: Vec<u8>,
     /// The hash table of the distinct pairs in memory, or `None` once deduplication is turned off.
-    seen: Option<HashTable<BufferedPair>>,
+    distinct: Option<HashTable<BufferedPair>>,
     /// The number of duplicates that the hash table has absorbed.
-    repeated: usize,
+    duplicates: usize,
     /// The pairs in memory once deduplication is turned off. The hash table is also emptied into this list for sorting.
     pairs: Vec<BufferedPair>,
     /// The spills that have been written so far.
@@ -58,12 +58,12 @@ pub(super) struct MapOutputSorter<'a> {
 /// A pair in memory, with its count and its reducer.
 struct BufferedPair {
     /// The key followed by the rest, if together they fit. Otherwise the first four bytes are their little-endian
-    /// offset in the sorter's `text`.
-    start: [u8; INLINE_PAIR_BYTES],
+    /// offset in the sorter's `long_pair_bytes`.
+    inline: [u8; INLINE_PAIR_BYTES],
     /// The length of the key in bytes.
-    key: u32,
+    key_len: u32,
     /// The length of the rest in bytes.
-    rest: u32,
+    rest_len: u32,
     /// How often the pair has occurred.
     times: u32,
     /// The number of the reduce task that receives the pair.
@@ -89,9 +89,9 @@ impl<'a> MapOutputSorter<'a> {
         Self {
             reducers,
             memory: memory.min(u32::MAX as usize),
-            text: Vec::new(),
-            seen: Some(HashTable::new()),
-            repeated: 0,
+            long_pair_bytes: Vec::new(),
+            distinct: Some(HashTable::new()),
+            duplicates: 0,
             pairs: Vec::new(),
             spills: Vec::new(),
             spill_path,
@@ -102,7 +102,7 @@ impl<'a> MapOutputSorter<'a> {
     /// Adds one pair of the map program's output, after spilling if the memory is full. A pair above the size limit
     /// counts as a failure of the program.
     pub(super) fn add(&mut self, pair: MapOutputPair<'_>) -> Result<(), TaskAttemptFailure> {
-        let hash = if self.seen.is_some() { pair_hash_for_deduplication(pair) } else { 0 };
+        let hash = if self.distinct.is_some() { pair_hash_for_deduplication(pair) } else { 0 };
         if self.count_if_duplicate(pair, hash) {
             return Ok(());
         }
@@ -124,61 +124,81 @@ impl<'a> MapOutputSorter<'a> {
     /// Counts one more occurrence of `pair` if the hash table holds it, and returns whether it did so. A pair whose
     /// count is at its maximum needs a second entry.
     fn count_if_duplicate(&mut self, pair: MapOutputPair<'_>, hash: u64) -> bool {
-        let (Some(seen), text) = (&mut self.seen, &self.text) else { return false };
-        let same = |kept: &BufferedPair| kept.pair(text) == pair && kept.times < u32::MAX;
-        let Some(kept) = seen.find_mut(hash, same) else { return false };
+        let Some(distinct) = &mut self.distinct else { return false };
+        let long_pair_bytes = &self.long_pair_bytes;
+        let can_absorb =
+            |buffered: &BufferedPair| buffered.pair(long_pair_bytes) == pair && buffered.times < u32::MAX;
+        let Some(buffered) = distinct.find_mut(hash, can_absorb) else { return false };
 
-        kept.times += 1;
-        self.repeated += 1;
+        buffered.times += 1;
+        self.duplicates += 1;
         true
     }
 
-    /// Returns whether the pairs in memory must be spilled before a pair of `more` bytes is added. A sorter without
-    /// pairs is never full, so a pair of any size can be added.
-    fn is_full(&self, more: usize) -> bool {
-        let (pairs, room) = match &self.seen {
-            Some(seen) => (seen.len(), self.memory / 4 / size_of::<BufferedPair>()),
+    /// Returns whether the pairs in memory must be spilled before a pair of length `new_bytes` is added. A sorter
+    /// without pairs is never full, so a pair of any size can be added.
+    fn is_full(&self, new_bytes: usize) -> bool {
+        // The hash table gets only a quarter of the memory: while it grows it coexists with its old allocation, and
+        // later with the list into which it is emptied. The plain list gets half.
+        let (pairs, pairs_max) = match &self.distinct {
+            Some(distinct) => (distinct.len(), self.memory / 4 / size_of::<BufferedPair>()),
             None => (self.pairs.len(), self.memory / 2 / size_of::<BufferedPair>()),
         };
-        pairs > 0 && (pairs >= room || self.text.len() + more > self.memory / 4)
-    }
-
-    /// Stores a new pair in memory. `of_pair` is the pair's hash, which is used only while deduplication is on.
-    fn buffer_pair(&mut self, pair: MapOutputPair<'_>, of_pair: u64) {
-        let mut start = [0; INLINE_PAIR_BYTES];
-        let length = pair.key.len() + pair.rest.len();
-        if length <= INLINE_PAIR_BYTES {
-            start[..pair.key.len()].copy_from_slice(pair.key);
-            start[pair.key.len()..length].copy_from_slice(pair.rest);
-        } else {
-            start[..4].copy_from_slice(&(self.text.len() as u32).to_le_bytes());
-            self.text.extend_from_slice(pair.key);
-            self.text.extend_from_slice(pair.rest);
+        if pairs == 0 {
+            return false;
         }
 
-        let key = pair.key.len() as u32;
-        let rest = pair.rest.len() as u32;
-        let kept = BufferedPair { start, key, rest, times: 1, reducer: reducer_of(pair.key, self.reducers) };
+        // The bytes of long pairs get another quarter.
+        pairs >= pairs_max || self.long_pair_bytes.len() + new_bytes > self.memory / 4
+    }
 
-        let text = &self.text;
-        match &mut self.seen {
-            Some(seen) => {
-                seen.insert_unique(of_pair, kept, |kept| pair_hash_for_deduplication(kept.pair(text)));
-                if seen.len() == DEDUPLICATION_SAMPLE_PAIRS && self.repeated < DEDUPLICATION_SAMPLE_PAIRS {
-                    self.pairs.extend(seen.drain());
-                    self.seen = None;
+    /// Stores a new pair in memory. `hash` is the pair's hash, which is used only while deduplication is on.
+    fn buffer_pair(&mut self, pair: MapOutputPair<'_>, hash: u64) {
+        let mut inline = [0; INLINE_PAIR_BYTES];
+        let length = pair.key.len() + pair.rest.len();
+        if length <= INLINE_PAIR_BYTES {
+            inline[..pair.key.len()].copy_from_slice(pair.key);
+            inline[pair.key.len()..length].copy_from_slice(pair.rest);
+        } else {
+            inline[..4].copy_from_slice(&(self.long_pair_bytes.len() as u32).to_le_bytes());
+            self.long_pair_bytes.extend_from_slice(pair.key);
+            self.long_pair_bytes.extend_from_slice(pair.rest);
+        }
+
+        let buffered = BufferedPair {
+            inline,
+            key_len: pair.key.len() as u32,
+            rest_len: pair.rest.len() as u32,
+            times: 1,
+            reducer: reducer_of(pair.key, self.reducers),
+        };
+
+        let long_pair_bytes = &self.long_pair_bytes;
+        match &mut self.distinct {
+            Some(distinct) => {
+                distinct.insert_unique(hash, buffered, |buffered| {
+                    pair_hash_for_deduplication(buffered.pair(long_pair_bytes))
+                });
+
+                // Give up deduplication if the sample had fewer duplicates than distinct pairs.
+                if distinct.len() == DEDUPLICATION_SAMPLE_PAIRS
+                    && self.duplicates < DEDUPLICATION_SAMPLE_PAIRS
+                {
+                    self.pairs.extend(distinct.drain());
+                    self.distinct = None;
                 }
             }
-            None => self.pairs.push(kept),
+            None => self.pairs.push(buffered),
         }
     }
 
     /// Moves all pairs in memory to `pairs`, and sorts them by reducer, then by key, then by rest.
     fn sort(&mut self) {
-        let text = &self.text;
-        self.pairs.extend(self.seen.iter_mut().flat_map(HashTable::drain));
-        self.pairs
-            .sort_unstable_by(|a, b| a.reducer.cmp(&b.reducer).then_with(|| a.pair(text).cmp(&b.pair(text))));
+        let long_pair_bytes = &self.long_pair_bytes;
+        self.pairs.extend(self.distinct.iter_mut().flat_map(HashTable::drain));
+        self.pairs.sort_unstable_by(|a, b| {
+            a.reducer.cmp(&b.reducer).then_with(|| a.pair(long_pair_bytes).cmp(&b.pair(long_pair_bytes)))
+        });
     }
 
     /// Writes the pairs in memory to a new spill, and empties the memory.
@@ -191,17 +211,17 @@ impl<'a> MapOutputSorter<'a> {
         self.spills.push(SpillFile { path, starts: Vec::new() });
 
         let mut starts = vec![0];
-        let mut left = self.pairs.as_slice();
+        let mut remaining = self.pairs.as_slice();
         for reducer in 0..self.reducers {
-            left = write_pairs_of_reducer(&mut writer, left, reducer, &self.text)?;
+            remaining = write_pairs_of_reducer(&mut writer, remaining, reducer, &self.long_pair_bytes)?;
             starts.push(writer.end_list()?);
         }
-        writer.finish(false)?;
+        writer.finish()?;
         if let Some(spill) = self.spills.last_mut() {
             spill.starts = starts;
         }
 
-        self.text.clear();
+        self.long_pair_bytes.clear();
         self.pairs.clear();
         Ok(())
     }
@@ -217,14 +237,14 @@ impl<'a> MapOutputSorter<'a> {
 
         // All pairs are still in memory, so no merge is needed.
         self.sort();
-        let mut left = self.pairs.as_slice();
+        let mut remaining = self.pairs.as_slice();
         for reducer in 0..self.reducers {
             // Report progress: each file is fsynced, and there may be many.
             self.control.add_progress(1);
             let mut writer = SortedListWriter::create(&path_of(reducer))?;
-            left = write_pairs_of_reducer(&mut writer, left, reducer, &self.text)?;
+            remaining = write_pairs_of_reducer(&mut writer, remaining, reducer, &self.long_pair_bytes)?;
             writer.end_list()?;
-            writer.finish(true)?;
+            writer.finish_and_sync()?;
         }
         Ok(())
     }
@@ -234,21 +254,17 @@ impl<'a> MapOutputSorter<'a> {
         // The merge's own temporary files are numbered after the spills.
         let scratch = |number| (self.spill_path)(self.spills.len() + number);
         let mut writer = SortedListWriter::create(&path)?;
-        SortedListMerge::new(
-            self.control,
-            self.spills.iter().map(|spill| spill.list_opener(reducer)),
-            open_max,
-            scratch,
-        )?
-        .append_to(&mut writer)?;
-        writer.finish(true)
+
+        let lists = self.spills.iter().map(|spill| spill.list_opener(reducer));
+        SortedListMerge::new(self.control, lists, open_max, scratch)?.append_to(&mut writer)?;
+        writer.finish_and_sync()
     }
 }
 
 impl Drop for MapOutputSorter<'_> {
     fn drop(&mut self) {
         for spill in &self.spills {
-            let _left = std::fs::remove_file(&spill.path);
+            let _ignored = std::fs::remove_file(&spill.path);
         }
     }
 }
@@ -268,15 +284,18 @@ impl SpillFile {
 }
 
 impl BufferedPair {
-    /// Returns the pair's key and rest. `text` is the sorter's buffer for the pairs that are not stored inline.
-    fn pair<'t>(&'t self, text: &'t [u8]) -> MapOutputPair<'t> {
-        let length = (self.key + self.rest) as usize;
-        let [a, b, c, d, ..] = self.start;
-        let bytes = match self.start.get(..length) {
-            Some(short) => short,
-            None => &text[u32::from_le_bytes([a, b, c, d]) as usize..][..length],
+    /// Returns the pair's key and rest. `long_pair_bytes` is the sorter's buffer for the pairs that are not inline.
+    fn pair<'t>(&'t self, long_pair_bytes: &'t [u8]) -> MapOutputPair<'t> {
+        let length = (self.key_len + self.rest_len) as usize;
+        let bytes = if length <= INLINE_PAIR_BYTES {
+            &self.inline[..length]
+        } else {
+            let [a, b, c, d, ..] = self.inline;
+            let offset = u32::from_le_bytes([a, b, c, d]) as usize;
+            &long_pair_bytes[offset..][..length]
         };
-        let (key, rest) = bytes.split_at(self.key as usize);
+
+        let (key, rest) = bytes.split_at(self.key_len as usize);
         MapOutputPair { key, rest }
     }
 }
@@ -286,10 +305,10 @@ fn write_pairs_of_reducer<'p>(
     writer: &mut SortedListWriter,
     pairs: &'p [BufferedPair],
     reducer: u32,
-    text: &[u8],
+    long_pair_bytes: &[u8],
 ) -> Result<&'p [BufferedPair], Error> {
-    let (its, others) = pairs.split_at(pairs.partition_point(|kept| kept.reducer <= reducer));
-    its.iter().try_for_each(|kept| writer.add(kept.pair(text), kept.times.into()))?;
+    let (own, others) = pairs.split_at(pairs.partition_point(|buffered| buffered.reducer <= reducer));
+    own.iter().try_for_each(|buffered| writer.add(buffered.pair(long_pair_bytes), buffered.times.into()))?;
     Ok(others)
 }
 
@@ -307,10 +326,12 @@ fn pair_hash_for_deduplication(pair: MapOutputPair<'_>) -> u64 {
 
 /// The initial state of the 32-bit FNV-1a hash.
 const FNV_OFFSET_BASIS: u32 = 0x811c_9dc5;
+/// The multiplier of the 32-bit FNV-1a hash.
+const FNV_PRIME: u32 = 0x0100_0193;
 
 /// Returns the 32-bit FNV-1a hash of `bytes`, continuing from the state `start`.
 fn fnv1a(start: u32, bytes: &[u8]) -> u32 {
-    bytes.iter().fold(start, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
+    bytes.iter().fold(start, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(FNV_PRIME))
 }
 
 #[cfg(test)]

@@ -99,21 +99,25 @@ impl Progress {
 /// [`Error::NoJob`] if there is no job of this name, or an error of the replicated map.
 pub async fn status(clerk: &Clerk, name: Option<&str>) -> Result<Vec<Progress>, Error> {
     let store = RetryingClient::new(clerk);
-    let Some(name) = name else {
-        let mut all = Vec::new();
-        for pair in store.scan_all(Scan::prefix(JOB_KEY_PREFIX)).await? {
-            let Some(name) = job_name_in_key(&pair.key) else { continue };
-            let record = parse_json(name, &pair.value)?;
-            check_job_record_format(name, &record)?;
-            let record: JobRecord =
-                serde_json::from_value(record).map_err(|error| Error::Damaged(error.to_string()))?;
-            all.push(read_progress(&store, name, &record).await?);
-        }
-        return Ok(all);
-    };
+    let Some(name) = name else { return read_progress_of_all_jobs(&store).await };
 
     let record = find_job(&store, name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value;
     Ok(vec![read_progress(&store, name, &record).await?])
+}
+
+/// Returns the progress of every job in the replicated map, ordered by name.
+async fn read_progress_of_all_jobs(store: &RetryingClient) -> Result<Vec<Progress>, Error> {
+    let mut all = Vec::new();
+    for pair in store.scan_all(Scan::prefix(JOB_KEY_PREFIX)).await? {
+        let Some(name) = job_name_in_key(&pair.key) else { continue };
+        let record = parse_json(name, &pair.value)?;
+        check_job_record_format(name, &record)?;
+
+        let record: JobRecord =
+            serde_json::from_value(record).map_err(|error| Error::Damaged(error.to_string()))?;
+        all.push(read_progress(store, name, &record).await?);
+    }
+    Ok(all)
 }
 
 /// Returns the progress of the job `name`, for which it reads the keys of all tasks unless the job is done.
@@ -122,23 +126,32 @@ async fn read_progress(store: &RetryingClient, name: &str, record: &JobRecord) -
         return Ok(Progress::for_done_job(name, record));
     }
 
-    let mut tallies = Vec::new();
-    let mut hands = Vec::new();
-    let mut failed = 0;
-    for kind in [TaskKind::Map, TaskKind::Reduce] {
-        let mut tasks = PhaseTaskTable::new(record.task_count(kind));
-        for pair in store.scan_all(Scan::prefix(tasks_key_prefix(name, &record.run, kind))).await? {
-            let Some(number) = task_number_in_key(&pair.key) else { continue };
-            let task: TaskRecord = parse_json(&String::from_utf8_lossy(&pair.key), &pair.value)?;
-            if let TaskState::Running { by, .. } = &task.state {
-                hands.push(TaskAssignment { task: TaskId { kind, number }.to_string(), by: by.clone() });
-            }
-            tasks.record_state(number, pair.version, task);
-        }
-        failed += tasks.failure_count();
-        tallies.push(tasks.counts_by_state());
-    }
+    let mut assignments = Vec::new();
+    let maps = read_tasks(store, name, record, TaskKind::Map, &mut assignments).await?;
+    let reduces = read_tasks(store, name, record, TaskKind::Reduce, &mut assignments).await?;
 
-    let [maps, reduces] = tallies[..] else { return Err(Error::NoJob(name.into())) };
-    Ok(Progress { hands, failed, ..Progress::new(name, record, maps, reduces) })
+    let failed = maps.failure_count() + reduces.failure_count();
+    let progress = Progress::new(name, record, maps.counts_by_state(), reduces.counts_by_state());
+    Ok(Progress { hands: assignments, failed, ..progress })
+}
+
+/// Reads the state of a job's tasks of one kind, and appends the running tasks with their workers to `assignments`.
+async fn read_tasks(
+    store: &RetryingClient,
+    name: &str,
+    record: &JobRecord,
+    kind: TaskKind,
+    assignments: &mut Vec<TaskAssignment>,
+) -> Result<PhaseTaskTable, Error> {
+    let mut tasks = PhaseTaskTable::new(record.task_count(kind));
+    for pair in store.scan_all(Scan::prefix(tasks_key_prefix(name, &record.run, kind))).await? {
+        let Some(number) = task_number_in_key(&pair.key) else { continue };
+        let task: TaskRecord = parse_json(&String::from_utf8_lossy(&pair.key), &pair.value)?;
+
+        if let TaskState::Running { by, .. } = &task.state {
+            assignments.push(TaskAssignment { task: TaskId { kind, number }.to_string(), by: by.clone() });
+        }
+        tasks.record_state(number, pair.version, task);
+    }
+    Ok(tasks)
 }

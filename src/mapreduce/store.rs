@@ -48,9 +48,8 @@ impl RetryingClient {
         key: &str,
     ) -> Result<Option<VersionedValue<T>>, Error> {
         let found = retry_idempotent(&self.clerk, || self.clerk.get(key)).await?;
-        found
-            .map(|found| Ok(VersionedValue { version: found.version, value: parse_json(key, &found.value)? }))
-            .transpose()
+        let Some(found) = found else { return Ok(None) };
+        Ok(Some(VersionedValue { version: found.version, value: parse_json(key, &found.value)? }))
     }
 
     /// Stores `value` if `key` is at `version`, where 0 means that the key is absent. Returns the new version, or
@@ -64,7 +63,7 @@ impl RetryingClient {
         value: &impl Serialize,
     ) -> Result<Option<u64>, Error> {
         let value = serde_json::to_vec(value).map_err(|error| corrupt_record_error(key, &error))?;
-        let end = Instant::now() + STORE_CALL_GIVE_UP_TIMEOUT;
+        let give_up_at = Instant::now() + STORE_CALL_GIVE_UP_TIMEOUT;
 
         let mut result = self.clerk.compare_and_put(key, version, &value).await;
         loop {
@@ -72,23 +71,25 @@ impl RetryingClient {
                 Ok(Compared::Swapped { version }) => return Ok(Some(version)),
                 Ok(Compared::Mismatch { .. }) => return Ok(None),
                 // No answer came in time. Ask for the outcome of the same write, instead of sending a second one.
-                Err(crate::Error::Unknown(pending)) if Instant::now() < end => {
+                Err(crate::Error::Unknown(pending)) if Instant::now() < give_up_at => {
                     pending.resolve(STORE_CALL_ATTEMPT_DEADLINE).await.and_then(Written::compared)
                 }
                 // The cluster has forgotten this client's writes, and cannot tell the outcome. Reading the key reveals
                 // it, because no other call writes this value.
                 Err(crate::Error::SessionExpired) => {
                     let found = retry_idempotent(&self.clerk, || self.clerk.get(key)).await?;
-                    match found {
+                    let current_version = match found {
                         Some(found) if found.value == value => return Ok(Some(found.version)),
-                        found if found.as_ref().map_or(0, |found| found.version) != version => {
-                            return Ok(None);
-                        }
-                        _ => self.clerk.compare_and_put(key, version, &value).await,
+                        Some(found) => found.version,
+                        None => 0,
+                    };
+                    if current_version != version {
+                        return Ok(None);
                     }
+                    self.clerk.compare_and_put(key, version, &value).await
                 }
                 // The write was not executed, so it is safe to send it again.
-                Err(error) if is_retryable(&self.clerk, &error) && Instant::now() < end => {
+                Err(error) if is_retryable(&self.clerk, &error) && Instant::now() < give_up_at => {
                     tokio::time::sleep(CALL_RETRY_PAUSE).await;
                     self.clerk.compare_and_put(key, version, &value).await
                 }
@@ -138,8 +139,11 @@ impl RetryingClient {
 
 /// Returns the error of a finished delete task, if it has one. `deleted` is the result of `JoinSet::join_next`.
 fn flatten_delete_result(deleted: Option<Result<Result<bool, Error>, JoinError>>) -> Result<(), Error> {
-    // The delete tasks do not panic, and only a runtime shutdown cancels them.
-    deleted.and_then(Result::ok).transpose().map(|_| ())
+    match deleted {
+        Some(Ok(result)) => result.map(|_existed| ()),
+        // The delete tasks do not panic, and only a runtime shutdown cancels them.
+        Some(Err(_)) | None => Ok(()),
+    }
 }
 
 /// Parses the value of `key` as JSON. A malformed value is reported as `Error::Damaged`.
@@ -156,14 +160,14 @@ async fn retry_idempotent<T, F>(clerk: &Clerk, mut call: impl FnMut() -> F) -> R
 where
     F: Future<Output = crate::Result<T>>,
 {
-    let deadline = Instant::now() + STORE_CALL_GIVE_UP_TIMEOUT;
+    let give_up_at = Instant::now() + STORE_CALL_GIVE_UP_TIMEOUT;
     loop {
         match call().await {
             Ok(value) => return Ok(value),
             // The outcome is unknown, which does not matter for an idempotent call. The call has waited already, so it
             // needs no pause.
-            Err(error) if error.is_in_doubt() && Instant::now() < deadline => {}
-            Err(error) if is_retryable(clerk, &error) && Instant::now() < deadline => {
+            Err(error) if error.is_in_doubt() && Instant::now() < give_up_at => {}
+            Err(error) if is_retryable(clerk, &error) && Instant::now() < give_up_at => {
                 tokio::time::sleep(CALL_RETRY_PAUSE).await
             }
             Err(error) => return Err(error.into()),
@@ -174,5 +178,10 @@ where
 /// Returns whether `error` means that the call was not executed and that a retry may succeed. A retry cannot succeed if
 /// every server has refused this client's identity or cluster id.
 fn is_retryable(clerk: &Clerk, error: &crate::Error) -> bool {
-    error.is_transient() && !(matches!(error, crate::Error::NotConnected { .. }) && clerk.is_refused_by_all())
+    if !error.is_transient() {
+        return false;
+    }
+
+    let is_locked_out = matches!(error, crate::Error::NotConnected { .. }) && clerk.is_refused_by_all();
+    !is_locked_out
 }

@@ -19,8 +19,9 @@ use super::job::{Job, canonical_or_same, random_id};
 use super::layout::{JobPaths, remove_stale_work_folders};
 use super::program::Program;
 use super::record::{
-    JOB_RECORD_FORMAT_VERSION, JobParameters, JobRecord, JobState, TaskKind, TaskRecord, input_list_page_key,
-    job_key, job_run_key_prefix, job_runs_key_prefix, split_into_pages, tasks_key_prefix,
+    InputPage, JOB_RECORD_FORMAT_VERSION, JobParameters, JobRecord, JobState, TaskKind, TaskRecord,
+    input_list_page_key, job_key, job_run_key_prefix, job_runs_key_prefix, split_into_pages,
+    tasks_key_prefix,
 };
 use super::store::{RetryingClient, VersionedValue, parse_json};
 use crate::Scan;
@@ -38,12 +39,12 @@ pub(super) async fn create_or_resume_job(
     let key = job_key(&job.name);
     loop {
         let found = find_job(store, &job.name).await?;
-        let begun = match found {
+        let submitted = match found {
             Some(found) => resume_job(store, job, &key, &parameters, found).await?,
             None => create_job(store, job, &key, &parameters).await?,
         };
         // `None` means that another process won the race: retry.
-        if let Some(record) = begun {
+        if let Some(record) = submitted {
             return Ok(record);
         }
     }
@@ -107,11 +108,16 @@ async fn resume_job(
     }
 
     if let Some((kind, difference)) = first_command_difference(&record.parameters, parameters) {
-        if record.is_done() || !reset_tasks(store, &job.name, &record, kind).await? {
+        // The results must not mix the output of two commands.
+        let may_replace_command =
+            if record.is_done() { false } else { reset_tasks(store, &job.name, &record, kind).await? };
+        if !may_replace_command {
             return refuse(format!("{difference}, and some of the work is done"));
         }
+
         if record.state == JobState::Running {
-            // Fail the job first, so that workers running the old command leave.
+            // Fail the job first, so that the workers that run the old command leave. The caller's retry then finds
+            // a failed job, and resumes it with the new command.
             let state = JobState::Failed {
                 reason: "another process runs this job with a different command".into(),
                 error_output: difference,
@@ -121,7 +127,7 @@ async fn resume_job(
         }
     }
 
-    let timeout_ms = job.patience.as_millis().try_into().unwrap_or(u64::MAX);
+    let timeout_ms = job.task_timeout_ms();
     let next = match record.state {
         JobState::Done { .. } => return Ok(Some(record)),
         JobState::Running if record.timeout_ms == timeout_ms => return Ok(Some(record)),
@@ -150,7 +156,7 @@ async fn reset_tasks(
     kind: TaskKind,
 ) -> Result<bool, Error> {
     loop {
-        let mut all = true;
+        let mut are_all_reset = true;
         for pair in store.scan_all(Scan::prefix(tasks_key_prefix(name, &record.run, kind))).await? {
             let key = String::from_utf8_lossy(&pair.key);
             let task: TaskRecord = parse_json(&key, &pair.value)?;
@@ -163,48 +169,57 @@ async fn reset_tasks(
                 round: record.round.saturating_add(1),
                 ..TaskRecord::default()
             };
-            all &= next == task || store.compare_and_swap(&key, pair.version, &next).await?.is_some();
+            if next != task {
+                let swapped = store.compare_and_swap(&key, pair.version, &next).await?;
+                are_all_reset &= swapped.is_some();
+            }
         }
 
-        if all {
+        // Scan again if a worker has changed a key in the meantime.
+        if are_all_reset {
             return Ok(true);
         }
     }
 }
 
 /// Describes the first difference among the parameters that cannot change once the job exists, or returns `None` if
-/// they match. `there` holds the stored parameters, and `asked` the caller's.
-fn first_parameter_difference(there: &JobParameters, asked: &JobParameters) -> Option<String> {
+/// they match. `stored` holds the existing parameters, and `asked` the caller's.
+fn first_parameter_difference(stored: &JobParameters, asked: &JobParameters) -> Option<String> {
     // Two different paths may name the same output folder.
-    let is_same = there.out == asked.out
-        || canonical_or_same(Path::new(&there.out)) == canonical_or_same(Path::new(&asked.out));
-    let out =
-        if is_same { None } else { describe_difference("the folder for results", &there.out, &asked.out) };
+    let is_same_out = stored.out == asked.out
+        || canonical_or_same(Path::new(&stored.out)) == canonical_or_same(Path::new(&asked.out));
+    let out_difference = if is_same_out {
+        None
+    } else {
+        describe_difference("the folder for results", &stored.out, &asked.out)
+    };
 
-    describe_difference("reducers", &there.reducers, &asked.reducers)
-        .or(out)
-        .or_else(|| describe_difference("the current directory", &there.dir, &asked.dir))
-        .or_else(|| describe_difference("split", &there.split, &asked.split))
-        .or_else(|| describe_difference("the number of files", &there.files, &asked.files))
+    describe_difference("reducers", &stored.reducers, &asked.reducers)
+        .or(out_difference)
+        .or_else(|| describe_difference("the current directory", &stored.dir, &asked.dir))
+        .or_else(|| describe_difference("split", &stored.split, &asked.split))
+        .or_else(|| describe_difference("the number of files", &stored.files, &asked.files))
         .or_else(|| {
-            (there.names != asked.names).then(|| "the files have other names, or another order".into())
+            (stored.names != asked.names).then(|| "the files have other names, or another order".into())
         })
 }
 
-/// Returns the first kind of task whose command differs between the stored parameters (`there`) and the caller's
+/// Returns the first kind of task whose command differs between the stored parameters (`stored`) and the caller's
 /// (`asked`), with a description of the difference.
-fn first_command_difference(there: &JobParameters, asked: &JobParameters) -> Option<(TaskKind, String)> {
-    let command = |parameters: &Option<String>| parameters.clone().unwrap_or_else(|| "a Rust program".into());
-    let map = describe_difference("map", &command(&there.map), &command(&asked.map));
-    let map = map.map(|difference| (TaskKind::Map, difference));
-    let reduce = || describe_difference("reduce", &command(&there.reduce), &command(&asked.reduce));
-    map.or_else(|| reduce().map(|difference| (TaskKind::Reduce, difference)))
+fn first_command_difference(stored: &JobParameters, asked: &JobParameters) -> Option<(TaskKind, String)> {
+    let shown = |command: &Option<String>| command.clone().unwrap_or_else(|| "a Rust program".into());
+    if let Some(difference) = describe_difference("map", &shown(&stored.map), &shown(&asked.map)) {
+        return Some((TaskKind::Map, difference));
+    }
+
+    let difference = describe_difference("reduce", &shown(&stored.reduce), &shown(&asked.reduce))?;
+    Some((TaskKind::Reduce, difference))
 }
 
-/// Describes how the parameter `what` differs between the stored job (`there`) and the request (`asked`). Returns
+/// Describes how the parameter `what` differs between the stored job (`stored`) and the request (`asked`). Returns
 /// `None` if the values are equal.
-fn describe_difference<T: PartialEq + std::fmt::Debug>(what: &str, there: &T, asked: &T) -> Option<String> {
-    (there != asked).then(|| format!("{what} is {there:?} there, and not {asked:?}"))
+fn describe_difference<T: PartialEq + std::fmt::Debug>(what: &str, stored: &T, asked: &T) -> Option<String> {
+    (stored != asked).then(|| format!("{what} is {stored:?} there, and not {asked:?}"))
 }
 
 /// Creates the job under `key`, and returns its record. Returns `None` if another process has created the job first.
@@ -229,45 +244,58 @@ async fn create_job(
         state: JobState::Running,
         run: format!("{:016x}", random_id()),
         round: 0,
-        timeout_ms: job.patience.as_millis().try_into().unwrap_or(u64::MAX),
-        bytes: files.iter().map(|file| file.1).sum(),
+        timeout_ms: job.task_timeout_ms(),
+        bytes: files.iter().map(|file| file.size()).sum(),
         maps: maps as u32,
         pages: pages.len() as u32,
         parameters: parameters.clone(),
     };
 
     let paths = JobPaths::for_job(&job.name, &record);
-    let is_new = !paths.out.exists();
-    let made = async {
-        paths.create_work_folder()?;
-        // Check again: another job may have claimed the output folder concurrently.
-        job.check_output_folder(&paths.out)?;
-        for (number, page) in (0..).zip(&pages) {
-            store.compare_and_swap(&input_list_page_key(&job.name, &record.run, number), 0, page).await?;
-        }
-        store.compare_and_swap(key, 0, &record).await
-    };
-    let made = made.await;
+    let is_out_new = !paths.out.exists();
+    let written = write_new_job(store, job, key, &record, &pages, &paths).await;
 
-    match made {
+    match written {
         Ok(Some(version)) => {
-            // Remove the folders and pages left by crashed attempts to create this job, and tasks written late by workers of an
-            // earlier job with this name.
+            // Remove the folders and pages of processes that crashed while creating this job, and any task keys that
+            // workers of an earlier job with this name wrote late.
             remove_stale_work_folders(&job.name, &paths);
-            let all = job_runs_key_prefix(&job.name);
-            let ours = job_run_key_prefix(&job.name, &record.run);
-            store.delete_matching(&all, |key| !key.starts_with(ours.as_bytes()), version).await?;
+            let all_runs = job_runs_key_prefix(&job.name);
+            let this_run = job_run_key_prefix(&job.name, &record.run);
+            store.delete_matching(&all_runs, |key| !key.starts_with(this_run.as_bytes()), version).await?;
             Ok(Some(record))
         }
         // The write's outcome is unknown: the job may exist and need its folder.
         Err(Error::Map(error)) => Err(error.into()),
+        // The job was not created, so undo the preparations.
         Ok(None) | Err(_) => {
             paths.remove_work_folder();
-            if is_new {
-                let _used = fs::remove_dir(&paths.out);
+            if is_out_new {
+                let _ignored = fs::remove_dir(&paths.out);
             }
             store.delete_matching(&job_run_key_prefix(&job.name, &record.run), |_| true, u64::MAX).await?;
-            made.map(|_| None)
+            written.map(|_| None)
         }
     }
+}
+
+/// Creates a new job's work folder, stores the `pages` of its input list, and finally stores its `record` under `key`.
+/// Returns the version of that key, or `None` if the key already exists.
+async fn write_new_job(
+    store: &RetryingClient,
+    job: &Job,
+    key: &str,
+    record: &JobRecord,
+    pages: &[InputPage],
+    paths: &JobPaths,
+) -> Result<Option<u64>, Error> {
+    paths.create_work_folder()?;
+
+    // Check the output folder again, because another job may have taken it at the same time.
+    job.check_output_folder(&paths.out)?;
+
+    for (number, page) in (0..).zip(pages) {
+        store.compare_and_swap(&input_list_page_key(&job.name, &record.run, number), 0, page).await?;
+    }
+    store.compare_and_swap(key, 0, record).await
 }

@@ -26,13 +26,13 @@ pub(super) struct PhaseTaskTable {
     /// The tasks, indexed by task number.
     known: Vec<ObservedTask>,
     /// The number of the first task that is not done, or the number of tasks if all are done.
-    first_open: usize,
+    first_unfinished: usize,
     /// One more than the highest task number for which a key has been seen.
-    end: usize,
+    first_unseen: usize,
     /// When the latest poll of the replicated map began, measured from the worker's start.
     last_poll: Duration,
     /// The observed time at the latest poll.
-    observed: Duration,
+    observed_time: Duration,
 }
 
 /// A task as it was last seen.
@@ -44,6 +44,12 @@ pub(super) struct ObservedTask {
     since: Duration,
     /// The value of the task's key at this version.
     pub(super) task: TaskRecord,
+}
+
+impl ObservedTask {
+    fn is_running(&self) -> bool {
+        matches!(self.task.state, TaskState::Running { .. })
+    }
 }
 
 /// Task counts by state.
@@ -64,7 +70,13 @@ impl PhaseTaskTable {
     /// Returns a table of `count` tasks, all of which are waiting.
     pub(super) fn new(count: u32) -> Self {
         let known = vec![ObservedTask::default(); count as usize];
-        Self { known, first_open: 0, end: 0, last_poll: Duration::ZERO, observed: Duration::ZERO }
+        Self {
+            known,
+            first_unfinished: 0,
+            first_unseen: 0,
+            last_poll: Duration::ZERO,
+            observed_time: Duration::ZERO,
+        }
     }
 
     /// Records that the key of task `number` holds `task` at `version`. Returns whether the table has changed, which is
@@ -74,32 +86,32 @@ impl PhaseTaskTable {
         let Some(known) = self.known.get_mut(number) else { return false };
 
         // A response may be stale, and a task that is done stays done.
-        let is_news = version > known.version && !known.task.is_done();
-        if is_news {
-            *known = ObservedTask { version, since: self.observed, task };
+        let has_changed = version > known.version && !known.task.is_done();
+        if has_changed {
+            *known = ObservedTask { version, since: self.observed_time, task };
         }
 
-        self.end = self.end.max(number + 1);
-        while self.known.get(self.first_open).is_some_and(|known| known.task.is_done()) {
-            self.first_open += 1;
+        self.first_unseen = self.first_unseen.max(number + 1);
+        while self.known.get(self.first_unfinished).is_some_and(|known| known.task.is_done()) {
+            self.first_unfinished += 1;
         }
 
-        is_news
+        has_changed
     }
 
     /// Advances the observed time by the time since the last poll, up to a fraction of the task `timeout`. The worker
     /// calls this before each poll.
     pub(super) fn advance_observed_time(&mut self, now: Duration, timeout: Duration) {
-        self.observed += now.saturating_sub(self.last_poll).min(timeout / POLLS_PER_TIMEOUT_MIN);
+        self.observed_time += now.saturating_sub(self.last_poll).min(timeout / POLLS_PER_TIMEOUT_MIN);
         self.last_poll = now;
     }
 
     /// Makes all running tasks claimable immediately, because their workers are known to be dead.
     pub(super) fn mark_running_as_waiting(&mut self) {
-        for known in
-            self.known.iter_mut().filter(|known| matches!(known.task.state, TaskState::Running { .. }))
-        {
-            known.task.state = TaskState::Waiting;
+        for known in &mut self.known {
+            if known.is_running() {
+                known.task.state = TaskState::Waiting;
+            }
         }
     }
 
@@ -107,30 +119,34 @@ impl PhaseTaskTable {
     /// task whose key has not changed for `timeout`.
     ///
     /// `failed_here` tells whether a task last failed in this process. Such a task is left to other workers until it
-    /// has waited for the duration `left`.
+    /// has waited for the duration `retry_delay`.
     pub(super) fn next_claimable(
         &self,
         timeout: Duration,
-        left: Duration,
+        retry_delay: Duration,
         failed_here: impl Fn(&TaskRecord) -> bool,
     ) -> Option<(u32, &ObservedTask)> {
-        let waits = |known: &ObservedTask| {
-            known.task.state == TaskState::Waiting
-                && (self.observed.saturating_sub(known.since) >= left || !failed_here(&known.task))
-        };
-        let silent = |known: &ObservedTask| {
-            matches!(known.task.state, TaskState::Running { .. })
-                && self.observed.saturating_sub(known.since) >= timeout
-        };
+        let waiting = self.find_unfinished(|known| {
+            let is_waiting = known.task.state == TaskState::Waiting;
+            is_waiting && (self.unchanged_for(known) >= retry_delay || !failed_here(&known.task))
+        });
+        if waiting.is_some() {
+            return waiting;
+        }
 
-        self.find_unfinished(waits).or_else(|| self.find_unfinished(silent))
+        self.find_unfinished(|known| known.is_running() && self.unchanged_for(known) >= timeout)
+    }
+
+    /// Returns the observed time for which a task's key has had its current version.
+    fn unchanged_for(&self, known: &ObservedTask) -> Duration {
+        self.observed_time.saturating_sub(known.since)
     }
 
     /// Returns the number and the state of the first task that is `wanted`, skipping the finished tasks at the start of
     /// the table.
     fn find_unfinished(&self, wanted: impl Fn(&ObservedTask) -> bool) -> Option<(u32, &ObservedTask)> {
-        let open = self.known.iter().enumerate().skip(self.first_open);
-        open.map(|(number, known)| (number as u32, known)).find(|(_, known)| wanted(known))
+        let candidates = self.known.iter().enumerate().skip(self.first_unfinished);
+        candidates.map(|(number, known)| (number as u32, known)).find(|(_, known)| wanted(known))
     }
 
     /// Returns a copy of the last known state of task `number`.
@@ -140,19 +156,17 @@ impl PhaseTaskTable {
 
     /// Returns the numbers of the running tasks, whose keys must be polled for changes.
     pub(super) fn running_tasks(&self) -> Vec<u32> {
-        let open = self.known.iter().enumerate().skip(self.first_open);
-        open.filter(|(_, known)| matches!(known.task.state, TaskState::Running { .. }))
-            .map(|(number, _)| number as u32)
-            .collect()
+        let candidates = self.known.iter().enumerate().skip(self.first_unfinished);
+        candidates.filter(|(_, known)| known.is_running()).map(|(number, _)| number as u32).collect()
     }
 
     /// Returns the task number from which to scan for new keys.
     pub(super) fn first_unseen_number(&self) -> u32 {
-        self.end as u32
+        self.first_unseen as u32
     }
 
     pub(super) fn all_done(&self) -> bool {
-        self.first_open == self.known.len()
+        self.first_unfinished == self.known.len()
     }
 
     /// Returns the number of each task's committed attempt, which is the execution whose output counts. The number is 0

@@ -27,15 +27,15 @@ use tokio::task::JoinSet;
 use super::attempt::{TaskAttempt, TaskAttemptFailure, TaskAttemptLimits};
 use super::control::TaskAttemptControl;
 use super::error::Error;
-use super::input::{InputSplit, all_input_splits};
-use super::layout::{JobPaths, attempt_in_file_name};
+use super::input::{InputFile, InputSplit, all_input_splits};
+use super::layout::{JobPaths, attempt_in_file_name, sync_folder};
 use super::program::Program;
 use super::record::{
-    InputPage, JobRecord, JobState, TaskId, TaskKind, TaskRecord, TaskState, input_list_page_key,
+    InputPage, JobRecord, JobState, TaskId, TaskKind, TaskRecord, TaskState, input_list_page_key, job_key,
     job_run_key_prefix, task_key, task_number_in_key, tasks_key_prefix,
 };
-use super::store::{RetryingClient, parse_json};
-use super::tasks::PhaseTaskTable;
+use super::store::{RetryingClient, VersionedValue, parse_json};
+use super::tasks::{ObservedTask, PhaseTaskTable};
 use super::{Progress, TRIES, Workers, job, submit};
 use crate::Scan;
 
@@ -44,6 +44,8 @@ const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a worker waits before it retries a task that has failed in its own process. An idle worker elsewhere can
 /// claim the task in the meantime.
 const OWN_FAILURE_RETRY_DELAY: Duration = TASK_POLL_INTERVAL.saturating_mul(5);
+/// The number of heartbeats that an attempt gets per task timeout, so that one late heartbeat does not lose the task.
+const HEARTBEATS_PER_TASK_TIMEOUT: u32 = 3;
 /// The number of task timeouts for which a worker keeps sending heartbeats for an attempt that makes no progress. After
 /// that the attempt keeps running, but another worker may start a second attempt.
 const STALLED_TASK_KEEPALIVE_TIMEOUTS_MAX: u32 = 6;
@@ -80,13 +82,13 @@ pub(super) struct MapReduceWorker {
     /// The reduce tasks, as this worker last saw them.
     reduces: PhaseTaskTable,
     /// The number of each map task's committed attempt, indexed by task number. Empty until all map tasks are done.
-    attempts: Arc<Vec<u64>>,
+    committed_map_attempts: Arc<Vec<u64>>,
     /// The attempts that are running in this process.
-    local: Vec<LocalTaskAttempt>,
+    local_attempts: Vec<LocalTaskAttempt>,
     /// The threads of the running attempts. Each returns its attempt's number and outcome.
     threads: JoinSet<(u64, Result<(), TaskAttemptFailure>)>,
     /// The number of claims that this worker has tried to make, which gives each claim a unique name.
-    taken: u64,
+    claims_tried: u64,
 }
 
 /// An attempt that is running in this process.
@@ -95,7 +97,7 @@ struct LocalTaskAttempt {
     /// The attempt's number: the version that the claim gave the task's key.
     number: u64,
     /// The name under which the task was claimed: the worker's name and a sequence number.
-    by: String,
+    claim: String,
     /// The handle by which the worker reads the attempt's progress and stops the attempt.
     control: Arc<TaskAttemptControl>,
     /// The time of the last heartbeat.
@@ -125,15 +127,8 @@ impl MapReduceWorker {
         let paths = JobPaths::for_job(name, &record);
         paths.check_job_folders()?;
 
-        // Read the list of input files, which is stored in pages of one key each.
-        let mut files = InputPage::new();
-        for page in 0..record.pages {
-            let key = input_list_page_key(name, &record.run, page);
-            let page: Option<super::store::VersionedValue<InputPage>> = store.get(&key).await?;
-            files.append(&mut page.ok_or_else(|| Error::Damaged(format!("the map has no `{key}`")))?.value);
-        }
-
-        // Every worker derives the same map tasks from that list.
+        // Every worker derives the same map tasks from the stored list of input files.
+        let files = read_input_files(&store, name, &record).await?;
         let parts: Vec<InputSplit> = all_input_splits(&files, record.parameters.split).collect();
         if parts.len() != record.maps as usize {
             return Err(Error::Damaged(format!(
@@ -143,19 +138,18 @@ impl MapReduceWorker {
             )));
         }
 
-        let number = |kind| PhaseTaskTable::new(record.task_count(kind));
         Ok(Self {
-            maps: number(TaskKind::Map),
-            reduces: number(TaskKind::Reduce),
+            maps: PhaseTaskTable::new(record.task_count(TaskKind::Map)),
+            reduces: PhaseTaskTable::new(record.task_count(TaskKind::Reduce)),
             limits: workers.attempt_limits(),
             worker_name: unique_worker_name(),
             begun: Instant::now(),
             last_poll: Duration::ZERO,
             others_seen_at: None,
-            attempts: Arc::default(),
-            local: Vec::new(),
+            committed_map_attempts: Arc::default(),
+            local_attempts: Vec::new(),
             threads: JoinSet::new(),
-            taken: 0,
+            claims_tried: 0,
             store,
             name: name.into(),
             record,
@@ -168,10 +162,15 @@ impl MapReduceWorker {
 
     /// Works until the job is done, and returns its final record.
     pub(super) async fn run(mut self) -> Result<JobRecord, Error> {
-        let end = self.claim_and_run_tasks().await;
-        // If the replicated map has failed, releasing the tasks would fail too.
-        self.stop_attempts_and_release(matches!(end, Err(Error::Map(_)))).await;
-        end.map(|()| self.record)
+        let result = self.claim_and_run_tasks().await;
+        self.stop_attempts().await;
+
+        // If calls to the replicated map have failed, releasing the tasks would fail too. They time out instead.
+        if !matches!(result, Err(Error::Map(_))) {
+            self.release_local_tasks().await;
+        }
+
+        result.map(|()| self.record)
     }
 
     /// Runs the worker's main loop until the job is done, the job has failed, or this worker cannot continue.
@@ -233,42 +232,51 @@ impl MapReduceWorker {
     /// Reads the job's record, the keys of the running tasks, and the task keys that have appeared since the last poll.
     async fn poll_job_and_tasks(&mut self) -> Result<(), Error> {
         self.refresh_job_record().await?;
+        self.poll_tasks(TaskKind::Map).await?;
 
-        for kind in [TaskKind::Map, TaskKind::Reduce] {
-            // No reduce task starts before all map tasks are done.
-            if kind == TaskKind::Reduce && !self.maps.all_done() {
-                break;
-            }
-
-            let now = self.time_since_start();
-            let timeout = self.record.worker_heartbeat_timeout();
-            self.tasks_of_kind(kind).advance_observed_time(now, timeout);
-            for number in self.tasks_of_kind(kind).running_tasks() {
-                self.refresh_task_record(TaskId { kind, number }).await?;
-            }
-
-            let end = self.tasks_of_kind(kind).first_unseen_number();
-            let after =
-                end.checked_sub(1).map(|number| Bytes::from(self.key_of_task(TaskId { kind, number })));
-            let prefix = tasks_key_prefix(&self.name, &self.record.run, kind);
-            let scan = Scan { after, ..Scan::prefix(prefix) };
-            for pair in self.store.scan_all(scan).await? {
-                let key = String::from_utf8_lossy(&pair.key);
-                let number = task_number_in_key(&pair.key)
-                    .ok_or_else(|| Error::Damaged(format!("the map's `{key}`")))?;
-                self.record_task_state(TaskId { kind, number }, pair.version, parse_json(&key, &pair.value)?);
-            }
+        // No reduce task starts before all map tasks are done.
+        if self.maps.all_done() {
+            self.poll_tasks(TaskKind::Reduce).await?;
         }
 
         self.last_poll = self.time_since_start();
         Ok(())
     }
 
+    /// Polls the tasks of one kind. The keys of waiting tasks are not read again: if another worker has claimed such
+    /// a task, this worker finds out when its own claim fails.
+    async fn poll_tasks(&mut self, kind: TaskKind) -> Result<(), Error> {
+        let now = self.time_since_start();
+        let timeout = self.record.task_timeout();
+        self.tasks_of_kind(kind).advance_observed_time(now, timeout);
+
+        for number in self.tasks_of_kind(kind).running_tasks() {
+            self.refresh_task_record(TaskId { kind, number }).await?;
+        }
+
+        // A task gets its key when it is first claimed, and tasks are claimed in order. So the new keys follow the
+        // last key that this worker has seen.
+        let last_seen = self.tasks_of_kind(kind).first_unseen_number().checked_sub(1);
+        let after = last_seen.map(|number| Bytes::from(self.key_of_task(TaskId { kind, number })));
+        let prefix = tasks_key_prefix(&self.name, &self.record.run, kind);
+        let scan = Scan { after, ..Scan::prefix(prefix) };
+
+        for pair in self.store.scan_all(scan).await? {
+            let key = String::from_utf8_lossy(&pair.key);
+            let number =
+                task_number_in_key(&pair.key).ok_or_else(|| Error::Damaged(format!("the map's `{key}`")))?;
+            self.record_task_state(TaskId { kind, number }, pair.version, parse_json(&key, &pair.value)?);
+        }
+        Ok(())
+    }
+
     /// Reads the job's record again. Fails if the job has been deleted or replaced, or if its commands have changed.
     async fn refresh_job_record(&mut self) -> Result<(), Error> {
-        let found = submit::find_job(&self.store, &self.name).await?;
-        let record = found.map(|found| found.value).filter(|record| record.run == self.record.run);
-        let record = record.ok_or_else(|| Error::NoJob(self.name.clone()))?;
+        // A record with another run id belongs to a new job with the same name.
+        let record = match submit::find_job(&self.store, &self.name).await? {
+            Some(found) if found.value.run == self.record.run => found.value,
+            Some(_) | None => return Err(Error::NoJob(self.name.clone())),
+        };
 
         if record.parameters != self.record.parameters {
             return Err(Error::Refused(format!(
@@ -283,27 +291,33 @@ impl MapReduceWorker {
 
     /// Reads a task's key again. Returns `false` if the key does not exist.
     async fn refresh_task_record(&mut self, task: TaskId) -> Result<bool, Error> {
-        let read = self.store.get(&self.key_of_task(task)).await?;
-        Ok(read.map(|read| self.record_task_state(task, read.version, read.value)).is_some())
+        let found = self.store.get(&self.key_of_task(task)).await?;
+        let Some(VersionedValue { version, value }) = found else { return Ok(false) };
+        self.record_task_state(task, version, value);
+        Ok(true)
     }
 
     /// Updates this worker's view with the knowledge that the key of task `id` holds `task` at `version`.
     fn record_task_state(&mut self, id: TaskId, version: u64, task: TaskRecord) {
         if task.is_done() {
             // The task is committed, so stop any local attempt at it.
-            for local in self.local.iter().filter(|local| local.task == id) {
+            for local in self.local_attempts.iter().filter(|local| local.task == id) {
                 local.control.stop();
             }
         }
 
-        let with_other = matches!(&task.state, TaskState::Running { by, .. } | TaskState::Done { by, .. } if !by.starts_with(&self.worker_name));
-        if self.tasks_of_kind(id.kind).record_state(id.number, version, task) && with_other {
+        let is_from_other_worker = match &task.state {
+            TaskState::Running { by, .. } | TaskState::Done { by, .. } => !by.starts_with(&self.worker_name),
+            TaskState::Waiting => false,
+        };
+        let has_changed = self.tasks_of_kind(id.kind).record_state(id.number, version, task);
+        if has_changed && is_from_other_worker {
             self.others_seen_at = Some(self.time_since_start());
         }
 
         // A reduce task finds the map output by the numbers of the committed attempts.
-        if self.maps.all_done() && self.attempts.is_empty() {
-            self.attempts = Arc::new(self.maps.committed_attempts());
+        if self.maps.all_done() && self.committed_map_attempts.is_empty() {
+            self.committed_map_attempts = Arc::new(self.maps.committed_attempts());
         }
     }
 
@@ -313,55 +327,64 @@ impl MapReduceWorker {
         self.maps.mark_running_as_waiting();
         self.reduces.mark_running_as_waiting();
 
-        let counts = [self.maps.committed_attempts(), self.reduces.committed_attempts()].concat();
+        let committed = [self.maps.committed_attempts(), self.reduces.committed_attempts()].concat();
         self.paths.remove_files_if(|name| {
-            attempt_in_file_name(name).is_some_and(|attempt| !counts.contains(&attempt))
+            attempt_in_file_name(name).is_some_and(|attempt| !committed.contains(&attempt))
         });
     }
 
     /// Claims tasks and starts attempts, until `Workers::count` attempts are running or no task can be claimed.
     async fn claim_tasks(&mut self) -> Result<(), Error> {
-        while self.local.len() < self.workers.count && self.record.state == JobState::Running {
-            let kind = if self.maps.all_done() { TaskKind::Reduce } else { TaskKind::Map };
-            let timeout = self.record.worker_heartbeat_timeout();
-            let left = self.same_worker_retry_delay();
-            let round = self.record.round;
-            let worker_name = self.worker_name.clone();
-            let failed_here = |task: &TaskRecord| {
-                (1..TRIES).contains(&task.failures_in_round(round))
-                    && task.failed_by.starts_with(&worker_name)
-            };
-            let Some((number, known)) = self.tasks_of_kind(kind).next_claimable(timeout, left, failed_here)
-            else {
-                return Ok(());
-            };
-
-            let id = TaskId { kind, number };
-            let version = known.version;
-            let task = known.task.clone();
-            if task.failures_in_round(self.record.round) >= TRIES {
-                return self.fail_job(id, task.error_output).await;
+        while self.local_attempts.len() < self.workers.count && self.record.state == JobState::Running {
+            let Some((id, known)) = self.next_claimable_task() else { return Ok(()) };
+            if known.task.failures_in_round(self.record.round) >= TRIES {
+                return self.fail_job(id, known.task.error_output).await;
             }
+            self.try_claim_task(id, known).await?;
+        }
+        Ok(())
+    }
 
-            self.taken += 1;
-            let by = format!("{}/{}", self.worker_name, self.taken);
-            let taken = task.claimed_by(&by);
-            let Some(version) = self.store.compare_and_swap(&self.key_of_task(id), version, &taken).await?
-            else {
-                // Another worker claimed the task first, or the job is done and the key is deleted.
-                self.refresh_job_record().await?;
-                self.refresh_task_record(id).await?;
-                continue;
-            };
+    /// Returns the task that this worker should claim next, with its last known state.
+    fn next_claimable_task(&self) -> Option<(TaskId, ObservedTask)> {
+        let (kind, tasks) = if self.maps.all_done() {
+            (TaskKind::Reduce, &self.reduces)
+        } else {
+            (TaskKind::Map, &self.maps)
+        };
 
-            self.record_task_state(id, version, taken);
-            // If the job just finished and its keys were deleted, the swap has recreated a stray key.
+        // A task without tries left is not delayed: whichever worker finds it fails the job.
+        let failed_here = |task: &TaskRecord| {
+            let failures = task.failures_in_round(self.record.round);
+            (1..TRIES).contains(&failures) && task.failed_by.starts_with(&self.worker_name)
+        };
+
+        let timeout = self.record.task_timeout();
+        let (number, known) = tasks.next_claimable(timeout, self.same_worker_retry_delay(), failed_here)?;
+        Some((TaskId { kind, number }, known.clone()))
+    }
+
+    /// Claims the task `id` and starts an attempt, unless the task's key has changed since it was `known`.
+    async fn try_claim_task(&mut self, id: TaskId, known: ObservedTask) -> Result<(), Error> {
+        self.claims_tried += 1;
+        let claim = format!("{}/{}", self.worker_name, self.claims_tried);
+        let claimed = known.task.claimed_by(&claim);
+
+        let swapped = self.store.compare_and_swap(&self.key_of_task(id), known.version, &claimed).await?;
+        let Some(version) = swapped else {
+            // Another worker claimed the task first, or the job is done and the key is deleted.
             self.refresh_job_record().await?;
-            if self.record.state == JobState::Running {
-                self.start_attempt(id, version, by);
-            } else {
-                self.release_task(id, &by).await?;
-            }
+            self.refresh_task_record(id).await?;
+            return Ok(());
+        };
+        self.record_task_state(id, version, claimed);
+
+        // The swap also succeeds if the job has just finished and its keys were deleted. So check the job again.
+        self.refresh_job_record().await?;
+        if self.record.state == JobState::Running {
+            self.start_attempt(id, version, claim);
+        } else {
+            self.release_task(id, &claim).await?;
         }
         Ok(())
     }
@@ -369,25 +392,30 @@ impl MapReduceWorker {
     /// Returns how long a task that has failed in this process is left to other workers. The program may be missing on
     /// this machine only, and the job would fail if this worker used up all tries.
     fn same_worker_retry_delay(&self) -> Duration {
-        match self.others_seen_at {
-            _ if self.workers.alone => Duration::ZERO,
-            Some(seen) if self.time_since_start() < seen + self.record.worker_heartbeat_timeout() => {
-                Duration::MAX
-            }
-            Some(_) | None => OWN_FAILURE_RETRY_DELAY,
+        if self.workers.alone {
+            return Duration::ZERO;
         }
+
+        // While another worker is active, leave the task to that worker for as long as it takes.
+        if let Some(seen) = self.others_seen_at
+            && self.time_since_start() < seen + self.record.task_timeout()
+        {
+            return Duration::MAX;
+        }
+
+        OWN_FAILURE_RETRY_DELAY
     }
 
-    /// Starts an attempt on a blocking thread. `number` is the attempt's number, and `by` is the name under which the
+    /// Starts an attempt on a blocking thread. `number` is the attempt's number, and `claim` is the name under which the
     /// task was claimed.
-    fn start_attempt(&mut self, task: TaskId, number: u64, by: String) {
+    fn start_attempt(&mut self, task: TaskId, number: u64, claim: String) {
         let control = Arc::new(TaskAttemptControl::default());
         let now = self.time_since_start();
         let attempt = TaskAttempt {
             task,
             number,
             parts: self.parts.clone(),
-            maps: self.attempts.clone(),
+            committed_map_attempts: self.committed_map_attempts.clone(),
             program: self.program.clone(),
             paths: self.paths.clone(),
             reducers: self.record.parameters.reducers,
@@ -396,10 +424,10 @@ impl MapReduceWorker {
         };
 
         with_pool_signal_mask(|| self.threads.spawn_blocking(move || (number, attempt.run())));
-        self.local.push(LocalTaskAttempt {
+        self.local_attempts.push(LocalTaskAttempt {
             task,
             number,
-            by,
+            claim,
             control,
             last_heartbeat: now,
             last_progress: now,
@@ -413,60 +441,81 @@ impl MapReduceWorker {
         number: u64,
         result: Result<(), TaskAttemptFailure>,
     ) -> Result<(), Error> {
-        let Some(at) = self.local.iter().position(|local| local.number == number) else { return Ok(()) };
-        let local = self.local.swap_remove(at);
+        let position = self.local_attempts.iter().position(|local| local.number == number);
+        let Some(position) = position else { return Ok(()) };
+        let local = self.local_attempts.swap_remove(position);
         let id = local.task;
-        let by = local.by.clone();
-        let round = self.record.round;
+        let claim = local.claim.clone();
 
-        let concluded = match result {
+        let recorded = match result {
             Ok(()) => {
-                let state = TaskState::Done { by: by.clone(), attempt: number };
-                let done = |task: &TaskRecord| TaskRecord {
-                    state: state.clone(),
-                    error_output: String::new(),
-                    ..task.clone()
-                };
-                let counts = self.update_task(id, done).await?;
-                let paths = self.paths.clone();
-                let reducers = self.record.parameters.reducers;
-                run_blocking(move || {
-                    if counts {
-                        return paths.rename_committed_files(id, number, reducers);
-                    }
-                    paths.remove_attempt_files(number);
-                    Ok(())
-                })
-                .await
+                let is_committed = self.commit_attempt(id, number, &claim).await?;
+                self.rename_or_remove_files(id, number, is_committed).await
             }
-            Err(TaskAttemptFailure::Program(error_output)) => self
-                .update_task(id, |task| task.after_failure(&by, round, error_output.clone()))
-                .await
-                .map(|_| ()),
+            Err(TaskAttemptFailure::Program(error_output)) => {
+                let round = self.record.round;
+                let with_failure =
+                    |task: &TaskRecord| task.after_failure(&claim, round, error_output.clone());
+                self.update_task(id, with_failure).await.map(|_| ())
+            }
             Err(TaskAttemptFailure::Local(error)) => Err(error),
             Err(TaskAttemptFailure::Stopped) => Ok(()),
         };
 
-        self.release_task(id, &by).await.and(concluded)
+        // Release the task even after an error, because this worker is then about to leave the job.
+        self.release_task(id, &claim).await.and(recorded)
     }
 
-    /// Makes a task wait again if it is still claimed under the name `worker`, so that other workers need not wait for
+    /// Marks the task `id` as done by the attempt `number`, even if another worker has taken the task over. Returns
+    /// `false` if another attempt was committed first, or if the job is no longer running.
+    async fn commit_attempt(&mut self, id: TaskId, number: u64, claim: &str) -> Result<bool, Error> {
+        let state = TaskState::Done { by: claim.into(), attempt: number };
+        let as_done = |task: &TaskRecord| TaskRecord {
+            state: state.clone(),
+            error_output: String::new(),
+            ..task.clone()
+        };
+        self.update_task(id, as_done).await
+    }
+
+    /// Gives the files of the attempt `number` their final names if it is committed, and otherwise removes them.
+    async fn rename_or_remove_files(
+        &mut self,
+        id: TaskId,
+        number: u64,
+        is_committed: bool,
+    ) -> Result<(), Error> {
+        let paths = self.paths.clone();
+        let reducers = self.record.parameters.reducers;
+        run_blocking(move || {
+            if is_committed {
+                return paths.rename_committed_files(id, number, reducers);
+            }
+            paths.remove_attempt_files(number);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Makes a task wait again if it is still claimed under the name `claim`, so that other workers need not wait for
     /// the task timeout.
-    async fn release_task(&mut self, id: TaskId, worker: &str) -> Result<(), Error> {
+    async fn release_task(&mut self, id: TaskId, claim: &str) -> Result<(), Error> {
         loop {
             let known = self.tasks_of_kind(id.kind).get(id.number);
-            if !known.task.is_running_on(worker) {
+            if !known.task.is_running_on(claim) {
                 return Ok(());
             }
 
-            let task = known.task.released_by(worker);
-            if let Some(version) =
-                self.store.compare_and_swap(&self.key_of_task(id), known.version, &task).await?
-            {
-                self.record_task_state(id, version, task);
-            } else if !self.refresh_task_record(id).await? {
-                // The job is done, and its keys are gone.
-                return Ok(());
+            let task = known.task.released_by(claim);
+            match self.store.compare_and_swap(&self.key_of_task(id), known.version, &task).await? {
+                Some(version) => self.record_task_state(id, version, task),
+                None => {
+                    // The key has changed. If it is gone, the job is done.
+                    let has_key = self.refresh_task_record(id).await?;
+                    if !has_key {
+                        return Ok(());
+                    }
+                }
             }
         }
     }
@@ -497,7 +546,8 @@ impl MapReduceWorker {
                 // Another worker has taken over or finished the task, or the job is done and the key is deleted.
                 None => {
                     self.refresh_job_record().await?;
-                    if !self.refresh_task_record(id).await? {
+                    let has_key = self.refresh_task_record(id).await?;
+                    if !has_key {
                         return Ok(false);
                     }
                 }
@@ -508,37 +558,45 @@ impl MapReduceWorker {
     /// Sends the heartbeats that are due, except for attempts that have made no progress for too long.
     async fn send_heartbeats(&mut self) -> Result<(), Error> {
         let now = self.time_since_start();
-        let timeout = self.record.worker_heartbeat_timeout();
+        let timeout = self.record.task_timeout();
 
         let mut due = Vec::new();
-        for local in self.local.iter_mut().filter(|local| now >= local.last_heartbeat + timeout / 3) {
+        for local in &mut self.local_attempts {
+            if now < local.last_heartbeat + timeout / HEARTBEATS_PER_TASK_TIMEOUT {
+                continue;
+            }
+
             let progress = local.control.progress();
             if progress != local.progress {
                 local.progress = progress;
                 local.last_progress = now;
             }
+
             if now < local.last_progress + timeout * STALLED_TASK_KEEPALIVE_TIMEOUTS_MAX {
                 local.last_heartbeat = now;
-                due.push((local.task, local.by.clone()));
+                due.push((local.task, local.claim.clone()));
             }
         }
 
-        for (id, by) in due {
-            let known = self.tasks_of_kind(id.kind).get(id.number);
-            let TaskState::Running { by: holder, beat } = &known.task.state else { continue };
-            if *holder != by {
-                continue;
-            }
+        for (id, claim) in due {
+            self.send_heartbeat(id, claim).await?;
+        }
+        Ok(())
+    }
 
-            let task = TaskRecord {
-                state: TaskState::Running { by, beat: beat.wrapping_add(1) },
-                ..known.task.clone()
-            };
-            match self.store.compare_and_swap(&self.key_of_task(id), known.version, &task).await? {
-                Some(version) => self.record_task_state(id, version, task),
-                None => {
-                    self.refresh_task_record(id).await?;
-                }
+    /// Gives the key of task `id` a new version, if the task is still claimed under the name `claim`.
+    async fn send_heartbeat(&mut self, id: TaskId, claim: String) -> Result<(), Error> {
+        let known = self.tasks_of_kind(id.kind).get(id.number);
+        let beat = match &known.task.state {
+            TaskState::Running { by, beat } if *by == claim => beat.wrapping_add(1),
+            TaskState::Running { .. } | TaskState::Waiting | TaskState::Done { .. } => return Ok(()),
+        };
+
+        let task = TaskRecord { state: TaskState::Running { by: claim, beat }, ..known.task.clone() };
+        match self.store.compare_and_swap(&self.key_of_task(id), known.version, &task).await? {
+            Some(version) => self.record_task_state(id, version, task),
+            None => {
+                self.refresh_task_record(id).await?;
             }
         }
         Ok(())
@@ -563,7 +621,7 @@ impl MapReduceWorker {
             for (number, attempt) in (0..).zip(reduces) {
                 paths.rename_committed_files(TaskId { kind: TaskKind::Reduce, number }, attempt, 0)?;
             }
-            super::layout::sync_folder(&paths.out)
+            sync_folder(&paths.out)
         })
         .await?;
 
@@ -582,27 +640,26 @@ impl MapReduceWorker {
 
         if found.value.run == self.record.run && found.value.state == JobState::Running {
             let record = JobRecord { state, ..found.value };
-            self.store.compare_and_swap(&super::record::job_key(&self.name), found.version, &record).await?;
+            self.store.compare_and_swap(&job_key(&self.name), found.version, &record).await?;
         }
 
         self.refresh_job_record().await
     }
 
-    /// Stops the attempts that still run in this process, and releases their tasks. If `silent` is set, the replicated
-    /// map has failed, and the tasks are left to time out instead.
-    async fn stop_attempts_and_release(&mut self, silent: bool) {
-        for local in self.local.iter() {
+    /// Stops the attempts that still run in this process, and waits a limited time for their threads to end.
+    async fn stop_attempts(&mut self) {
+        for local in self.local_attempts.iter() {
             local.control.stop();
         }
-        let ended = async { while self.threads.join_next().await.is_some() {} };
-        let _cut_off = tokio::time::timeout(TASK_STOP_GRACE_PERIOD, ended).await;
 
-        if silent {
-            return;
-        }
+        let all_ended = async { while self.threads.join_next().await.is_some() {} };
+        let _timed_out = tokio::time::timeout(TASK_STOP_GRACE_PERIOD, all_ended).await;
+    }
 
-        for local in std::mem::take(&mut self.local) {
-            let _later = self.release_task(local.task, &local.by).await;
+    /// Releases the tasks of all attempts in this process. A task that cannot be released times out instead.
+    async fn release_local_tasks(&mut self) {
+        for local in std::mem::take(&mut self.local_attempts) {
+            let _ignored = self.release_task(local.task, &local.claim).await;
         }
     }
 
@@ -621,6 +678,24 @@ impl MapReduceWorker {
     }
 }
 
+/// Reads a job's list of input files, which is stored in pages of one key each.
+async fn read_input_files(
+    store: &RetryingClient,
+    name: &str,
+    record: &JobRecord,
+) -> Result<Vec<InputFile>, Error> {
+    let mut files = Vec::new();
+    for number in 0..record.pages {
+        let key = input_list_page_key(name, &record.run, number);
+        let page: Option<VersionedValue<InputPage>> = store.get(&key).await?;
+        let Some(mut page) = page else {
+            return Err(Error::Damaged(format!("the map has no `{key}`")));
+        };
+        files.append(&mut page.value);
+    }
+    Ok(files)
+}
+
 /// Deletes a finished job's intermediate files and task keys, ignoring errors. Every worker that sees the job done
 /// calls this, because the worker that finished the job may have been killed before it cleaned up.
 pub(super) async fn clean_up_done_job(store: &RetryingClient, name: &str, record: &JobRecord) {
@@ -629,9 +704,9 @@ pub(super) async fn clean_up_done_job(store: &RetryingClient, name: &str, record
         paths.remove_work_folder();
         Ok(())
     };
-    let _left = run_blocking(clean).await;
+    let _ignored = run_blocking(clean).await;
 
-    let _left = store.delete_matching(&job_run_key_prefix(name, &record.run), |_| true, u64::MAX).await;
+    let _ignored = store.delete_matching(&job_run_key_prefix(name, &record.run), |_| true, u64::MAX).await;
 }
 
 /// Runs file I/O on a blocking thread, to keep the runtime's few threads free.

@@ -13,17 +13,17 @@ pub(crate) fn dedup_addresses_preferring_ipv4(found: impl Iterator<Item = Socket
     addresses.dedup();
 
     // IPv4 addresses sort before IPv6 addresses.
-    let is_ipv4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
-    addresses.retain(|address| address.is_ipv4() == is_ipv4);
+    let has_ipv4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
+    addresses.retain(|address| address.is_ipv4() == has_ipv4);
     addresses
 }
 
 /// Parses a listen address. `:7001` means every interface. A host name is resolved immediately, and must have exactly
 /// one address.
 pub(crate) fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
-    let whole =
-        if text.trim().starts_with(':') { format!("0.0.0.0{}", text.trim()) } else { text.trim().into() };
-    let found = whole.to_socket_addrs().map(dedup_addresses_preferring_ipv4).unwrap_or_default();
+    let trimmed = text.trim();
+    let host_and_port = if trimmed.starts_with(':') { format!("0.0.0.0{trimmed}") } else { trimmed.into() };
+    let found = host_and_port.to_socket_addrs().map(dedup_addresses_preferring_ipv4).unwrap_or_default();
 
     match found[..] {
         [address] => Ok(address),

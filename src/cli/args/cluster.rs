@@ -82,18 +82,22 @@ impl ClusterConnectionArgs {
     /// A name that does not resolve is skipped, because a dead machine's name may be gone too. Fails only if no address
     /// is left.
     pub(crate) async fn addresses(&self) -> Result<Vec<SocketAddr>, CliFailure> {
-        let mut addresses = Vec::new();
-        let mut unknown = Vec::new();
+        // Start all lookups first, so that they run concurrently.
+        let mut lookups = Vec::new();
+        for server in self.servers()? {
+            lookups.push(tokio::spawn(self.clone().resolve_and_check_id(server)));
+        }
 
-        let resolve_and_check_id = |server| tokio::spawn(self.clone().resolve_and_check_id(server));
-        for located in self.servers()?.into_iter().map(resolve_and_check_id).collect::<Vec<_>>() {
-            match located.await.unwrap_or_else(|error| Err(error.to_string())) {
+        let mut addresses = Vec::new();
+        let mut errors = Vec::new();
+        for lookup in lookups {
+            match lookup.await.unwrap_or_else(|error| Err(error.to_string())) {
                 Ok(found) => addresses.extend(found),
-                Err(why) => unknown.push(why),
+                Err(error) => errors.push(error),
             }
         }
 
-        if addresses.is_empty() { Err(CliFailure::not_done(unknown.join("; "))) } else { Ok(addresses) }
+        if addresses.is_empty() { Err(CliFailure::not_done(errors.join("; "))) } else { Ok(addresses) }
     }
 
     /// Resolves one server's name and, with `--cluster-id`, keeps the addresses that report that id. If no address is
@@ -103,19 +107,17 @@ impl ClusterConnectionArgs {
         let Some(pinned) = self.cluster_id else { return Ok(addresses) };
 
         let mut found = Vec::new();
-        let mut why = String::new();
+        let mut last_error = String::new();
         for address in addresses {
-            match admin::cluster_info(address, &self.options(), self.timeout)
-                .await
-                .map(|info| info.cluster_id)
-            {
+            let info = admin::cluster_info(address, &self.options(), self.timeout).await;
+            match info.map(|info| info.cluster_id) {
                 Ok(Some(id)) if id == pinned => found.push(address),
-                Ok(other) => why = cluster_id_mismatch_message(&server, other, pinned),
-                Err(error) => why = format!("{server}: {}", chain(&error)),
+                Ok(other) => last_error = cluster_id_mismatch_message(&server, other, pinned),
+                Err(error) => last_error = format!("{server}: {}", chain(&error)),
             }
         }
 
-        if found.is_empty() { Err(why) } else { Ok(found) }
+        if found.is_empty() { Err(last_error) } else { Ok(found) }
     }
 
     /// Returns a client with this command's timeout. Its calls fail once the servers belong to another cluster than the

@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use humantime::DurationError;
 
+/// The longest duration that is accepted. A year exceeds any useful timeout, and is far from overflowing an `Instant`.
+const DURATION_ARGUMENT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
+
 /// Parses a duration of at most one year, rounded down to whole milliseconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let too_long = || format!("`{text}` is longer than the maximum of one year ({}h)", 365 * 24);
@@ -20,12 +23,16 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
             Err(format!("`{text}` is ambiguous: write m for minutes, or d for days"))
         }
         Ok(time) if time > DURATION_ARGUMENT_MAX => Err(too_long()),
-        Ok(time) => Ok(time - Duration::from_nanos((time.subsec_nanos() % 1_000_000).into())),
+        Ok(time) => Ok(round_down_to_millis(time)),
         Err(DurationError::NumberOverflow) => Err(too_long()),
         Err(_) => Err(format!(
             "`{text}` is not a duration: write numbers followed by ms, s, m, h or d, as in 1h30m"
         )),
     }
+}
+
+fn round_down_to_millis(time: Duration) -> Duration {
+    Duration::from_secs(time.as_secs()) + Duration::from_millis(time.subsec_millis().into())
 }
 
 /// Parses a duration as [`parse_duration`] does, but refuses zero.
@@ -40,16 +47,15 @@ pub(crate) fn parse_positive_duration(text: &str) -> Result<Duration, String> {
 /// are written with a bare `m`, because `500m` is probably a typo for `500ms`.
 pub(crate) fn parse_short_duration(text: &str) -> Result<Duration, String> {
     let duration = parse_positive_duration(text)?;
-    match text.trim().strip_suffix('m').and_then(|number| number.trim().parse::<u64>().ok()) {
-        Some(minutes @ 10..) => {
+    let Some(number) = text.trim().strip_suffix('m') else { return Ok(duration) };
+
+    match number.trim().parse::<u64>() {
+        Ok(minutes @ 10..) => {
             Err(format!("`{text}` is {minutes} minutes: write {minutes}ms, or {minutes}min if that is meant"))
         }
-        Some(_) | None => Ok(duration),
+        Ok(_) | Err(_) => Ok(duration),
     }
 }
-
-/// The longest duration that is accepted. A year exceeds any useful timeout, and is far from overflowing an `Instant`.
-const DURATION_ARGUMENT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 #[cfg(test)]
 mod tests {

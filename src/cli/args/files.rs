@@ -29,10 +29,10 @@ pub(crate) fn open_text_file(file: &Path) -> io::Result<TextReader> {
 /// Returns the text in `bytes`: decompressed if it is gzip, and then converted to UTF-8 if it is UTF-16.
 pub(crate) fn decompress_and_decode(bytes: impl Read + Send + 'static) -> io::Result<TextReader> {
     let (head, bytes) = read_first_two_bytes(bytes)?;
-    let is_packed = head == GZIP_MAGIC;
+    let is_gzip = head == GZIP_MAGIC;
 
     let bytes = io::Cursor::new(head).chain(bytes);
-    if is_packed { decode_utf16_if_marked(GzipReader::new(bytes)) } else { decode_utf16_if_marked(bytes) }
+    if is_gzip { decode_utf16_if_marked(GzipReader::new(bytes)) } else { decode_utf16_if_marked(bytes) }
 }
 
 /// Converts the input to UTF-8 if it begins with a byte order mark of UTF-16, and drops that mark. Any other input

@@ -92,13 +92,15 @@ impl MapArgs {
             OpenedMap { clerk: node.with_deadline(self.timeout), monitor: node.monitor(), is_hosted };
         *OPENED.lock().unwrap_or_else(PoisonError::into_inner) = Some(node);
 
-        match self.cluster_id.filter(|pinned| opened.clerk.cluster_id() != Some(*pinned)) {
-            Some(pinned) => Err(CliFailure::not_done(format!(
+        if let Some(pinned) = self.cluster_id
+            && opened.clerk.cluster_id() != Some(pinned)
+        {
+            return Err(CliFailure::not_done(format!(
                 "the map in {} does not have --cluster-id {pinned}",
                 dir.display()
-            ))),
-            None => Ok(opened),
+            )));
         }
+        Ok(opened)
     }
 }
 
@@ -116,13 +118,13 @@ async fn open_beside_program(
             Err(error) => error,
         };
 
-        let may_pass = matches!(
+        let is_temporary = matches!(
             error,
             StartError::NoHost { .. }
                 | StartError::NotShared { .. }
                 | StartError::Storage(OpenError::InUse { .. })
         );
-        if !may_pass || began.elapsed() >= timeout {
+        if !is_temporary || began.elapsed() >= timeout {
             return Err(open_failure(&error, dir, map_use));
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -132,22 +134,26 @@ async fn open_beside_program(
 /// Makes one attempt to open the map in `dir` in the way that `map_use` needs. Also returns whether the map was opened
 /// as a shared map.
 async fn try_open(dir: &Path, map_use: MapUse, timeout: Duration) -> Result<(Node, bool), StartError> {
+    // The caller retries, so the open does not wait for the directory's lock. The command does not know the program's
+    // options, so it keeps the clock by which TTLs ran before.
     let options = OpenOptions::new().lock_timeout(Duration::ZERO).keep_clock().for_command(timeout);
-    let as_guest = async |options| Ok((Node::open_with(dir, options).await?, true));
-    let alone = async |options| Ok((Node::open_with(dir, options).await?, false));
+    let open_shared = async |options| Ok((Node::open_with(dir, options).await?, true));
+    let open_unshared = async |options| Ok((Node::open_with(dir, options).await?, false));
 
     match map_use {
-        MapUse::Watch => as_guest(options.read_only().guest()).await,
-        MapUse::Lock => as_guest(options.guest()).await,
-        MapUse::Read => match as_guest(options.clone().read_only().shared()).await {
-            Err(StartError::NoHost { .. }) => alone(options.read_only()).await,
+        MapUse::Watch => open_shared(options.read_only().guest()).await,
+        MapUse::Lock => open_shared(options.guest()).await,
+        // Without a host, read the files directly.
+        MapUse::Read => match open_shared(options.clone().read_only().shared()).await {
+            Err(StartError::NoHost { .. }) => open_unshared(options.read_only()).await,
             joined => joined,
         },
-        MapUse::Write => match as_guest(options.clone().shared().lock_timeout(timeout)).await {
+        // Without a host, the command becomes the host until a program starts.
+        MapUse::Write => match open_shared(options.clone().shared().lock_timeout(timeout)).await {
             // Sharing is impossible if the directory cannot hold a socket or cannot be locked, so no program shares
             // this map either. If the error has another cause, the second open reports it again.
             Err(StartError::Storage(OpenError::Io { .. }) | StartError::ForeignFile { .. }) => {
-                alone(options).await
+                open_unshared(options).await
             }
             joined => joined,
         },

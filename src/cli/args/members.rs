@@ -16,7 +16,10 @@ pub(crate) fn parse_member(text: &str) -> Result<(u64, Address), String> {
     let refuse =
         || format!("`{text}` is not a valid member: write ID=HOST:PORT, for example 1=127.0.0.1:7001");
     let (id, address) = text.trim().split_once('=').ok_or_else(refuse)?;
-    Ok((id.parse().map_err(|_| refuse())?, parse_server_address(address).map_err(|_| refuse())?))
+
+    let id = id.parse().map_err(|_| refuse())?;
+    let address = parse_server_address(address).map_err(|_| refuse())?;
+    Ok((id, address))
 }
 
 /// Returns the members' addresses by node id. Fails if an id is listed twice.

@@ -14,7 +14,7 @@ use raftmap::net::identity::find_private_key;
 pub(crate) fn refuse_keys_as_paths(matches: &ArgMatches) -> Result<(), clap::Error> {
     for id in matches.ids() {
         // The lookup fails for an argument that is not a path, which leaves nothing to check.
-        let mut paths = matches.try_get_many::<PathBuf>(id.as_str()).ok().flatten().into_iter().flatten();
+        let Ok(Some(mut paths)) = matches.try_get_many::<PathBuf>(id.as_str()) else { continue };
         if paths.any(|path| find_private_key(&path.to_string_lossy()).is_some()) {
             let message = format!(
                 "the value of `{}` is the content of a key or a certificate, and a path is needed: write it to a file, and name \
@@ -25,7 +25,10 @@ pub(crate) fn refuse_keys_as_paths(matches: &ArgMatches) -> Result<(), clap::Err
         }
     }
 
-    matches.subcommand().map_or(Ok(()), |(_, matches)| refuse_keys_as_paths(matches))
+    match matches.subcommand() {
+        Some((_, subcommand_matches)) => refuse_keys_as_paths(subcommand_matches),
+        None => Ok(()),
+    }
 }
 
 /// Returns the message for an invalid command line. If any argument contains a private key, the message quotes no

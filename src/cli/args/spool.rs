@@ -36,12 +36,12 @@ pub(crate) fn backup_source_path(argument: PathBuf) -> PathBuf {
 
 /// Fails if standard output is a terminal, which is no place for a backup.
 pub(crate) fn check_stdout_takes_backup() -> Result<(), CliFailure> {
-    match io::stdout().is_terminal() {
-        true => Err(CliFailure::usage(
+    if io::stdout().is_terminal() {
+        return Err(CliFailure::usage(
             "a backup is binary data, and `-` is a terminal here: use a pipe or name a file",
-        )),
-        false => Ok(()),
+        ));
     }
+    Ok(())
 }
 
 /// Copies a spooled backup to standard output, and shows the progress. A reader that closes the pipe early is an error
@@ -49,20 +49,22 @@ pub(crate) fn check_stdout_takes_backup() -> Result<(), CliFailure> {
 pub(crate) async fn copy_to_stdout(backup: VerifiedBackup) -> Result<(), CliFailure> {
     let length = backup.summary().bytes;
     let sent = Arc::new(AtomicU64::new(0));
-    let position = sent.clone();
+    let progress_bytes = sent.clone();
 
     let copy = move || {
         let mut out = output::stdout();
         for offset in (0..length).step_by(COPY_STEP_BYTES) {
             sent.store(offset, Ordering::Relaxed);
-            out.write_all(&backup.file().read_checked(offset, COPY_STEP_BYTES).map_err(io::Error::other)?)?;
+            let chunk = backup.file().read_checked(offset, COPY_STEP_BYTES).map_err(io::Error::other)?;
+            out.write_all(&chunk)?;
         }
         out.flush()
     };
 
-    let doing =
-        || progress::with_byte_count("writing the backup", position.load(Ordering::Relaxed), Some(length));
-    progress::show_progress_during_blocking(doing, copy).await.map_err(|error| {
+    let activity = || {
+        progress::with_byte_count("writing the backup", progress_bytes.load(Ordering::Relaxed), Some(length))
+    };
+    progress::show_progress_during_blocking(activity, copy).await.map_err(|error| {
         CliFailure::new(
             CliExitCode::Storage,
             format!("the backup on standard output is incomplete, discard it: {error}"),

@@ -45,14 +45,17 @@ pub(crate) fn standalone_address() -> Result<SocketAddr, CliFailure> {
 /// Returns the default data directory: `raftmap/data` in `$XDG_STATE_HOME`, or else in `~/.local/state`. The
 /// certificates that nodes on loopback use by default are stored next to it.
 pub(crate) fn default_data_directory() -> Result<PathBuf, CliFailure> {
-    // Service accounts often have a home directory that does not exist.
-    let home = || env::home_dir().filter(|home| home.is_dir());
-    let state = non_empty_env_variable("XDG_STATE_HOME").map(PathBuf::from);
-    let state = state.or_else(|| home().map(|home| home.join(".local/state")));
+    if let Some(state) = non_empty_env_variable("XDG_STATE_HOME") {
+        return Ok(PathBuf::from(state).join("raftmap/data"));
+    }
 
-    state.map(|state| state.join("raftmap/data")).ok_or_else(|| {
-        CliFailure::usage("there is no home directory to keep the data in: name a directory with --dir DIR")
-    })
+    // Service accounts often have a home directory that does not exist.
+    match env::home_dir() {
+        Some(home) if home.is_dir() => Ok(home.join(".local/state").join("raftmap/data")),
+        Some(_) | None => Err(CliFailure::usage(
+            "there is no home directory to keep the data in: name a directory with --dir DIR",
+        )),
+    }
 }
 
 /// Returns the value of an environment variable, or `None` if it is unset or empty.
@@ -64,10 +67,10 @@ fn non_empty_env_variable(name: &str) -> Option<OsString> {
 /// a moment ago, so this waits for the shorter of `timeout` and [`STANDALONE_BIND_WAIT_MAX`] before it fails.
 pub(crate) fn wait_for_standalone_node(timeout: Duration) -> Result<SocketAddr, CliFailure> {
     let address = standalone_address()?;
-    let end = Instant::now() + timeout.min(STANDALONE_BIND_WAIT_MAX);
+    let deadline = Instant::now() + timeout.min(STANDALONE_BIND_WAIT_MAX);
 
     while can_bind(address) {
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             return Err(CliFailure::not_done(format!(
                 "no node runs at {address}: start one with `raftmap serve`, or name those of a cluster with \
                  --servers IP:PORT,… or RAFTMAP_SERVERS"
@@ -127,8 +130,8 @@ pub(crate) fn standalone_startup_hint(config: &NodeConfig) -> Vec<String> {
     }
 
     // The sample command needs `--servers` unless it would find this node by default.
-    let found = non_empty_env_variable("RAFTMAP_SERVERS").is_none()
+    let is_default_server = non_empty_env_variable("RAFTMAP_SERVERS").is_none()
         && standalone_address().is_ok_and(|address| address == config.listen);
-    let servers = if found { String::new() } else { format!(" --servers {}", config.listen) };
+    let servers = if is_default_server { String::new() } else { format!(" --servers {}", config.listen) };
     vec![data, format!("raftmap: try it in another terminal: raftmap put color green{servers}")]
 }

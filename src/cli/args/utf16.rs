@@ -9,6 +9,8 @@ use std::io::{self, BufRead, Read};
 /// The output for a malformed character. This byte never occurs in UTF-8, whereas the usual replacement U+FFFD would
 /// pass for text.
 const INVALID_UTF8_BYTE: u8 = 0xff;
+/// The code units that begin a character of two units.
+const HIGH_SURROGATES: std::ops::Range<u16> = 0xd800..0xdc00;
 
 /// Reads UTF-16 from `R`, and yields it as UTF-8.
 pub(super) struct Utf16Reader<R> {
@@ -36,13 +38,17 @@ impl<R: BufRead> Utf16Reader<R> {
         self.input.consume(length);
 
         if length == 0 {
-            self.decoded.extend(self.undecoded.drain(..).next().map(|_| INVALID_UTF8_BYTE));
+            // Any bytes that are left belong to a character that was cut off.
+            if !self.undecoded.is_empty() {
+                self.undecoded.clear();
+                self.decoded.push_back(INVALID_UTF8_BYTE);
+            }
             return Ok(false);
         }
 
         // A high surrogate at the end waits for its partner in the next buffer, and so does an odd byte.
         let mut units: Vec<u16> = self.undecoded.as_chunks().0.iter().copied().map(self.unit).collect();
-        units.pop_if(|unit| (0xd800..0xdc00).contains(unit));
+        units.pop_if(|unit| HIGH_SURROGATES.contains(unit));
         self.undecoded.drain(..2 * units.len());
 
         for char in char::decode_utf16(units) {
@@ -57,7 +63,14 @@ impl<R: BufRead> Utf16Reader<R> {
 
 impl<R: BufRead> Read for Utf16Reader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.decoded.is_empty() && self.decode_available_input()? {}
+        // One buffer of input may hold no complete character, and returning 0 bytes would mean the end.
+        while self.decoded.is_empty() {
+            let has_more = self.decode_available_input()?;
+            if !has_more {
+                break;
+            }
+        }
+
         self.decoded.read(buffer)
     }
 }

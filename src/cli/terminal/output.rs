@@ -65,9 +65,11 @@ pub(crate) fn print_bytes(bytes: &[u8]) -> io::Result<()> {
 /// Writes `parts` one after another and flushes stdout. A broken pipe counts as success.
 fn write_to_stdout(parts: &[&[u8]]) -> io::Result<()> {
     let mut out = stdout();
-    let mut printed = parts.iter().try_for_each(|part| out.write_all(part));
-    printed = printed.and_then(|()| out.flush());
-    printed.or_else(|error| if error.kind() == ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
+    let written = parts.iter().try_for_each(|part| out.write_all(part));
+    match written.and_then(|()| out.flush()) {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        result => result,
+    }
 }
 
 /// Locks stdout and returns a writer for it. Flushes stderr first, so that earlier messages appear before the result.
@@ -86,10 +88,12 @@ pub(crate) struct TerminalEscapingStdout {
 
 impl Write for TerminalEscapingStdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match self.is_terminal {
-            true => self.out.write_all(printable::escape_bytes(bytes).as_bytes()).map(|()| bytes.len()),
-            false => self.out.write(bytes),
+        if !self.is_terminal {
+            return self.out.write(bytes);
         }
+
+        self.out.write_all(printable::escape_bytes(bytes).as_bytes())?;
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -121,15 +125,15 @@ impl From<OutputStyle> for ListOutputStyle {
 pub(crate) struct ListPrinter {
     out: BufWriter<TerminalEscapingStdout>,
     style: ListOutputStyle,
-    /// The text to write before the next element of the JSON array: the opening of the object at first, and then a
-    /// comma.
-    before: String,
+    /// The start of the JSON object, up to the array's opening bracket. It is written with the first element, and is
+    /// `None` from then on. So a command that fails before its first item prints only its error object.
+    json_opening: Option<String>,
 }
 
 impl ListPrinter {
     /// Locks stdout and begins a list. `name` is the array's key in the JSON object.
     pub(crate) fn new(style: ListOutputStyle, name: &str) -> Self {
-        Self { out: BufWriter::new(stdout()), style, before: format!("{{\"{name}\":[") }
+        Self { out: BufWriter::new(stdout()), style, json_opening: Some(format!("{{\"{name}\":[")) }
     }
 
     /// Prints an item: the text from `human` or the object from `json`. Only the closure for the list's style is
@@ -143,7 +147,8 @@ impl ListPrinter {
             ListOutputStyle::Human => writeln!(self.out, "{}", human()),
             ListOutputStyle::JsonLines => writeln!(self.out, "{}", json()),
             ListOutputStyle::Json => {
-                let before = std::mem::replace(&mut self.before, ",".into());
+                let opening = self.json_opening.take();
+                let before = opening.as_deref().unwrap_or(",");
                 write!(self.out, "{before}{}", json())
             }
         }
@@ -156,7 +161,8 @@ impl ListPrinter {
     /// Completes the list and flushes it. In the style `Json`, `fields` follow the array in the enclosing object.
     pub(crate) fn end(mut self, fields: &[(&str, Value)]) -> io::Result<()> {
         if self.style == ListOutputStyle::Json {
-            let before = if self.before == "," { "" } else { &self.before };
+            // An empty list has not written its opening yet.
+            let before = self.json_opening.as_deref().unwrap_or("");
             write!(self.out, "{before}]")?;
             fields.iter().try_for_each(|(name, value)| write!(self.out, ",\"{name}\":{value}"))?;
             writeln!(self.out, "}}")?;
@@ -167,7 +173,7 @@ impl ListPrinter {
     /// Abandons an incomplete list after a failure. Ends the line of an unfinished JSON array, so that the error object
     /// starts on a new line.
     pub(crate) fn abandon(mut self) {
-        if self.style == ListOutputStyle::Json && self.before == "," {
+        if self.style == ListOutputStyle::Json && self.json_opening.is_none() {
             // The caller reports the original failure anyway.
             let _ignored = writeln!(self.out);
         }
@@ -239,23 +245,20 @@ fn push_hex_escapes(bytes: &[u8], text: &mut String) {
 /// Formats `rows` as a text table below the column titles in `heading`. The first `left` columns are left-aligned, and
 /// the others right-aligned.
 pub(crate) fn format_text_table(heading: &[&str], rows: &[Vec<String>], left: usize) -> String {
-    let cells = |row: &Vec<String>| {
-        Vec::from_iter(row.iter().map(|cell| printable::escape_to_one_line(cell).into_owned()))
-    };
-    let rows = &Vec::from_iter(rows.iter().map(cells));
+    let mut table: Vec<Vec<String>> = vec![heading.iter().map(|title| (*title).to_owned()).collect()];
+    for row in rows {
+        table.push(row.iter().map(|cell| printable::escape_to_one_line(cell).into_owned()).collect());
+    }
 
-    let widths: Vec<usize> = heading
-        .iter()
-        .enumerate()
-        .map(|(column, title)| {
-            let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
-            cells.chain([title.chars().count()]).max().unwrap_or(0)
-        })
-        .collect();
+    // Each column is as wide as its widest cell, including the title.
+    let mut widths = vec![0_usize; heading.len()];
+    for row in &table {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = (*width).max(cell.chars().count());
+        }
+    }
 
-    let heading: Vec<String> = heading.iter().map(|title| (*title).to_owned()).collect();
-    let lines: Vec<String> =
-        [&heading].into_iter().chain(rows).map(|row| align_row(row, &widths, left)).collect();
+    let lines: Vec<String> = table.iter().map(|row| align_row(row, &widths, left)).collect();
     lines.join("\n")
 }
 

@@ -51,17 +51,18 @@ impl StatusLine {
     /// Replaces the line's text. The text is cut to the terminal's width, because a line that has wrapped cannot be
     /// erased.
     pub(in crate::cli) fn show(self, text: &str) {
-        if self.is_enabled {
-            let columns = tcgetwinsize(io::stderr()).map_or(0, |size| size.ws_col);
-            let width = if columns == 0 {
-                STATUS_LINE_WIDTH_MAX
-            } else {
-                (columns - 1).clamp(1, STATUS_LINE_WIDTH_MAX)
-            };
-            let text: String = printable::escape_to_one_line(text).chars().take(width.into()).collect();
-            // Return to the first column, and erase the old text.
-            stderr::queue_stderr_lines(format!("\r\x1b[K{text}").as_bytes());
+        if !self.is_enabled {
+            return;
         }
+
+        // Leave the last column free, because some terminals wrap as soon as it is written.
+        let columns = tcgetwinsize(io::stderr()).map_or(0, |size| size.ws_col);
+        let width =
+            if columns == 0 { STATUS_LINE_WIDTH_MAX } else { (columns - 1).clamp(1, STATUS_LINE_WIDTH_MAX) };
+        let text: String = printable::escape_to_one_line(text).chars().take(width.into()).collect();
+
+        // Return to the first column, and erase the old text.
+        stderr::queue_stderr_lines(format!("\r\x1b[K{text}").as_bytes());
     }
 
     /// Replaces the line's text by a bar that is filled to the fraction `done / total`, followed by `text`.
@@ -92,18 +93,18 @@ impl ThrottledProgressPrinter {
 
     /// Prints the text that `activity` returns, with the elapsed time, if a report is due.
     pub(in crate::cli) fn report_if_due(&mut self, activity: impl FnOnce() -> String) {
-        let lasted = self.begun.elapsed();
-        if lasted < self.due {
+        let elapsed = self.begun.elapsed();
+        if elapsed < self.due {
             return;
         }
 
-        let message = format!("raftmap: {} ({} s)", activity(), lasted.as_secs());
+        let message = format!("raftmap: {} ({} s)", activity(), elapsed.as_secs());
         if self.status_line.is_enabled {
             self.status_line.show(&message);
-            self.due = lasted + PROGRESS_UPDATE_INTERVAL;
+            self.due = elapsed + PROGRESS_UPDATE_INTERVAL;
         } else {
             output::print_note(&message);
-            self.due = lasted + NON_TERMINAL_PROGRESS_INTERVAL;
+            self.due = elapsed + NON_TERMINAL_PROGRESS_INTERVAL;
         }
     }
 }
@@ -151,9 +152,12 @@ impl LatestBackupProgress {
     /// Describes the current step and its bytes. Returns `initial_text` if no step has been reported yet.
     pub(in crate::cli) fn to_text(&self, initial_text: &str) -> String {
         let latest = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        latest.map_or(initial_text.into(), |it| {
-            with_byte_count(&it.step.to_string(), it.done_bytes, it.total_bytes)
-        })
+        match latest {
+            Some(progress) => {
+                with_byte_count(&progress.step.to_string(), progress.done_bytes, progress.total_bytes)
+            }
+            None => initial_text.into(),
+        }
     }
 
     /// Forgets any earlier progress, runs `work` on a blocking thread, and shows the steps that it reports to this

@@ -49,8 +49,8 @@ pub(crate) fn stop_signal_future() -> io::Result<impl Future<Output = &'static s
     let mut interrupt = signal(SignalKind::interrupt())?;
 
     // Listening for SIGHUP would undo the effect of `nohup`.
-    let closes = has_terminal() && !ignores_hangup();
-    let mut hangup = closes.then(|| signal(SignalKind::hangup())).transpose()?;
+    let stops_on_hangup = has_terminal() && !ignores_hangup();
+    let mut hangup = if stops_on_hangup { Some(signal(SignalKind::hangup())?) } else { None };
     let hangup = async move {
         match &mut hangup {
             Some(hangup) => hangup.recv().await,
@@ -86,26 +86,26 @@ impl ForwardedSignalListener {
     /// Catches the signals in `all`, except those that this process ignores. An ignored signal must stay ignored, so
     /// that the child command inherits that setting.
     pub(crate) fn of(all: impl Iterator<Item = Signal>) -> io::Result<Self> {
-        let ignored = fs::read_to_string("/proc/self/status")
-            .ok()
-            .and_then(|status| ignored_signal_mask(&status))
-            .unwrap_or(0);
+        let ignored = read_ignored_signal_mask().unwrap_or(0);
 
-        let caught = all.filter(|one| ignored & 1 << (one.as_raw() - 1) == 0);
-        caught
-            .map(|one| Ok((one, signal(SignalKind::from_raw(one.as_raw()))?)))
-            .collect::<io::Result<_>>()
-            .map(Self)
+        let mut streams = Vec::new();
+        for wanted in all {
+            if !mask_contains(ignored, wanted) {
+                streams.push((wanted, signal(SignalKind::from_raw(wanted.as_raw()))?));
+            }
+        }
+        Ok(Self(streams))
     }
 
     /// Waits for any of the caught signals, and returns it.
     pub(crate) async fn next(&mut self) -> Signal {
         std::future::poll_fn(|context| {
-            let came = self
-                .0
-                .iter_mut()
-                .find_map(|(one, stream)| stream.poll_recv(context).is_ready().then_some(*one));
-            came.map_or(Poll::Pending, Poll::Ready)
+            for (caught, stream) in &mut self.0 {
+                if stream.poll_recv(context).is_ready() {
+                    return Poll::Ready(*caught);
+                }
+            }
+            Poll::Pending
         })
         .await
     }
@@ -114,9 +114,9 @@ impl ForwardedSignalListener {
     /// command to forward signals to.
     pub(crate) async fn next_stop(&mut self) -> Signal {
         loop {
-            let one = self.next().await;
-            if STOP_SIGNALS.contains(&one) || one == Signal::HUP {
-                return one;
+            let received = self.next().await;
+            if STOP_SIGNALS.contains(&received) || received == Signal::HUP {
+                return received;
             }
         }
     }
@@ -125,8 +125,8 @@ impl ForwardedSignalListener {
 /// Returns whether `signal` probably came from the keyboard. The terminal sends such a signal to the whole foreground
 /// process group, so a child in this process's group has received it already.
 pub(crate) fn came_from_keyboard(signal: Signal) -> bool {
-    let foreground = || tcgetpgrp(File::open("/dev/tty").ok()?).ok();
-    [Signal::INT, Signal::QUIT].contains(&signal) && foreground() == Some(getpgrp())
+    let foreground_group = || tcgetpgrp(File::open("/dev/tty").ok()?).ok();
+    [Signal::INT, Signal::QUIT].contains(&signal) && foreground_group() == Some(getpgrp())
 }
 
 /// Returns the name of a stop signal or of SIGHUP for a message, and "a signal" for any other.
@@ -137,7 +137,7 @@ pub(crate) fn signal_name(signal: Signal) -> &'static str {
         (Signal::QUIT, "SIGQUIT"),
         (Signal::HUP, "SIGHUP"),
     ];
-    names.into_iter().find(|(one, _)| *one == signal).map_or("a signal", |(_, name)| name)
+    names.into_iter().find(|(named, _)| *named == signal).map_or("a signal", |(_, name)| name)
 }
 
 /// Makes a stop signal end the process immediately, after an earlier [`stop_signal_future`] has disabled the default
@@ -159,8 +159,20 @@ fn has_terminal() -> bool {
 /// Returns whether SIGHUP is ignored, as under `nohup`. Also returns `true` if `/proc` does not say, so that the caller
 /// leaves the handling of SIGHUP unchanged.
 fn ignores_hangup() -> bool {
-    let Ok(status) = fs::read_to_string("/proc/self/status") else { return true };
-    ignored_signal_mask(&status).is_none_or(|signals| signals & 1 << (Signal::HUP.as_raw() - 1) != 0)
+    match read_ignored_signal_mask() {
+        Some(ignored) => mask_contains(ignored, Signal::HUP),
+        None => true,
+    }
+}
+
+/// Returns the mask of the signals that this process ignores, or `None` if `/proc` does not say.
+fn read_ignored_signal_mask() -> Option<u64> {
+    ignored_signal_mask(&fs::read_to_string("/proc/self/status").ok()?)
+}
+
+/// Returns whether a mask of signals from `/proc` includes `signal`.
+fn mask_contains(mask: u64, signal: Signal) -> bool {
+    mask & (1 << (signal.as_raw() - 1)) != 0
 }
 
 /// Returns the mask of ignored signals from the text of `/proc/PID/status`, or `None` if the text has no such mask. Bit
@@ -172,10 +184,11 @@ fn ignored_signal_mask(status: &str) -> Option<u64> {
 
 /// Sends a signal to the process with the id `process`. Returns `false` if the process does not exist.
 pub(crate) fn send_signal(process: u32, signal: Signal) -> io::Result<bool> {
-    match Pid::from_raw(process.cast_signed()).map(|process| kill_process(process, signal)) {
-        Some(Ok(())) => Ok(true),
-        None | Some(Err(Errno::SRCH)) => Ok(false),
-        Some(Err(error)) => Err(error.into()),
+    let Some(pid) = Pid::from_raw(process.cast_signed()) else { return Ok(false) };
+    match kill_process(pid, signal) {
+        Ok(()) => Ok(true),
+        Err(Errno::SRCH) => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 

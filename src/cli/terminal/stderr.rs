@@ -43,11 +43,17 @@ pub(crate) fn queue_stderr_message(text: &str, is_error: bool) {
     let text = hide_private_keys(text);
     let text = &*with_flag_names(&text);
 
+    if !IS_JSON.load(Ordering::Relaxed) {
+        queue_stderr_lines(format!("{}\n", printable::escape_to_one_line(text)).as_bytes());
+        return;
+    }
+
+    // The event's target names the command already, so the prefix is dropped.
     let bare = text.strip_prefix("raftmap: ").unwrap_or(text);
-    match (IS_JSON.load(Ordering::Relaxed), is_error) {
-        (false, _) => queue_stderr_lines(format!("{}\n", printable::escape_to_one_line(text)).as_bytes()),
-        (true, false) => tracing::info!(target: CLI_MESSAGE_LOG_TARGET, "{bare}"),
-        (true, true) => tracing::error!(target: CLI_MESSAGE_LOG_TARGET, "{bare}"),
+    if is_error {
+        tracing::error!(target: CLI_MESSAGE_LOG_TARGET, "{bare}");
+    } else {
+        tracing::info!(target: CLI_MESSAGE_LOG_TARGET, "{bare}");
     }
 }
 
@@ -57,19 +63,23 @@ pub(crate) fn print_usage_error(text: &str) {
     let text = hide_private_keys(text);
 
     // A failure cannot be reported anywhere.
-    let _gone = RetryingWriter(io::stderr()).write_all(printable::escape_controls(&text).as_bytes());
+    let _ignored = RetryingWriter(io::stderr()).write_all(printable::escape_controls(&text).as_bytes());
 }
 
 /// Queues bytes without escaping them, and starts the writer thread on first use. The caller must have escaped any text
 /// that comes from a user.
 pub(crate) fn queue_stderr_lines(lines: &[u8]) {
     static HAS_WRITER_THREAD: OnceLock<bool> = OnceLock::new();
-    let thread = || std::thread::Builder::new().name("raftmap-stderr".into());
-    if *HAS_WRITER_THREAD.get_or_init(|| thread().spawn(|| QUEUE.write_forever(io::stderr())).is_ok()) {
+    let has_writer_thread = *HAS_WRITER_THREAD.get_or_init(|| {
+        let thread = std::thread::Builder::new().name("raftmap-stderr".into());
+        thread.spawn(|| QUEUE.write_forever(io::stderr())).is_ok()
+    });
+
+    if has_writer_thread {
         QUEUE.queue_lines(lines);
     } else {
         // The writer thread could not be spawned, so write directly and block. A failure cannot be reported anywhere.
-        let _gone = io::stderr().write_all(lines);
+        let _ignored = io::stderr().write_all(lines);
     }
 }
 
@@ -179,28 +189,26 @@ impl StderrQueue {
         let mut out = RetryingWriter(out);
         loop {
             let (lines, lost) = self.take_lines();
-            let mut failed = 0;
+
             // Write each line by itself, so that it stays whole if other processes write to the same file.
+            let mut unreported = 0;
             for line in lines.split_inclusive(|byte| *byte == b'\n') {
-                failed += usize::from(out.write_all(line).is_err());
+                if out.write_all(line).is_err() {
+                    unreported += 1;
+                }
             }
 
+            // If the notice cannot be written either, a later notice includes its count.
             if lost > 0 {
-                let message =
-                    format!("{lost} lines were dropped here: standard error was not read fast enough");
-                let message = match IS_JSON.load(Ordering::Relaxed) {
-                    true => format!(
-                        "{}\n",
-                        serde_json::json!({ "level": "WARN", "message": message, "target": CLI_MESSAGE_LOG_TARGET })
-                    ),
-                    false => format!("raftmap: {message}\n"),
-                };
-                failed += if out.write_all(message.as_bytes()).is_err() { lost } else { 0 };
+                let written = out.write_all(lost_lines_notice(lost).as_bytes());
+                if written.is_err() {
+                    unreported += lost;
+                }
             }
 
             let mut state = self.lock();
             state.writing = false;
-            state.lost += failed;
+            state.lost += unreported;
             self.changed.notify_all();
         }
     }
@@ -213,6 +221,18 @@ impl StderrQueue {
         let mut state = waited.unwrap_or_else(PoisonError::into_inner);
         state.writing = true;
         (std::mem::take(&mut state.waiting), std::mem::take(&mut state.lost))
+    }
+}
+
+/// Returns the line that reports `lost` lines, in the format of the log.
+fn lost_lines_notice(lost: usize) -> String {
+    let message = format!("{lost} lines were dropped here: standard error was not read fast enough");
+    if IS_JSON.load(Ordering::Relaxed) {
+        let event =
+            serde_json::json!({ "level": "WARN", "message": message, "target": CLI_MESSAGE_LOG_TARGET });
+        format!("{event}\n")
+    } else {
+        format!("raftmap: {message}\n")
     }
 }
 

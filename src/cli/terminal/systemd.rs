@@ -18,6 +18,8 @@ pub(crate) const SYSTEMD_SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 const READINESS_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a notification may wait if the queue of the service manager's socket is full.
 const SYSTEMD_NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of signs of life per watchdog timeout, so that one late sign does not get the node restarted.
+const WATCHDOG_FEEDS_PER_TIMEOUT: u64 = 4;
 
 /// Reports that the node has started, and from then on reports its readiness and feeds the watchdog. Never returns.
 ///
@@ -38,8 +40,11 @@ pub(crate) async fn report_status_to_systemd(monitor: Monitor) -> Infallible {
 async fn report_readiness_to_systemd(monitor: &Monitor) -> Infallible {
     let mut reported = String::new();
     loop {
-        let status =
-            monitor.readiness().await.map_or_else(|error| error.to_string(), |verdict| verdict.to_string());
+        let status = match monitor.readiness().await {
+            Ok(verdict) => verdict.to_string(),
+            Err(error) => error.to_string(),
+        };
+
         if status != reported {
             // Escape the text: a line break would begin another assignment, and `systemctl status` prints the text to a
             // terminal.
@@ -54,9 +59,7 @@ async fn report_readiness_to_systemd(monitor: &Monitor) -> Infallible {
 /// Sends signs of life as long as the node responds, with or without a quorum. Does nothing unless the service manager
 /// expects them from this process (`WatchdogSec=`).
 async fn feed_systemd_watchdog(monitor: &Monitor) -> Infallible {
-    let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
-    let is_ours = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
-    let Some(timeout) = number("WATCHDOG_USEC").filter(|timeout| is_ours && *timeout > 0) else {
+    let Some(timeout_micros) = watchdog_timeout_micros() else {
         return std::future::pending().await;
     };
 
@@ -64,8 +67,25 @@ async fn feed_systemd_watchdog(monitor: &Monitor) -> Infallible {
         if monitor.report().await.is_ok() {
             notify_systemd("WATCHDOG=1");
         }
-        tokio::time::sleep(Duration::from_micros(timeout / 4)).await;
+        tokio::time::sleep(Duration::from_micros(timeout_micros / WATCHDOG_FEEDS_PER_TIMEOUT)).await;
     }
+}
+
+/// Returns the watchdog's timeout in microseconds, or `None` if no watchdog watches this process.
+fn watchdog_timeout_micros() -> Option<u64> {
+    // This process may have inherited the variables from the process that the watchdog is meant for.
+    if let Some(pid) = number_in_variable("WATCHDOG_PID")
+        && pid != u64::from(std::process::id())
+    {
+        return None;
+    }
+
+    number_in_variable("WATCHDOG_USEC").filter(|timeout| *timeout > 0)
+}
+
+/// Returns the value of an environment variable, or `None` if it is unset or not a number.
+fn number_in_variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
 }
 
 /// Tells the service manager that the node has begun to shut down.

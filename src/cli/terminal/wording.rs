@@ -58,10 +58,11 @@ pub(crate) fn with_flag_names(message: &str) -> Cow<'_, str> {
         return message.into();
     }
 
-    OPTION_NAMES_AS_FLAGS
-        .iter()
-        .fold(message.to_owned(), |message, (library, command)| message.replace(library, command))
-        .into()
+    let mut message = message.to_owned();
+    for (library, command) in OPTION_NAMES_AS_FLAGS {
+        message = message.replace(library, command);
+    }
+    message.into()
 }
 
 #[cfg(test)]
