@@ -95,3 +95,24 @@ fn the_redis_password_may_come_from_a_pipe() {
     let node = RunningProcess::start(serve.arg("--dir").arg(dir.path()).stdin(reader));
     node.wait_for_line("speaks the Redis protocol");
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_command_that_has_had_its_effect_succeeds_even_if_its_result_cannot_be_printed() {
+    let node = SingleNode::start(&[]);
+    let pairs = node.dir.path().join("pairs.jsonl");
+    std::fs::write(&pairs, lines(1, "")).unwrap();
+
+    let commands: [&[&str]; 4] = [
+        &["put", "k", "v"],
+        &["import", pairs.to_str().unwrap()],
+        &["quota", "64MiB"],
+        &["member", "allow", "7"],
+    ];
+    for args in commands {
+        let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+        let mut command = raftmap_command(&[args, &node.connection_args()].concat());
+        let ended = CommandOutput::from_output(command.stdout(full).output().unwrap()).expect_code(0);
+        assert!(ended.stderr.contains("done, but the result cannot be printed"), "{ended:?}");
+    }
+}

@@ -24,6 +24,7 @@ use serde_json::json;
 
 use super::member;
 use crate::cli::args::cluster::ClusterConnectionArgs;
+use crate::cli::commands::calls::exit_after_effect;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
 
@@ -353,8 +354,5 @@ fn print_text_or_json(
     human: impl FnOnce() -> String,
     json: impl FnOnce() -> serde_json::Value,
 ) -> CliCommandResult {
-    if let Err(error) = style.print(human, json) {
-        output::print_note(&format!("raftmap: done, but the result cannot be printed: {error}"));
-    }
-    Ok(CliExitCode::Done)
+    exit_after_effect(style.print(human, json), CliExitCode::Done)
 }

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use crate::cli::args::commas::{CommaList, comma_list_parser};
 use crate::cli::args::{duration, members};
+use crate::cli::commands::calls::exit_after_effect;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::OutputStyle;
 use crate::cli::terminal::progress;
@@ -77,8 +78,8 @@ pub(crate) async fn run(
         true => format!("cluster {id} is bootstrapped, and serves"),
         false => format!("cluster {id} exists, and serves"),
     };
-    style.print(message, || json!({ "cluster_id": id.to_string(), "created": created }))?;
-    Ok(CliExitCode::Done)
+    let printed = style.print(message, || json!({ "cluster_id": id.to_string(), "created": created }));
+    exit_after_effect(printed, CliExitCode::Done)
 }
 
 /// Gives a failed bootstrap its exit code, as `INIT_HELP` lists them.

@@ -15,6 +15,7 @@ use raftmap::{Clerk, ClusterUuid, MemberError, MemberStatus, Members};
 use serde_json::{Value, json};
 
 use crate::cli::args::cluster::ClusterConnectionArgs;
+use crate::cli::commands::calls::exit_after_effect;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress;
@@ -90,12 +91,13 @@ pub(crate) struct LeadershipTransferArgs {
 
 /// Runs a `member` subcommand.
 pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCommandResult {
-    match command {
+    let printed = match command {
         MemberSubcommand::List(MemberListArgs { cluster }) => {
             let clerk = cluster.connect()?;
             let members = clerk.members().await?;
             let cluster_id = clerk.cluster_id();
             style.print(|| members_table(&members, cluster_id), || members_json(&members, cluster_id))?;
+            return Ok(CliExitCode::Done);
         }
         MemberSubcommand::Remove(MemberIdArgs { id, cluster }) => {
             let clerk = cluster.connect()?;
@@ -107,7 +109,7 @@ pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCom
             style.print(
                 || format!("node {id} {state}; {}", fault_tolerance_text(&members)),
                 || members_json(&members, clerk.cluster_id()),
-            )?;
+            )
         }
         MemberSubcommand::Allow(MemberIdArgs { id, cluster }) => {
             let clerk = cluster.connect()?;
@@ -115,14 +117,14 @@ pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCom
             style.print(
                 || format!("node {id} may join, with an empty directory"),
                 || members_json(&members, clerk.cluster_id()),
-            )?;
+            )
         }
         MemberSubcommand::Lead(LeadershipTransferArgs { id, cluster }) => {
             let leader = transfer_leadership(&cluster.connect()?, id).await?;
-            style.print(|| format!("node {leader} leads"), || json!({ "leader": leader }))?;
+            style.print(|| format!("node {leader} leads"), || json!({ "leader": leader }))
         }
-    }
-    Ok(CliExitCode::Done)
+    };
+    exit_after_effect(printed, CliExitCode::Done)
 }
 
 /// Removes the member `id`. Returns a phrase that describes the node's new state, and the remaining members.

@@ -13,6 +13,7 @@ use serde_json::json;
 use super::member::{read_gauge, to_failure};
 use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::args::size::{self, SizeLimit};
+use crate::cli::commands::calls::exit_after_effect;
 use crate::cli::exit::{CliCommandResult, CliExitCode};
 use crate::cli::terminal::output::{self, OutputStyle};
 
@@ -90,13 +91,18 @@ pub(crate) async fn run(args: QuotaArgs, style: OutputStyle) -> CliCommandResult
     }
     let Quota { used, limit, set, automatic, set_by, .. } = clerk.quota().await?;
 
-    style.print(
+    let printed = style.print(
         || quota_usage_text(used, limit, set_by),
         || {
             let set_by = set_by.map(|source| source.to_string());
             json!({ "used_bytes": used, "quota_bytes": limit, "set_bytes": set, "automatic_bytes": automatic, "set_by": set_by })
         },
-    )?;
+    );
+    if requested.is_some() {
+        exit_after_effect(printed, CliExitCode::Done)?;
+    } else {
+        printed?;
+    }
 
     // Two warnings concern only a size that this very command has set.
     let has_set = matches!(requested, Some(SizeLimit(Some(_))));

@@ -27,6 +27,7 @@ use serde_json::{Value, json};
 use crate::cli::args::address::parse_listen_address;
 use crate::cli::args::members::parse_server_address;
 use crate::cli::args::spool::{self, is_standard_stream};
+use crate::cli::commands::calls::exit_after_effect;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress::LatestBackupProgress;
@@ -178,8 +179,7 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
     for loss in losses.iter() {
         output::print_note(&format!("raftmap: {loss}"));
     }
-    style.print(message, || fields.into())?;
-    Ok(CliExitCode::Done)
+    exit_after_effect(style.print(message, || fields.into()), CliExitCode::Done)
 }
 
 /// Reports what would be restored. Always fails: with the reason why the restore would be refused, or else with the

@@ -38,6 +38,7 @@ use self::formats::{ImportFileSummary, ImportFormat, ImportOptions};
 use self::versions::{LogIndexAdvancer, inserted_key_version};
 use crate::cli::args::files::TextReader;
 use crate::cli::args::map::{MapArgs, MapUse};
+use crate::cli::commands::calls::exit_after_effect;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress::{StatusLine, ThrottledProgressPrinter};
@@ -289,8 +290,7 @@ fn print_result(
         Some(entries) => json!({ "put": put, "kept": kept, "log_behind": entries }),
         None => json!({ "put": put, "kept": kept }),
     };
-    style.print(message, object)?;
-    Ok(CliExitCode::Done)
+    exit_after_effect(style.print(message, object), CliExitCode::Done)
 }
 
 /// Returns the failure for an error in advancing the log. The entries that advance it change no key, so even an unknown

@@ -24,6 +24,7 @@ use self::node::EmbeddedJobNode;
 use crate::cli::args::commas::{CommaList, comma_list_parser};
 use crate::cli::args::members::parse_server_address;
 use crate::cli::args::{duration, size, standalone};
+use crate::cli::commands::calls::exit_after_effect;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::OutputStyle;
 use crate::cli::terminal::progress::StatusLine;
@@ -293,11 +294,11 @@ async fn run_with_progress(
 
     // Printing may block on the reader of stdout, so a signal must be able to end the process.
     signals::exit_on_stop_signal();
-    style.print(
+    let printed = style.print(
         || view::summary_text(&progress, begun.elapsed()),
         || view::summary_json(&progress, begun.elapsed()),
-    )?;
-    Ok(CliExitCode::Done)
+    );
+    exit_after_effect(printed, CliExitCode::Done)
 }
 
 /// Gives a job's error its exit code, as `MAPREDUCE_RUN_HELP` lists them.
