@@ -1,7 +1,8 @@
 //! The basic settings of a node, and their validation.
 //!
 //! [`NodeConfig`] is a plain struct, which is validated once when the node starts. `NodeOptions` wraps it and adds the
-//! less common settings.
+//! less common settings. A *private map* (a single node without a network) has `OpenOptions` instead, from which its
+//! `NodeConfig` is derived.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -45,6 +46,8 @@ pub struct NodeConfig {
     /// twice the bound, plus one entry of the largest size. Members may have different bounds, but after an election a
     /// member may have to hold as much log as another member's bound allowed.
     ///
+    /// # A bound that grows
+    ///
     /// The default bound [grows with the map](crate::NodeOptions::let_log_follow_map), which makes writes to a large
     /// map faster. Any other bound is fixed, and so is 64 MiB after
     /// [`NodeOptions::keep_log_bound`](crate::NodeOptions::keep_log_bound).
@@ -64,11 +67,15 @@ pub struct NodeConfig {
     /// does not grow. It is at most 256 MiB, and at most two thirds of the node's *memory share*, the size of map that
     /// it keeps in memory.
     ///
+    /// # When snapshots are written
+    ///
     /// A node that starts with more log than its bound allows delays writes until it has written a snapshot. Members stagger
     /// their first snapshots, so that they do not all write at once. While writes arrive and the log is below the bound, a large
     /// snapshot pauses for up to three quarters of the time.
     ///
-    /// The directory then takes this much space:
+    /// # Disk space
+    ///
+    /// The data directory takes this much space:
     ///
     /// | on disk | size |
     /// |---|---|

@@ -14,6 +14,7 @@
 //! - The *era* counts how often the cluster was restored from a backup.
 //! - A *disk id* identifies a data directory. A member that was given a new directory keeps its node id, but has a new
 //!   disk id.
+//! - A server's *counters* are its metrics by name. The name of a gauge ends in `_now`.
 //! - Only a leader reports how many failures the cluster *tolerates*, so that field also shows whether a report is from
 //!   a leader.
 
@@ -163,6 +164,7 @@ impl NodeStatusRow {
 
     /// Returns the received bytes and the total bytes of the snapshot that the node is installing, if there is one.
     pub fn install_progress(&self) -> Option<(u64, u64)> {
+        // A snapshot is said to "fill" the node that receives it.
         let received_bytes = *self.counters.get("node_filled_bytes_now")?;
         let total_bytes = *self.counters.get("node_fill_bytes_now")?;
         (total_bytes > 0).then_some((received_bytes, total_bytes))
@@ -191,7 +193,9 @@ pub fn entries_behind_leader(node: &NodeStatus, leader: Option<&NodeStatus>) -> 
 pub fn newest_members(rows: &[NodeStatusRow]) -> &Members {
     static EMPTY: LazyLock<Members> = LazyLock::new(Members::default);
 
-    // A deposed leader may not know yet that its term is over, so the term decides between two leaders of one era.
+    // Rank the rows. A leader's row beats any other, and then the later era wins. Between two leaders of one era the
+    // later term wins, because a deposed leader may not know yet that its term is over. Last comes the log index of the
+    // configuration.
     let rank = |NodeStatusRow { members, answer, .. }: &&NodeStatusRow| {
         let leads = members.tolerates.is_some();
         let term = if leads { answer.as_ref().ok().map(|node| node.term) } else { None };
@@ -213,6 +217,7 @@ pub fn cluster_version(rows: &[NodeStatusRow], members: &Members) -> u64 {
 /// directory does not count.
 pub fn row_of_member<'a>(rows: &'a [NodeStatusRow], member: &MemberStatus) -> Option<&'a NodeStatusRow> {
     rows.iter().find(|row| {
+        // The disk ids are compared only if both the configuration and the node have named one.
         let disks = member.disk.zip(row.about.as_ref().map(|about| about.disk));
         row.answer.as_ref().is_ok_and(|node| node.id.0 == member.id)
             && disks.is_none_or(|(listed, own)| listed == own)
@@ -284,7 +289,9 @@ fn why_member_holds_version(
 /// heard from the member within the last second. Otherwise it means that the member was asked and has not answered.
 fn is_known_to_be_down(rows: &[NodeStatusRow], members: &Members, member: &MemberStatus) -> bool {
     match members.tolerates {
+        // The report is a leader's. `heard_ms` is the time since the leader last heard from the member.
         Some(_) => member.heard_ms.is_none_or(|ms| ms >= DOWN_AFTER_SILENT_MS),
+        // The report is not a leader's.
         None => {
             rows.iter().any(|row| row.answer.is_err() && row.configured_member_id(members) == Some(member.id))
         }
@@ -378,6 +385,7 @@ pub fn role_in_configuration(
     }
     let Some(member) = members.get(node.id.0) else { return Some("out") };
 
+    // The node is listed, but it may run from another data directory than the member with its id.
     if let Some(listed_disk) = member.disk
         && let Some(about) = &row.about
         && about.disk != listed_disk
@@ -453,6 +461,7 @@ fn unanswered_node_json(row: &NodeStatusRow, error: &str, members: &Members) -> 
     json!({
         "id": row.configured_member_id(members),
         "address": row.address,
+        // A server whose report was rejected has answered, and so is reachable.
         "reachable": row.is_refused,
         "error": error,
         "silent_s": row.seconds_since_heard(members),
@@ -468,6 +477,7 @@ pub fn node_json(
     leader: Option<&NodeStatus>,
     members: &Members,
 ) -> Value {
+    // The membership as this node knows it, which may be older than `members`.
     let own = Some(&row.members).filter(|own| !own.members.is_empty());
     let (filled_bytes, fill_bytes) = row.install_progress().unzip();
     let about = row.about.as_ref();
@@ -518,6 +528,7 @@ pub fn node_json(
         "counters": row.counters,
     });
 
+    // Add the groups of values that are derived from the counters.
     object["ca"] = row.authorities().map(authorities_json).into();
     object["disk_spare_bytes"] = metrics.disk_free_or_reclaimable_bytes().into();
     object["memory"] = json!(metrics.memory());

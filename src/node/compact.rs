@@ -17,12 +17,13 @@ impl Node {
     /// map was deleted. A private map also compacts when it is opened or closed, if its directory is several times as
     /// large as its pairs.
     ///
-    /// A node compacts before its log nears the bound if that frees more than it writes:
+    /// A node compacts before its log nears the bound if that frees more than it writes. There are two such cases:
     ///
-    /// | when | condition |
-    /// |---|---|
-    /// | the map has shrunk | more than half of it is gone since the last such compaction, as from 100 MiB to 49 MiB. By default that must be more than 32 MiB (two log files), or for a private map 4 MiB (a quarter of one) |
-    /// | a private map is opened or closed | its log, or the map at its largest, exceeds twice the map plus 16 KiB; or its log files are mostly empty. The call waits for the compaction |
+    /// - **The map has shrunk** by more than half since the last such compaction, as from 100 MiB to 49 MiB. By default
+    ///   more than 32 MiB (two log files) must be gone, or for a private map 4 MiB (a quarter of a log file).
+    /// - **A private map is opened or closed**, and its directory is wasteful. Either the log or the map at its largest
+    ///   exceeds twice the present map plus 16 KiB, or the log files are mostly empty. The open or the close waits for
+    ///   the compaction.
     ///
     /// After this call a private map is left with its snapshot and a log file of 32 KiB. A member keeps two full-sized log files,
     /// which reserve space for its leader's entries, and a third if writes were in flight. A leader also keeps the entries that a
@@ -73,8 +74,8 @@ impl Node {
 impl super::Monitor {
     /// Asks the replica to compact if `condition` holds, and waits until it has finished.
     async fn request_compaction(&self, condition: CompactCondition) -> Result<()> {
-        // The handle of a shared map has no replica of its own, so it asks the process that runs the map. That request
-        // carries no condition.
+        // A shared map is run by one of the processes that have it open, so its handle has no replica of its own. It
+        // sends that process an ordinary request, which carries no condition.
         let Some(clients) = &self.clients else { return self.request(RequestBody::Compact).await.map(drop) };
 
         let compacted = clients.request_by_input(|requester| ReplicaInput::Compact { requester, condition });

@@ -3,6 +3,14 @@
 //! A private map can be *shared* by several processes. One of them, the *host*, then runs the node, and the others are
 //! its *guests*. A few options are hidden from the documentation, because only the `raftmap` command or the simulator
 //! sets them.
+//!
+//! These terms occur:
+//!
+//! - *Tables* are the sorted files in which a map keeps its pairs once it has outgrown its memory.
+//! - A *session* is the record of one client's writes, by which the map detects retries.
+//! - A *lease* is a key with a TTL that its client keeps renewing, such as a lock.
+//! - A *turn* gives a transaction its keys to itself for a moment.
+//! - In a *takeover*, a guest becomes the host after the previous host has exited.
 
 use std::time::Duration;
 
@@ -278,9 +286,12 @@ impl OpenOptions {
 
         let is_command = self.command_timeout.is_some();
         match (is_command, self.access()) {
+            // A program that writes becomes the host.
             (false, Access::Write) => Role::Heir,
             (false, Access::Read) => Role::Guest,
+            // The command runs the map only for itself, and only until a program wants it.
             (true, Access::Write) => Role::StandIn,
+            // The command reads the files by itself if it loses its host.
             (true, Access::Read) => Role::Reader,
         }
     }

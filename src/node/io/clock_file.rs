@@ -1,18 +1,23 @@
 //! Reads and writes the state file `CLOCK`, which lets TTLs run on while a private map (a map without a network) is
 //! closed.
 //!
-//! TTLs are measured in *log time*, the clock that log entries carry. The file holds an
-//! [*anchor*](crate::node::core::replica::wall_clock), which relates log time to the machine's clocks, so that the next
-//! run can tell how much time has passed. Each run leads in a new Raft term, and the anchor names the last term that
-//! has followed it. If the file is missing or corrupt, the time for which the map was closed does not count, and
-//! nothing else is lost.
+//! If the file is missing or corrupt, the time for which the map was closed does not count, and nothing else is lost.
+//!
+//! [`wall_clock`](crate::node::core::replica::wall_clock) has the rules that use the file's content. Its terms are:
+//!
+//! - *Log time* is the clock that log entries carry, and in which TTLs are measured.
+//! - The *anchor* is what the file stores: a log time, and what the machine's clocks showed at that moment. From it,
+//!   the next run computes how much time has passed.
+//! - A *setting* is an offset between the wall clock and log time. Each jump of the wall clock adds a setting.
+//! - A *gap* is the time between two boots of the machine, which only the wall clock can measure.
+//! - A *run* lasts from an open to its close, and leads in a new Raft term. The anchor names the term of the last run
+//!   that has used it. If the log has a later term, a run has ignored the wall clock, and the anchor is out of date.
 //!
 //! The file has two records, whose layout is in `storage/FORMAT.md`:
 //!
 //! - The *short* record has one log time and one wall-clock time. Releases before 0.6.0 read and overwrite only this
 //!   record, so they can run between two runs of this release.
-//! - The *full* record has the whole anchor. That includes the *settings*: each offset from log time at which the wall
-//!   clock has been seen.
+//! - The *full* record has the whole anchor, with the boot id, the uptime and all settings.
 //!
 //! Both records lie within one sector, so they take one write and one sync.
 
@@ -43,13 +48,13 @@ const CLOCK_FILE_BYTES: usize = 288;
 /// The encoding of an unknown boot id.
 const NO_BOOT: BootId = BootId([0; 16]);
 
-/// The encoding of `None` in `ClockSetting::gap_after`.
+/// The encoding of `None` in `ClockSetting::gap_after`, which is the last log index before a gap.
 const NO_GAP: Index = Index(u64::MAX);
 
 /// The anchor as releases before 0.6.0 know it: a log time and a wall-clock time that were the same moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ShortRecord {
-    /// The latest term whose log time follows this record.
+    /// The term of the last run that has used this record.
     term: Term,
     log_time: LogTime,
     /// The wall clock at `log_time`, in milliseconds since 1970.
@@ -76,10 +81,10 @@ impl ShortRecord {
 
 impl<F: Fs> StateFiles<F> {
     /// Returns the mapping from the machine's clocks to log time for the run that will lead in `term`. `last` is the
-    /// position of the log's last entry.
+    /// position of the log's last entry. `boot` and `reading` are the machine's current boot id and clocks.
     ///
-    /// A stored anchor is extended to `term` before the log has that term. Otherwise a crash could leave a log that is
-    /// ahead of the anchor, as if this run had not followed the wall clock.
+    /// A stored anchor is written again with `term`, before the log has that term. Otherwise a crash could leave a log
+    /// with a later term than the anchor's, and the anchor would look out of date.
     ///
     /// # Errors
     /// The disk has failed.
@@ -126,6 +131,7 @@ impl<F: Fs> StateFiles<F> {
     }
 }
 
+/// Encodes the short record and then the full record. Each names `disk`, the id of the data directory.
 fn encode_clock_file(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u8> {
     [encode_short_record(disk, ShortRecord::of(anchor)), encode_full_record(disk, anchor)].concat()
 }
@@ -141,24 +147,29 @@ fn decode_clock_file(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
     };
 
     // An older release may have overwritten the short record. It raises the term at each open, but changes the times
-    // only when it stops following this anchor. So the full record is valid if the times still agree.
+    // only when it stops using this anchor.
     let anchor = match full {
+        // The times still agree, so the full record is valid, and only its term may be behind.
         Some(anchor) if short.has_times_of(&anchor) => {
             WallClockAnchor { term: anchor.term.max(short.term), ..anchor }
         }
+        // The full record is missing or out of date, so build an anchor from the short record.
         full => WallClockAnchor::from_one_setting(short.term, short.log_time, short.wall_ms, full.as_ref()),
     };
     Some((disk, anchor))
 }
 
+/// Encodes the magic, the disk id, the record's three numbers, and a hash.
 fn encode_short_record(disk: DiskId, ShortRecord { term, log_time, wall_ms }: ShortRecord) -> Vec<u8> {
     let numbers = [term.0, log_time.0, wall_ms].map(u64::to_le_bytes);
     append_hash([SHORT_RECORD_MAGIC, &disk.0, numbers.as_flattened()].concat())
 }
 
+/// Reverses [`encode_short_record`]. Returns `None` if the record is corrupt.
 fn decode_short_record(bytes: &[u8]) -> Option<(DiskId, ShortRecord)> {
     let (disk, rest) = strip_magic_and_hash(bytes, SHORT_RECORD_MAGIC)?.split_first_chunk()?;
 
+    // Exactly three numbers of eight bytes must remain.
     let (&[term, log_time, wall_ms], []) = rest.as_chunks() else { return None };
     let [term, log_time, wall_ms] = [term, log_time, wall_ms].map(u64::from_le_bytes);
     Some((DiskId(*disk), ShortRecord { term: Term(term), log_time: LogTime(log_time), wall_ms }))
@@ -185,6 +196,9 @@ fn encode_full_record(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u8> {
 fn decode_full_record(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
     let (disk, rest) = strip_magic_and_hash(bytes, FULL_RECORD_MAGIC)?.split_first_chunk()?;
     let (boot, rest) = rest.split_first_chunk()?;
+
+    // The rest consists of numbers of eight bytes: four for the anchor, and then three for each slot. Only the first
+    // `count` slots hold a setting.
     let (numbers, slots) = rest.as_chunks::<8>().0.split_first_chunk::<4>()?;
     let [term, log_time, uptime_ms, count] = numbers.map(u64::from_le_bytes);
 

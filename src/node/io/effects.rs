@@ -5,7 +5,14 @@
 //! with models. This module implements them by passing each call on to the network, the log's thread, a background job
 //! or a file.
 //!
-//! A *private map* is a node without a network. Its effects on other members do nothing.
+//! The methods use these terms:
+//!
+//! - A *private map* is a node without a network. Its effects on other members do nothing.
+//! - The *lent map* is a clone of the map that the client in this process reads without asking the replica.
+//! - A *read stamp* is a follower's term and disk id, which its client attaches to reads to save the leader a round of
+//!   heartbeats. The stamp and the lent map are both published in `shared.shelf`.
+//! - The *admission* is the set of rules by which the network accepts peers.
+//! - The *quarantine* is the subdirectory `damaged/`, which holds a node's old files while the node is rebuilt.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -52,8 +59,11 @@ use crate::wire::software::LoadedAuthorities;
 pub(in crate::node) struct ProductionReplicaHost<F: Fs> {
     /// Sends to other members. `None` for a private map.
     pub(in crate::node) peers: Option<PeerSender>,
+    /// Passes batches of entries to the thread that writes the log.
     pub(in crate::node) writer: LogWriterHandle<F>,
+    /// What the node's threads share, such as the inbox and the connected clients.
     pub(in crate::node) shared: Arc<SharedNodeState>,
+    /// Passes slow work, such as snapshots, to background threads.
     pub(in crate::node) jobs: JobSender,
     /// Publishes the node's role, term and leader to the other threads.
     pub(in crate::node) soft_state: watch::Sender<SoftState>,
@@ -145,6 +155,7 @@ impl<F: Fs> ReplicaEffects for ProductionReplicaHost<F> {
     }
 
     fn publish_configuration(&mut self, configuration: &Arc<Configuration>) {
+        // The network needs only the configuration's revoked keys, which it refuses from here on.
         if let Some(peers) = self.network() {
             peers.revoke(&configuration.revoked);
         }
@@ -207,8 +218,8 @@ impl<F: Fs> MembershipEffects for ProductionReplicaHost<F> {
             StateFileWrite::Cluster(_) | StateFileWrite::Fenced(_) | StateFileWrite::Lineage(_) => {
                 return self.files.store(&file);
             }
-            // A private map skips the sync. No other member can ask it to truncate its log, so its mark of the last
-            // committed entry only helps a restore.
+            // `COMMIT` names an entry that is known to be committed. A private map skips the sync of that file: no
+            // other member can ask it to truncate its log, so the file only helps a restore.
             StateFileWrite::Commit { mark, .. } if self.peers.is_none() => {
                 self.jobs.store_state_file(StateFileWrite::Commit { mark, sync: false });
             }
@@ -272,6 +283,7 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
         }
 
         let usable = memory::usable_memory(self.memory)?;
+        // Without the option `memory`, the map counts on all of the process's memory.
         if self.memory.is_none() {
             memory::warn_if_nearly_full(usable);
         }
@@ -317,7 +329,9 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
         counters.extend([
             ("node_release", build_version_as_number()),
             ("node_boot", self.hello.boot),
+            // The newest protocol version that this node supports.
             ("node_speaks", self.hello.protocol_max.0.into()),
+            // The progress of an incoming snapshot, which "fills" the node.
             ("node_filled_bytes_now", received_bytes),
             ("node_fill_bytes_now", total_bytes),
         ]);

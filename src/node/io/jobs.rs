@@ -107,6 +107,7 @@ pub struct JobSender {
 impl JobSender {
     /// Starts a job, or responds with `Busy` if too many jobs of its kind are queued.
     pub fn start(&mut self, job: BackgroundJob) {
+        // Backups and reads of the log have threads of their own. A digest is counted here, and started below.
         match job {
             BackgroundJob::HoldImage { requester, image, configuration } => {
                 return self.images.hold(requester, image, &configuration);
@@ -118,6 +119,7 @@ impl JobSender {
                 return self.file_tasks.send(FileWorkerTask::Segments(read_job));
             }
             BackgroundJob::Digest { client, id, ref image } => {
+                // `copies_max` lowers the limit to 1 if the image has tables, because such an image is costly to hold.
                 let queued = self.queued_digests.load(Ordering::Relaxed);
                 if queued >= image.copies_max(QUEUED_DIGEST_JOBS_MAX) {
                     return self.shared.clients.reply(client, Response { id, body: Err(Refusal::Busy) });
@@ -194,9 +196,10 @@ impl<F: Fs> JobResources<F> {
             resources: self,
         });
 
-        // The guard stops the node if the worker ends. The sender gets only a weak reference to the runner, because the
-        // sender may outlive the node, and must not keep the data directory locked.
+        // The guard stops the node if the worker ends, so the worker's function must own it.
         let node_guard = NodeGuard(shared.clone());
+        // The sender gets only a weak reference to the runner, because the sender may outlive the node, and must not
+        // keep the data directory locked.
         let weak_runner = Arc::downgrade(&runner);
         let (jobs, snapshot_worker) = worker::start_worker("raftmap-snap", threading, move |job| {
             let _owned = &node_guard;
@@ -234,6 +237,7 @@ impl<F: Fs> JobRunner<F> {
         let table_job = if let BackgroundJob::Tables(job) = &job { Some(job) } else { None };
         let Some(thread) = self.threads.reserve(table_job) else { return Some(job) };
 
+        // A job on tables returns its result for the replica. Any other job reports by itself.
         thread.run(move || match job {
             BackgroundJob::Tables(job) => job.run(&self.resources.tables, &self.threads),
             job => {
@@ -265,6 +269,7 @@ impl<F: Fs> JobRunner<F> {
                 };
                 attempt.start(peers, tables, stream);
             }
+            // Freeing a large map takes too long for the replica's task.
             BackgroundJob::DropMap { map } => drop(map),
             BackgroundJob::ReadEvicted(read_job) => run_segment_job(read_job, &shared.inbox),
             // This job comes here only if no table thread was available.
@@ -290,6 +295,8 @@ impl<F: Fs> JobRunner<F> {
 
         // Free the space of a half-received snapshot that this node has overtaken.
         self.resources.snapshot_receiver.drop_obsolete_transfer(image.applied().index);
+
+        // A snapshot does not tell which keys are held by leases, so a state file lists them.
         files.store_leased_keys(&image);
 
         let mut pace = SnapshotWriteThrottle::new(&self.pause, Instant::now());
@@ -306,6 +313,7 @@ impl<F: Fs> JobRunner<F> {
             Ok(Some(digest)) => Ok(ResponseBody::Digest { applied, digest }),
             Ok(None) => Err(Refusal::Stopping),
             Err(error) => {
+                // A table could not be read. The client may try again.
                 report_if_damage(&error, &self.resources.shared);
                 Err(Refusal::Busy)
             }

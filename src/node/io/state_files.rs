@@ -10,10 +10,13 @@
 //! | `PEERS`   | each peer's data directory and its count of starts     | replaced; a failure is logged |
 //!
 //! A file is either *replaced*, by renaming a synced temporary file, or *overwritten* in place, which needs no disk
-//! space. All files but `PEERS` name the *disk id* of their data directory, and are ignored in any other directory.
+//! space. All files but `PEERS` name the *disk id*, the random id of their data directory. A file that was copied to
+//! another directory is therefore ignored there.
 //!
 //! [`membership::files`](crate::node::core::membership::files) encodes the content. The modules `clock_file` and
-//! `private_files` add two files for maps without a network.
+//! `private_files` add two files for maps without a network. Two more files belong to storage, and are only written
+//! through this module: `NODE`, which names the directory's node and cluster, and `FORGOT`, which marks a directory
+//! that has lost data.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -44,7 +47,8 @@ pub struct StateFiles<F: Fs> {
     dir: PathBuf,
     /// The id of the data directory.
     disk: DiskId,
-    /// Keeps the data directory locked while a file is written.
+    /// Keeps the data directory locked while a file is written. Its `check` fails if another program has put a
+    /// different directory at the path, and it keeps the content of the [`HELD_FILES`].
     guard: DirGuard<F>,
 }
 
@@ -116,11 +120,12 @@ impl<F: Fs> StateFiles<F> {
                 self.replace_durably(RESTORE_LINEAGE_FILE, &lineage.encode(self.disk))?
             }
             StateFileWrite::Commit { mark, sync } => {
+                // The replica decides whether this mark must be synced.
                 let bytes = files::encode_commit_file(self.disk, *mark);
                 self.warn_unless_written(COMMIT, self.overwrite(COMMIT, &bytes, *sync));
             }
             StateFileWrite::Scrub(mark) => {
-                // Lost progress only repeats some work, but a suspicion of damage must survive a crash.
+                // Lost progress only repeats some work, but a suspicion that a table is damaged must survive a crash.
                 let sync = mark.suspect.is_some();
                 let bytes = files::encode_scrub_file(self.disk, mark);
                 self.warn_unless_written(
@@ -184,6 +189,7 @@ impl<F: Fs> StateFiles<F> {
 
     /// Durably writes a file of a fixed length. If the file exists, that takes one sync and no disk space.
     pub(super) fn overwrite_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileError> {
+        // A file that cannot be opened, as before its first write, is replaced instead.
         let Ok(file) = self.fs.open(&self.dir.join(name), true) else {
             return self.replace_durably(name, bytes);
         };
@@ -234,7 +240,6 @@ impl<F: Fs> StateFiles<F> {
         write_all_at(&temp, bytes, 0)?;
         temp.sync_data()?;
 
-        // Another program may have put a different data directory at this path.
         self.guard.check()?;
         let rename = || self.fs.persist(temp, &self.dir.join(name)).map(drop);
         if HELD_FILES.contains(&name) { self.guard.replace_small_file(name, bytes, rename) } else { rename() }

@@ -5,6 +5,12 @@
 //! pool for scans has a limit of its own, at which a scan waits behind another.
 //!
 //! Threads start on demand and end after a second without work, so a map without tables has none.
+//!
+//! Two services for running jobs are here too:
+//!
+//! - *Reading ahead.* A job that is about to look up many keys first has their blocks read into the cache by several
+//!   threads at once. With 10 keys in chunks of 4, the job's own thread and two *helpers* can take a chunk each.
+//! - *Pacing.* A merge pauses now and then if the replica asks for that, to leave the disk to the log.
 
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -53,9 +59,10 @@ struct TableThreadPools {
     /// Reads the pages of scans. This pool is small, because each thread's heap keeps the mebibytes that a page has
     /// needed.
     page_reads: TableThreadPool,
-    /// Runs merges, unlinks, and whatever reads the whole map.
+    /// Runs merges, sweeps (which unlink replaced tables), scrubs (which check tables for damage), and whatever reads
+    /// the whole map.
     long_jobs: TableThreadPool,
-    /// The number of further threads that may help to read ahead.
+    /// The number of further helpers that may read ahead at the moment.
     spare_readers: AtomicUsize,
     /// Tells the running jobs to give up.
     is_stopping: AtomicBool,
@@ -150,6 +157,8 @@ impl TableJobContext for TableThreads {
         self.0.is_stopping.load(Ordering::Relaxed)
     }
 
+    /// Returns the function that a merge calls before each record. The function may sleep, and returns whether the
+    /// merge is cancelled.
     fn merge_pacer(&self) -> impl Fn() -> bool {
         let pace = RefCell::new(SnapshotWriteThrottle::new(&self.0.pause, Instant::now()));
         let records = Cell::new(0_usize);
@@ -167,6 +176,7 @@ impl TableJobContext for TableThreads {
     /// Reads the keys on this thread and on helper threads, which all take chunks from one list. This thread does not
     /// wait for the helpers: at worst, the job repeats a read that a helper has not finished.
     fn read_ahead(&self, map: &StateMachine, keys: Vec<bytes::Bytes>) {
+        // This thread takes one of the chunks itself.
         let helpers = keys.len().div_ceil(READ_AHEAD_CHUNK_KEYS).saturating_sub(1);
         if helpers == 0 {
             return;

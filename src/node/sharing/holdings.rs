@@ -11,6 +11,9 @@
 //! Each kind has a limit far below the node's own, so that no guest can use up what all guests share. The host shows
 //! every request to [`Holdings::admit`], and every response to [`Holdings::on_response`]. When the guest has left,
 //! [`Holdings::releases`] lists the requests that free the rest. This module performs no I/O.
+//!
+//! For example, a guest asks for a read snapshot and is killed before the response. The request is still *awaited*, so
+//! the host waits. The response then adds the snapshot to the holdings, and the host sends the request that closes it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -142,8 +145,8 @@ impl Holdings {
         Verdict::Forward
     }
 
-    /// Records the sessions and read snapshots that a request names or closes. Returns what the request awaits, or
-    /// `None` for an ordinary request.
+    /// Records the sessions and read snapshots that a request names or closes. Returns the entry for a watch of `bytes`
+    /// bytes, or for a request that opens a session or a read snapshot. Returns `None` for any other request.
     fn note_request(&mut self, body: &RequestBody, bytes: usize) -> Option<Awaited> {
         // A guest that comes from an earlier host brings its session along. This host learns of it from the first
         // write.
@@ -152,6 +155,7 @@ impl Holdings {
         }
 
         match body {
+            // `Open` and `Close` are about sessions. Watches and read snapshots are kinds of queries.
             RequestBody::Open => return Some(Awaited::Session),
             RequestBody::Close { session } => self.sessions.retain(|held| held != session),
             _ => match body.query()? {
@@ -171,6 +175,7 @@ impl Holdings {
     /// turns.
     fn try_note_turn(&mut self, request: &TransactionTurnRequest) -> bool {
         match request {
+            // A repeated request for the same turn counts once.
             TransactionTurnRequest::Take { turn_id, .. } if self.turns.contains(turn_id) => {}
             TransactionTurnRequest::Take { .. } if self.turns.len() >= TURNS_MAX => return false,
             TransactionTurnRequest::Take { turn_id, .. } => self.turns.push(*turn_id),
@@ -191,6 +196,7 @@ impl Holdings {
             _ => 1,
         };
 
+        // Stop counting each answered request, and record what it has opened.
         for id in (response.id..=u64::MAX).take(count) {
             let Some(awaited) = self.awaited.remove(&id) else { continue };
             self.request_bytes -= awaited.bytes();
@@ -227,6 +233,7 @@ impl Holdings {
     pub(super) fn releases(&self) -> impl Iterator<Item = RequestBody> {
         let turns =
             self.turns.iter().map(|turn| RequestBody::Turn(TransactionTurnRequest::End(*turn).into()));
+        // A read snapshot is closed by a `Stale` query, which the node answers without asking for a quorum.
         let close =
             |id: &ReadSnapshotId| RequestBody::Stale(Query::Snapshot(ReadSnapshotRequest::Close(*id).into()));
         let sessions = self.sessions.iter().map(|&session| RequestBody::Close { session });

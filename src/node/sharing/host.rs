@@ -14,6 +14,8 @@
 //!
 //! A guest cannot make the host's memory grow without bound. The host stops reading from a guest that has too many
 //! requests without a response, or too many responses that it has not read.
+//!
+//! Descriptors are wrapped in `ParentOnly`, which closes them in a forked child.
 
 mod long_reads;
 
@@ -97,6 +99,7 @@ impl Host {
     ) -> Arc<Self> {
         // Connections take at most half of the file descriptors, and the other half stays with the log and the
         // application. Writers get three eighths. Readers get one sixteenth, and so do connections without a hello.
+        // With a limit of 1,024, that makes 384 writers, 64 readers, and 512 connections in all.
         let open_files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let writers = (open_files_max / 8 * 3).min(GUESTS_MAX) as usize;
         let readers = writers / 6;
@@ -120,6 +123,7 @@ impl Host {
         guests: &mut JoinSet<()>,
     ) {
         loop {
+            // Accept while there is a free connection, and meanwhile collect the tasks that have ended.
             tokio::select! {
                 accepted = accept(listener), if guests.is_empty() || guests.len() < self.connections_max => match accepted {
                     Ok(socket) => _ = guests.spawn(run_on_socket_thread(self.clone().serve(FrameStream::new(socket)))),
@@ -149,6 +153,8 @@ impl Host {
             Err(why) => return stream.send(&encode_answer(&Err(why))),
         };
 
+        // The era counts how often the map was restored from a backup. The directory's inode lets the guest check that
+        // it has reached the right map.
         stream.send(&encode_answer(&Ok(HostWelcome {
             wall_clock_ttls: self.wall_clock_ttls,
             era: self.node.restore_epoch().unwrap_or(0),
@@ -156,6 +162,7 @@ impl Host {
             directory: self.dir.device_and_inode(),
         })));
 
+        // Serve the guest until receiving or sending fails.
         let connection = GuestConnection::new(&self, stream, access);
         let error = tokio::select! {
             Err(error) = connection.receive_requests() => error,
@@ -184,7 +191,8 @@ impl Host {
             );
         }
 
-        // A writer takes a shared lock on the file `LOCK`, which a host that was alone still holds exclusively.
+        // A guest that may write takes a shared lock on the file `LOCK`. A host that was alone still holds that lock
+        // (`presence`) exclusively, and must first downgrade it.
         if access == Access::Write
             && let Some(lock) = self.lock.upgrade()
         {
@@ -315,6 +323,8 @@ impl GuestConnection {
         let mut reader = FrameReader::default();
         loop {
             reader.wait_for_frame(stream).await?;
+
+            // `progress` is notified when the guest has read responses, or when the replica has answered its requests.
             while !self.guest.may_read_requests() {
                 stream.progress.notified().await;
             }
@@ -343,7 +353,8 @@ impl GuestConnection {
         long_reads.on_request(&request);
         let ids = request.response_ids();
 
-        // The request is answered at once if it is not permitted, or if the lent map (`shelf`) can serve it.
+        // The request is answered at once if it is not permitted, or if the lent map, which is kept in `shelf`, can
+        // serve it.
         let answer = match self.permissions.check_guest(&request.body) {
             Ok(()) => node.shelf.serve(&request.body).map(Ok),
             Err(refusal) => Some(Err(refusal)),

@@ -3,6 +3,17 @@
 //! A failed connection says little, so this module inspects the directory's locks and files to find out who holds the
 //! directory instead, and what would help. The result is either the error of an open, or the message with which the
 //! calls of an open map fail.
+//!
+//! The locks show the directory's *occupant*:
+//!
+//! | `Occupant` | who has the directory open |
+//! |---|---|
+//! | `Host` | a host, and perhaps its guests |
+//! | `HostByOtherPath` | a host that reaches the files through hard links or another mount |
+//! | `UnsharedWriter` | a map that is not shared, a member of a cluster, or a restore |
+//! | `Readers` | read-only opens |
+//! | `Guests` | guests that may write, and have no host at the moment |
+//! | `Nobody` | no process, or only guests that may not write |
 
 use std::path::Path;
 
@@ -17,7 +28,9 @@ use crate::node::StartError;
 
 /// A failed search for a host, with what is needed to explain it.
 pub(super) struct Obstacle<'a> {
+    /// The map's directory, through which its locks are probed.
     pub(super) dir: &'a SharedDir,
+    /// The path of that directory.
     pub(super) path: &'a Path,
     /// What this process does when the map has no host, which decides what advice applies.
     pub(super) role: Role,
@@ -46,7 +59,8 @@ impl Obstacle<'_> {
             return StartError::NotShared { dir, why };
         }
 
-        // If another process kept this process from hosting, report the holder of the directory.
+        // A process in the role `Heir` or `StandIn` would have run the map itself, so report who has kept it from doing
+        // so.
         match (occupant, self.role) {
             (Occupant::UnsharedWriter | Occupant::Readers, Role::Heir | Role::StandIn) => {
                 let in_use = raftmap_storage::in_use(self.dir.fs(), &dir);
@@ -60,6 +74,8 @@ impl Obstacle<'_> {
     /// latest attempt to become the host has failed, if it has tried.
     pub(super) fn explain_failed_calls(&self, failed_takeover: Option<&str>) -> String {
         let occupant = self.dir.occupant();
+
+        // Take the first cause that applies, beginning with the most specific.
         let why = if self.lacks_log() {
             "its directory was deleted or emptied while it was open: close this map, and open what is at that path now".into()
         } else if let Some(failure) = failed_takeover {
@@ -93,6 +109,7 @@ impl Obstacle<'_> {
                 "{host} of release 0.5.0 may host it {OTHER_PATH}; if it has ended, delete its `{SOCKET}`"
             )),
             (Occupant::HostByOtherPath, _) => Some(format!("{host} hosts it {OTHER_PATH}")),
+            // A host holds the locks, but nothing listens on the socket.
             (Occupant::Host, JoinError::NoHost) => {
                 let deleted_file = [SOCKET, LOCK].into_iter().find(|name| !self.path.join(name).exists());
                 Some(match deleted_file {
@@ -100,6 +117,7 @@ impl Obstacle<'_> {
                     None => format!("{host} is taking it over, or hosts it {OTHER_PATH}"),
                 })
             }
+            // A process has accepted the connection, and has ended it without an answer.
             (_, JoinError::HostLeft) => Some(format!(
                 "{host} has taken it, but has served no guest: it is a `raftmap` command that writes, or its takeover fails, \
                  and its log says why"

@@ -13,9 +13,21 @@
 //! The process keeps the same [`Clerk`] throughout; only the server behind it changes. [`Succession`] decides when to
 //! try the locks and how long to wait, and this module performs the I/O.
 //!
-//! The `raftmap` command must never keep a program out of its directory, so it takes step 1 differently (see [`Role`]).
-//! A command that writes runs a *stand-in*, a host that serves only the command and gives way to any program. A command
-//! that only reads opens the files without a lock.
+//! A process's [`Role`] decides how it takes step 1. An `Heir`, an ordinary program, takes it as described, and a
+//! `Guest` skips it. The `raftmap` command must never keep a program out of its directory, so it has two roles of its
+//! own:
+//!
+//! - A command that writes runs a *stand-in*: a host that serves only the command, and *gives way* to any program.
+//! - A command that only reads is a `Reader`. After it has lost its host, it opens the files without a lock.
+//!
+//! These terms occur:
+//!
+//! - A process has *joined* once any host has welcomed it. Until then a failure ends its *initial open*. Afterwards the
+//!   process keeps searching for a host.
+//! - A *lease* is a key with a TTL that its client keeps renewing, such as a lock.
+//! - A process's *presence* is its lock on the file `LOCK`. A new host that finds no other presence knows that all
+//!   earlier clients are gone, and removes their sessions and leases.
+//! - A *proof* is an open descriptor of the map's file `NODE`, whose mode shows the host whether a guest may write.
 
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -54,18 +66,19 @@ const SILENT_HOST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct SharingProcess {
     /// The path of the data directory.
     path: Box<Path>,
+    /// The data directory, with its locks and its socket.
     dir: SharedDir,
     options: OpenOptions,
     /// The application's client, which is attached to each host in turn.
     clerk: Clerk,
+    /// Decides when this process tries to host, and how long it waits for a host.
     succession: Succession,
     /// Reports the result of the open to the application. `None` once the result has been sent.
     open_result: Option<oneshot::Sender<Result<(), StartError>>>,
     /// The application's request to leave the map. Holds `None` while the map is to stay open.
     ending: watch::Receiver<Option<Ending>>,
-    /// This process's lock on the file `LOCK`, which keeps a new host from removing the sessions and leases of earlier
-    /// runs. It is held for as long as this process may believe that it has a lease, or may have a write with an
-    /// unknown outcome.
+    /// This process's lock on the file `LOCK`. It is held for as long as this process may believe that it has a lease,
+    /// or may have a write with an unknown outcome.
     presence: Option<Presence>,
     /// The process id of the last host that has welcomed this process.
     known_host: Option<u32>,
@@ -261,17 +274,19 @@ impl SharingProcess {
             return Ok(AfterAttempt::Search);
         };
 
+        // `opening` says whether the new host may create the map, and remove the sessions and leases of earlier runs.
         let opening = self.succession.opening(seat.lock.is_alone);
         let options = host_options(&self.path, self.options.clone(), opening);
         if self.options.role() == Role::StandIn {
             return self.run_stand_in(seat, options).await;
         }
 
+        // The recovery is cancelled if the application closes the map meanwhile.
         let Recovery::Serves(node) = seat.recover(options, self.wait_for_ending()).await? else {
             return Ok(AfterAttempt::End(None));
         };
 
-        // Hold `LOCK` separately from the seat, because leases can outlive a node that stops by itself.
+        // Hold the presence separately from the seat, because leases can outlive a node that stops by itself.
         self.presence = Some(seat.lock.presence.clone());
         Ok(AfterAttempt::End(self.run_as_host(Hosting { node: *node, seat }).await))
     }
@@ -496,6 +511,7 @@ impl SharingProcess {
         }
         self.succession.on_welcome();
 
+        // Send the client's calls to this host, which completes the initial open.
         let link = match gate {
             Some(gate) => gate.in_front_of(connection.link()),
             None => connection.link(),
@@ -503,6 +519,7 @@ impl SharingProcess {
         let events = self.clerk.attach_host(link);
         self.finish_open(Ok(()));
 
+        // Deliver the host's responses until the connection ends. The client then waits for the next host.
         tokio::select! {
             () = connection.run(|responses| events.deliver_responses(responses)) => {}
             _ = self.wait_for_ending() => {}
@@ -550,6 +567,7 @@ impl SharingProcess {
             self.finish_open(Ok(()));
             self.wait_for_ending().await
         };
+        // `ending` is the application's request to leave, or `None` if the node has stopped by itself.
         let ending = tokio::select! {
             () = host.accept_guests(&seat.listener, &mut guests) => None,
             _ = node.stop_reason() => None,
@@ -565,7 +583,8 @@ impl SharingProcess {
             self.presence = None;
         }
 
-        // A host with guests closes like any private map, but keeps serving its guests until its node has stopped.
+        // A host with guests closes like any private map, but keeps serving its guests until its node has stopped. It
+        // first gives their backups and counts a moment to finish.
         let hand_over = async {
             node.mark_stopping();
             tokio::join!(node.compact_if_wasteful(), host.wait_for_long_reads());

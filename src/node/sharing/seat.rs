@@ -3,6 +3,15 @@
 //!
 //! A process takes the seat with [`Seat::try_take`], and then opens the map with [`Seat::recover`]. The socket listens
 //! before the recovery begins, so guests wait in its backlog however long the recovery takes.
+//!
+//! The seat has three locks, which are taken in this order:
+//!
+//! 1. The directory itself.
+//! 2. The file `RAFTMAP-HOST`, which keeps out a host that reaches the files through hard links or another mount.
+//! 3. The file `LOCK`, which keeps out a process that opens the map unshared.
+//!
+//! The seat is taken either in a process's *initial open*, which may create the map, or in a *takeover*, after the
+//! process has been the guest of a host that has exited.
 
 use std::io;
 use std::os::unix::net::UnixListener;
@@ -60,6 +69,7 @@ impl Seat {
         known_host: Option<u32>,
     ) -> Result<Option<Self>, StartError> {
         let fs = dir.fs();
+        // Only `opening.creates` matters here, which does not depend on whether this process is alone (`false`).
         let opening = succession.opening(false);
         let is_stand_in = options.role() == Role::StandIn;
         let options = host_options(path, options.clone(), opening);
@@ -85,8 +95,8 @@ impl Seat {
             return Err(StartError::NoMap { dir: path.into() });
         }
 
-        // The `raftmap` command may be run on a map that is not shared, whose program may have a socket of its own
-        // under this name.
+        // A stand-in is the `raftmap` command running the map for itself. The command may be run on a map that is not
+        // shared, whose program may have a socket of its own under this name.
         if is_stand_in && dir.has_listener() {
             return Err(StartError::ForeignFile { path: path.join(SOCKET) });
         }
@@ -96,6 +106,7 @@ impl Seat {
         let Some(lock) = lock else {
             return Ok(None);
         };
+
         let listener = dir.listen().and_then(AsyncSocket::new).map_err(|error| match error.kind() {
             io::ErrorKind::AddrInUse => StartError::ForeignFile { path: path.join(SOCKET) },
             _ => io_error("make a socket in", path, error),
@@ -111,6 +122,7 @@ impl Seat {
         cancellation: impl Future<Output = T>,
     ) -> Result<Recovery<T>, StartError> {
         let interruption = Interruption::default();
+        // All file accesses of the node go through `fs`, and fail once `interruption` is triggered.
         let fs = self.dir.fs_under(&self.lock, interruption.clone());
         let mut cancellation = pin!(cancellation);
 

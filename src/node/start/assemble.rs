@@ -9,6 +9,10 @@
 //! 3. The threads that write the log, and the workers for slow jobs such as snapshots.
 //! 4. The task that runs the replica. The replica acts through its *effects*, which lead to the parts above.
 //! 5. The supervisor, which stops the threads in order once the replica's task has ended.
+//!
+//! Two tokio runtimes are involved. The node's own runtime runs the network and the replica, so that a busy application
+//! does not delay heartbeats. The caller's runtime, which is the current one in this module, runs the node's own
+//! client.
 
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -112,6 +116,7 @@ fn assemble_node<F: Fs>(
     shared: &Arc<SharedNodeState>,
 ) -> Result<Node, StartError> {
     let OpenedNode { wal, replica, hello, files, memory, tables, table_sizes, registration } = opened;
+    // Let the other maps of this process wake this node when its share of their memory changes.
     if let Some(registration) = &registration {
         registration.attach(shared);
     }
@@ -130,9 +135,10 @@ fn assemble_node<F: Fs>(
         None => hello.cluster.into(),
     };
 
-    // Whatever writes to the directory holds a clone of `dir_guard`, which keeps it locked. The network decides by
-    // `admission` which peers to accept.
+    // Whatever writes to the directory holds a clone of `dir_guard`, which keeps the directory locked.
     let dir_guard = wal.guard();
+
+    // Publish the admission, the rules by which the network accepts peers, before the network starts.
     let admission = replica.membership().admission().clone();
     shared.set_admission(&admission);
 
@@ -207,6 +213,7 @@ fn assemble_node<F: Fs>(
         .map_err(io_error)?;
     tokio::spawn(stop_node_with_runtime(shared.clone(), has_stopped.clone()));
 
+    // All parts run. Gather their handles for the application.
     let monitor = Monitor {
         clerk: clerk.clone(),
         clients: Some(gateway),
@@ -264,7 +271,8 @@ fn connect_own_client<F: Fs>(
     let gateway = LocalGateway::new(shared.clone(), serve::session_owner_for_certificate(&name));
     let clerk = new_local_clerk(options, endpoint.clone(), &gateway);
 
-    // Let the client read the map directly where that is safe, and say in its errors why the node has stopped.
+    // Let the client read the replica's published clone of the map (`shelf`) directly where that is safe, and say in
+    // its errors why the node has stopped.
     clerk.set_lent_map_cell(shared.shelf.clone());
     clerk.set_node_failure(shared.failure.clone());
     clerk.set_local_node_timing(NodeId(config.id), server_timing(options));
@@ -347,8 +355,8 @@ fn start_network<F: Fs>(
     // Refuse the revoked keys of the newest configuration. After a restart, a node does not know which is committed.
     peers.revoke(&replica.raft().configuration().revoked);
 
-    // Dial the known members, and look for further peers at the seed addresses. A restored node does not serve until
-    // those addresses have answered, so it dials them without the usual delay.
+    // Dial the known members, and look for further peers at the *seeds*, the configured addresses at which any node may
+    // answer. A restored node does not serve until all seeds have answered, so it dials them without the usual delay.
     effects::set_dial_addresses(&peers, &admission);
     let seeds = admission.seed_addresses().iter().map(|address| address.as_str().into()).collect();
     if admission.sibling_wait() == SiblingWait::Answers {

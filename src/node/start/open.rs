@@ -19,7 +19,10 @@
 //! - The *hello* is the first message that a node sends on a connection to a peer.
 //! - The *cluster version* is the protocol version that all members have agreed on. At version 1 the members are fixed
 //!   by the bootstrap entry. From version 2 on, *configuration* entries in the log define them.
-//! - A *sibling* is another cluster that was restored from the same original cluster.
+//! - A *sibling* is another cluster that was restored from the same original cluster. Only one of the two may continue.
+//!   The other *gives way*: it moves its files to the subdirectory `damaged/`, and joins the first.
+//! - *Tables* are the sorted files that hold the pairs of a map that is larger than memory.
+//! - The log's *bound* is its size limit, the option `max_raft_state`. A *segment* is one of the log's files.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -89,6 +92,13 @@ pub struct OpenedNode<F: Fs> {
 /// with that identity therefore takes the cluster name from its log. Members of different clusters still refuse each
 /// other's hello.
 ///
+/// If the directory names another node or another cluster, the open goes on as follows:
+///
+/// | what differs | outcome |
+/// |---|---|
+/// | the node id, or the name in a configured identity | a member's unused directory is reassigned; otherwise the open fails |
+/// | only the name, without a configured identity | the directory is opened under its own name |
+///
 /// # Errors
 /// See [`StartError`]. A failed open changes no acknowledged data.
 pub fn open_node<F: Fs>(
@@ -111,6 +121,7 @@ pub fn open_node<F: Fs>(
         expected_cluster = stored.cluster;
     }
 
+    // Usually the directory is new or has the expected identity, and this is the only attempt.
     let opened = open_registered(fs, options, expected_cluster, &sizes);
     let Err(StartError::Storage(OpenError::WrongIdentity { found_cluster, found_node, .. })) = &opened else {
         return opened;
@@ -202,7 +213,8 @@ fn rebind_if_unused<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) ->
     }
 }
 
-/// Returns whether the node has a memory limit of its own, or else how it uses the memory of its process.
+/// Returns where the node's memory comes from. A node with the option `memory` has its own. Without the option, a
+/// private map shares the memory of its process with other maps, whereas a member gives up none of it.
 fn memory_source(options: &NodeOptions) -> MemorySource {
     match (options.memory, &options.private) {
         (Some(_), _) => MemorySource::Own,
@@ -289,15 +301,18 @@ impl<F: Fs> NodeOpener<'_, F> {
         self.check_not_fenced()?;
         let bootstrap = bootstrap_from_options(self.options, self.cluster)?;
 
+        // Steps 1 and 2: the log.
         let mut recovered = self.recover_directory()?;
         let log_state = self.bootstrap_or_wait(&mut recovered, &bootstrap)?;
         self.warn_of_hidden_quota();
 
+        // Step 3: the map. A snapshot does not tell which keys are held by leases, so a state file adds that.
         let tables = self.open_table_dir(&recovered.wal);
         let mut loaded = self.load_map(&recovered.log, &tables, log_state)?;
         recovered.files.load_leased_keys(&mut loaded.map);
         self.complete_configurations(&mut recovered, &loaded.configuration)?;
 
+        // Steps 4 and 5: the check of a restored directory, and the replica.
         match self.update_lineage(&mut recovered, loaded.map.limits())? {
             FilesVerdict::Keep => self.build_node(recovered, tables, loaded, bootstrap, log_state).map(Some),
             FilesVerdict::SetAside => Ok(None),
@@ -324,7 +339,8 @@ impl<F: Fs> NodeOpener<'_, F> {
             None => sizes.log,
         };
 
-        // Storage runs the check before it changes any file, and collects the configuration entries on its way.
+        // Recover the log. Before storage changes any file, it runs `check_whole`, which refuses a directory whose
+        // files do not belong together. It also returns the log's configuration entries.
         let starts_alone =
             options.private.is_some() || options.initial_members().is_some_and(|members| members.len() <= 1);
         whole::check_not_restoring(fs, dir)?;
@@ -335,10 +351,12 @@ impl<F: Fs> NodeOpener<'_, F> {
 
         self.prepare_for_writing(&mut wal, &log)?;
         let configurations = decode_configurations(&configuration_entries)?;
+        // A log is `fresh` if this open has created it.
         if log.fresh {
             log_new_directory(options);
         }
 
+        // Read the state files. `hold` keeps the essential ones in memory, in case another program deletes them.
         let boot_count = self.count_boot(log.fresh).map_err(|error| self.io_error(error))?;
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
         files.hold().map_err(|error| self.io_error(error))?;
@@ -356,6 +374,8 @@ impl<F: Fs> NodeOpener<'_, F> {
         if !options.is_read_only() {
             wal.hold_files(&log.sealed);
         }
+
+        // The segments of a private map start small, and grow to their full size.
         if sizes.first_segment_bytes.is_some() {
             wal.enable_segment_growth_up_to(sizes.log)?;
         }
@@ -391,6 +411,7 @@ impl<F: Fs> NodeOpener<'_, F> {
             return Ok(count);
         }
 
+        // An existing directory without a counter has lost it, and starts over from a special value.
         let count_without_counter = if is_new_directory { 1 } else { boots::LOST };
         boots::count_from(self.fs, dir, count_without_counter)
     }
@@ -483,6 +504,7 @@ impl<F: Fs> NodeOpener<'_, F> {
             recovered.configurations.insert(0, (snapshot.position.index, Arc::clone(snapshot_configuration)));
         }
 
+        // The format number keeps releases that could misread the directory from opening it.
         if let Some((_, newest)) = recovered.configurations.last() {
             format::require_format_for(Some(&recovered.wal.guard()), newest)
                 .map_err(|error| self.io_error(io::Error::other(error)))?;
@@ -506,6 +528,7 @@ impl<F: Fs> NodeOpener<'_, F> {
             return Ok(FilesVerdict::Keep);
         }
 
+        // Read the lineage, and compare it with the log.
         let disk = recovered.wal.disk_id();
         let stored =
             state_files::read_restore_lineage(fs, &config.dir, disk).map_err(|error| self.io_error(error))?;
@@ -514,9 +537,9 @@ impl<F: Fs> NodeOpener<'_, F> {
             return Ok(FilesVerdict::Keep);
         };
 
-        // The last run may have stopped for a sibling. Setting the files aside is safe only if they still have no
-        // writes, and helps only if `damaged/` is free and the node knows where to join. Otherwise the decision is
-        // withdrawn.
+        // `has_yielded` means that the last run has stopped to give way to a sibling. Setting the files aside is safe
+        // only if they still have no writes. It helps only if `damaged/` holds no earlier files, and the node knows
+        // where to join. Otherwise the node keeps its files, and the flag stays cleared.
         let has_yielded = std::mem::take(&mut lineage.has_yielded);
         let has_no_writes = lineage.no_writes_through.is_some();
         let knows_other_nodes = !options.join.is_empty() || options.members().len() > 1;
@@ -530,6 +553,7 @@ impl<F: Fs> NodeOpener<'_, F> {
             return Ok(FilesVerdict::SetAside);
         }
 
+        // Store a lineage that has changed. A full disk does not fail the start.
         if stored != Some(lineage) {
             let written = recovered.files.store(&StateFileWrite::Lineage(lineage));
             if let Err(StateFileError::Failed(why)) = written {
@@ -567,7 +591,8 @@ impl<F: Fs> NodeOpener<'_, F> {
         let options =
             &with_required_protocol(self.options, &configurations, log_state == LogState::AwaitsLeader);
 
-        // Identify this run to the peers. Its mark only has to be random, so any bits of the seed will do.
+        // Identify this run to the peers. A copy of the directory would have the same boot count, so the run also gets
+        // a random `mark`, for which any bits of the seed will do.
         let entropy =
             RunEntropy::new(self.fs.entropy().map_err(|error| self.io_error(error))?, options.config.id);
         let run_id = NodeRunId { count: boot_count, mark: entropy.seed as u16 };
@@ -575,7 +600,7 @@ impl<F: Fs> NodeOpener<'_, F> {
             .with_run_nonce(run_id.mark)
             .with_no_lead(options.no_lead);
 
-        // Protocol 1 cannot add a joining node, and no initial member may mistake this node for another initial member.
+        // A joining node demands protocol 2. Protocol 1 could not add it, and would mistake it for an initial member.
         let is_joining = log_state != LogState::Begun && options.initial_members().is_none();
         if is_joining {
             hello.protocol_min = Version::V2;
@@ -585,6 +610,7 @@ impl<F: Fs> NodeOpener<'_, F> {
         // Build the Raft core. An empty log may catch up from a cluster with any limits.
         let limits = if log_state == LogState::Begun { map.limits() } else { &Limits::WIDEST };
         let raft_config = raft_config(options, limits, sizes, wal.disk_id(), run_id, entropy.seed);
+        // The sealed segments are the log's older files, from which the replica reads entries that are not in memory.
         let sealed = std::mem::take(&mut log.sealed);
         let snapshot = log.snapshot;
         let mut raft = restore_raft(raft_config, log, first_voters, configurations)?;
@@ -595,6 +621,7 @@ impl<F: Fs> NodeOpener<'_, F> {
             Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
         replica.set_recovered_file_bytes(wal.disk_bytes());
         replica.set_initial_table_state(tables.capacity_bytes_for_tables(), has_built_table);
+        // The scrub, a background check of the tables for damage, continues where the last run has left it.
         replica.resume_scrub(|| files.read_scrub_mark());
         if let Some(private) = &options.private {
             configure_private_map(&mut replica, private, &files).map_err(|error| self.io_error(error))?;
@@ -624,7 +651,8 @@ fn configure_private_map<F: Fs>(
     private: &OpenOptions,
     files: &StateFiles<F>,
 ) -> io::Result<()> {
-    // With `keeps_clock`, TTLs follow the wall clock if the last run has left an anchor, a record that it did so.
+    // With `keeps_clock`, TTLs follow the wall clock if they did so in the last run, which has then left a clock
+    // anchor.
     let status = replica.raft().status();
     let follows_wall_clock =
         private.wall_clock_ttls || (private.keeps_clock && files.has_clock_anchor(status.last.term));
@@ -637,6 +665,7 @@ fn configure_private_map<F: Fs>(
     }
     replica.start_as_private_map(wall_clock);
 
+    // With `keeps_clients`, the sessions and leases in the map stay, because running processes may hold them.
     if private.is_shared || private.keeps_clients {
         replica.share_private_map(private.keeps_clients);
     }

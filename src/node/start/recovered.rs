@@ -1,7 +1,8 @@
 //! Reads from a log that storage has just recovered, and from the small *state files* beside that log.
 //!
-//! A [`RecoveredLog`] has the term and the payload length of every entry above its snapshot. Only the newest entries,
-//! its *tail*, are in memory. The older entries are in *sealed segments*, the log files that are no longer written to.
+//! The field `log` of a [`RecoveredLog`] has the term and the payload length of every entry above its snapshot. Only
+//! the newest entries, its `tail`, are in memory with their payloads. The older entries are in *sealed segments*, the
+//! log files that are no longer written to.
 
 use std::io;
 use std::path::Path;
@@ -29,10 +30,12 @@ pub(super) fn read_membership_files<F: Fs>(
     log: &RecoveredLog,
     configurations: usize,
 ) -> io::Result<RecoveredMembership> {
+    // The file `CLUSTER` records the cluster's id, and the log entry that carried that id.
     let cluster_record = files.read_cluster_record()?;
 
-    // A commit mark names an entry that is known to be committed. The mark in the file `COMMIT` is preferred to the
-    // entry that carried the cluster id, and a mark counts only if the log has that very entry.
+    // A commit mark is the fingerprint of an entry that is known to be committed. There are two candidates: the mark in
+    // the file `COMMIT`, and else the entry that carried the cluster id. A mark counts only if the log has that very
+    // entry.
     let marks = [
         files.read_commit_mark()?,
         cluster_record.as_ref().and_then(|cluster_record| cluster_record.id_entry),
@@ -44,7 +47,9 @@ pub(super) fn read_membership_files<F: Fs>(
     Ok(RecoveredMembership {
         cluster_record,
         commit_mark: marks.into_iter().flatten().find(is_in_log),
+        // How often each peer had been started when this node last met it.
         last_starts: files.read_peer_start_records()?,
+        // The files that an earlier repair has moved aside.
         quarantine: repair::read_quarantine(fs, dir)?,
         has_writes: has_client_writes(log, configurations),
         bootstrapped_alone: false,
@@ -54,14 +59,17 @@ pub(super) fn read_membership_files<F: Fs>(
 
 /// Returns whether `log` holds a client's write, judging by the lengths of its payloads alone. `configurations` is the
 /// number of its configuration entries.
+///
+/// For example, a log without a snapshot has the bootstrap entry, one configuration, and the command that set the
+/// cluster id. With those three long entries it has no write, and with a fourth it is taken to have one.
 fn has_client_writes(log: &RecoveredLog, configurations: usize) -> bool {
     // A no-op has one byte. Any longer entry is a command, unless it is a configuration or the bootstrap entry, which
     // is in the log until the first snapshot.
     let bootstrap_entries = usize::from(log.snapshot.is_none());
     let non_commands = configurations + bootstrap_entries;
 
-    // A single command may be the entry with the cluster id. A write takes two, because its client first opens a
-    // session.
+    // Two commands are needed. A single command may be the entry with the cluster id, whereas a write is never alone,
+    // because its client first opens a session.
     let needed = non_commands + 2;
     log.log.iter().filter(|entry| entry.payload_len > 1).take(needed).count() == needed
 }

@@ -8,6 +8,10 @@
 //! The directory's *lineage*, which is stored in the file `LINEAGE`, records what the directory was restored from, and
 //! up to which log index it is known to have no writes. The choice among siblings is made by the running node, in
 //! `node::core::membership`.
+//!
+//! For example, a restore leaves a snapshot at index 500, and a lineage with `no_writes_through` at 500. The node runs,
+//! and appends a no-op as entry 501. At the next start, [`current_lineage`] reads that entry and finds no write, so the
+//! node may still give way. Had the entry been a put, `no_writes_through` would become `None` for good.
 
 use std::time::Duration;
 
@@ -48,11 +52,13 @@ pub(super) fn current_lineage(
     if newest.era == 0 {
         return None;
     }
+    // A restored log always begins with a snapshot.
     let snapshot = log.snapshot?.position;
 
     let mut lineage = match stored {
         Some(stored) => stored,
-        // Release 0.3.0 wrote no `LINEAGE`. Its restore left a snapshot whose term is one above that of the sources.
+        // Release 0.3.0 wrote no `LINEAGE`, so reconstruct it. That release's restore left a snapshot whose term is one
+        // above the last term of the data that it was restored from (`base`).
         None if is_untouched_restore(own, log, snapshot, newest) => {
             let base = Position { term: Term(snapshot.term.0.saturating_sub(1)), ..snapshot };
             RestoreLineage::for_restore(newest, base)
@@ -60,8 +66,9 @@ pub(super) fn current_lineage(
         None => return None,
     };
 
-    // The directory is still free of writes only if its configuration is unchanged, and if all entries that the lineage
-    // does not vouch for are still in the log and are no writes.
+    // The lineage vouches for the entries up to `through`. The directory is still free of writes only if its
+    // configuration is as the restore left it, no later entry has been compacted into the snapshot, and none of the
+    // later entries is a write.
     if let Some(through) = lineage.no_writes_through {
         let is_free_of_writes = lineage.has_restored_configuration(newest)
             && snapshot.index <= through
@@ -104,7 +111,9 @@ pub(in crate::node) async fn yields_to_sibling_cluster(node: &Node) -> bool {
         let wait = node.shared.admission().map(|admission| admission.sibling_wait()).unwrap_or_default();
         let timeout = match wait {
             SiblingWait::Nothing => return false,
+            // Some of the node's configured addresses have not answered yet.
             SiblingWait::Answers => FIRST_PEER_RESPONSES_TIMEOUT,
+            // A sibling was found, and the two nodes are deciding which continues.
             SiblingWait::Sibling => SIBLING_TIMEOUT,
         };
 
@@ -114,6 +123,7 @@ pub(in crate::node) async fn yields_to_sibling_cluster(node: &Node) -> bool {
         sleep(SIBLING_CLUSTER_POLL_INTERVAL).await;
     }
 
+    // The node has stopped, perhaps for another reason.
     let has_given_way = matches!(node.shared.fault(), Some(StopReason::GaveWay(_)));
     if !has_given_way {
         return false;

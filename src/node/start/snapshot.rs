@@ -8,7 +8,10 @@
 //!    release without tables, leaves such a file. The pairs are copied into a new table.
 //!
 //! Several maps may share the memory of one process. Each map therefore reports its estimated size before it loads
-//! anything, and learns in return what the other maps leave to it.
+//! anything, and learns in return what the other maps leave to it. That response is called `others` in the code.
+//!
+//! `MemoryNeed::check` fails the start if what must stay in memory does not fit with a margin. Its
+//! variant names the reason why those bytes cannot move to a table.
 
 use std::sync::Arc;
 
@@ -93,7 +96,7 @@ impl<F: Fs> SnapshotLoader<'_, F> {
         let has_tables = SnapshotDecoder::needs_tables(&head);
         let footprint = SnapshotDecoder::estimate_footprint(&head, snapshot.length);
 
-        // Case 1: the pairs are in tables.
+        // Case 1: the pairs are in tables. Only TTLs that the snapshot file holds must fit into memory.
         if has_tables {
             let others = self.report_usage_with_tables(footprint.ttl_bytes);
             MemoryNeed::Ttls.check(footprint.ttl_bytes, self.memory_for_ttls(others))?;
@@ -101,7 +104,7 @@ impl<F: Fs> SnapshotLoader<'_, F> {
             return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
         }
 
-        // The snapshot holds all pairs, so any tables in the directory are left over, and are unlinked.
+        // The snapshot holds all pairs, so any tables in the directory are left over. `recover(0)` unlinks them all.
         let others = self.report_usage_in_memory(footprint.bytes);
         self.table_dir.recover(0)?;
         let format = tables::table_format_at(configuration.cluster_version);
@@ -140,7 +143,8 @@ impl<F: Fs> SnapshotLoader<'_, F> {
         index: u64,
     ) -> Result<StateMachine, SnapshotLoadError> {
         match self.table_dir.recover(index) {
-            // The member has dropped its tables on purpose, and will receive the pairs from its leader again.
+            // The member has dropped its tables on purpose, to make space for its leader's map. Unlink what is left of
+            // them, and start with a map whose pairs cannot be read until the leader has sent them.
             Err(SnapshotError::Missing { .. })
                 if self.options.repair != Repair::Never && self.table_dir.has_dropped_tables() =>
             {
@@ -161,13 +165,14 @@ impl<F: Fs> SnapshotLoader<'_, F> {
     ) -> Result<bool, SnapshotLoadError> {
         let free_memory = self.sizes.memory_bytes.saturating_sub(others.others_bytes);
 
-        // A read-only map cannot write a table.
+        // A read-only map, the only kind without merges, cannot write a table.
         if !self.sizes.merges_enabled {
             MemoryNeed::ReadOnly.check(size.loaded_bytes, free_memory)?;
             return Ok(true);
         }
 
-        // A node that may not use tables is allowed to exceed its `memory` option, but not the memory of its process.
+        // A node that may not use tables is allowed to exceed its `memory` option, but not the memory of its process. A
+        // map within half of the node's memory needs no check.
         if !self.may_move_to_tables(configuration) {
             if size.loaded_bytes > self.sizes.memory_bytes / 2 {
                 let process_memory = memory::usable_memory(None).unwrap_or(u64::MAX);
@@ -176,7 +181,8 @@ impl<F: Fs> SnapshotLoader<'_, F> {
             return Ok(true);
         }
 
-        // The map is small enough. Its size is that of the file, unless the loaded map takes more than twice as much.
+        // The map stays in memory if it is within this map's share of the process. Its size counts as that of the file,
+        // or as half of the loaded map if that is more.
         let map_bytes = size.file_bytes.max(size.loaded_bytes / 2);
         if map_bytes <= self.sizes.within_process(others.share).map_bytes {
             return Ok(true);
@@ -189,6 +195,7 @@ impl<F: Fs> SnapshotLoader<'_, F> {
             return Ok(false);
         }
 
+        // The disk is too full, so keep the map in memory if it fits there at all.
         MemoryNeed::NoRoomForTables.check(size.loaded_bytes, free_memory)?;
         tracing::warn!(
             bytes = size.file_bytes,

@@ -9,6 +9,13 @@
 //!   replica's inbox.
 //! - **Snapshots.** Each arrives on a stream of its own, and goes to the [`SnapshotReceiver`].
 //!
+//! Three more terms occur:
+//!
+//! - *Discovery* dials the *seed* addresses, which are configured addresses at which any node may answer.
+//! - A *sibling* is another cluster that was restored from the same original cluster. Only one of the two may continue,
+//!   so a restored node does not serve before it has heard who runs at its seed addresses.
+//! - A *disk id* identifies a data directory. A node id and a disk id together are an *incarnation*.
+//!
 //! [`PeerSender`] handles the other direction.
 
 mod output;
@@ -48,32 +55,39 @@ pub struct InboundPeerHandler<F: Fs> {
     pub guard: DirGuard<F>,
 }
 
+// Most of these callbacks only pass the transport's question on to the admission.
 impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
-    // Encoding cannot fail, because a handshake is far below its size limit. If it did, the peer would refuse and log
-    // the empty hello.
+    /// Returns the basic hello, which every release understands.
+    ///
+    /// Encoding a hello cannot fail, because it is far below its size limit. If it did, the peer would refuse and log
+    /// the empty hello.
     fn hello(&self, peer: u64) -> Bytes {
         self.admission().hello_for(NodeId(peer)).encode().unwrap_or_default()
     }
 
+    /// Returns the hello with the further content that peers accept from release 0.3.0 on.
     fn extended_hello(&self, peer: u64, socket: SocketAddr) -> Bytes {
         self.admission().handshake_for(NodeId(peer), socket).encode().unwrap_or_default()
     }
 
+    /// Returns whether discovery must go on although a peer is connected, as it must while no leader is known.
     fn seeks_peers(&self) -> bool {
         self.admission().dials_all_seed_addresses()
     }
 
+    /// Returns the extended hello for a connection that this node has dialled.
     fn hello_when_dialling(&self, peer: u64, socket: SocketAddr) -> Bytes {
         self.admission().outbound_handshake_for(NodeId(peer), socket).encode().unwrap_or_default()
     }
 
+    /// Returns whether this node must see the hello of every node that discovery finds. An empty node needs that to
+    /// find its cluster, and a restored node to find its siblings.
     fn checks_all_discovery_addresses(&self) -> bool {
         self.admission().must_identify_peers()
     }
 
+    /// Tells a replica that is waiting for siblings that a node has answered at the seed `address`.
     fn on_discovery_address_answered(&self, address: &str) {
-        // A restored node may be waiting to hear who runs at its configured addresses, so that it does not serve beside
-        // another cluster from the same backup.
         if let Some(address) = address.parse().ok()
             && self.admission().sibling_wait() != SiblingWait::Nothing
         {
@@ -81,6 +95,8 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
         }
     }
 
+    /// Tells a replica that is waiting for siblings that the node at the seed `address` has this node's id. That node
+    /// may be this process or another process.
     fn on_discovery_found_own_node_id(&self, address: &str) {
         if let Some(address) = address.parse().ok()
             && self.admission().sibling_wait() != SiblingWait::Nothing
@@ -89,6 +105,7 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
         }
     }
 
+    /// Returns whether the process that is connected as `peer` may be keeping out the right process with that id.
     fn doubts_connection(&self, peer: u64) -> bool {
         self.admission().doubts_connection(NodeId(peer))
     }
@@ -97,12 +114,14 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
         self.admission().members_may_change()
     }
 
+    /// Checks a hello like `check_peer`, for a connection whose address is unknown.
     fn check_hello(&self, peer: u64, hello: &[u8]) -> Result<(), String> {
-        // The transport has given no address, so a placeholder stands in for it.
         let nowhere = SocketAddr::from(([0; 4], 0));
         self.check_peer(peer, &PeerProcess::new(nowhere, Bytes::copy_from_slice(hello)), None)
     }
 
+    /// Decides whether to accept a new connection with `peer`, and tells the replica of a refusal. `dialled` is the
+    /// address that this node has dialled, or `None` if the peer has dialled.
     fn check_peer(&self, peer: u64, connection: &PeerProcess, dialled: Option<&str>) -> Result<(), String> {
         let handshake = self.decode_peer_handshake(peer, connection, dialled)?;
         let admission = self.admission();
@@ -119,11 +138,14 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
         Ok(())
     }
 
+    /// Decides between two connections that both claim to be `peer`. Returns `true` if `newer` is from another process
+    /// and replaces `current`, and `false` if both are from one process. An error refuses `newer`.
     fn is_another(&self, peer: u64, current: &PeerProcess, newer: &PeerProcess) -> Result<bool, String> {
         let decode = |connection| self.decode_peer_handshake(peer, connection, None);
         self.admission().replaces_connection(&decode(current)?, &decode(newer)?)
     }
 
+    /// Records a peer whose connection was accepted, and tells the replica.
     fn connected(&self, peer: u64, address: SocketAddr, hello: Bytes) {
         // This cannot fail, because the hello was already decoded when it was checked.
         let Ok(handshake) = self.decode_peer_handshake(peer, &PeerProcess::new(address, hello), None) else {
@@ -137,8 +159,10 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
         self.report_event(PeerEvent::Connected(handshake));
     }
 
+    /// Passes a received frame, or the end of a connection, to the replica. An error closes the connection.
     fn event(&self, event: TransportEvent) -> Result<(), String> {
         match event {
+            // New connections are handled by `connected`.
             TransportEvent::Connected { .. } => {}
             TransportEvent::Disconnected { peer } => {
                 tracing::debug!(peer, "disconnected");
@@ -167,6 +191,8 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
         Ok(())
     }
 
+    /// Accepts or refuses a snapshot that a peer offers. Returns the offset at which the peer must begin, and the
+    /// writer for the bytes.
     fn snapshot(&self, offer: SnapshotOffer) -> Result<SnapshotAccept, String> {
         let from = NodeId(offer.peer);
 
@@ -192,6 +218,7 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
         Ok(SnapshotAccept { offset, writer: Box::new(writer) })
     }
 
+    /// Logs that two processes both run as `peer`, and keep displacing each other's connection.
     fn rivals(&self, peer: u64, [one, other]: [PeerProcess; 2]) {
         let disk = |rival: &PeerProcess| {
             Handshake::decode(&rival.hello).map(|handshake| handshake.hello.disk).unwrap_or_default()
@@ -241,7 +268,8 @@ impl<F: Fs> InboundPeerHandler<F> {
         let message = peer::decode(payload).map_err(|error| error.to_string())?;
         let lane = InboxLane::for_message(&message, payload.len());
 
-        // A message does not name its sender's data directory, so take the disk id from the handshake.
+        // A message does not name its sender's data directory, so take the disk id from the handshake. If the peer has
+        // disconnected meanwhile, use the wildcard, which stands for any directory.
         let id = NodeId(peer);
         let disk = self.shared.connected_peer(id).map_or(WILDCARD_DISK_ID, |connected| connected.disk);
         let from = Incarnation { id, disk };

@@ -7,6 +7,9 @@
 //! - A [*stream*](super::stream) is a snapshot file without pairs, followed by records that go into a table. The
 //!   records are the *whole* map, or only the *changes* after a log index up to which this node has tables.
 //!
+//! The leader begins with an *offer*, which tells the form. The offer contains an *announcement*: the id of the
+//! snapshot file, the members, and the leader's term. What has arrived of a transfer so far is its *partial* state.
+//!
 //! Both forms take the same steps:
 //!
 //! 1. [`SnapshotReceiver::accept`] decodes the leader's offer, and checks that the disk has enough free space.
@@ -74,6 +77,7 @@ impl<F: Fs> TableDestination<F> {
     /// Returns whether a snapshot file of `length` bytes belongs in a table: it is too large for memory, or this node
     /// already keeps its map in tables.
     fn takes_file(&self, length: u64) -> bool {
+        // Tables that cover any log index above 0 show that the map is in tables.
         length > self.in_memory_bytes_max
             || self.dir.highest_index_covered_without_gap().is_ok_and(|through| through > 0)
     }
@@ -245,7 +249,7 @@ impl<F: Fs> SnapshotReceiver<F> {
         drop(obsolete);
     }
 
-    /// Accepts a transfer of `length` bytes, which the member `from` describes in the encoded `announcement`. The
+    /// Accepts a transfer of `length` bytes from the member `from`. `announcement` is the whole encoded offer. The
     /// sender must continue at [`IncomingSnapshot::offset`], which is above 0 if an interrupted transfer is resumed.
     ///
     /// # Errors
@@ -259,6 +263,8 @@ impl<F: Fs> SnapshotReceiver<F> {
         let SnapshotTransferOffer { announcement, changes_after } =
             SnapshotTransferOffer::decode(announcement).map_err(|error| error.to_string())?;
         let snapshot = announcement.snapshot;
+
+        // A file is the whole transfer, whereas a stream has its records besides.
         if changes_after.is_none() && snapshot.length != length {
             return Err(
                 format!("the announcement says {} bytes, the stream {length}", snapshot.length).into()
@@ -298,6 +304,7 @@ impl<F: Fs> SnapshotReceiver<F> {
             file = file.guarded(guard.clone());
         }
 
+        // Only a stream has a table from its first byte on.
         let Some(after) = changes_after else {
             return Ok(PartialSnapshotTransfer::File(Box::new(file), None));
         };
@@ -340,7 +347,7 @@ impl<F: Fs> SnapshotReceiver<F> {
         let snapshot = *file.id();
         let SnapshotId { position, length, .. } = snapshot;
 
-        // A snapshot of cluster version 1 has no encoded configuration.
+        // The file's header has the encoded configuration (`roster`), except at cluster version 1.
         let version = match Configuration::decode(file.roster()) {
             Ok(configuration) => configuration.cluster_version,
             Err(_) => Version::V1,
@@ -359,9 +366,9 @@ impl<F: Fs> SnapshotReceiver<F> {
         Ok(IncomingMap::OnDisk(Box::new(converter)))
     }
 
-    /// Checks that the disk has space for the changes that remain after `offset` bytes, for a later merge of a map of
-    /// `live_bytes`, and for the log in the meantime. Without that check, this node could take changes that it can
-    /// never merge.
+    /// Checks that the disk has space for a stream of changes, of which `offset` bytes have arrived. The space must
+    /// also suffice to merge all tables later, which writes the map's `live_bytes` again, and for the log in the
+    /// meantime. Without that check, this node could take changes that it can never merge.
     fn check_room_for_merge(
         &self,
         transfer: SnapshotTransferId,
@@ -454,8 +461,9 @@ impl<F: Fs> IncomingSnapshot<F> {
             }
             PartialSnapshotTransfer::File(file, incoming_map) => {
                 file.write(bytes)?;
-                // After a resume, the map is rebuilt from the start of the file. It catches up at twice the pace of the
-                // transfer, because catching up at once would make the sender time out.
+                // The map is built from the chunks as they are read back from the file. After a resume it starts again
+                // at the first chunk, and catches up at twice the pace of the transfer. Catching up at once would make
+                // the sender time out.
                 for _ in 0..LOADED_CHUNKS_PER_RECEIVED_CHUNK * bytes.len().div_ceil(CHUNK) {
                     let has_loaded = self.receiver.load_next_chunk(file, incoming_map)?;
                     if !has_loaded {
@@ -501,6 +509,7 @@ impl<F: Fs> IncomingSnapshot<F> {
         mut file: SnapshotFileReceiver<F>,
         mut incoming_map: Option<IncomingMap<F>>,
     ) -> Result<(Arc<Configuration>, StateMachine), SnapshotReceiveError> {
+        // Load the chunks that the map still lacks.
         while self.receiver.load_next_chunk(&mut file, &mut incoming_map)? {}
 
         file.publish()?;
@@ -511,6 +520,7 @@ impl<F: Fs> IncomingSnapshot<F> {
         )?;
         let configuration = self.checked_configuration(&reader)?;
 
+        // No map was begun if the file has no content. An empty builder then reports the error.
         let map = match incoming_map.unwrap_or_else(|| IncomingMap::InMemory(SnapshotMapBuilder::new(0))) {
             IncomingMap::InMemory(builder) => {
                 load::complete_loaded_map(builder.finish().map_err(SnapshotLoadError::from)?, &reader)?

@@ -15,10 +15,15 @@
 //! - The *records* are the changes after the *base*, a log index that the
 //!   [offer](crate::wire::peer::SnapshotTransferOffer) names. With a base of 0 they are the whole map. The sender reads
 //!   them from a [`MergedTableView`].
+//! - The *receiver* is a member whose tables reach the base, and the *sender* is its leader.
 //! - A record's *version* is the log index at which its key was last changed.
 //! - A *key space* is a set of keys that are sorted together: the pairs, the TTLs by key, or the TTLs by expiry time.
 //!   The key spaces follow each other, and within each the keys rise.
 //! - A value length of 2^32 - 1 marks a *tombstone*, the record of a removed key.
+//!
+//! For example, a member has tables up to index 2,000, and the leader's snapshot is at index 9,000. The base is then
+//! 2,000, and the stream has one record for each key that has changed since. The member writes these records to a table
+//! for the indexes 2,001 to 9,000.
 //!
 //! # Resuming
 //!
@@ -84,6 +89,12 @@ pub enum StreamSendError {
     Miscounted,
 }
 
+// The struct is defined in `core`, because the replica keeps it from one attempt to the next. Its fields are:
+//
+// - `changes`: the records to send, as a view of the tables.
+// - `opened`: the snapshot file and the length of the stream, which `open` sets once.
+// - `encoder`: the encoder as the previous read has left it.
+// - `furthest_offset`: how far the stream has been read, which shows the replica that the transfer makes progress.
 impl OutgoingSnapshotStream {
     /// Returns whether a snapshot file is without pairs, so that a stream can begin with it. An unreadable file counts
     /// as such, and fails when the stream is opened.
@@ -125,6 +136,7 @@ impl OutgoingSnapshotStream {
             return Ok(pair_bytes);
         }
 
+        // Each of a TTL's records has a header, the key and the expiry time.
         let bytes_beside_key = (STREAM_RECORD_HEADER_BYTES + EXPIRY_TIME_BYTES) as u64;
         let ttl_bytes = map.keys_with_ttl_bytes() + map.keys_with_ttl_count() as u64 * bytes_beside_key;
         Ok(pair_bytes + RECORDS_PER_TTL * ttl_bytes)
@@ -165,6 +177,7 @@ impl OutgoingSnapshotStream {
         }
 
         if end > file_end {
+            // From here on, offsets count from the first record.
             let wanted = offset.saturating_sub(file_end)..end - file_end;
             let mut kept = lock(&self.encoder);
 
@@ -185,8 +198,13 @@ fn to_stream_send_error(error: impl Into<SnapshotError>) -> StreamSendError {
     SnapshotLoadError::File(error.into()).into()
 }
 
-// The encoder's offsets count from the first record, and not from the start of the stream. `end` is the position up to
-// which it has encoded, and `buffer` holds the encoded bytes just before `end` that have not been read yet.
+// This struct is defined in `core` too. Its offsets count from the first record, and not from the start of the stream.
+// Its fields are:
+//
+// - `records`: a cursor over the records that have not been encoded yet.
+// - `end`: the checkpoint after the last encoded record, with its offset, its key and the CRC so far.
+// - `buffer`: the encoded bytes just before `end` that have not been read yet. A read may end within a record.
+// - `checkpoints`: recent values of `end`, oldest first.
 impl SnapshotStreamEncoder {
     /// Returns an encoder that can produce the bytes from `offset` on. That is `kept` unless it has passed `offset`.
     /// Otherwise it is a new encoder at the last checkpoint up to `offset`, or at the first record.
@@ -221,6 +239,7 @@ impl SnapshotStreamEncoder {
         out: &mut Vec<u8>,
         is_cancelled: impl Fn() -> bool,
     ) -> Result<(), StreamSendError> {
+        // Encode up to the end of the wanted range, with a checkpoint after each interval.
         let encode_to = wanted.end.min(records_length);
         while self.end.offset < encode_to {
             // Discard what lies entirely before the wanted range.
@@ -260,6 +279,7 @@ impl SnapshotStreamEncoder {
 
             let encode = |record: TableRecord<'_>| {
                 put_stream_record(buffer, record);
+                // A record's `part` combines its key space with whether the record is a tombstone.
                 end.space = record.part.space();
                 record.key.clone_into(&mut end.key);
                 Ok(())
@@ -273,6 +293,7 @@ impl SnapshotStreamEncoder {
         end.crc = extend_crc(end.crc, &buffer[old_length..]);
         end.offset += (buffer.len() - old_length) as u64;
 
+        // Forget the oldest checkpoints, and note the new one.
         checkpoints.drain(..checkpoints.len().saturating_sub(STREAM_CHECKPOINTS_MAX));
         checkpoints.push_back(end.clone());
         Ok(())
@@ -327,6 +348,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         length: u64,
     ) -> Result<Self, SnapshotReceiveError> {
         let name = TableName { after, through: snapshot.id().position.index.0 };
+        // The snapshot must be later than the base, and the stream must hold at least the file and the CRC.
         ensure_stream_is_valid(
             after < name.through && length >= snapshot.id().length + STREAM_CRC_BYTES,
             "its announcement",
@@ -372,6 +394,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         let Some(start) = self.snapshot.read_back()? else { return Ok(()) };
         self.has_read_start = true;
         self.live_bytes = SnapshotDecoder::live_bytes_of(start);
+        // Only the second table format can hold TTLs.
         if SnapshotDecoder::has_ttls_in_tables(start) {
             self.table.set_format(TableFormat::Second);
         }
@@ -408,9 +431,11 @@ impl<F: Fs> IncomingSnapshotStream<F> {
 
     /// Checks a record, counts it, and adds it to the table.
     fn add_record(&mut self, record: TableRecord<'_>) -> Result<(), SnapshotReceiveError> {
+        // A record's `part` combines its key space with whether the record is a tombstone.
         let TableRecord { part, key, value, version } = record;
         let space = part.space();
         ensure_stream_is_valid((space, key) > (self.last_key.0, &self.last_key.1), "the order of its keys")?;
+        // The key of a TTL's record may contain more than the map's key, to which the limit applies.
         let Some(key_length) = map_key_length(record) else {
             return Err(invalid_stream("the form of a record"));
         };
@@ -422,6 +447,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             return Err(invalid_stream("a tombstone in a whole map"));
         }
 
+        // Keep what the next record and the final checks need.
         self.last_key.0 = space;
         key.clone_into(&mut self.last_key.1);
         if !part.is_tombstones() {
@@ -448,6 +474,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         dir: &Path,
         admit: impl FnOnce(&SnapshotFileReader) -> Result<T, SnapshotReceiveError>,
     ) -> Result<(T, StateMachine), SnapshotReceiveError> {
+        // After the last record, only the sender's CRC may be left.
         ensure_stream_is_valid(
             self.offset == self.length && self.pending == self.crc.to_le_bytes(),
             "its checksum",
@@ -460,6 +487,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         let admitted = admit(&reader)?;
         ensure_stream_is_valid(snapshot_needs_tables(&reader)?, "its snapshot file")?;
 
+        // Decode the snapshot file, which has the map's position, its limits and its counts of records.
         let mut decoder = SnapshotDecoder::without_keeping_pairs();
         for chunk in reader.content() {
             decoder.feed(&chunk?).map_err(SnapshotLoadError::from)?;
@@ -502,6 +530,7 @@ fn take_stream_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<TableRecord<'a>
         return Ok(None);
     };
 
+    // Read the header as one number, whose low bits are the first field.
     let header = u128::from_le_bytes(*header);
     let version = header as u64;
     let key_length_and_space = (header >> 64) as u32;

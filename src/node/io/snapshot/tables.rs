@@ -2,8 +2,11 @@
 //!
 //! Such a map keeps its pairs in *tables*, immutable sorted files that each cover a range of log indexes, and only its
 //! latest changes in a tree in memory. For a snapshot, that tree is *frozen* and then *flushed*: written as one more
-//! table. The snapshot file itself is then *without pairs*. It holds the client sessions and, before cluster version 5
-//! moved them into tables, the TTLs.
+//! table. The snapshot file itself is then *without pairs*, and holds the client sessions.
+//!
+//! Tables have two *formats*. The first holds only pairs, so the TTLs stay in memory and in the snapshot file. The
+//! second, which came with cluster version 5, holds each TTL twice: sorted by key, and in the *expiry queue*, sorted by
+//! expiry time.
 //!
 //! A map in memory has a snapshot file *with all pairs* instead, which every release can read. This module converts in
 //! both directions:
@@ -31,6 +34,8 @@ pub(super) fn flush_frozen_memtable<F: Fs>(
     dir: &TableDir<F>,
     frozen: &FrozenTree,
 ) -> Result<Table, SnapshotError> {
+    // The horizon is the log index above which the table records every removal of a key. The floor is a lower bound on
+    // the keys in the map's expiry queue.
     let mut writer = dir.create(frozen.name(), frozen.tombstone_horizon_index())?;
     writer.set_format(frozen.table_format());
     writer.set_expiry_floor(frozen.expiry_floor());
@@ -85,6 +90,9 @@ pub(in crate::node) fn load_map_without_tables<F: Fs>(
     dir: &TableDir<F>,
 ) -> Result<StateMachine, SnapshotLoadError> {
     let decoder = decode_without_pairs(reader)?;
+
+    // The placeholder covers all log indexes up to the snapshot, and claims the least size that the tables could have
+    // had.
     let name = TableName { after: 0, through: reader.id().position.index.0 };
     let placeholder = dir.placeholder(name, decoder.record_bytes_min());
     complete_loaded_map(decoder.finish_on_tables(vec![placeholder])?, reader)
@@ -113,11 +121,14 @@ impl<F: Fs> TableConverter<F> {
     /// Starts the table for a snapshot at the log index `index`. A table of the second format also takes the TTLs.
     pub(crate) fn new(dir: &TableDir<F>, index: u64, format: TableFormat) -> Self {
         sometimes!("a snapshot was loaded into a table");
+
+        // The table has the whole map, so it covers all log indexes after 0, and needs no earlier table.
         let mut writer = dir.create_writer_for_received_table(TableName { after: 0, through: index }, 0);
         if let Ok(writer) = &mut writer {
             writer.set_format(format);
         }
 
+        // The decoder keeps nothing that the table takes: the pairs, and in the second format the TTLs too.
         let decoder = match format {
             TableFormat::First => SnapshotDecoder::without_keeping_pairs(),
             TableFormat::Second => SnapshotDecoder::without_keeping_ttls(),
@@ -196,6 +207,7 @@ pub fn snapshot_with_all_pairs<F: Fs>(
         .into());
     }
 
+    // Write the map's content under the header and the encoded configuration (`roster`) of the original file.
     let image = map.snapshot_image();
     let mut writer = SnapshotWriter::with_roster(fs.clone(), dir, reader.header().clone(), reader.roster())?;
     for chunk in image.into_chunks() {
