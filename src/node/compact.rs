@@ -76,9 +76,9 @@ impl super::Monitor {
     async fn request_compaction(&self, condition: CompactCondition) -> Result<()> {
         // A shared map is run by one of the processes that have it open, so its handle has no replica of its own. It
         // sends that process an ordinary request, which carries no condition.
-        let Some(clients) = &self.clients else { return self.request(RequestBody::Compact).await.map(drop) };
+        let Some(gateway) = &self.clients else { return self.request(RequestBody::Compact).await.map(drop) };
 
-        let compacted = clients.request_by_input(|requester| ReplicaInput::Compact { requester, condition });
+        let compacted = gateway.request_by_input(|requester| ReplicaInput::Compact { requester, condition });
         self.await_unless_stopped(compacted).await.map(drop)
     }
 }

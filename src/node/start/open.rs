@@ -8,7 +8,7 @@
 //!    empty until peers or a leader say which cluster to join.
 //! 3. Load the map from the log's snapshot, or create an empty map.
 //! 4. If the directory was restored from a backup, check whether its log has writes of its own.
-//! 5. Check the options against the log, and build the Raft core and the replica.
+//! 5. Check the options against the log, and build the Raft core and the replica, in the submodule `build`.
 //!
 //! These terms occur:
 //!
@@ -24,6 +24,8 @@
 //! - *Tables* are the sorted files that hold the pairs of a map that is larger than memory.
 //! - The log's *bound* is its size limit, the option `max_raft_state`. A *segment* is one of the log's files.
 
+mod build;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -31,38 +33,32 @@ use std::sync::Arc;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::names::FENCED;
 use raftmap_storage::table::{BlockCache, TableDir};
-use raftmap_storage::types::{ClusterId, Index, NodeId, Position, StaticMembership as Voters};
+use raftmap_storage::types::{ClusterId, Index, NodeId, Position};
 use raftmap_storage::{DataDirIdentity, InspectedLog, LogCheck, OpenError, RecoveredLog, Wal, boots};
 
 use super::bootstrap::{
-    bootstrap_error, bootstrap_from_options, check_against_bootstrap, read_bootstrap_entry,
-    write_bootstrap_entry,
+    bootstrap_error, bootstrap_from_options, read_bootstrap_entry, write_bootstrap_entry,
 };
-use super::recovered::{decode_configurations, last_sealed_index, read_membership_files};
-use super::settings::{
-    LOG_PEAK_TO_BOUND_RATIO, RunEntropy, initial_hello, membership_settings, raft_config, replica_config,
-    with_required_protocol,
-};
+use super::recovered::{decode_configurations, read_membership_files};
+use super::settings::LOG_PEAK_TO_BOUND_RATIO;
 use super::sizes::NodeSizeLimits;
 use super::snapshot::{LoadedSnapshot, SnapshotLoader};
 use super::{directory, memory, restored, whole};
 use crate::kv::{Limits, StateMachine};
+use crate::node::StartError;
+use crate::node::core::membership::RecoveredMembership;
 use crate::node::core::membership::files::{StateFileError, StateFileWrite};
-use crate::node::core::membership::{Membership, RecoveredMembership};
 use crate::node::core::replica::{LogGrowthPolicy, Replica};
 use crate::node::core::sizes::entry_payload_max;
-use crate::node::core::stop::chain;
 use crate::node::core::tables::memory::MemorySource;
 use crate::node::core::tables::sizes::TableSizeLimits;
 use crate::node::io::format;
-use crate::node::io::private_files::read_machine_clocks;
 use crate::node::io::process::ProcessRegistration;
 use crate::node::io::state_files::{self, StateFiles};
 use crate::node::options::NodeOptions;
-use crate::node::{OpenOptions, StartError};
+use crate::raft::Incarnation;
 use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION};
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::{Incarnation, NodeRunId, PersistedRaftState, Raft, RaftConfig, Version};
 use crate::wire::hello::MemberHello;
 
 /// The recovered parts of a node, from which `assemble` makes a running node.
@@ -564,112 +560,10 @@ impl<F: Fs> NodeOpener<'_, F> {
         Ok(FilesVerdict::Keep)
     }
 
-    /// Builds the Raft core and the replica from the recovered state. `bootstrap` is the bootstrap entry that follows
-    /// from the node's options.
-    fn build_node(
-        &self,
-        recovered: RecoveredDirectory<F>,
-        tables: Arc<TableDir<F>>,
-        loaded: LoadedSnapshot,
-        bootstrap: BootstrapEntry,
-        log_state: LogState,
-    ) -> Result<OpenedNode<F>, StartError> {
-        let RecoveredDirectory { wal, mut log, configurations, boot_count, files, membership } = recovered;
-        let LoadedSnapshot { configuration, map, has_built_table } = loaded;
-        let first_voters = configuration.membership();
-        let sizes = self.sizes;
-
-        // Check the options against the log. Peers are told the log's settings, even if the options have changed since.
-        let mut logged_bootstrap = bootstrap.clone();
-        if log_state == LogState::Begun {
-            // Once the log has configurations, they alone define the members.
-            let fixed_members = configurations.is_empty().then_some(&first_voters.voters);
-            check_against_bootstrap(self.options, fixed_members, map.limits())?;
-            logged_bootstrap.voters = first_voters.voters.clone();
-            logged_bootstrap.limits = map.limits().encode().map_err(bootstrap_error)?.into();
-        }
-        let options =
-            &with_required_protocol(self.options, &configurations, log_state == LogState::AwaitsLeader);
-
-        // Identify this run to the peers. A copy of the directory would have the same boot count, so the run also gets
-        // a random `mark`, for which any bits of the seed will do.
-        let entropy =
-            RunEntropy::new(self.fs.entropy().map_err(|error| self.io_error(error))?, options.config.id);
-        let run_id = NodeRunId { count: boot_count, mark: entropy.seed as u16 };
-        let mut hello = initial_hello(options, &wal, boot_count, &logged_bootstrap, map.limits())?
-            .with_run_nonce(run_id.mark)
-            .with_no_lead(options.no_lead);
-
-        // A joining node demands protocol 2. Protocol 1 could not add it, and would mistake it for an initial member.
-        let is_joining = log_state != LogState::Begun && options.initial_members().is_none();
-        if is_joining {
-            hello.protocol_min = Version::V2;
-        }
-        let settings = membership_settings(options, hello.clone(), bootstrap, &entropy);
-
-        // Build the Raft core. An empty log may catch up from a cluster with any limits.
-        let limits = if log_state == LogState::Begun { map.limits() } else { &Limits::WIDEST };
-        let raft_config = raft_config(options, limits, sizes, wal.disk_id(), run_id, entropy.seed);
-        // The sealed segments are the log's older files, from which the replica reads entries that are not in memory.
-        let sealed = std::mem::take(&mut log.sealed);
-        let snapshot = log.snapshot;
-        let mut raft = restore_raft(raft_config, log, first_voters, configurations)?;
-
-        // Build the replica around the core and the map.
-        let membership = Membership::new(settings, membership, &mut raft, &map);
-        let mut replica =
-            Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
-        replica.set_recovered_file_bytes(wal.disk_bytes());
-        replica.set_initial_table_state(tables.capacity_bytes_for_tables(), has_built_table);
-        // The scrub, a background check of the tables for damage, continues where the last run has left it.
-        replica.resume_scrub(|| files.read_scrub_mark());
-        if let Some(private) = &options.private {
-            configure_private_map(&mut replica, private, &files).map_err(|error| self.io_error(error))?;
-        }
-
-        Ok(OpenedNode {
-            wal,
-            replica,
-            hello,
-            files,
-            memory: sizes.memory,
-            tables,
-            table_sizes: sizes.tables,
-            registration: None,
-        })
-    }
-
     /// Wraps an I/O error in the data directory.
     fn io_error(&self, source: io::Error) -> StartError {
         StartError::Io { path: self.options.config.dir.clone(), source }
     }
-}
-
-/// Tells the replica of a private map which clock its TTLs follow, and whether other processes may be its clients.
-fn configure_private_map<F: Fs>(
-    replica: &mut Replica,
-    private: &OpenOptions,
-    files: &StateFiles<F>,
-) -> io::Result<()> {
-    // With `keeps_clock`, TTLs follow the wall clock if they did so in the last run, which has then left a clock
-    // anchor.
-    let status = replica.raft().status();
-    let follows_wall_clock =
-        private.wall_clock_ttls || (private.keeps_clock && files.has_clock_anchor(status.last.term));
-
-    let mut wall_clock = None;
-    if follows_wall_clock {
-        let (boot, reading) = private.clocks_at_open.unwrap_or_else(read_machine_clocks);
-        let mapping = files.load_wall_clock(status.last, status.term.next(), boot, reading);
-        wall_clock = Some(mapping.map_err(io::Error::other)?);
-    }
-    replica.start_as_private_map(wall_clock);
-
-    // With `keeps_clients`, the sessions and leases in the map stay, because running processes may hold them.
-    if private.is_shared || private.keeps_clients {
-        replica.share_private_map(private.keeps_clients);
-    }
-    Ok(())
 }
 
 /// Returns whether a node with an empty log must hear from its peers before it may bootstrap a cluster. The directory
@@ -746,25 +640,4 @@ pub fn sync_all_queued<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
         }
     }
     Ok(())
-}
-
-/// Builds the Raft core from the recovered log. `membership` holds the voters that apply while `configurations` is
-/// empty, as it is at cluster version 1.
-fn restore_raft(
-    config: RaftConfig,
-    recovered: RecoveredLog,
-    membership: Voters,
-    configurations: Vec<(Index, Arc<Configuration>)>,
-) -> Result<Raft, StartError> {
-    let sealed_through = last_sealed_index(&recovered);
-    let restored = PersistedRaftState {
-        hard_state: recovered.hard_state,
-        snapshot: recovered.snapshot,
-        membership,
-        configurations,
-        log: recovered.log,
-        tail: recovered.tail,
-        sealed_through,
-    };
-    Raft::new(config, restored).map_err(|error| StartError::Core(chain(&error)))
 }

@@ -31,7 +31,7 @@ use raftmap_storage::types::{Index, NodeId, SnapshotId};
 
 use super::load::SnapshotMapBuilder;
 use super::load::{self, SnapshotLoadError};
-use super::stream::IncomingSnapshotStream;
+use super::stream::incoming::IncomingSnapshotStream;
 use super::tables::{TableConverter, room_to_convert_snapshot, table_format_at};
 use crate::kv::StateMachine;
 use crate::node::core::effects::{ReceivedSnapshot, ReplicaInput};
@@ -249,19 +249,19 @@ impl<F: Fs> SnapshotReceiver<F> {
         drop(obsolete);
     }
 
-    /// Accepts a transfer of `length` bytes from the member `from`. `announcement` is the whole encoded offer. The
+    /// Accepts a transfer of `length` bytes from the member `from`. `offer` is the leader's encoded offer. The
     /// sender must continue at [`IncomingSnapshot::offset`], which is above 0 if an interrupted transfer is resumed.
     ///
     /// # Errors
-    /// The announcement is invalid, or the snapshot cannot be accepted.
+    /// The offer is invalid, or the snapshot cannot be accepted.
     pub fn accept(
         &self,
         from: NodeId,
-        announcement: &[u8],
+        offer: &[u8],
         length: u64,
     ) -> Result<IncomingSnapshot<F>, SnapshotReceiveError> {
         let SnapshotTransferOffer { announcement, changes_after } =
-            SnapshotTransferOffer::decode(announcement).map_err(|error| error.to_string())?;
+            SnapshotTransferOffer::decode(offer).map_err(|error| error.to_string())?;
         let snapshot = announcement.snapshot;
 
         // A file is the whole transfer, whereas a stream has its records besides.

@@ -1,16 +1,20 @@
 //! Streams between two model disks, through [`SnapshotReceiver`].
 
+use std::path::Path;
 use std::sync::Arc;
 
+use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
-use raftmap_storage::table::BlockCache;
+use raftmap_storage::table::{BlockCache, TableDir};
 use raftmap_storage::types::{ClusterId, DiskId, NodeId, Position, SnapshotId, Term};
 
 use super::*;
-use crate::kv::{Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
+use crate::kv::{
+    Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
+};
 use crate::node::core::effects::{ReceivedSnapshot, ReplicaInput};
 use crate::node::core::tables::jobs::TableEvent;
-use crate::node::io::snapshot::receive::SnapshotReceiver;
+use crate::node::io::snapshot::receive::{SnapshotReceiveError, SnapshotReceiver};
 use crate::node::io::snapshot::save::{SnapshotWriteDestination, run_snapshot_job, write_snapshot};
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, Member as Seat};
