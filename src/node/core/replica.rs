@@ -11,6 +11,10 @@
 //! The replica reaches the outside only through its *effects*: the [`ReplicaHost`] that most methods receive as `host`.
 //! Slow work, such as writing a snapshot, is handed out as a [`BackgroundJob`], whose result returns as an input.
 //!
+//! A map that outgrows its memory moves to *tables*, sorted files on disk. The *quota* limits the size of the map. *Log
+//! time* is the clock that the leader writes into each entry. An *in-process client* belongs to the program that embeds
+//! the node.
+//!
 //! This file holds the state. The methods are spread over the submodules by topic:
 //!
 //! | topic | modules |
@@ -199,8 +203,11 @@ pub struct Replica {
     /// The snapshots that have arrived since the last `advance`, or while there was no leader. The Raft core installs
     /// at most one of them.
     received_snapshots: Vec<ReceivedSnapshot>,
+    /// The log writer's latest figures.
     disk: LogDiskStats,
+    /// The time that writes spend in each stage, for metrics.
     write_latencies: WriteLatencies,
+    /// Counts of events, for metrics.
     counters: ReplicaCounters,
     /// The failure that forces this node to stop. The next `advance` returns it.
     fault: Option<StopReason>,

@@ -14,6 +14,10 @@
 //!
 //! The in-process client may hold a clone of the map, the *lent map*. That clone is withdrawn while the map changes,
 //! and lent again afterwards.
+//!
+//! The replica controls the flow of entries with `Raft::pause_applying(is_paused, is_blocked)`. While it is *paused*,
+//! the Raft core delivers no further committed entries. It is also *blocked* if it waits for its disk, and a leader
+//! that stays blocked steps down.
 
 pub(super) mod batch;
 mod responses;
@@ -136,6 +140,7 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) -> Result<bool, StopReason> {
         if self.backlog.is_empty() {
+            // Nothing waits. Pause only if the map is damaged, and awaits a leader's copy.
             self.raft.pause_applying(self.tables.awaits_repair(), false);
             return Ok(false);
         }
@@ -157,6 +162,7 @@ impl Replica {
         while self.backlog.can_start_batch() {
             // A snapshot cannot freeze the tree while a job runs. Under load, this is the only moment without one.
             self.maybe_snapshot(host);
+            // The tree is full, and takes no more entries until a snapshot has frozen it.
             if self.tables.apply_awaits_freeze(&self.map, self.view()) {
                 sometimes!("entries waited for a table to be written");
                 break;
@@ -254,6 +260,7 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         let entries: Vec<Entry> = self.backlog.entries.drain(..applied.entries).collect();
+        // Membership looks for the entry that gives the cluster its id.
         for entry in &entries {
             self.membership.learn_cluster_id(entry, &self.map, &mut self.raft, host);
         }
@@ -320,6 +327,7 @@ impl Replica {
             host.request_background_pause();
         }
 
+        // The commit mark remembers a committed entry, against which the logs of peers are checked.
         self.membership.advance_commit_mark(last, self.soft_state.term);
     }
 
@@ -335,6 +343,7 @@ impl Replica {
         match entry::entry_kind(&entry.payload).map_err(|error| undecodable_entry_error(entry, &error))? {
             EntryKind::NoOp => {
                 self.map.skip_entry(position);
+                // A leader begins its term with an entry without a command.
                 if self.is_leader() && position.term == self.soft_state.term {
                     // All entries of earlier terms are applied. Log time, the clock for TTLs, continues from the last
                     // of them.

@@ -15,6 +15,10 @@
 //! The cleanup works in rounds. Each round proposes ordinary log entries for what the applied map still holds. So a
 //! crash at any point leaves the rest to the next run, and a map without leftovers writes nothing. None of these
 //! entries counts against the quota.
+//!
+//! For example, a program crashes with one open session and one lock. In the next run, the first round closes that
+//! session, opens another, deletes the lock, and closes the new session. The second round finds nothing, and ends the
+//! cleanup. Until then, reads wait and writes get `Busy`.
 
 use std::time::Duration;
 
@@ -31,7 +35,8 @@ use crate::wire::client::Refusal;
 
 /// The maximum number of sessions, and also of leased keys, that one round removes.
 const STARTUP_REMOVALS_PER_ROUND_MAX: usize = 16_384;
-/// The maximum number of `Tick` entries in one round. Each of them removes up to a thousand expired keys.
+/// The maximum number of `Tick` entries in one round. Such an entry only advances the time, and so removes up to a
+/// thousand expired keys.
 const EXPIRY_ENTRIES_PER_ROUND_MAX: usize = 64;
 /// How long reads wait for the cleanup while the log is full and awaits a snapshot.
 const STARTUP_CLEANUP_FULL_LOG_TIMEOUT: Duration = Duration::from_secs(60);
@@ -62,11 +67,13 @@ impl Replica {
     ///
     /// With `wall_clock`, TTLs follow true time, and so also run while the map is closed.
     pub fn start_as_private_map(&mut self, wall_clock: Option<WallClockMapping>) {
-        // A private map has no option to stay at cluster version 1, and most of its calls need version 2.
+        // A private map has no option to stay at cluster version 1, and most of its calls need the transactions of
+        // version 2.
         self.raft.skip_upgrade_wait(Version::V2);
 
         self.private_time = Some(PrivateMapClocks::new(wall_clock, &mut self.expiry));
         self.cleanup = Some(StartupCleanup::default());
+        // A program that only reads should begin no snapshot and no merge.
         self.tables.defer_work();
     }
 
@@ -135,12 +142,13 @@ impl Replica {
             return true;
         }
 
-        // If the log took no entry, reads stop waiting. Only a full log gets some time, in which a snapshot may shorten
-        // it.
+        // If the log took no entry, the cleanup is stalled, and reads stop waiting. Only a full log gets some time
+        // first, in which a snapshot may shorten it.
         let is_stalled = !has_proposed
             && (self.raft.has_room_for_entries() || now >= began + STARTUP_CLEANUP_FULL_LOG_TIMEOUT);
         self.cleanup = Some(StartupCleanup { started_at: Some((began, at)), is_stalled, ..cleanup });
 
+        // A new stall is work too, because the waiting reads can now be answered.
         let has_just_stalled = is_stalled && !cleanup.is_stalled;
         has_proposed || has_just_stalled
     }
@@ -152,6 +160,7 @@ impl Replica {
         at: LogTime,
         keeps_clients: bool,
     ) -> Result<(), Refusal> {
+        // Keep the sessions of living clients from expiring at the log time of these entries.
         if !self.raft.is_disk_full() {
             self.renew_private_map_sessions(now)?;
         }

@@ -8,8 +8,12 @@
 //! leader's process is paused. A [private map](super::private_time), which has no network, does count a pause, and may
 //! follow the wall clock.
 //!
+//! For example, a key gets a TTL of 10 s at log time 100 s. The leader crashes after an entry at 104 s, and the
+//! election takes 3 s. The next leader continues from 104 s, so the key expires 6 s later, at log time 110 s.
+//!
 //! Without writes, no entry would carry the time forward. The leader then proposes a *time entry*, whose only effect is
-//! to advance log time. [`LogClock`] decides when one is due.
+//! to advance log time. [`LogClock`] decides when one is due: when a key or a session expires, and regularly as a
+//! *checkpoint* for the next leader while some key has a TTL.
 
 use std::time::Duration;
 
@@ -41,8 +45,7 @@ const REMOVAL_PAUSE_MAX: Duration = Duration::from_secs(1);
 pub(super) struct TimeEntryPolicy {
     /// Whether a time entry is proposed when a session is due to expire.
     pub(super) expires_sessions: bool,
-    /// Whether time entries are proposed regularly while some key has a TTL, so that the next leader continues from a
-    /// recent time.
+    /// Whether checkpoints are proposed while some key has a TTL, so that the next leader continues from a recent time.
     pub(super) writes_log_time: bool,
 }
 
@@ -59,6 +62,7 @@ pub(super) struct LogClock {
     latest: LogTime,
     /// The ticks until the next time entry may be proposed.
     ticks_until_entry: u32,
+    /// Whether the next time entry must wait for an earlier one that removes expired keys.
     removal: RemovalPace,
     pub(super) policy: TimeEntryPolicy,
 }
@@ -124,7 +128,7 @@ impl LogClock {
         self.ticks_until_entry = self.ticks_until_entry.saturating_sub(slept_ticks);
     }
 
-    /// Advances the clock of a private map, whose driver sleeps while nothing is due.
+    /// Advances the clock of a private map. The task that runs such a map, its *driver*, sleeps while nothing is due.
     ///
     /// A sleep that ends on time counts in full. Waking up late means that the process was paused, which may count only
     /// in part.
@@ -141,8 +145,9 @@ impl LogClock {
 
     /// Returns the most time that is counted for a pause of a private map's process.
     ///
-    /// TTLs run on through a pause. But no client could renew a lease meanwhile, so each lease keeps half of its
-    /// remaining time. Without TTLs, counting the pause would only age the sessions.
+    /// TTLs run on through a pause. But no client could renew a *lease* meanwhile, a key such as a lock that lives only
+    /// while it is renewed. So each lease keeps at least half of its remaining time. Without TTLs, counting the pause
+    /// would only age the sessions.
     fn counted_pause_max(&self, map: &StateMachine) -> Duration {
         if map.keys_with_ttl_count() == 0 {
             return LOG_CLOCK_STEP_MAX;
@@ -157,8 +162,8 @@ impl LogClock {
     fn time_entry_due_at(&self, map: &StateMachine) -> Option<LogTime> {
         let key_expiry = map.next_key_expiry();
 
-        // A checkpoint saves the time for the next leader. Its interval is the time logged in this term so far, within
-        // limits.
+        // The interval between checkpoints is the time logged in this term so far, within limits. So the intervals are
+        // 250, 250, 500, 1,000 ms and so on, up to 5 s.
         let checkpoint = if key_expiry.is_some() && self.policy.writes_log_time {
             let logged_ms = map.log_time().0;
             let interval_ms =

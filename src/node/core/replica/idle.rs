@@ -27,6 +27,8 @@ impl Replica {
         if self.needs_every_tick() {
             return 1;
         }
+
+        // Heartbeats or retries are due soon, so sleep only briefly.
         if !self.may_sleep_until_timer() {
             return self.raft.ticks_until_due().min(IDLE_DEFERRED_TICKS_MAX);
         }

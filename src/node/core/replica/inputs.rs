@@ -3,6 +3,16 @@
 //! [`Replica::step`] is the entry point for everything that happens to a node: ticks of the clock, messages from peers,
 //! client requests, and the results of the log writer and of background jobs. Most inputs only change state. The
 //! messages, log writes and responses that follow are produced in batches by [`Replica::advance`].
+//!
+//! These terms of other modules appear here:
+//!
+//! - A large map keeps its pairs in *tables*, sorted files on disk. Members send each other *table reports*, which say
+//!   how far their tables reach.
+//! - An *evicted* entry is in the log's files, but no longer in memory.
+//! - A *commit mark* names an entry that a node knows to be committed. Peers check it against their logs, to detect
+//!   conflicting histories.
+//! - The *trailing log* is the entries that a snapshot covers, but that are kept for slow followers.
+//! - A *turn* gives a transaction exclusive use of some keys.
 
 use std::time::Duration;
 
@@ -85,7 +95,7 @@ impl Replica {
         }
     }
 
-    /// Ends in-process reads, and responds to every request that still waits.
+    /// Takes back what lets the in-process client read by itself, and responds to every request that still waits.
     fn stop(&mut self, host: &mut impl ReplicaHost) {
         self.withdraw_lent_map(host);
         self.withdraw_read_stamp(host);
@@ -132,6 +142,7 @@ impl Replica {
             self.membership.reprobe_peer(peer, host);
         }
 
+        // Checking a peer's commit mark may have queued a read of evicted entries.
         self.start_next_evicted_read(host);
         self.refresh_leader_address();
     }
@@ -171,6 +182,7 @@ impl Replica {
             }
             None => self.raft.on_sync_progress(),
         }
+        // On a nearly full disk, the Raft core accepts only as many entries as fit into the log's existing files.
         self.raft.set_preallocated_bytes(durable.log_capacity_bytes, durable.expects_spare);
 
         if let Some(segment) = durable.sealed {
@@ -229,6 +241,8 @@ impl Replica {
 
     /// Advances all timers by one tick, and proposes the entries that have become due.
     pub(super) fn tick(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+        // Raft's timeouts stand still while a starting node has found another process that runs from a copy of its data
+        // directory.
         let is_held = self.membership.is_held_at_startup(&self.raft);
         if !is_held {
             self.raft.tick();

@@ -6,8 +6,9 @@
 //!    may have no quorum without this node, even if they are a majority of the new voters.
 //! 2. If it leads, it transfers leadership, so that the cluster need not wait for an election timeout.
 //!
-//! A sole member also answers the writes in its log, and a private map (one without a network) finishes the work on its
-//! tables. The replica's driver polls [`Replica::is_ready_to_stop`] to learn when all of this is done.
+//! A sole member also answers the writes in its log. A private map (one without a network) finishes the snapshot and
+//! the merges of its *tables*, the sorted files of a map that is larger than memory. The task that runs the replica
+//! polls [`Replica::is_ready_to_stop`] to learn when all of this is done.
 
 use std::time::Duration;
 
@@ -77,6 +78,7 @@ impl Replica {
             return;
         }
 
+        // Write down the clock for TTLs, so that the successor continues from it.
         self.propose_final_log_time(now);
         let is_transferring = self.raft.transfer_leadership();
         let ticks = if is_transferring { SHUTDOWN_LEADER_TRANSFER_TICKS } else { 0 };

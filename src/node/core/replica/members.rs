@@ -68,6 +68,7 @@ impl Replica {
 
         // A later check requires at least as much as an earlier one, so the oldest check always ends first.
         while let Some((check, _)) = self.member_requests.running.front() {
+            // Members that await repair or apply no entries count as failed, even if they respond.
             let mut failed = self.damaged_members();
             if self.is_stalled() {
                 failed.push(self.membership.node_id());
@@ -137,8 +138,9 @@ impl Replica {
 
     /// Returns the members of the newest configuration. Only a leader knows their progress.
     ///
-    /// `in_force` is the configuration that a next leader may still use. A new voter is listed as joining while either
-    /// configuration needs a quorum of the old voters.
+    /// `tolerates` is the number of further voter failures that the cluster survives, if known. `in_force` is the
+    /// configuration that a next leader may still use. A new voter is listed as joining while either configuration
+    /// needs a quorum of the old voters.
     fn member_list(&self, tolerates: Option<u32>, in_force: &Configuration) -> Members {
         let status = self.raft.status();
         let configuration = self.raft.configuration();
@@ -189,6 +191,8 @@ impl Replica {
 
     /// Describes one member. A leader reports its own durable index as its progress.
     fn member_status(&self, status: &RaftStatus, id: NodeId, member: &Member) -> MemberStatus {
+        // `heard_ms` is the time since the member's last response, and `matched` the last index that it has
+        // acknowledged.
         let (heard_ms, matched) = match status.peers.iter().find(|peer| peer.id == id) {
             Some(peer) => (peer.heard_ms, peer.matched),
             None if id == status.id && status.role == RoleKind::Leader => (Some(0), status.durable),

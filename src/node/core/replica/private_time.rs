@@ -9,8 +9,11 @@
 //!   holds keys that have long expired, and no request may see them. The clone of the map that is *lent* to in-process
 //!   readers therefore has a deadline. After it, readers ask the replica, which first [cleans up](super::earlier_runs).
 //! - **Its sessions never expire.** But every release must compute the same map from a log, so no session can be exempt
-//!   from its TTL. The replica renews the sessions instead, and does so only when it is about to append an entry whose
-//!   log time could expire them.
+//!   from its TTL. The replica *renews* the sessions instead, by writes without effect. It does so only when it is
+//!   about to append an entry whose log time could expire them.
+//!
+//! `self.expiry` is the clock of log time that every replica has. The methods here move that clock forward, and do
+//! nothing on a node with a network unless they say otherwise.
 
 use std::time::Duration;
 
@@ -82,6 +85,7 @@ impl Replica {
         let wall_ms = if time.wall_clock.is_some() { host.wall_clock_ms() } else { None };
         time.uptime = host.uptime();
 
+        // Follow the machine's clocks if the map is opened that way. Otherwise add the sleep to log time.
         self.expiry.deduct_slept_ticks(now);
         match (wall_ms, time.uptime) {
             (Some(wall_ms), Some(uptime)) => {
@@ -150,7 +154,8 @@ impl Replica {
     /// Renews the sessions of a private map, so that an entry with the log time of `now` does not expire them.
     ///
     /// After a long sleep one renewal is not enough, because the renewing entry would itself expire the sessions. So
-    /// they are renewed repeatedly, in steps of half their TTL.
+    /// they are renewed repeatedly, in steps of half their TTL. With a TTL of 60 minutes and a sleep of 100, the
+    /// renewals carry the log times 30, 60 and 90 minutes.
     pub(super) fn renew_private_map_sessions(&mut self, now: Duration) -> Result<(), Refusal> {
         // The sessions of a cluster or a shared map may expire, and a cleanup may be about to close all sessions
         // anyway.
@@ -176,6 +181,8 @@ impl Replica {
             }
         };
 
+        // Renew once for each whole step up to the current log time. The second condition ends the loop if a step makes
+        // no progress.
         loop {
             let next = LogTime(renewed_at.0.saturating_add(step_ms));
             if next > latest || next == renewed_at {

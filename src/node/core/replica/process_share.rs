@@ -16,6 +16,7 @@ use crate::wire::client::REQUEST_BYTES_MAX;
 /// The usage that this replica has last reported, and the share that it was given.
 #[derive(Debug)]
 pub(super) struct ProcessShareState {
+    /// The usage in the latest report. It also carries the map's peak size from one report to the next.
     reported: MapUsage,
     /// Whether `share` is up to date. Another map's report can invalidate it.
     is_current: bool,
@@ -61,7 +62,8 @@ impl Replica {
         }
     }
 
-    /// Resizes the caches and queues to a new share. Stops the node if the map that it is recovering does not fit.
+    /// Resizes the caches and queues to a new share. Stops the node if the map that it is recovering does not fit
+    /// beside the `others_bytes` that other maps use.
     fn follow_process_share(&mut self, UsageResponse { share, others_bytes }: UsageResponse) {
         if share != self.process.share {
             self.process.share = share;
@@ -82,12 +84,13 @@ impl Replica {
 
     /// Divides the limits of the replica's queues by the number of `maps` in the process.
     fn divide_queues(&mut self, maps: usize) {
-        // A queue that is in use must still hold two of the largest requests.
+        // An idle queue gets an equal part. A queue that is in use must still hold two of the largest requests.
         let busy_part = |whole: usize| (whole / maps).max(whole.min(2 * REQUEST_BYTES_MAX));
 
         let history_bytes = self.config.history_bytes;
         self.watches.set_history_bytes(history_bytes / maps, busy_part(history_bytes));
 
+        // The Raft core has two queues: the recent entries that it keeps in memory, and the uncommitted entries.
         let uncommitted_bytes = busy_part(self.config.uncommitted_bytes as usize) as u64;
         self.raft.set_memory_limits(self.config.tail_bytes / maps, uncommitted_bytes);
     }

@@ -15,6 +15,9 @@
 //! [`Replica::answer_reads`] then answers the reads that are ready. It gives each a *cost*, and stops at a budget, so
 //! that a flood of reads cannot delay heartbeats and writes.
 //!
+//! A private map, which has no network, begins with a *cleanup* that removes the locks and expired keys of its earlier
+//! runs. All reads wait for that cleanup.
+//!
 //! The submodules hold the special cases: reads that need the disk ([`cold_reads`]), reads on the caller's own thread
 //! from a *lent* clone of the map ([`lending`]), reads that a follower confirms ([`stamps`]), and requests for changes
 //! ([`watches`]).
@@ -105,7 +108,8 @@ impl Replica {
             Query::WatchRequest(_) if !has_leader || (is_follower && !self.raft.has_room_for_entries()) => {
                 self.queue_linearizable_read(read, host)
             }
-            // A follower learns of commits a little late. A watch that is willing to wait lets it catch up.
+            // The client has seen a later index than this follower, which learns of commits a little late. If the
+            // client needs only changes and is willing to wait, let the follower catch up.
             Query::WatchRequest(watch)
                 if is_follower
                     && applied.0 < watch.after
@@ -114,6 +118,7 @@ impl Replica {
             {
                 self.watches.park_until_caught_up(requester, watch, host);
             }
+            // This map is too old for the read, or may not be served at all.
             _ if applied < at_least.max(self.recovered_last_index) || !self.is_in_serving_cluster() => {
                 self.queue_linearizable_read(read, host)
             }
@@ -264,6 +269,7 @@ impl Replica {
                     is_leader: self.is_leader(),
                     redirect: self.not_leader_refusal(),
                 };
+                // An `Err` hands the request back, because its response needs the disk.
                 match self.watches.answer_or_park(Requester { client, id }, watch, context, host) {
                     Ok(cost) => return cost,
                     Err(watch) => Query::WatchRequest(watch),
@@ -308,6 +314,7 @@ impl Replica {
                 let response = self.map.serve_watch(self.watches.history(), watch)?;
                 (SCAN_PAGE_READ_COST, ResponseBody::WatchResponse(Box::new(response)))
             }
+            // The rest of an entry whose changes did not fit into one response to a watch.
             Query::Entry { watch, skip } => {
                 let response = self.map.partial_entry_response(self.watches.history(), watch, *skip);
                 (2 * SCAN_PAGE_READ_COST, ResponseBody::WatchResponse(Box::new(response)))

@@ -9,6 +9,10 @@
 //!
 //! One call does a bounded amount of work, so that the *driver*, the task that runs the replica, can deliver ticks and
 //! messages in between.
+//!
+//! A client in the same process can read without asking the replica: from a *loan*, which is a clone of the map, or at
+//! the leader with a *stamp*, which vouches that this node follows that leader. Both are promises about this node's
+//! state, so they are withdrawn before the state changes.
 
 use std::time::Duration;
 
@@ -67,11 +71,13 @@ impl Replica {
         now: Duration,
         host: &mut impl ReplicaHost,
     ) -> Result<ReplicaAdvanceOutcome, StopReason> {
+        // Catch up with the surroundings: the time that has passed, and the memory that other maps have left.
         self.update_private_time(now, host);
         self.report_usage(host);
         self.check_fault()?;
         self.choose_page_cache_reads();
 
+        // Go on with a shutdown, if one is under way.
         self.advance_hand_over(now, host);
         self.transfer_leadership_if_stopping(now);
         self.submit_queued_requests(now, host);
@@ -94,6 +100,7 @@ impl Replica {
         self.report_usage(host);
         self.check_fault()?;
 
+        // A private map, which has no network, removes what its earlier runs have left.
         let has_cleaned = self.advance_startup_cleanup(now, host);
         self.discard_late_received_snapshots(host);
         self.start_jobs_and_answer_reads(now, host);
@@ -148,7 +155,8 @@ impl Replica {
         self.withdraw_outdated_loan(host);
         self.update_read_stamp(host);
 
-        // Stop at once if this node's data directory cannot be trusted.
+        // Stop at once if this node's data directory cannot be trusted. If it contradicts the leader's log, the node is
+        // *fenced*: it also refuses to start again. If it has merely lost data, the next start rebuilds it.
         if let Some(contradiction) = ready.contradiction {
             self.membership.fence(&describe_contradiction(contradiction), host);
             return self.check_fault();
@@ -159,6 +167,7 @@ impl Replica {
 
         // Send before persisting, so that the followers write in parallel with the leader.
         self.send_messages(ready.messages, host);
+        // If the batch records a snapshot, remember that before the batch is given away.
         let snapshot_mark = ready.batch.as_ref().and_then(|(number, batch)| Some((*number, batch.snapshot?)));
         if let Some((number, batch)) = ready.batch {
             self.persist_batch(now, number, batch, host);
@@ -174,6 +183,7 @@ impl Replica {
             self.pending.fail_writes_from(from, host);
         }
 
+        // The Raft core has accepted a leader's snapshot, which replaces the map.
         if let Some(snapshot) = ready.restore {
             // Take back the clone that is lent to in-process readers first. Otherwise it would be the last owner of the
             // old map, and would free it on this thread.
@@ -181,6 +191,8 @@ impl Replica {
             self.install_snapshot(snapshot, host)?;
             self.update_repair(host);
         }
+
+        // The snapshot's tables may be merged once the batch that records the snapshot is durable.
         if let Some((number, mark)) = snapshot_mark {
             self.tables.on_snapshot_submitted(number, mark.snapshot.position.index)
         }
@@ -265,6 +277,7 @@ impl Replica {
     /// followers may, so that a quorum still responds to the leader if all disks stall at once.
     fn may_sync_inline(&self, batch: &Batch) -> bool {
         let Batch { entries, hard_state: None, truncate: None, snapshot: None } = batch else { return false };
+        // An entry may hold several writes, each with its own log index.
         let indexes = entries.iter().map(|entry| entry::log_indexes_spanned(&entry.payload) as usize).sum();
         let is_small = (1..=INLINE_SYNC_ENTRIES_MAX).contains(&indexes)
             && entries.iter().all(|entry| entry.payload.len() <= INLINE_SYNC_ENTRY_BYTES_MAX);

@@ -8,6 +8,9 @@
 //! 3. [`Replica::dispatch_request`] queues a [write](super::writes) for the next replication round, or a
 //!    [read](super::reads) for its confirmation. Requests for backups and digests start a background job. Most others
 //!    are answered at once.
+//!
+//! Each write belongs to a *session*, which makes its retries harmless, and which a client opens and closes by requests
+//! too. A backup is read from an *image*, a copy of the map at one log index. A *digest* is a hash of such an image.
 
 use std::time::Duration;
 
@@ -131,6 +134,8 @@ impl Replica {
             {
                 requester.reply(Err(key_too_long_refusal()), host);
             }
+
+            // Each kind of read has its own guarantee: see the table in `reads`.
             RequestBody::Read(query) => self.handle_linearizable_read(read(query), host),
             RequestBody::StampedRead { stamp, query } => self.handle_stamped_read(stamp, read(query), host),
             RequestBody::ReadAt { at_least, query } => self.handle_read_at(at_least, read(query), host),
@@ -228,7 +233,8 @@ impl Replica {
         host.start_job(BackgroundJob::HoldImage { requester, image, configuration });
     }
 
-    /// Returns whether `joiner` must wait until the cluster version allows tables.
+    /// Returns whether `joiner` must wait until the cluster version allows *tables*, the sorted files of a map that is
+    /// larger than memory. That takes version 4.
     ///
     /// That is so if this node leads alone, keeps its map in tables, and has yet to raise the version, as after
     /// restoring a backup of an earlier release. A joiner could not use tables, and would load the whole map whatever

@@ -1,14 +1,22 @@
 //! Decides when this node takes a snapshot of its map, so that its log can be compacted.
 //!
-//! The *log bound* is the size that the log should stay below. A snapshot takes these steps:
+//! The *log bound* is the size that the log should stay below. It is configured as `max_raft_state`, and may grow with
+//! the map, or be lowered on a small disk. With a bound of 64 MiB, a snapshot is due at 48 MiB of log, and the Raft
+//! core refuses new entries at 128 MiB.
+//!
+//! A snapshot takes these steps:
 //!
 //! 1. It becomes due, usually because the log has reached three quarters of its bound. A lagging member, a requested
 //!    compaction, or a full memory can also make it due.
-//! 2. [`Replica::take_snapshot`] takes an *image*: a cheap clone of the map at its applied index. A map that is larger
-//!    than memory also *freezes* its *tree* of recent changes, which the snapshot writes as a new table.
+//! 2. [`Replica::take_snapshot`] takes an *image*: a cheap clone of the map at its applied index.
 //! 3. The image waits until all of its entries are durable in this node's own log. Then a background job writes it.
 //! 4. [`Replica::on_snapshot_written`] tells the Raft core, which records the snapshot in the log and drops the entries
 //!    before it. A *trailing log* of those entries may be kept for slow followers.
+//!
+//! A map in memory writes all of its pairs into the snapshot's file. A map that is larger than memory keeps them in
+//! *tables*, sorted files on disk, and only its recent changes in a *tree* in memory. For such a map, step 2 also
+//! *freezes* the tree, so that a new tree takes the writes, and step 3 *flushes* the frozen tree to a new table.
+//! `self.tables` decides when that is due, from the facts in [`Replica::view`].
 //!
 //! A failed write is retried after a pause. The submodules compact the log ahead of its bound, install a leader's
 //! snapshot, and send snapshots to other members.
@@ -239,7 +247,8 @@ impl Replica {
         self.grow_log_bound();
         self.advance_space_reclaiming_compaction(host);
 
-        // A private map that has not been written to in this run does no background work, unless it is stuck without.
+        // A private map (one without a network) does no background work until its first write since it was opened,
+        // unless it cannot go on without a snapshot.
         if self.tables.is_deferring_work() {
             if !self.is_blocked_on_snapshot() {
                 return;
@@ -286,6 +295,8 @@ impl Replica {
     /// Takes the image for the next snapshot, and freezes the tree if the snapshot writes a table. Takes none while
     /// that freeze must wait.
     fn take_snapshot(&mut self, host: &mut impl ReplicaHost) {
+        // The tree cannot be frozen while a job applies entries to a clone of it, or while the flush must wait for
+        // merges.
         let may_freeze =
             !self.backlog.has_running_job() && !self.tables.flush_awaits_merges(&self.map, self.view());
         let must_freeze = self.map.frozen().is_none() && self.tables.is_tree_full(&self.map);
@@ -305,6 +316,7 @@ impl Replica {
                 return self.tables.on_flush_delayed();
             }
 
+            // The in-process client may hold a clone of the map, which must be taken back before the map changes.
             self.withdraw_lent_map(host);
             if self.map.tables().is_empty() {
                 // A sole member delays upgrades so that it can return to an older release. Its first table rules that
@@ -314,6 +326,7 @@ impl Replica {
             self.tables.freeze(&mut self.map);
         }
 
+        // Keep an image with a frozen tree until it is written, so that a failed attempt can be repeated.
         self.tables.on_snapshot_taken(&self.map);
         let (image, configuration) = self.image_with_configuration();
         let has_frozen_tree = image.own_frozen_tree().is_some();
@@ -340,7 +353,8 @@ impl Replica {
         }
     }
 
-    /// Lowers the threshold `due` for this node's first snapshot by none, one or two thirds, depending on its rank.
+    /// Lowers the threshold `due`, in bytes of log, for this node's first snapshot. It is lowered by none, one or two
+    /// thirds, depending on the rank of this node's id among the members.
     ///
     /// All members have the same log, and would otherwise write their snapshots at the same moments. Those that take
     /// their first snapshot earlier stay ahead from then on.
@@ -396,6 +410,7 @@ impl Replica {
             return false;
         }
 
+        // `raft_state_bytes` is the size of the entries after the last durable snapshot.
         let is_log_long = self.log_bound().is_some_and(|bound| self.is_log_near_bound(bound, bound));
         let has_failed_attempt = self.snapshot.frozen_image.is_some();
         let log_outweighs_snapshot = self.raft.raft_state_bytes() > self.snapshot.latest_bytes();
@@ -418,7 +433,7 @@ impl Replica {
     }
 
     /// Returns whether the log is close enough to `bound` for a snapshot. `base_bound` is the bound before it grew with
-    /// the map.
+    /// the map, and is at most `bound`.
     fn is_log_near_bound(&self, bound: u64, base_bound: u64) -> bool {
         // On a full disk, a snapshot is worthwhile as soon as it lets a segment file go.
         let threshold = if self.raft.is_disk_full() {
@@ -470,8 +485,8 @@ impl Replica {
     ) {
         self.snapshot.is_writing_file = false;
 
-        // The node can do without the snapshot of an early compaction, so its failure does not mark the disk as full.
-        // If the log needs a snapshot too, the next attempt does.
+        // Decide whether the disk counts as full. The node can do without a snapshot that only an early compaction has
+        // asked for, so its failure does not count. If the log needs a snapshot too, the next attempt marks the disk.
         let no_space = matches!(result, Err(SnapshotError::NoSpace { .. }));
         let is_needed = self.snapshot.no_space
             || self.map.frozen().is_some()
@@ -540,10 +555,11 @@ impl Replica {
     ///
     /// That depends on the cluster version in the snapshot's configuration:
     ///
-    /// - Once configurations name each member's data directory, the snapshot's must do so too. Otherwise the receiver
-    ///   could mistake an earlier directory with its node id for its own.
-    /// - Once the cluster allows tables, the snapshot's version must do so too, if the map does not fit some member's
-    ///   memory.
+    /// - From version 2 on, configurations name each member's data directory. Once the cluster has that version, the
+    ///   snapshot must have it too. Otherwise the receiver could mistake an earlier directory with its node id for its
+    ///   own.
+    /// - From version 4 on, members may use tables. Once the cluster has that version, the snapshot must have it too,
+    ///   if the map does not fit some member's memory.
     pub(super) fn snapshot_can_seed(&self, index: Index) -> bool {
         let version = self.configuration_at(index).cluster_version;
         let names_directories = version.has_dynamic_membership();

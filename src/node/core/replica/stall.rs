@@ -5,6 +5,9 @@
 //!
 //! A damaged table, or a snapshot that was refused for lack of disk space, is reported at once. Any other cause may be
 //! temporary, so it is reported only after [`STALL_TICKS`] without an applied entry.
+//!
+//! *Tables* are the sorted files of a map that is larger than memory. A node is *outrun* if the leader has committed
+//! entries beyond the end of its log.
 
 use raftmap_storage::types::Index;
 

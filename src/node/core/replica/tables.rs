@@ -8,8 +8,9 @@
 //! It also acts on damage. A member with a damaged table *awaits repair*: it redirects its clients and applies nothing
 //! until a leader has sent it a new map. A node that cannot be repaired stops once it needs the lost bytes.
 //!
-//! The in-process client may hold a clone of the map, the *lent map*. That clone is withdrawn before the map's tables
-//! change.
+//! Two kinds of reader hold clones of the map, and with them its tables. The in-process client has the *lent map*,
+//! which is withdrawn before the map's tables change. A *read snapshot* is a past state of the map that is held for a
+//! client.
 
 use std::time::Duration;
 
@@ -123,7 +124,9 @@ impl Replica {
         }
         self.update_repair(host);
 
-        // A table whose snapshot was still unrecorded joins the map now, before a sweep could delete it.
+        // A leader's snapshot that came too late to be installed may have left a table. Once the recorded snapshot
+        // reaches that table, a sweep would delete the tables within its range, so it must replace them in the map
+        // first.
         while let Some(table) = self.tables.take_late_table() {
             self.withdraw_lent_map(host);
             self.tables.adopt(&mut self.map, table);
@@ -203,6 +206,7 @@ impl Replica {
     /// As a last resort, the node drops its own tables to make space. It does so only if it is behind or damaged
     /// anyway, and the other voters can rebuild it.
     pub(super) fn on_snapshot_refused(&mut self, refused: RefusedSnapshot, host: &mut impl ReplicaHost) {
+        // This node is *outrun* if a quorum without it has committed entries beyond its log.
         let is_outrun = self.raft.is_outrun() || refused.index > self.raft.last_index();
         let is_dispensable = (is_outrun || self.tables.awaits_repair())
             && self.tables.can_be_repaired(self.view())
@@ -268,7 +272,8 @@ impl Replica {
         let is_unreadable = !damage.is_missing;
         let is_live = self.tables.on_damage(&self.map, self.view(), damage);
 
-        // Transfers and read snapshots may be reading the table, even if the map has replaced it.
+        // Transfers and read snapshots may be reading the table, even if the map has replaced it. A table whose file is
+        // merely missing stays readable.
         if is_unreadable {
             self.transfers.drop_streams();
         }
@@ -286,6 +291,7 @@ impl Replica {
         let view = self.view();
         let others =
             OtherVoters { raft: &self.raft, membership: &self.membership, transfers: &self.transfers };
+        // A member whose tables are too large to merge asks for a repair too, if the others can go on without it.
         let has_changed = self.tables.update_repair(&self.map, view, || others.are_quorum_with_free_space());
         if !has_changed {
             return;

@@ -10,6 +10,9 @@
 //! 4. The client sends `Commit` or `End`, or the turn times out. The leader proposes the held writes before the next
 //!    turn begins, so plain writes do not starve either.
 //!
+//! The client *polls* for its turn: a `Take` that has waited for a while is answered with `Queued`, and the client
+//! sends it again.
+//!
 //! Turns exist only in the leader's memory, and only ever delay a request, as a network may. The transaction's
 //! conditions still decide whether it commits. So a turn that is lost, late or ignored costs a retry and nothing else.
 
@@ -143,8 +146,8 @@ impl Replica {
 
     /// Refuses the held writes that are far behind `newest`, the latest write of their session.
     ///
-    /// A held write keeps its session's window of sequence numbers from moving. After the refusal, the client retries
-    /// the write with a new number.
+    /// A session caches the replies to a limited window of sequence numbers, and a held write keeps that window from
+    /// moving. After the refusal, the client retries the write with a new number.
     fn refuse_lagging_held_writes(
         &mut self,
         owner: SessionOwner,
@@ -153,6 +156,7 @@ impl Replica {
     ) {
         let is_far_behind =
             |sequence: u64| newest.sequence.saturating_sub(sequence) >= HELD_WRITE_SEQUENCE_LAG_MAX;
+        // The client has the outcome of all writes below `acked_below`, so no held write is older than that.
         if !is_far_behind(newest.acked_below) {
             return;
         }
@@ -195,6 +199,7 @@ impl Replica {
         let index = self.map.applied().index;
         let log_time = self.expiry.latest();
         for (requester, keys) in self.turns.activate_drained_turns(now, index) {
+            // Read the keys' values together with their TTLs.
             let select = ConditionalSelect { conditions: Vec::new(), wanted: SelectTarget::Ttls(keys) };
             match self.map.select(&select, log_time) {
                 Ok(selected) => requester.reply(Ok(ResponseBody::Selected { index, selected }), host),

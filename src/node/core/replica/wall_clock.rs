@@ -1,27 +1,40 @@
 //! Makes TTLs follow true time, even while the map is closed and although the wall clock may be wrong.
 //!
 //! Keys expire by *log time*, the time that is written into each log entry. This module computes it for a private map
-//! that is opened with `OpenOptions::wall_clock_ttls`.
+//! (one without a network) that is opened with `OpenOptions::wall_clock_ttls`. The replica calls
+//! [`WallClockMapping::read_log_time`] whenever it needs the time.
 //!
 //! Within one boot of the machine, log time follows the *uptime*, which includes suspension and cannot be set. That
-//! also works while the map is closed. The wall clock is needed only for a *gap*: the time between the last moment that
-//! the map has recorded in one boot, and its first open in another.
+//! also works while the map is closed. The wall clock is needed only to measure the time across a reboot.
 //!
-//! To measure a gap, the map remembers the *settings* in which it has seen the wall clock. A setting is an offset: the
-//! wall clock minus log time. When the clock jumps, it has a new setting, and no TTL moves. After a gap, a reading
-//! belongs to the latest setting that it has reached, and its surplus over that setting is the length of the gap.
+//! # Terms
 //!
-//! For example, the map is closed at log time 10 s with the clock at 12:00:00. After a reboot it is opened with the
-//! clock at 12:05:00. The offset has grown by 300 s, so log time continues at 310 s. But if the clock shows 11:00:00,
-//! it must be late. The gap then stays *open*, and is counted once the clock is corrected.
+//! - A *run* is the time from opening the map to closing it.
+//! - A *gap* is the unknown time between the last moment that the map has recorded in one boot, and its first open in
+//!   another. The gap is *open* until it is *counted*, which adds its length to log time.
+//! - An *offset* is the wall clock minus log time. Both advance together, so the offset changes only when the clock
+//!   jumps, or across a gap.
+//! - A *setting* is an offset that the map has seen and remembers. When the clock jumps, the map adds a setting, and no
+//!   TTL moves. The *current* setting is the last one seen. A *higher* setting has a larger offset.
+//! - The clock has *reached* a setting if its offset is at least as large. The difference is its *surplus*.
+//! - A clock is *late* if it shows an earlier time than the true time, and *ahead* if it shows a later time.
+//!
+//! # Measuring a gap
+//!
+//! After a gap, the clock belongs to the highest setting that it has reached, and its surplus is the length of the gap.
+//! For example, the map is closed at log time 10 s with the clock at 12:00:00, and the machine reboots:
+//!
+//! - If the map is opened with the clock at 12:05:00, the surplus is 300 s, so log time continues at 310 s.
+//! - If the clock shows 11:00:00, it is late. Log time continues at 10 s, and the gap stays open. When the clock is
+//!   corrected to 12:06:00 a minute later, at log time 70 s, the surplus is again 300 s, and log time jumps to 370 s.
 //!
 //! | after a gap, the clock | conclusion | the gap |
 //! |---|---|---|
 //! | is before 2025 | it was never set | stays open |
-//! | is behind all settings, or nearer to the next | it is late | stays open; the reading is a new setting |
-//! | has reached the latest setting | it is right | counts |
-//! | has reached an earlier setting that lasted as long as the later ones | those were ahead | counts |
-//! | has reached an earlier setting that lasted less long | it may be late | stays open for the later settings |
+//! | is below all settings, or nearer to a higher one | it is late | stays open; its offset is a new setting |
+//! | has reached the highest setting | it is right | counts |
+//! | has reached a setting that lasted as long as all higher ones | those were ahead | counts |
+//! | has reached a setting that lasted less long | it may be late | stays open for the higher settings |
 //!
 //! An open gap can be counted even many boots later. But it is dropped once a TTL has been set after it: all keys share
 //! one log time, so that TTL would end early by the length of the gap.
@@ -85,12 +98,12 @@ impl ClockReading {
 /// One offset from log time at which the wall clock has been seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::node) struct ClockSetting {
-    /// The wall clock minus log time. The larger it is, the *later* the setting.
+    /// The wall clock minus log time.
     pub(in crate::node) offset_ms: i64,
     /// The log time that has passed under this setting, up to [`SETTING_BELIEVED_AFTER_MS`].
     pub(in crate::node) lasted_ms: u64,
-    /// The last log index before the first gap since this setting was seen, or `None` if there was no gap. Log time
-    /// lacks that gap, so the clock will be ahead of `offset_ms` by the gap's length.
+    /// The position of this setting's open gap: the last log index before that gap, or `None` if no gap is open. Log
+    /// time lacks the gap, so a correct clock has a surplus of the gap's length over `offset_ms`.
     pub(in crate::node) gap_after: Option<Index>,
 }
 
@@ -136,9 +149,9 @@ impl WallClockAnchor {
     ) -> Self {
         let shown = offset_between(wall_ms, log_time);
 
-        // The old releases replace their setting with any clock that is behind it. Keep the later setting, so that the
+        // The old releases replace their setting with any clock that is behind it. Keep the higher setting, so that the
         // correction of that clock is not taken for a gap. They may also have lost time, so that setting must count no
-        // gap: index 0 lets any TTL drop it.
+        // gap. A gap after index 0 is dropped as soon as any entry has set a TTL.
         let later = overwritten.and_then(Self::latest_setting).filter(|later| later.offset_ms > shown);
         let later = later.map(|later| ClockSetting { gap_after: Some(Index(0)), ..later });
 
@@ -151,8 +164,8 @@ impl WallClockAnchor {
         Self { term, log_time, boot: None, uptime_ms: 0, settings }
     }
 
-    /// Returns what the wall clock showed at the anchor's log time, according to the latest setting. No other setting
-    /// ends TTLs later.
+    /// Returns what the wall clock showed at the anchor's log time, according to the highest setting. That setting
+    /// measures the shortest gap, so no other setting ends TTLs later.
     pub(in crate::node) fn latest_wall_ms(&self) -> Option<u64> {
         self.latest_setting().map(|latest| self.log_time.0.saturating_add_signed(latest.offset_ms))
     }
@@ -166,7 +179,8 @@ impl WallClockAnchor {
         self.settings.iter().filter(move |other| other.offset_ms > setting.offset_ms)
     }
 
-    /// Returns whether `setting` has lasted as long as each later setting, so that the later ones were probably ahead.
+    /// Returns whether `setting` is *believed*: it has lasted as long as each higher setting, so those were probably
+    /// ahead.
     fn believes(&self, setting: ClockSetting) -> bool {
         self.settings_later_than(setting).all(|later| later.lasted_ms <= setting.lasted_ms)
     }
@@ -177,7 +191,8 @@ impl WallClockAnchor {
             return true;
         }
 
-        // The clock is also late if a later setting is more credible, and still has an open gap.
+        // The clock is also late if a higher setting has lasted longer than the current one, and some higher setting
+        // still has an open gap.
         let Some(&current) = self.settings.last() else { return false };
         !self.believes(current) && self.settings_later_than(current).any(|later| later.gap_after.is_some())
     }
@@ -219,6 +234,7 @@ impl WallClockAnchor {
         match setting.gap_after {
             // The clock has kept its current setting.
             None if position + 1 == self.settings.len() => return false,
+            // The clock has jumped back to a setting that has no open gap.
             None => self.return_to_setting(position),
             // The gap cannot be counted: the clock may be late, or a TTL was set after the gap.
             Some(gap_after) if !self.believes(setting) || log.last_ttl_write > gap_after => {
@@ -226,6 +242,7 @@ impl WallClockAnchor {
             }
             // An entry that is not applied yet may set a TTL. A later reading decides.
             Some(gap_after) if log.last_index > log.applied.max(gap_after) => return false,
+            // The setting is believed, and no TTL was set after its gap.
             Some(_) => self.count_gap(position, shown),
         }
         true
@@ -234,13 +251,14 @@ impl WallClockAnchor {
     /// Returns the setting of a clock with the offset `shown`, and its position in `settings`. Returns `None` if the
     /// clock has jumped to a new setting.
     fn find_setting(&self, shown: i64) -> Option<(usize, ClockSetting)> {
+        // Take the highest setting that the clock has reached.
         let reached_ms = shown.saturating_add_unsigned(CLOCK_TOLERANCE_MS);
         let reached =
             self.settings.iter().copied().enumerate().filter(|(_, setting)| setting.offset_ms <= reached_ms);
         let (position, setting) = reached.max_by_key(|(_, setting)| setting.offset_ms)?;
 
-        // Only a gap explains a surplus. But a clock that is nearer to a later setting is more likely late than that
-        // far ahead of this one.
+        // Only a gap explains a surplus. But a clock that is nearer to a higher setting is more likely late for that
+        // setting than so far beyond this one.
         let surplus_ms = shown.abs_diff(setting.offset_ms);
         let is_nearest =
             self.settings_later_than(setting).all(|later| surplus_ms < later.offset_ms.abs_diff(shown));
@@ -250,7 +268,7 @@ impl WallClockAnchor {
 
     /// Makes a new setting the current one, and forgets another if there are too many.
     fn add_setting(&mut self, offset_ms: i64) {
-        // The latest setting is never forgotten: it keeps the correction of a late clock from counting as a gap.
+        // The highest setting is never forgotten: it keeps the correction of a late clock from counting as a gap.
         let latest = self.latest_setting();
         let others = self.settings.iter().enumerate().filter(|(_, setting)| Some(**setting) != latest);
         if self.settings.len() >= CLOCK_SETTINGS_MAX {
@@ -273,7 +291,7 @@ impl WallClockAnchor {
     fn resume_setting(&mut self, position: usize, offset_ms: i64) {
         let setting = self.settings.remove(position);
 
-        // The clock has passed the earlier settings, so they can no longer tell how long their gaps were.
+        // The clock has passed the lower settings, so they can no longer tell how long their gaps were.
         self.settings.retain(|other| other.offset_ms > setting.offset_ms || other.gap_after.is_none());
 
         self.settings.push(ClockSetting { offset_ms, gap_after: None, ..setting });
@@ -284,13 +302,15 @@ impl WallClockAnchor {
     /// The setting keeps its offset, so rounding errors do not add up over many boots.
     fn count_gap(&mut self, position: usize, shown: i64) {
         let ClockSetting { offset_ms, lasted_ms, gap_after } = self.settings[position];
+
+        // Close this gap for every setting that has it, so that it is counted only once.
         for other in self.settings.iter_mut().filter(|other| other.gap_after == gap_after) {
             other.gap_after = None;
         }
 
         self.resume_setting(position, offset_ms);
 
-        // An earlier setting matters only while it could still prove that this one is ahead.
+        // A lower setting matters only while it could still prove that this one is ahead.
         self.settings.retain(|other| other.offset_ms >= offset_ms || other.lasted_ms > lasted_ms);
 
         self.advance_by(u64::try_from(shown.saturating_sub(offset_ms)).unwrap_or(0));

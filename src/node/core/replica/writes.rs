@@ -12,6 +12,10 @@
 //!
 //! A write that fails a check gets a [`Refusal`] and does not enter the log.
 //!
+//! Each write belongs to a client's *session*, and has a sequence number in it. The session caches the reply, so a
+//! retry with the same number is answered without being applied twice. Some kinds of write need a minimum *cluster
+//! version*, which rises only once all members run a release that understands them.
+//!
 //! This module also proposes the entries that the replica needs for itself: those that advance log time, and the one
 //! that gives an old cluster its id.
 
@@ -214,6 +218,7 @@ impl Replica {
             if is_answered {
                 return Ok(());
             }
+            // A cancellation uses up the sequence number, so that no earlier attempt can be applied afterwards.
             if operation.cancels_in_doubt_write() {
                 let position = self.append_write_cancellation(write, host)?;
                 self.pending.add_write(position, retry_id, origin);
@@ -223,10 +228,12 @@ impl Replica {
             self.cancellations_on_full_disk = 0;
         }
 
-        // A map that has put off its background work until its first write may begin that work now.
+        // A private map (one without a network) puts off snapshots and merges until its first write.
         self.tables.allow_work();
 
         self.check_resources_for_write()?;
+        // Reserve the write's growth within the bounds. If measuring it needs the disk, a job does that, and the write
+        // returns through `propose_after_quota_check`.
         let Some(reservation) = self.admit(now, write, measured)? else {
             return self.start_cold_quota_check(origin, write.into(), host);
         };
@@ -283,7 +290,8 @@ impl Replica {
         Err(Refusal::TooLarge { what })
     }
 
-    /// Asks for cluster version 5, and returns whether it is reached or about to be.
+    /// Asks for cluster version 5, which allows wide transactions and TTLs in tables. Returns whether that version is
+    /// reached or about to be.
     ///
     /// A sole member delays upgrades so that it can return to an older release. This call gives that up.
     pub(super) fn rises_to_version_5(&mut self) -> bool {
@@ -301,7 +309,8 @@ impl Replica {
         })
     }
 
-    /// Gives a new cluster its id by an ordinary entry, if the cluster version cannot be raised to 2 yet.
+    /// Gives a new cluster its id by an ordinary entry. This is needed only while the cluster stays at version 1, for
+    /// the sake of members of release 0.1.0.
     pub(super) fn propose_cluster_id(&mut self) {
         let Some(id) = self.membership.cluster_id_to_propose() else {
             return;

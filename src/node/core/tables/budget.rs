@@ -19,7 +19,11 @@
 //! full merge until it fits. So a write can be refused while half of the disk is free: that half is set aside for the
 //! merge.
 //!
-//! Two more sizes recur below. The *quota* limits the size of the map. The *log bound* is the log size at which the
+//! For example, take 4 GB of live records in 5 GB of tables, with 0.1 GB of changes in memory and 0.4 GB by which the
+//! log may grow. A full merge writes up to 4.5 GB, including a margin. The node needs 10 GB, so a disk of 10 GB is low
+//! although 5 GB are free.
+//!
+//! Two more sizes recur below. The *quota* limits the size of the map. The *log bound* is the log size near which the
 //! node takes a snapshot and compacts its log.
 
 /// The copies of the map that are on the disk while the map is rewritten: the inputs and the output of a full merge, or

@@ -13,7 +13,14 @@
 //! 2. A note of the snapshot is *submitted* to the write-ahead log ([`Tables::on_snapshot_submitted`]).
 //! 3. The snapshot is *recorded* once that note is durable ([`Tables::on_durable`]).
 //!
-//! A restart begins from the recorded snapshot, so only tables up to that snapshot may be merged or unlinked.
+//! A restart begins from the recorded snapshot, so only tables up to that snapshot may be merged or unlinked. For
+//! example, while the snapshot at index 1500 is written but not yet recorded, it is the *latest* snapshot, and the one
+//! at index 1000 is still the recorded snapshot. After a crash, the node would load the tables up to 1000, and replay
+//! the log from there.
+//!
+//! Several methods request a *sweep*, the background job that deletes the tables which the recorded snapshot does not
+//! need. Sizes of the map are either its *footprint*, which is what the quota counts, or its *live bytes*, the records
+//! of a single table that would hold the whole map.
 
 use std::collections::VecDeque;
 
@@ -45,9 +52,9 @@ const SHRINKAGE_DIVISOR: u64 = 8;
 pub(super) struct Snapshots {
     /// The snapshot that is being written.
     writing: MapSummary,
-    /// The newest snapshot, written or installed.
+    /// The latest snapshot, written or installed.
     latest: MapSummary,
-    /// Whether the file of the newest snapshot holds all pairs, although the map has also built a table from that file.
+    /// Whether the file of the latest snapshot holds all pairs, although the map has also built a table from that file.
     is_latest_whole: bool,
     /// The snapshots whose notes in the log are not durable yet, oldest first, each with the batch that has the note.
     submitted: VecDeque<(BatchNumber, MapSummary)>,
@@ -58,9 +65,10 @@ pub(super) struct Snapshots {
 /// What is remembered of the map at the index of a snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MapSummary {
+    /// The last log index that the snapshot covers.
     pub(super) index: Index,
     pub(super) has_tables: bool,
-    /// The size of the map's current records. See [`StateMachine::bytes_after_full_merge`].
+    /// The map's live bytes. See [`StateMachine::bytes_after_full_merge`].
     pub(super) live_bytes: u64,
 }
 
@@ -92,7 +100,7 @@ impl Snapshots {
         self.recorded
     }
 
-    /// Returns whether the newest snapshot has yet to be recorded.
+    /// Returns whether the latest snapshot has yet to be recorded.
     pub(super) fn awaits_record(&self) -> bool {
         self.latest.index > self.recorded.index
     }
@@ -159,8 +167,8 @@ impl Tables {
         !map.has_tables() && !self.is_handing_over()
     }
 
-    /// Returns the log size in bytes at which a map with tables needs a snapshot, or `None` if the map is in memory.
-    /// The bound follows the size of the tree, because a restart applies the whole log to the tree.
+    /// Returns the *log bound* of a map with tables, the size in bytes that its log should stay below, or `None` if the
+    /// map is in memory. The bound follows the size of the tree, because a restart applies the whole log to the tree.
     #[inline]
     pub fn log_bound(&self, map: &StateMachine) -> Option<u64> {
         let configured = self.config.max_raft_state.unwrap_or(u64::MAX);
@@ -283,7 +291,7 @@ impl Tables {
         self.has_files |= map.has_tables();
     }
 
-    /// Records that the snapshot that was last taken has been written, and is the newest.
+    /// Records that the snapshot that was last taken has been written, and is the latest.
     pub fn on_snapshot_written(&mut self) {
         self.snapshots.latest = self.snapshots.writing;
         self.snapshots.is_latest_whole = false;
@@ -304,6 +312,7 @@ impl Tables {
         self.snapshots.latest = MapSummary::of(map);
         self.snapshots.is_latest_whole = map.has_tables() && !is_streamed;
 
+        // The member needs no more space for a snapshot, and a sweep must delete the tables of the old map.
         self.intake.on_installed();
         if self.has_files {
             self.sweeps.on_map_replaced();

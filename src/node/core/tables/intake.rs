@@ -12,6 +12,9 @@
 //!
 //! A member is *stuck* if its own tables have grown too large to be merged on its disk. A stuck member also awaits
 //! repair, so that the leader sends it the whole map.
+//!
+//! *Tables* are the immutable sorted files of a map that is larger than memory. The disk's *budget* says what fits
+//! beside them. A *sweep* is the background job that deletes replaced tables, and then measures the disk.
 
 use std::time::Duration;
 
@@ -93,6 +96,7 @@ impl Tables {
         sometimes!("a snapshot was refused for lack of room");
         self.intake.refused = Some(refused);
         self.intake.has_found_space = false;
+        // Measure the disk, to notice when space becomes free.
         self.sweeps.request();
 
         // No step applies if there are no tables, if a job is about to free space, or if the snapshot is outdated.
@@ -100,7 +104,7 @@ impl Tables {
             return false;
         }
 
-        // Step 1: merge. A member that awaits repair cannot do that.
+        // Step 1: merge, if that would free space. A member that awaits repair cannot merge.
         if self.reclaimable_bytes(map, view) > 0 && !self.awaits_repair() {
             self.request_full_merge(map, self.snapshots.recorded().index);
             return false;
@@ -201,7 +205,7 @@ impl Tables {
             return false;
         }
 
-        // The disk takes no more entries, and the others have already gone on without this member.
+        // The disk takes no more entries, and a quorum has already committed entries that this member lacks.
         if view.is_disk_full && view.is_outrun {
             return true;
         }

@@ -3,6 +3,10 @@
 //! The replica must not wait for the disk, so it describes all work on tables as a [`TableJob`]. A thread calls
 //! [`TableJob::run`], and sends the resulting [`TableEvent`] back to the replica as an input. The node's threads and
 //! the simulator run the same code. The [parent module](super) shows how the jobs follow each other.
+//!
+//! *Tables* are the immutable sorted files of a map that is larger than memory. Its latest changes are in a *tree* in
+//! memory, which is *frozen* while it is written as a table. The *recorded* snapshot is the one from which a restart
+//! would begin, so the tables that it needs must stay on the disk.
 
 use std::ops::Range;
 
@@ -122,6 +126,8 @@ impl TableJob {
     pub fn run<F: Fs>(self, dir: &TableDir<F>, runner: &impl TableJobContext) -> Option<ReplicaInput> {
         let event = match self {
             Self::Apply(batch) => {
+                // Tell the operating system of the blocks first. The runner reads ahead only those for which that
+                // fails.
                 let read_ahead = |map: &_, keys| runner.read_ahead(map, announce_lookups(map, keys));
                 TableEvent::Applied(batch.run(read_ahead).into())
             }

@@ -4,15 +4,23 @@
 //! [`MapUsage`]. A [`ProcessUsage`] adds up the reports, and gives each map a [`ProcessShare`], from which the map
 //! derives its size limits. If a map cannot fit at all, the result is a [`MemoryShortage`].
 //!
-//! A map that outgrows its memory *moves* to tables on disk, and never moves back. Let T be the size at which a single
-//! map moves, and N the number of open maps that were given no memory of their own. A *private* map among them, one
-//! without a network, moves when the sum of their sizes exceeds T, and its own size exceeds T/N. For example, with T =
-//! 100 MiB, maps of 80 and 10 MiB both stay in memory. If the second grows to 30 MiB, the first moves. A plain limit of
-//! T/N would move a large map for good as soon as a tiny map is opened. Caches, write buffers and queues can grow back,
-//! so each map simply gets an Nth of those.
+//! # When a map moves to tables
 //!
-//! The sum is that of the maps' peak sizes. An allocator keeps the memory that a map has freed for that map's thread,
-//! where no other map can use it.
+//! A map that outgrows its memory *moves* to tables on disk, and never moves back. Only a *private* map, one without a
+//! network, makes way for other maps. It moves when both of these hold:
+//!
+//! - The maps that have no memory of their own are *crowded*: together they exceed the size at which a single map would
+//!   move.
+//! - The map itself exceeds an equal part of that size.
+//!
+//! For example, if a single map would move at 100 MiB, maps of 80 and 10 MiB both stay in memory. If the second grows
+//! to 30 MiB, the first moves, because it has more than 50 MiB. The second rule alone would move a large map for good
+//! as soon as a tiny map is opened.
+//!
+//! Each map counts with its peak size. An allocator keeps the memory that a map has freed for that map's thread, where
+//! no other map can use it.
+//!
+//! Caches, write buffers and queues can grow back, so each map simply gets an equal part of those.
 
 use std::fmt;
 
@@ -136,8 +144,8 @@ impl ProcessUsage {
         MemoryNeed::ManyMaps.check(further_maps * bytes_per_map, memory_bytes)
     }
 
-    /// Returns the bytes that the other maps keep in the memory that the given map uses, or 0 if that map does not
-    /// yield to others. The map must have been [added](Self::add) with this `usage`.
+    /// Returns the bytes that the other maps keep in the memory that the given map uses, or 0 unless that map is
+    /// private and uses the memory of the process. The map must have been [added](Self::add) with this `usage`.
     pub fn others_bytes(&self, source: MemorySource, usage: MapUsage) -> u64 {
         if source != MemorySource::Shared {
             return 0;
@@ -157,8 +165,9 @@ impl ProcessUsage {
         let memory_bytes =
             memory_bytes.saturating_sub(overhead).max(memory_bytes / SHARED_MEMORY_MIN_DIVISOR);
 
-        // A map in memory counts with its peak. A map with tables counts with the part that its cache and its changes
-        // may fill, which for a member is everything.
+        // Find out whether the maps are crowded. A map in memory counts with its peak. A map with tables counts with
+        // what its cache and its changes may fill: an equal part if it is private, and everything if it is a member of
+        // a cluster.
         let move_threshold = TableSizeLimits::for_memory(Some(memory_bytes)).map_bytes;
         let total_bytes = self.sum(|source, map| match (source, map.has_tables) {
             (_, false) => map.peak_bytes,
@@ -189,6 +198,7 @@ impl MapUsage {
     /// Returns this map's share of the process, given the [common](ProcessUsage::common_share) share.
     pub fn share(self, source: MemorySource, common: ProcessShare) -> ProcessShare {
         let tables_max = if self.has_tables { common.tables_max } else { TABLES_MAX };
+        // A map that need not make way for others is limited only in its file descriptors.
         if source != MemorySource::Shared || common.maps == 1 {
             return ProcessShare { tables_max, ..ProcessShare::WHOLE };
         }
@@ -323,6 +333,7 @@ impl Tables {
         view: ReplicaView,
         others_bytes: u64,
     ) -> Result<(), MemoryShortage> {
+        // Find the reason why memory cannot be saved by a move. Without such a reason, there is nothing to check here.
         let need = if !self.sizes().merges_enabled {
             MemoryNeed::ReadOnly
         } else if map.has_tables() {

@@ -14,6 +14,18 @@
 //!
 //! Only tables up to the *recorded* snapshot, from which a restart would begin, are merged. A second merge may run
 //! beside a long merge, on newer tables. If merges still fall behind, flushes wait for them, which slows the writers.
+//!
+//! # Terms
+//!
+//! - *Live* records are those that are still part of the map.
+//! - The *slack* is the size of superseded records that is never worth a merge, so that a small map is not merged all
+//!   the time.
+//! - The *budget* ([`DiskBudget`]) says what fits on the disk. The disk is *low* if it has no space beyond what the
+//!   next flush and a full merge need.
+//! - A *sweep* is the background job that deletes replaced tables and measures the disk. Replaced tables that a reader
+//!   has held for seconds are *pinned*: their space is not expected back.
+//! - To *plan* is to check which merges are due, in [`Tables::next_merges`]. The check runs only after
+//!   [`Merges::invalidate_plan`].
 
 use raftmap_storage::table::{KeySpace, Table, TableName, TombstonePolicy};
 use raftmap_storage::types::{Entry, Index};
@@ -215,6 +227,7 @@ impl Tables {
             return true;
         }
 
+        // A full merge is running, and the writes since its start have outrun it.
         if self.merges.running.iter().any(|merge| merge.is_full() && self.has_fallen_behind(map, merge)) {
             return true;
         }
@@ -224,6 +237,7 @@ impl Tables {
 
     /// Returns whether the writes have outrun `merge`, a running full merge, so that they must wait for its end.
     fn has_fallen_behind(&self, map: &StateMachine, merge: &RunningMerge) -> bool {
+        // Measure against the larger of the map when the merge began and the map in the recorded snapshot.
         let live_bytes = merge.live_bytes.max(self.snapshots.recorded().live_bytes);
         let slack_bytes = RUNNING_MERGE_SLACK_RATIO * self.sizes().slack_bytes;
 
@@ -259,6 +273,8 @@ impl Tables {
 
     /// Returns the merges that are due, and counts them as running.
     pub(super) fn next_merges(&mut self, map: &StateMachine, view: ReplicaView) -> Vec<TableJob> {
+        // Nothing is merged in a read-only map, in a damaged map, or in a private map that has not been written to
+        // since it was opened.
         let may_merge = self.sizes().merges_enabled && !self.awaits_repair() && !self.is_deferring_work();
         if !may_merge || self.merges.has_retry_pending() || self.merges.is_plan_current {
             return Vec::new();
@@ -304,7 +320,8 @@ impl Tables {
             sometimes!("a merge found no room on the disk");
             self.sweeps.schedule();
         } else if view.is_streaming && full.dropped_bytes < self.contents(map).superseded {
-            // Tombstones are kept for a member that is catching up, and can be dropped once it has caught up.
+            // Tombstones are kept for a member that is being sent these tables, and can be dropped once it has caught
+            // up.
             self.sweeps.schedule();
         }
     }
@@ -382,6 +399,7 @@ impl Tables {
     /// Records the end of the merge of `inputs`. The output, `merged`, takes their place in the map. It is `None` if
     /// the merge has failed.
     pub fn on_merged(&mut self, map: &mut StateMachine, inputs: Vec<Table>, merged: Option<Table>) {
+        // A running merge is identified by the last log index of its inputs.
         let through = inputs.last().map_or(0, |newest| newest.name().through);
         let merges = &mut self.merges;
         let ended: Vec<_> = merges.running.extract_if(.., |merge| merge.name.through == through).collect();
@@ -436,6 +454,7 @@ fn is_tier_due(tier: &[Table], is_crowded: bool) -> bool {
         return true;
     }
 
+    // The usual rule: the newer tables outweigh the oldest, and a read has to search several of them.
     newer_bytes >= oldest_bytes * MERGE_TIER_SIZE_RATIO && (is_crowded || three_key_ranges_overlap(tier))
 }
 

@@ -10,6 +10,10 @@
 //! 50 MB are tolerated, so a merge is due. The tombstones are less than half of the tolerated size, and are kept. The
 //! merge writes 110 MB, and frees 50 MB.
 //!
+//! Such a member receives a *stream*: records that the leader reads from its tables. The plan also depends on the
+//! [`DiskBudget`], which says what fits on the disk. That disk is *low* if it has no space beyond what the next flush
+//! and a full merge need.
+//!
 //! Everything that waits for a full merge, or counts on its gain, uses [`DiskBudget::plan_full_merge`]. A merge that is
 //! due drops at least half of the records that made it due, so merges cannot repeat for ever.
 
@@ -81,7 +85,8 @@ impl Contents {
         let records = record_bytes(tables);
         let tombstones = tables.iter().map(tombstone_bytes).sum();
 
-        // A single table has one record for each key, so a merge can drop only tombstones, whatever the map has counted.
+        // Whatever is not live is superseded. But a single table has one record for each key, so a merge of it can drop
+        // only tombstones, even if `live_bytes` suggests more.
         let droppable = if tables.len() > 1 { records } else { tombstones };
         Self {
             records,
@@ -167,8 +172,9 @@ impl DiskBudget {
     ) -> FullMerge {
         let mut merge = self.size_full_merge(contents, contents.tombstones_to_keep(urgency, view));
 
-        // The tombstones that are kept during a stream have no bound. They must not make a merge due that would keep
-        // them again.
+        // Usually all superseded records count towards the tolerated size. During a stream, only those that the merge
+        // drops count. The kept tombstones then have no bound, and must not make a merge due that would keep them
+        // again.
         let excess = if view.is_streaming { merge.dropped_bytes } else { contents.superseded };
         merge.is_due = excess > contents.tolerated_bytes(urgency);
 

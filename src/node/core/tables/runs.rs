@@ -4,6 +4,9 @@
 //! began a snapshot or a merge and no run finished it, the work would wear the disk, and the tables would grow without
 //! a bound. So a run *defers* all such work until it first writes, and waits at its end for the work that is under way.
 //!
+//! For example, a command that only reads a key starts no merge, even if one is due. The next command that writes
+//! starts the merge, and finishes it before it exits.
+//!
 //! Several processes can share a private map. One of them, the *host*, runs the map for the others, and *hands over* to
 //! another process when it closes. The others keep writing meanwhile, so there might always be more work. The host
 //! therefore finishes only the work on the entries that its log had when it began to hand over.

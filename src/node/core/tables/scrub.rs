@@ -8,6 +8,8 @@
 //! the period. The position, called the *mark*, is stored after each step, and the first step after a start comes
 //! early, so the scrub makes progress even if the node restarts often.
 //!
+//! For example, 10,000 MiB of tables take 10,000 steps of 1 MiB, which in a week is about one step a minute.
+//!
 //! A block in which any read has found damage becomes the *suspect*. The pass then waits, and the steps *recheck* the
 //! suspect instead, until it is intact again or its table is replaced.
 
@@ -178,6 +180,7 @@ impl Tables {
             return Some(Duration::ZERO);
         };
 
+        // The pause depends on the latest step: it has found damage, has read some bytes of the pass, or neither.
         let pause = if self.damage().is_some() {
             self.repair.recheck_backoff()?
         } else if self.scrub.must_recheck_suspect {

@@ -10,6 +10,10 @@
 //! 3. TTLs may take half of the third, while the cluster version keeps them in memory. Old trees that clients' read
 //!    snapshots and a backup keep alive take the rest, and at worst a part of the reserve.
 //!
+//! For example, a node with 2 GiB reserves 512 MiB, and has three shares of 512 MiB. Its map moves to tables at 576
+//! MiB. It then has a cache of 512 MiB, freezes its tree at 128 MiB, and has a *log bound*, the size that its log
+//! should stay below, of 256 MiB.
+//!
 //! [`TableSizeLimits::for_memory`] computes the limits. [`TableSizeLimits::within_process`] lowers them for a map that
 //! shares its process with other maps, and [`TableSizeLimits::within_disk`] for a small disk.
 
@@ -114,8 +118,7 @@ pub struct TableSizeLimits {
     /// The tree is also frozen once its writes have looked up this many keys in tables. A restart repeats these
     /// lookups, so this bounds its duration.
     pub lookups_max: u64,
-    /// The log size at which a snapshot is due, unless the configured bound is lower. A restart applies the whole log
-    /// to the tree.
+    /// The log bound, unless the configured bound is lower. A restart applies the whole log to the tree.
     pub log_bytes: u64,
     /// The compacted log that a leader keeps on its disk for a member that lags, or is being sent a snapshot.
     pub trailing_bytes: u64,
@@ -195,7 +198,7 @@ impl TableSizeLimits {
         }
     }
 
-    /// Returns these limits, lowered to the `share` that a map has of its process.
+    /// Returns these limits, lowered to the part of its process that a map may use beside other maps.
     #[must_use]
     pub fn within_process(self, share: ProcessShare) -> Self {
         let own = Self { tables_max: self.tables_max.min(share.tables_max), ..self };
@@ -203,7 +206,8 @@ impl TableSizeLimits {
             return own;
         }
 
-        // `common` has the limits of all maps together, and `part` the limits for an equal part of their memory.
+        // `common` has the limits of all maps together, and `part` the limits for an equal part of their memory. The
+        // cache is as large as a memory share, so it stands for that share here.
         let common = Self::for_memory(Some(share.memory_bytes.min(self.memory_bytes)));
         let part = Self::for_share(None, (common.cache_bytes / share.maps).max(SHARE_BYTES_MIN));
 

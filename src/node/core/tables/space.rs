@@ -8,8 +8,15 @@
 //! 2. A write that does not fit waits while space may soon be freed, and is refused otherwise.
 //! 3. A leader also holds back writes if too many followers are low on space to leave it a quorum.
 //!
-//! The disk is measured by a *sweep*, the background job that also deletes replaced tables. *Capacity* is the free
-//! space plus the space that the map's own files take.
+//! # Terms
+//!
+//! - *Capacity* is the free space plus the space that the map's own files take: its tables, or the whole data directory
+//!   for a map in memory. Unlike the free space, it does not change as the map grows.
+//! - A *sweep* is the background job that deletes replaced tables, and then measures the capacity.
+//! - Replaced tables that a reader has held for seconds are *pinned*: their space is not expected back.
+//! - The *reclaimable* bytes are the overwritten and deleted records that a full merge would drop, if that merge is
+//!   worthwhile and fits.
+//! - The *quota* limits the size of the map. By default it is a third of the capacity.
 
 use std::time::Duration;
 
@@ -186,9 +193,15 @@ impl Tables {
     /// Checks whether too many followers are low on space for this leader to keep a quorum. Without a quorum that has
     /// space, even deletes would soon stop committing. A voter that is not connected counts as having no space.
     ///
-    /// Returns `None` if no voter is low, or if a quorum has space and keeps up. Otherwise returns the low follower
-    /// with the largest disk, and the budget that this follower would have after a full merge. If a quorum has space,
-    /// and only waits for a voter that is behind, the returned budget has no claims, so that writes wait for a while.
+    /// Returns `None` if writes may go on: no voter is low, or a quorum has space and keeps up. Otherwise returns the
+    /// low follower with the largest disk, and a budget for that disk:
+    ///
+    /// - If a quorum has space but includes a voter that is behind, the budget has no claims. The caller then lets
+    ///   writes wait for a while before it refuses them.
+    /// - If no quorum has space, it is the budget that the follower would have under load, after a full merge.
+    ///
+    /// `report_of` gives a voter's latest report of its disk. `is_behind` tells whether a voter has yet to acknowledge
+    /// the log up to this leader's snapshot.
     pub fn follower_without_space(
         &self,
         map: &StateMachine,

@@ -96,6 +96,7 @@ impl Tables {
         let scrub = self.scrub_progress(map);
         let budget = self.budget(map, view);
         let contents = self.contents(map);
+        // The disk space of the overwritten and deleted records that a merge of all tables would drop.
         let reclaimable = self.reclaimable_file_bytes(map, view);
 
         TableStatus {

@@ -8,7 +8,12 @@
 //! Writes on a full disk wait for the space of retired tables. But a reader may hold a table for ever, so after a few
 //! seconds the retired tables count as *pinned*, and writes stop waiting for them.
 //!
-//! A sweep unlinks only tables that the *recorded* snapshot, from which a restart would begin, does not need.
+//! A sweep unlinks only tables that the *recorded* snapshot, from which a restart would begin, does not need. It is
+//! either *requested*, to run at once, or *scheduled*, to run within three seconds.
+//!
+//! For example, a merge replaces the tables A and B while a backup reads A. Both are retired. The next sweep unlinks
+//! both files, and closes B. A stays in the list, and counts as pinned after five seconds. When the backup ends,
+//! another sweep closes A, and its space is free.
 
 use std::time::Duration;
 
@@ -51,9 +56,9 @@ pub(super) struct Sweeps {
     /// Whether a leader's snapshot has replaced the map, and the old tables still await their sweep. They are neither
     /// in the map nor in `retired`, so a measurement would take their space for that of another program.
     has_unlisted_tables: bool,
-    /// The tables of leaders' snapshots that arrived too late to be installed. Once the recorded snapshot reaches such
-    /// a table, a sweep treats it as the replacement of the tables within its range, and unlinks those. So the map must
-    /// adopt it first.
+    /// The *late* tables: those of leaders' snapshots that arrived, but were not installed. Their files stay in the
+    /// directory. Once the recorded snapshot reaches such a table, a sweep takes it for the output of a merge, and
+    /// unlinks the tables within its range of log indexes. So the map must adopt the late table first.
     late: Vec<Table>,
 }
 
@@ -211,7 +216,8 @@ impl Tables {
         held > 0 && self.sweeps.is_pinned && self.is_low_on_space(map, view)
     }
 
-    /// Returns whether there are retired tables while a merge of all tables does not fit on the disk.
+    /// Returns whether retired tables may be in the way: there are some, and a merge of all tables does not fit on the
+    /// disk.
     pub fn retired_tables_block(&self, map: &StateMachine, view: ReplicaView) -> bool {
         !self.sweeps.retired.is_empty() && !self.budget_or_unlimited(map, view).fits_full_merge()
     }

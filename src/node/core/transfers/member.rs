@@ -4,6 +4,14 @@
 //! A snapshot travels as one *file* with all pairs, or as a *stream* of records that are read from the leader's tables.
 //! A member's *base* is the log index up to which it has tables. A stream needs to carry only the changes after the
 //! base. An *incarnation* is a node id together with one data directory.
+//!
+//! A transfer leaves the member's record in one of these states:
+//!
+//! - An *interrupted* stream is kept for up to a minute without progress, so that the next attempt can resume it.
+//! - A *delivered* stream holds up the next transfer until the member reports its new base, for up to five seconds.
+//! - After any successful transfer the member *catches up*. For up to ten minutes, the leader keeps what the member
+//!   needs next.
+//! - After a failed file, the next attempt waits for a pause.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -98,7 +106,7 @@ pub(super) enum TransferPurpose {
 /// A snapshot that is streamed from tables. It is kept after a failed attempt, so that the next attempt can resume.
 #[derive(Debug)]
 pub(super) struct Stream {
-    /// The run of the member that holds the part of the stream that has arrived.
+    /// The member that holds the part of the stream that has arrived. It loses that part if it restarts.
     pub(super) to: Recipient,
     /// The member's base when the stream began.
     pub(super) base: u64,

@@ -9,7 +9,6 @@
 //! tables still have all tombstones. Depending on both sides, a snapshot travels as a file, or as a *stream* of records
 //! that are read straight from the leader's tables:
 //!
-//!
 //! | leader      | member                                              | is sent                                                      |
 //! |-------------|-----------------------------------------------------|--------------------------------------------------------------|
 //! | in memory   | any                                                 | the snapshot file                                            |

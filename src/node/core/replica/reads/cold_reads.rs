@@ -11,7 +11,8 @@
 //! The number of readers is limited. While all are busy, further reads wait without a clone, and then read a later
 //! state of the map.
 //!
-//! A write near the quota uses a reader too, if measuring how much it would grow the map needs the disk.
+//! *Tables* are the sorted files of a map that is larger than memory. A write near the *quota*, the limit on the map's
+//! size, uses a reader too, if measuring how much it would grow the map needs the disk.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -164,6 +165,7 @@ impl Replica {
             sometimes!("cold reads shared a job");
         }
 
+        // The job reads the same kind of clone that is lent to the in-process client. Its clock for TTLs stands still.
         let clock =
             Some(LentClock { log_time: self.log_time_for_ttls(), runs_for: Duration::ZERO, deadline: None });
         let state = LentMap {
@@ -199,6 +201,7 @@ impl Replica {
                     continue;
                 }
                 (_, ReadOutcome::Served(Err(error))) => Err(self.refusal_for_table_error(&error, host)),
+                // The job has read the mirror's page, which completes the response.
                 (
                     PendingColdRequest::Mirror(_, changes),
                     ReadOutcome::Served(Ok(Some(ResponseBody::Page { page, .. }))),

@@ -50,6 +50,8 @@ impl Replica {
     fn lent_map_conditions(&self) -> Option<LentMapConditions> {
         let applied = self.map.applied();
         let state = self.raft.soft_state();
+        // The map must not be lent if the node stops, is not part of a working cluster, has yet to replay its log,
+        // still holds what earlier runs have left, or is damaged.
         if self.check_fault().is_err()
             || !self.is_in_serving_cluster()
             || applied.index < self.recovered_last_index
@@ -69,8 +71,8 @@ impl Replica {
 
     /// Returns whether entries wait for the disk, and no other node can have shown them to a client.
     ///
-    /// The configuration in which this node is alone must be applied, because a member that was just removed may have
-    /// shown earlier entries.
+    /// The newest configuration, in which this node is alone, must be applied, because a member that was just removed
+    /// may have shown earlier entries.
     fn has_unshared_backlog(&self) -> bool {
         !self.backlog.is_empty()
             && self.is_sole_member()

@@ -1,14 +1,18 @@
 //! Serves watch requests, with which a client follows the changes to a range of keys.
 //!
-//! A request asks for the changes after a log index. Each member answers from its own bounded *history* of recent
-//! changes:
+//! A request asks for the changes after the log index `after`. Each member answers from its own bounded *history* of
+//! recent changes:
 //!
 //! - If there are changes to report, the response is sent at once.
 //! - Otherwise the request is *parked* until one of its keys changes or its wait ends (long polling).
 //! - If the history does not reach back to the index, a follower redirects to the leader. The leader reports the gap.
 //!
 //! A client that keeps a *mirror*, a local copy of the range, also gets a page of pairs with each response until its
-//! copy is complete.
+//! copy is complete. The request's field `through` says how far the mirror is loaded, and is `All` without a mirror.
+//!
+//! For example, a client asks for the changes to `jobs/` after index 100, and is parked. Other keys change up to index
+//! 149, and `jobs/7` at 150, which *wakes* the request. Only the history after 149 is searched, but the response covers
+//! all indexes after 100.
 //!
 //! The functions that answer return a *cost*, in units of reading one value, so that the replica can bound its work per
 //! batch.

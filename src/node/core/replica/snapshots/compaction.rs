@@ -8,6 +8,9 @@
 //! 4. *Purging*: the log deletes the files that it no longer needs. Then the requests are answered.
 //!
 //! Without a request, a compaction runs only if it frees more than it writes. So it at most doubles what a node writes.
+//!
+//! A request may ask for a compaction only if the directory is *wasteful*, several times as large as the map needs. If
+//! it is not, the request goes straight to stage 4. *Tables* are the sorted files of a map that is larger than memory.
 
 use raftmap_storage::types::Index;
 use raftmap_storage::{SpaceReclaimOutcome, SpaceReclaimStep};
@@ -130,6 +133,7 @@ impl Replica {
                 self.compaction.stage = CompactionStage::Purging;
                 host.reclaim_log_space(SpaceReclaimStep::Purge);
             }
+            // A log without a bound records a snapshot only when it is told to.
             CompactionStage::Snapshotting(through) => self.compact_unbounded_log(through),
             CompactionStage::Rotating | CompactionStage::Merging | CompactionStage::Purging => {}
         }
@@ -209,6 +213,7 @@ impl Replica {
     /// Returns whether the disk is known to have less free space than the next snapshot takes at least.
     fn lacks_space_for_snapshot(&self, host: &impl ReplicaHost) -> bool {
         let Some(free) = host.free_bytes() else { return false };
+        // A snapshot writes the whole map, or for a map with tables only the changes in memory.
         free < self.map.data_bytes().min(self.map.active_tree_memory_bytes())
     }
 
@@ -250,6 +255,7 @@ impl Replica {
     /// Returns whether the deleted pairs, the log or the log's files are out of proportion to the map.
     fn is_directory_wasteful(&self) -> bool {
         let map_bytes = self.estimated_snapshot_bytes();
+        // The tables are far larger than the map, or a snapshot file duplicates them.
         if self.tables.are_bloated(&self.map, map_bytes) || self.tables.has_pairs_twice() {
             return true;
         }
@@ -261,6 +267,7 @@ impl Replica {
             return true;
         }
 
+        // The log is short, but its files, with their unused space, are not.
         let log_file_bytes = self.disk.disk_bytes.saturating_sub(self.snapshot.latest_bytes());
         log_file_bytes > LOG_FILES_RATIO_MAX * (log_bytes + WASTED_BYTES_TO_COMPACT_MIN) + tolerated
     }

@@ -8,8 +8,8 @@
 //! 3. If the Raft core accepts the snapshot, [`Replica::install_snapshot`] replaces the map. Otherwise the snapshot is
 //!    discarded.
 //!
-//! A snapshot of a map with tables may hold only the *changes* since an index that this node already has. It is then
-//! stacked on top of this node's older tables.
+//! A map that is larger than memory keeps its pairs in *tables*, sorted files on disk. Its snapshot may hold only the
+//! *changes* since an index that this node already has. It is then *stacked* on top of this node's older tables.
 
 use raftmap_storage::types::{Position, SnapshotId};
 
@@ -70,6 +70,7 @@ impl Replica {
                 term = current_term;
             }
 
+            // The sender is already checked, so the message names no particular data directory (`WILDCARD_DISK_ID`).
             let body =
                 MessageBody::InstallSnapshot { snapshot: *snapshot, configuration: configuration.clone() };
             self.raft.step(Incarnation { id: from, disk: WILDCARD_DISK_ID }, Message { term, body });
@@ -130,6 +131,7 @@ impl Replica {
         self.tables.on_snapshot_installed(&self.map, arrived.streamed_bytes.is_some());
         self.snapshot.no_space = false;
 
+        // The snapshot may be the first that this node learns of the cluster's id.
         self.membership.adopt_snapshot_cluster_id(arrived.from, &self.map, &mut self.raft, host);
         self.pending.fail_writes_through(snapshot.position.index, host);
         Ok(())

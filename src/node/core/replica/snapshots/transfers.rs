@@ -4,8 +4,11 @@
 //! it awaits a *repair*. [`Transfers`](crate::node::core::transfers::Transfers) decides what such a member is sent.
 //! This module connects it to the rest of the replica: it starts the jobs that send, and keeps the Raft core informed.
 //!
-//! Members also exchange *table reports*, which say how far their tables reach, whether they are damaged, and how much
-//! disk space they have. With a report, a leader can send only the changes that a member lacks.
+//! A map that is larger than memory keeps its pairs in *tables*, sorted files on disk. Members exchange *table
+//! reports*, which say how far their tables reach, whether they are damaged, and how much disk space they have. With a
+//! report, a leader can send only the changes that a member lacks, as a *stream* of records from its tables.
+//!
+//! A member is identified by its *incarnation*: its node id together with one data directory.
 
 use raftmap_storage::types::NodeId;
 
@@ -34,6 +37,7 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         let is_connected = self.membership.accepts_table_reports(peer);
+        // Only a peer with a memory limit is sure to send a report.
         let expects_report = is_connected && self.membership.memory_limit_of(peer).is_some();
         self.transfers.on_connection_changed(peer, expects_report);
 
@@ -104,6 +108,7 @@ impl Replica {
     pub(in crate::node::core::replica) fn tick_transfers(&mut self) {
         self.transfers.tick();
         self.transfers.retain_catching_up(|peer| self.raft.is_behind_snapshot(peer));
+        // An interrupted stream keeps replaced tables open. Give it up if a merge needs their space.
         if self.tables.retired_tables_block(&self.map, self.view()) {
             self.transfers.drop_interrupted_streams();
         }

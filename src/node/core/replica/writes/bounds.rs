@@ -1,10 +1,15 @@
 //! Refuses the writes that would grow the map beyond what the voters can hold.
 //!
-//! There are three *bounds*:
+//! There are three *bounds*. Each compares a number of bytes that are used with a limit:
 //!
-//! - The [quota](super::quota) limits the size of the map.
-//! - The *TTL bound* limits the memory that TTLs take, in a map that is larger than memory.
-//! - The *merge bound* keeps enough of the disk free for a merge of all tables, in such a map.
+//! | bound | used | limit |
+//! |---|---|---|
+//! | the [quota](super::quota) | the size of the map | set by an operator, or by the weakest voter |
+//! | the *TTL bound* | the memory that TTLs take | the memory that a voter has for them |
+//! | the *merge bound* | the disk space for the tables and a merge of them all | the capacity of a disk |
+//!
+//! The last two apply only to a map that is larger than memory, and so keeps its pairs in *tables*, sorted files on
+//! disk.
 //!
 //! Only the leader checks them, before it proposes a write. So applying an entry never fails on a bound, and works
 //! alike in every release. [`Replica::admit`] takes these steps:
@@ -17,6 +22,10 @@
 //!    be shrunk. A few kinds of write, such as locks, may also use a small [headroom](super::headroom) beyond the
 //!    bound.
 //! 4. Any other write is refused: with `Busy` if waiting may help, and with `AtQuota` if not.
+//!
+//! For example, take a map of 990 bytes with a quota of 1,000. A put that adds 5 bytes passes, and reserves them. A
+//! transaction that adds 50 bytes and deletes another key of 60 has a gross growth of 50 and a net growth of 0, so it
+//! passes in step 3. A put that adds 8 bytes gets `Busy` while the first put is unapplied, and `AtQuota` afterwards.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -90,9 +99,9 @@ impl PerBound<Option<Bound>> {
 /// The current state of one bound.
 #[derive(Clone, Copy, Debug)]
 struct Bound {
-    /// The bytes that the applied map takes.
+    /// The bytes that count against the limit, as of the last applied entry.
     used: u64,
-    /// The bytes that the map may take.
+    /// The most bytes that may be used.
     limit: u64,
     /// Where the limit comes from, for the refusal.
     set_by: QuotaSource,
@@ -118,6 +127,7 @@ pub(in crate::node::core::replica) struct BoundsState {
     exemptions: VecDeque<(Index, Exemption)>,
     /// The keys that the writes in `exemptions` free. No key is in two exemptions.
     freed_keys: BTreeSet<Vec<u8>>,
+    /// The allowance beyond each bound, for writes such as locks.
     headrooms: PerBound<Headroom>,
     /// The quota at the latest update, to notice when it is lowered.
     quota: Option<u64>,
@@ -261,8 +271,9 @@ impl Replica {
 
     /// Returns the bound that keeps disk space free for a merge, or `None` if no disk's size is known.
     ///
-    /// The bound is normally this node's disk. If a quorum needs a follower whose disk is short of space, it is that
-    /// disk instead. Either way the bound is compared with what this node needs, which reflects new writes at once.
+    /// The limit is normally the capacity of this node's disk. If a quorum needs a follower whose disk is short of
+    /// space, the bound names that disk instead, and counts as reached. Either way `used` is what this node needs,
+    /// which reflects new writes at once.
     fn merge_bound(&self) -> Option<Bound> {
         let view = self.view();
         let own_id = self.membership.node_id();
@@ -279,6 +290,7 @@ impl Replica {
             is_behind,
         );
 
+        // If this node's own disk is low too, it takes precedence.
         let (id, budget) = match follower {
             Some(follower) if !own.is_some_and(DiskBudget::is_low) => follower,
             _ => (own_id, own?),
@@ -327,6 +339,8 @@ impl Replica {
         if bounds.ttls.is_some() {
             bytes.ttls = self.map.ttl_bytes_growth_bound(write.operation);
         }
+
+        // A write takes disk space if it stores a value, or if it sets a TTL (a *touch*) while TTLs are kept in tables.
         let stores_values = write.operation.stores_values();
         if self.map_outgrows_a_voter()
             && (stores_values || (self.map.allows_ttls_in_tables() && write.operation.has_touch()))
@@ -356,8 +370,10 @@ impl Replica {
         }
     }
 
-    /// Decides on a write whose estimated size, `bytes`, exceeds each bound that is `Some` in `bounds`. The result is
-    /// that of [`Self::admit`].
+    /// Takes steps 2 to 4 for a write that is near a bound. The result is that of [`Self::admit`].
+    ///
+    /// `bytes` is the write's estimated size, and `bounds` has only the bounds that this estimate exceeds.
+    /// `stores_values` is false for a write that only deletes keys or sets TTLs.
     #[cold]
     fn admit_near_bounds(
         &mut self,
@@ -368,7 +384,8 @@ impl Replica {
         bytes: PerBound<u64>,
         measured: Option<FootprintGrowth>,
     ) -> Result<Option<Reservation>, Refusal> {
-        // Even an overwrite takes disk space until the next merge, so measuring the write could not help.
+        // Even an overwrite takes disk space until the next merge, so measuring the write could not help. Only a write
+        // that may use the headroom because of its shape, such as a lock, goes on.
         if let Some(merge) = bounds.merge
             && stores_values
             && HeadroomShare::of_shape(request).is_none()
@@ -386,6 +403,7 @@ impl Replica {
         };
 
         // A write whose conditions fail adds nothing, unless an earlier write or an expiry could still make them hold.
+        // An outdated condition asks for a past version of a key, and can never hold.
         let cannot_succeed = match growth.conditions {
             WriteConditionState::Met => false,
             WriteConditionState::Unmet => self.bounds.reservations.is_empty() && !self.is_key_expiry_due(),
@@ -403,6 +421,8 @@ impl Replica {
         let gross = PerBound { quota: growth.gross, ttls: bytes.ttls, merge: on_disk(growth.gross) };
         let net = PerBound { quota: growth.net, ttls: growth.ttl_net, merge: on_disk(growth.net) };
 
+        // The write must pass each bound that it is near. `expected` is the most that is used once all earlier writes
+        // are applied.
         let mut exemption: Option<Exemption> = None;
         for kind in [BoundKind::Quota, BoundKind::Ttls, BoundKind::Merge] {
             let Some(bound) = *bounds.get(kind) else { continue };
@@ -503,7 +523,8 @@ impl Replica {
         let view = self.view();
 
         match set_by {
-            // This node's disk may be about to lose a second copy of the pairs, or its measurement may be out of date.
+            // This node's disk may be about to lose a snapshot file that duplicates the tables, or its measurement may
+            // be out of date.
             QuotaSource::Disk { id, .. } if is_own(id) => {
                 let expects_space = self.tables.has_pairs_twice() && !view.is_disk_full;
                 expects_space || !self.tables.confirm_measurement(now)

@@ -16,6 +16,9 @@
 //!
 //! A *claim* stores a key with a TTL, on a condition about that key. A *campaign* enters an election, which is a lock
 //! with a value.
+//!
+//! For example, a quota of 16 MiB has a headroom of 1 MiB. Plain puts are refused from 16 MiB on, claims from 16.5 MiB,
+//! campaigns from 16.75 MiB, and locks from 17 MiB.
 
 use super::quota::QUOTA_OVERRUN_DIVISOR;
 use crate::kv::{Condition, FootprintGrowth, Request, TransactionWriteStep, WriteConditionState};
@@ -43,15 +46,18 @@ impl Headroom {
     /// Recomputes the size and the start of the headroom.
     ///
     /// The map has `used` bytes now, and at most `expected` once the pending writes are applied. `quota` is the bound's
-    /// limit. `automatic` is the default quota, which follows from the voters' memory and disks.
+    /// limit. If the bound is the quota, `automatic` is the default quota, which follows from the voters' memory and
+    /// disks.
     pub(super) fn update(&mut self, used: u64, expected: u64, quota: u64, automatic: Option<u64>) {
         let usual = (quota / HEADROOM_DIVISOR).clamp(HEADROOM_BYTES_MIN, HEADROOM_BYTES_MAX);
-        // Stay within an eighth of the automatic quota. A map that exceeds it by more has its quota doubled.
+        // Stay within an eighth of the automatic quota, or of the limit if that is higher. A map that exceeds the
+        // automatic quota by more has its quota doubled.
         self.bytes = match automatic {
             Some(automatic) => usual.min(automatic.max(quota) / QUOTA_OVERRUN_DIVISOR),
             None => usual,
         };
 
+        // A start above the limit follows the map down as it shrinks, until it is back at the limit.
         self.start = self.start.min(expected).max(quota);
 
         // Writes in the headroom cannot take the map this far. The quota was lowered, or the map was written without
@@ -60,7 +66,8 @@ impl Headroom {
             self.start = used;
         }
 
-        // A map that is within the automatic quota's headroom must stay there.
+        // A map that is within the automatic quota's headroom must stay there, so its headroom may begin no higher than
+        // that quota.
         if let Some(automatic) = automatic
             && quota <= automatic
             && used <= automatic + self.bytes

@@ -8,6 +8,13 @@
 //!   that is more.
 //! - A map that stays in memory is also limited by this node's disk, which must hold its snapshots.
 //!
+//! For example, a voter with 2 GiB of memory sets 512 MiB aside, and holds a map of a third of the rest: 512 MiB. With
+//! tables on a disk of 30 GiB, it holds a third of that disk: 10 GiB.
+//!
+//! A map may be found far beyond the automatic quota, as after a restart with less memory. So that the map stays
+//! writable, what the voters' memory allows is then *doubled* until the map has shrunk. Sizes of the map are its
+//! *footprint*: all keys and values, plus an overhead for each pair and each TTL.
+//!
 //! Each voter reports its memory and its disk to the others, and the file `PEERS` keeps the reports across restarts.
 //! The quota is enforced in [`bounds`](super::bounds).
 
@@ -40,7 +47,8 @@ pub(in crate::node::core::replica) struct VoterLimits {
     /// Whether the map was found far beyond the automatic quota, as after an upgrade or a restart with less memory. The
     /// quota is then doubled, so that the map can still be written.
     is_quota_doubled: bool,
-    /// The size of the map from which another voter keeps it in tables. `u64::MAX` if this node has the least memory.
+    /// The footprint above which another voter moves the map to tables. `u64::MAX` if this node has the least memory,
+    /// or the cluster allows no tables.
     map_bytes: u64,
     /// The smallest allowance for TTLs in memory among this node and the voters, in bytes.
     pub(super) ttl_bytes: u64,
@@ -55,8 +63,8 @@ impl VoterLimits {
         Self { automatic: None, is_quota_doubled: false, map_bytes: u64::MAX, ttl_bytes, amplifying_writes }
     }
 
-    /// Sets the limits to the lower of this node's and another voter's. `other` is the memory of the smallest voter, if
-    /// that is another node.
+    /// Sets the limits to the lower of this node's and another voter's. `other` is the memory of the smallest
+    /// voter, if that is another node.
     fn set_sizes(&mut self, own: TableSizeLimits, other: Option<u64>) {
         let other = other.map(|memory| TableSizeLimits::for_memory(Some(memory)));
         self.map_bytes = other.map_or(u64::MAX, |other| other.map_bytes);
@@ -107,8 +115,9 @@ impl Replica {
     }
 
     /// Returns how many bytes `voter` can hold, given its `memory`, and what sets that limit. A voter that cannot move
-    /// to tables is assumed to hold at least `least`.
+    /// to tables is assumed to hold at least `least`, which is 0 unless the quota is doubled.
     fn voter_capacity(&self, memory: u64, voter: NodeId, least: u64) -> (u64, QuotaSource) {
+        // The disk sets the limit if it holds more than the memory, or if the map is already too large for the memory.
         let has_outgrown = self.map.footprint() > TableSizeLimits::for_memory(Some(memory)).map_bytes;
         let in_memory = match self.voter_disk_quota(voter) {
             Some((on_disk, source)) if has_outgrown || on_disk > automatic_quota(memory) => {
@@ -131,7 +140,7 @@ impl Replica {
         memories.map(|(memory, id)| self.voter_capacity(memory, id, least)).min_by_key(|(quota, _)| *quota)
     }
 
-    /// Lowers `quota` if the snapshots of a map of that size would fill this node's disk.
+    /// Lowers `quota`, a size and its source, if the snapshots of a map of that size would fill this node's disk.
     fn within_own_disk(&self, quota: (u64, QuotaSource)) -> (u64, QuotaSource) {
         let id = (!self.is_sole_member()).then_some(self.membership.node_id().0);
         let Some(space) = self.tables.snapshot_budget(&self.map).and_then(DiskBudget::reported_capacity)
@@ -190,6 +199,7 @@ impl Replica {
         }
         self.voter_limits.is_quota_doubled = true;
 
+        // Only a snapshot writes a table, and a node without a log bound (`max_raft_state`) takes no regular snapshots.
         let may_move = view.cluster_allows_tables || self.tables.are_allowed(&self.map, view);
         if !may_move || self.config.max_raft_state.is_none() {
             tracing::warn!(

@@ -5,8 +5,10 @@
 //!
 //! The leader adds writes to the *open span*, and proposes it when it is full or the round ends. Each write needs its
 //! log position as soon as it is added, before the Raft core has seen it. So a write joins the span only if the core is
-//! sure to accept the result. Near any limit, each write is proposed alone, and is accepted or refused alone. Below
-//! cluster version 4, a transaction is always proposed alone.
+//! sure to accept the result. Near any limit, each write is proposed alone, and is accepted or refused alone.
+//!
+//! Older members do not understand spans. They hold plain writes from cluster version 3 on, and transactions from
+//! version 4 on.
 
 use bytes::Bytes;
 use raftmap_storage::types::{Index, Position, SPAN_MAX};
@@ -71,12 +73,15 @@ impl Replica {
         }
 
         self.open_span.writes.push(at, write);
+
+        // Appends and clears are limited only if the map is short of memory, or an operator has limited its size.
         let limits_amplifying_writes =
             self.map_outgrows_a_voter() || self.raft.configuration().quota.is_some();
         if limits_amplifying_writes && write.operation.may_amplify_writes() {
             self.open_span.amplifying_writes_left -= 1;
         }
 
+        // The span will follow the log's last entry, and this write is its last so far.
         let index = Index(self.raft.last_index().0 + self.open_span.writes.count() as u64);
         Ok(Position { index, term: self.soft_state.term })
     }
