@@ -129,13 +129,13 @@ impl Replica {
         // Updating the time may restart the cleanup, so read its state afterwards.
         self.update_private_time(now, host);
         let Some(cleanup) = self.cleanup else { return false };
-        let (began, at) = match cleanup.started_at {
+        let (began_at, log_time) = match cleanup.started_at {
             Some(started_at) => started_at,
             None => (now, self.expiry.log_time_at(now)),
         };
 
         // A round that finds nothing to remove ends the cleanup.
-        let result = self.propose_cleanup_round(now, at, cleanup.keeps_clients);
+        let result = self.propose_cleanup_round(now, log_time, cleanup.keeps_clients);
         let has_proposed = self.raft.last_index() > last_before;
         if result.is_ok() && !has_proposed {
             self.cleanup = None;
@@ -145,8 +145,8 @@ impl Replica {
         // If the log took no entry, the cleanup is stalled, and reads stop waiting. Only a full log gets some time
         // first, in which a snapshot may shorten it.
         let is_stalled = !has_proposed
-            && (self.raft.has_room_for_entries() || now >= began + STARTUP_CLEANUP_FULL_LOG_TIMEOUT);
-        self.cleanup = Some(StartupCleanup { started_at: Some((began, at)), is_stalled, ..cleanup });
+            && (self.raft.has_room_for_entries() || now >= began_at + STARTUP_CLEANUP_FULL_LOG_TIMEOUT);
+        self.cleanup = Some(StartupCleanup { started_at: Some((began_at, log_time)), is_stalled, ..cleanup });
 
         // A new stall is work too, because the waiting reads can now be answered.
         let has_just_stalled = is_stalled && !cleanup.is_stalled;

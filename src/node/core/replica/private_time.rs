@@ -74,7 +74,7 @@ impl Replica {
     /// If the replica has missed the end of a TTL, a cleanup begins, and requests wait until the expired keys are
     /// removed.
     pub(super) fn update_private_time(&mut self, now: Duration, host: &mut impl ReplicaHost) {
-        let Some(time) = &mut self.private_time else { return };
+        let Some(clocks) = &mut self.private_time else { return };
 
         // Log time is known only once the entries of earlier terms are applied.
         if self.soft_state.role != RoleKind::Leader || self.map.applied().term != self.soft_state.term {
@@ -82,12 +82,12 @@ impl Replica {
         }
 
         let before = self.expiry.latest();
-        let wall_ms = if time.wall_clock.is_some() { host.wall_clock_ms() } else { None };
-        time.uptime = host.uptime();
+        let wall_ms = if clocks.wall_clock.is_some() { host.wall_clock_ms() } else { None };
+        clocks.uptime = host.uptime();
 
         // Follow the machine's clocks if the map is opened that way. Otherwise add the sleep to log time.
         self.expiry.deduct_slept_ticks(now);
-        match (wall_ms, time.uptime) {
+        match (wall_ms, clocks.uptime) {
             (Some(wall_ms), Some(uptime)) => {
                 self.follow_machine_clocks(now, ClockReading::new(wall_ms, uptime), host)
             }

@@ -108,7 +108,7 @@ impl Replica {
     /// Proposes an entry without effect, if the map needs one in order to move to tables.
     pub(super) fn propose_table_move_entry(&mut self, now: Duration) {
         if self.table_move_needs_entry() {
-            let _retried_at_the_next_tick = self.append_stamped_request(now, Request::Tick);
+            let _retried_at_the_next_tick = self.append_at_current_time(now, Request::Tick);
         }
     }
 }

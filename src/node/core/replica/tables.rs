@@ -260,8 +260,8 @@ impl Replica {
 
     /// Handles damage in a block that some work needed. Stops the node unless a repair can replace the block.
     pub(super) fn on_needed_block_damaged(&mut self, damage: TableDamage, host: &mut impl ReplicaHost) {
-        let is_live = self.record_damage(damage, host);
-        if is_live && !self.tables.awaits_repair() {
+        let is_in_map = self.record_damage(damage, host);
+        if is_in_map && !self.tables.awaits_repair() {
             self.fault = self.tables.damage_message(self.view()).map(StopReason::Storage);
         }
     }
@@ -270,20 +270,20 @@ impl Replica {
     fn record_damage(&mut self, damage: TableDamage, host: &mut impl ReplicaHost) -> bool {
         self.update_repair(host);
         let is_unreadable = !damage.is_missing;
-        let is_live = self.tables.on_damage(&self.map, self.view(), damage);
+        let is_in_map = self.tables.on_damage(&self.map, self.view(), damage);
 
         // Transfers and read snapshots may be reading the table, even if the map has replaced it. A table whose file is
         // merely missing stays readable.
         if is_unreadable {
             self.transfers.drop_streams();
         }
-        if is_unreadable && !is_live {
+        if is_unreadable && !is_in_map {
             self.read_snapshots.clear();
         }
 
         self.store_scrub_mark(host);
         self.update_repair(host);
-        is_live
+        is_in_map
     }
 
     /// Begins or ends the wait for a repair, if the damage, the map or the configuration has changed accordingly.

@@ -152,12 +152,12 @@ impl WallClockAnchor {
         // The old releases replace their setting with any clock that is behind it. Keep the higher setting, so that the
         // correction of that clock is not taken for a gap. They may also have lost time, so that setting must count no
         // gap. A gap after index 0 is dropped as soon as any entry has set a TTL.
-        let later = overwritten.and_then(Self::latest_setting).filter(|later| later.offset_ms > shown);
-        let later = later.map(|later| ClockSetting { gap_after: Some(Index(0)), ..later });
+        let higher = overwritten.and_then(Self::highest_setting).filter(|higher| higher.offset_ms > shown);
+        let higher = higher.map(|higher| ClockSetting { gap_after: Some(Index(0)), ..higher });
 
-        let lasted_ms = if later.is_some() { 0 } else { SETTING_BELIEVED_AFTER_MS };
+        let lasted_ms = if higher.is_some() { 0 } else { SETTING_BELIEVED_AFTER_MS };
         let own = ClockSetting { offset_ms: shown, lasted_ms, gap_after: None };
-        let mut settings: Vec<ClockSetting> = later.into_iter().collect();
+        let mut settings: Vec<ClockSetting> = higher.into_iter().collect();
         if is_plausible(wall_ms) {
             settings.push(own);
         }
@@ -167,22 +167,22 @@ impl WallClockAnchor {
     /// Returns what the wall clock showed at the anchor's log time, according to the highest setting. That setting
     /// measures the shortest gap, so no other setting ends TTLs later.
     pub(in crate::node) fn latest_wall_ms(&self) -> Option<u64> {
-        self.latest_setting().map(|latest| self.log_time.0.saturating_add_signed(latest.offset_ms))
+        self.highest_setting().map(|highest| self.log_time.0.saturating_add_signed(highest.offset_ms))
     }
 
     /// Returns the setting with the largest offset.
-    fn latest_setting(&self) -> Option<ClockSetting> {
+    fn highest_setting(&self) -> Option<ClockSetting> {
         self.settings.iter().copied().max_by_key(|setting| setting.offset_ms)
     }
 
-    fn settings_later_than(&self, setting: ClockSetting) -> impl Iterator<Item = &ClockSetting> {
+    fn settings_above(&self, setting: ClockSetting) -> impl Iterator<Item = &ClockSetting> {
         self.settings.iter().filter(move |other| other.offset_ms > setting.offset_ms)
     }
 
     /// Returns whether `setting` is *believed*: it has lasted as long as each higher setting, so those were probably
     /// ahead.
     fn believes(&self, setting: ClockSetting) -> bool {
-        self.settings_later_than(setting).all(|later| later.lasted_ms <= setting.lasted_ms)
+        self.settings_above(setting).all(|higher| higher.lasted_ms <= setting.lasted_ms)
     }
 
     /// Returns whether the clock, which shows `wall_ms`, is known to be late. It could then not measure another gap.
@@ -194,7 +194,7 @@ impl WallClockAnchor {
         // The clock is also late if a higher setting has lasted longer than the current one, and some higher setting
         // still has an open gap.
         let Some(&current) = self.settings.last() else { return false };
-        !self.believes(current) && self.settings_later_than(current).any(|later| later.gap_after.is_some())
+        !self.believes(current) && self.settings_above(current).any(|higher| higher.gap_after.is_some())
     }
 
     /// Advances log time, and credits the time to the current setting.
@@ -261,7 +261,7 @@ impl WallClockAnchor {
         // setting than so far beyond this one.
         let surplus_ms = shown.abs_diff(setting.offset_ms);
         let is_nearest =
-            self.settings_later_than(setting).all(|later| surplus_ms < later.offset_ms.abs_diff(shown));
+            self.settings_above(setting).all(|higher| surplus_ms < higher.offset_ms.abs_diff(shown));
         let is_explained = surplus_ms <= CLOCK_TOLERANCE_MS || (setting.gap_after.is_some() && is_nearest);
         if is_explained { Some((position, setting)) } else { None }
     }
@@ -269,8 +269,8 @@ impl WallClockAnchor {
     /// Makes a new setting the current one, and forgets another if there are too many.
     fn add_setting(&mut self, offset_ms: i64) {
         // The highest setting is never forgotten: it keeps the correction of a late clock from counting as a gap.
-        let latest = self.latest_setting();
-        let others = self.settings.iter().enumerate().filter(|(_, setting)| Some(**setting) != latest);
+        let highest = self.highest_setting();
+        let others = self.settings.iter().enumerate().filter(|(_, setting)| Some(**setting) != highest);
         if self.settings.len() >= CLOCK_SETTINGS_MAX {
             let shortest = others.min_by_key(|(_, setting)| setting.lasted_ms);
             self.settings.remove(shortest.map_or(0, |(position, _)| position));

@@ -333,7 +333,7 @@ impl Replica {
     }
 
     /// Appends an entry for `request`, with the current log time.
-    pub(super) fn append_stamped_request(
+    pub(super) fn append_at_current_time(
         &mut self,
         now: Duration,
         request: kv::Request,
@@ -387,7 +387,7 @@ impl Replica {
         let removes_keys = self.is_key_expiry_due();
 
         // If the entry is refused, it is proposed again after the usual pause.
-        let Ok(position) = self.append_stamped_request(now, kv::Request::Tick) else { return };
+        let Ok(position) = self.append_at_current_time(now, kv::Request::Tick) else { return };
         if removes_keys {
             self.expiry.on_removal_proposed(now, position.index);
         }
@@ -402,7 +402,7 @@ impl Replica {
     /// or transfers leadership.
     pub(super) fn propose_final_log_time(&mut self, now: Duration) {
         if self.is_leader() && self.map.next_key_expiry().is_some() && !self.is_disk_full() {
-            let _refused_while_it_hands_over = self.append_stamped_request(now, kv::Request::Tick);
+            let _refused_while_it_hands_over = self.append_at_current_time(now, kv::Request::Tick);
         }
     }
 }

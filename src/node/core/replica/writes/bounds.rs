@@ -298,9 +298,10 @@ impl Replica {
 
         let space = budget.capacity;
         let used = own.unwrap_or(budget).needed();
+        let limit = if id == own_id { space } else { space.min(used) };
         let set_by =
             QuotaSource::Merge { id: (!view.is_sole_member).then_some(id.0), space, needed: budget.needed() };
-        Some(Bound { used, limit: if id == own_id { space } else { space.min(used) }, set_by })
+        Some(Bound { used, limit, set_by })
     }
 
     /// Updates the headrooms to the current bounds, and warns once when 80 % of any bound is used.
@@ -372,7 +373,7 @@ impl Replica {
 
     /// Takes steps 2 to 4 for a write that is near a bound. The result is that of [`Self::admit`].
     ///
-    /// `bytes` is the write's estimated size, and `bounds` has only the bounds that this estimate exceeds.
+    /// `bytes` is the write's estimated size, and `near` has only the bounds that this estimate exceeds.
     /// `stores_values` is false for a write that only deletes keys or sets TTLs.
     #[cold]
     fn admit_near_bounds(
@@ -380,13 +381,13 @@ impl Replica {
         now: Duration,
         request: &Request,
         stores_values: bool,
-        bounds: PerBound<Option<Bound>>,
+        near: PerBound<Option<Bound>>,
         bytes: PerBound<u64>,
         measured: Option<FootprintGrowth>,
     ) -> Result<Option<Reservation>, Refusal> {
         // Even an overwrite takes disk space until the next merge, so measuring the write could not help. Only a write
         // that may use the headroom because of its shape, such as a lock, goes on.
-        if let Some(merge) = bounds.merge
+        if let Some(merge) = near.merge
             && stores_values
             && HeadroomShare::of_shape(request).is_none()
         {
@@ -425,7 +426,7 @@ impl Replica {
         // are applied.
         let mut exemption: Option<Exemption> = None;
         for kind in [BoundKind::Quota, BoundKind::Ttls, BoundKind::Merge] {
-            let Some(bound) = *bounds.get(kind) else { continue };
+            let Some(bound) = *near.get(kind) else { continue };
             let (gross, net) = (*gross.get(kind), *net.get(kind));
             let expected = bound.used + *self.bounds.reserved.get(kind);
             if expected + gross <= bound.limit {

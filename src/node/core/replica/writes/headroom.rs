@@ -45,20 +45,20 @@ pub(super) struct Headroom {
 impl Headroom {
     /// Recomputes the size and the start of the headroom.
     ///
-    /// The map has `used` bytes now, and at most `expected` once the pending writes are applied. `quota` is the bound's
+    /// The map has `used` bytes now, and at most `expected` once the pending writes are applied. `limit` is the bound's
     /// limit. If the bound is the quota, `automatic` is the default quota, which follows from the voters' memory and
     /// disks.
-    pub(super) fn update(&mut self, used: u64, expected: u64, quota: u64, automatic: Option<u64>) {
-        let usual = (quota / HEADROOM_DIVISOR).clamp(HEADROOM_BYTES_MIN, HEADROOM_BYTES_MAX);
+    pub(super) fn update(&mut self, used: u64, expected: u64, limit: u64, automatic: Option<u64>) {
+        let usual = (limit / HEADROOM_DIVISOR).clamp(HEADROOM_BYTES_MIN, HEADROOM_BYTES_MAX);
         // Stay within an eighth of the automatic quota, or of the limit if that is higher. A map that exceeds the
         // automatic quota by more has its quota doubled.
         self.bytes = match automatic {
-            Some(automatic) => usual.min(automatic.max(quota) / QUOTA_OVERRUN_DIVISOR),
+            Some(automatic) => usual.min(automatic.max(limit) / QUOTA_OVERRUN_DIVISOR),
             None => usual,
         };
 
         // A start above the limit follows the map down as it shrinks, until it is back at the limit.
-        self.start = self.start.min(expected).max(quota);
+        self.start = self.start.min(expected).max(limit);
 
         // Writes in the headroom cannot take the map this far. The quota was lowered, or the map was written without
         // one, so begin a new headroom at the map's size.
@@ -69,7 +69,7 @@ impl Headroom {
         // A map that is within the automatic quota's headroom must stay there, so its headroom may begin no higher than
         // that quota.
         if let Some(automatic) = automatic
-            && quota <= automatic
+            && limit <= automatic
             && used <= automatic + self.bytes
         {
             self.start = self.start.min(automatic);

@@ -63,10 +63,10 @@ impl VoterLimits {
         Self { automatic: None, is_quota_doubled: false, map_bytes: u64::MAX, ttl_bytes, amplifying_writes }
     }
 
-    /// Sets the limits to the lower of this node's and another voter's. `other` is the memory of the smallest
+    /// Sets the limits to the lower of this node's and another voter's. `other_memory` is the memory of the smallest
     /// voter, if that is another node.
-    fn set_sizes(&mut self, own: TableSizeLimits, other: Option<u64>) {
-        let other = other.map(|memory| TableSizeLimits::for_memory(Some(memory)));
+    fn set_sizes(&mut self, own: TableSizeLimits, other_memory: Option<u64>) {
+        let other = other_memory.map(|memory| TableSizeLimits::for_memory(Some(memory)));
         self.map_bytes = other.map_or(u64::MAX, |other| other.map_bytes);
         self.ttl_bytes = own.ttl_bytes.min(other.unwrap_or(own).ttl_bytes);
         self.amplifying_writes = own.amplifying_writes.min(other.unwrap_or(own).amplifying_writes);
@@ -115,8 +115,8 @@ impl Replica {
     }
 
     /// Returns how many bytes `voter` can hold, given its `memory`, and what sets that limit. A voter that cannot move
-    /// to tables is assumed to hold at least `least`, which is 0 unless the quota is doubled.
-    fn voter_capacity(&self, memory: u64, voter: NodeId, least: u64) -> (u64, QuotaSource) {
+    /// to tables is assumed to hold at least `doubled_quota`, which is 0 unless the quota is doubled.
+    fn voter_capacity(&self, memory: u64, voter: NodeId, doubled_quota: u64) -> (u64, QuotaSource) {
         // The disk sets the limit if it holds more than the memory, or if the map is already too large for the memory.
         let has_outgrown = self.map.footprint() > TableSizeLimits::for_memory(Some(memory)).map_bytes;
         let in_memory = match self.voter_disk_quota(voter) {
@@ -124,7 +124,7 @@ impl Replica {
                 return (on_disk, source);
             }
             Some(_) => automatic_quota(memory),
-            None => automatic_quota(memory).max(least),
+            None => automatic_quota(memory).max(doubled_quota),
         };
 
         // A private map has no network, so its errors name the process instead of a member.
@@ -134,10 +134,12 @@ impl Replica {
         }
     }
 
-    /// Returns the capacity of the weakest voter. For `least`, see [`Self::voter_capacity`].
-    fn smallest_voter_capacity(&self, least: u64) -> Option<(u64, QuotaSource)> {
+    /// Returns the capacity of the weakest voter. For `doubled_quota`, see [`Self::voter_capacity`].
+    fn smallest_voter_capacity(&self, doubled_quota: u64) -> Option<(u64, QuotaSource)> {
         let memories = self.membership.voter_memory_limits();
-        memories.map(|(memory, id)| self.voter_capacity(memory, id, least)).min_by_key(|(quota, _)| *quota)
+        memories
+            .map(|(memory, id)| self.voter_capacity(memory, id, doubled_quota))
+            .min_by_key(|(quota, _)| *quota)
     }
 
     /// Lowers `quota`, a size and its source, if the snapshots of a map of that size would fill this node's disk.
@@ -170,7 +172,7 @@ impl Replica {
         // A doubled quota ends once the map has shrunk to four fifths of what fits in memory.
         self.double_quota_if_far_exceeded(view);
         let in_memory = smallest.map(|(memory, _)| automatic_quota(memory));
-        let least = match in_memory {
+        let doubled_quota = match in_memory {
             Some(quota) if self.voter_limits.is_quota_doubled && self.map.footprint() > quota / 5 * 4 => {
                 quota * 2
             }
@@ -181,7 +183,7 @@ impl Replica {
         };
 
         self.voter_limits.automatic =
-            self.smallest_voter_capacity(least).map(|quota| self.within_own_disk(quota));
+            self.smallest_voter_capacity(doubled_quota).map(|quota| self.within_own_disk(quota));
         self.watch_bounds();
     }
 
