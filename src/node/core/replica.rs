@@ -8,8 +8,9 @@
 //! 2. [`Replica::advance`] does the work that those inputs have caused, in the order that Raft requires: it sends
 //!    messages, persists entries, applies committed entries, and responds to clients.
 //!
-//! The replica reaches the outside only through its *effects*: the [`ReplicaHost`] that most methods receive as `host`.
-//! Slow work, such as writing a snapshot, is handed out as a [`BackgroundJob`], whose result returns as an input.
+//! The replica reaches the outside only through its *effects*: the [`ReplicaHost`] that most methods receive as
+//! `effects`. Slow work, such as writing a snapshot, is handed out as a [`BackgroundJob`], whose result returns as an
+//! input.
 //!
 //! A map that outgrows its memory moves to *tables*, sorted files on disk. The *quota* limits the size of the map. *Log
 //! time* is the clock that the leader writes into each entry. An *in-process client* belongs to the program that embeds

@@ -37,8 +37,12 @@ pub struct Requester {
 
 impl Requester {
     /// Sends the response to this request.
-    pub(in crate::node) fn reply(self, body: Result<ResponseBody, Refusal>, host: &mut impl ReplicaEffects) {
-        host.reply(self.client, Response { id: self.id, body });
+    pub(in crate::node) fn reply(
+        self,
+        body: Result<ResponseBody, Refusal>,
+        effects: &mut impl ReplicaEffects,
+    ) {
+        effects.reply(self.client, Response { id: self.id, body });
     }
 }
 

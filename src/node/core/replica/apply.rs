@@ -110,7 +110,7 @@ struct WriteResultDispatcher<'a, H> {
     pending: &'a mut PendingRequests,
     write_latencies: &'a mut WriteLatencies,
     unsent: &'a mut UnsentResponses,
-    host: &'a mut H,
+    effects: &'a mut H,
 }
 
 impl Replica {
@@ -119,17 +119,17 @@ impl Replica {
         &mut self,
         now: Duration,
         committed: Vec<Entry>,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
         let Some(last) = committed.last() else { return Ok(()) };
         self.write_latencies.on_committed(last.position.index, now);
 
         if self.backlog.is_empty() && self.tables.may_apply_in_place(&self.map, self.view()) {
-            return self.apply_in_place(now, &committed, host);
+            return self.apply_in_place(now, &committed, effects);
         }
 
         self.backlog.entries.extend(committed);
-        self.apply_backlog(now, host)?;
+        self.apply_backlog(now, effects)?;
         Ok(())
     }
 
@@ -137,7 +137,7 @@ impl Replica {
     pub(super) fn apply_backlog(
         &mut self,
         now: Duration,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Result<bool, StopReason> {
         if self.backlog.is_empty() {
             // Nothing waits. Pause only if the map is damaged, and awaits a leader's copy.
@@ -149,7 +149,7 @@ impl Replica {
         let before = self.map.applied();
         if let Some(result) = self.backlog.result.take() {
             self.backlog.has_running_job = false;
-            self.handle_batch_result(now, *result, host)?;
+            self.handle_batch_result(now, *result, effects)?;
         }
 
         // A damaged map applies nothing until a leader's copy has replaced it.
@@ -161,13 +161,13 @@ impl Replica {
 
         while self.backlog.can_start_batch() {
             // A snapshot cannot freeze the tree while a job runs. Under load, this is the only moment without one.
-            self.maybe_snapshot(host);
+            self.maybe_snapshot(effects);
             // The tree is full, and takes no more entries until a snapshot has frozen it.
             if self.tables.apply_awaits_freeze(&self.map, self.view()) {
                 sometimes!("entries waited for a table to be written");
                 break;
             }
-            self.apply_next_batch(now, host)?;
+            self.apply_next_batch(now, effects)?;
         }
 
         // Hold further entries back while some wait. A leader that stays blocked on its disk steps down.
@@ -193,19 +193,19 @@ impl Replica {
     }
 
     /// Applies the first entries of the backlog, or gives them to a job if they need the disk.
-    fn apply_next_batch(&mut self, now: Duration, host: &mut impl ReplicaHost) -> Result<(), StopReason> {
+    fn apply_next_batch(&mut self, now: Duration, effects: &mut impl ReplicaHost) -> Result<(), StopReason> {
         // A batch holds only client commands. Raft's own entries read no table, and are applied in place.
         let commands = self.backlog.entries.iter().take_while(|entry| holds_commands(entry));
         let starts_with_raft_entry = commands.clone().next().is_none();
         if self.tables.may_apply_in_place(&self.map, self.view()) || starts_with_raft_entry {
             let next = self.backlog.entries.pop_front();
-            return self.apply_in_place(now, next.as_slice(), host);
+            return self.apply_in_place(now, next.as_slice(), effects);
         }
 
         // Try the batch with the block cache alone.
         let tree_bytes_max = self.tables.tree_bytes_max(&self.map, self.view());
         match apply_to_clone(self.map.clone(), commands.clone(), tree_bytes_max) {
-            Ok(applied) => self.adopt_applied_batch(now, applied, host),
+            Ok(applied) => self.adopt_applied_batch(now, applied, effects),
             Err(ApplyBatchError::Entry(fault)) => return Err(fault),
             Err(ApplyBatchError::Table(_)) => {
                 sometimes!("a batch of entries was applied by a background job");
@@ -213,7 +213,7 @@ impl Replica {
                 let entries = commands.cloned().collect();
                 let keys_max = self.tables.sizes().batch_keys;
                 let batch = ApplyBatch { map, entries, tree_bytes_max, keys_max };
-                host.start_job(BackgroundJob::Tables(TableJob::Apply(batch.into())));
+                effects.start_job(BackgroundJob::Tables(TableJob::Apply(batch.into())));
                 self.backlog.has_running_job = true;
             }
         }
@@ -225,23 +225,23 @@ impl Replica {
         &mut self,
         now: Duration,
         result: Result<AppliedEntryBatch, ApplyBatchError>,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
         match result {
             Ok(applied) if applied.base == self.map.applied() && !self.tables.awaits_repair() => {
-                self.adopt_applied_batch(now, applied, host)
+                self.adopt_applied_batch(now, applied, effects)
             }
             // The map was replaced or found damaged while the job ran.
             Ok(late) => {
                 sometimes!("a snapshot overtook a batch of entries");
-                host.start_job(BackgroundJob::DropMap { map: late.map });
+                effects.start_job(BackgroundJob::DropMap { map: late.map });
             }
             Err(ApplyBatchError::Entry(fault)) => return Err(fault),
             Err(ApplyBatchError::Table(error)) => {
                 self.backlog.retry_ticks = APPLY_READ_RETRY_TICKS;
                 if let Some(damage) = TableDamage::from_read_error(&error) {
                     sometimes!("applying a batch of entries hit a damaged table");
-                    self.on_needed_block_damaged(damage, host);
+                    self.on_needed_block_damaged(damage, effects);
                     return self.check_fault();
                 }
 
@@ -257,35 +257,35 @@ impl Replica {
         &mut self,
         now: Duration,
         applied: AppliedEntryBatch,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         let entries: Vec<Entry> = self.backlog.entries.drain(..applied.entries).collect();
         // Membership looks for the entry that gives the cluster its id.
         for entry in &entries {
-            self.membership.learn_cluster_id(entry, &self.map, &mut self.raft, host);
+            self.membership.learn_cluster_id(entry, &self.map, &mut self.raft, effects);
         }
 
         // Swap the maps, and tell the watches what the batch has changed.
-        self.withdraw_lent_map(host);
+        self.withdraw_lent_map(effects);
         let old_map = self.map.replace_with_later_clone(applied.map);
         for (index, key, effect) in applied.changes.changes_after(0) {
             self.watches.on_key_changed(index, key, effect);
         }
         self.count_span_transactions(applied.span_transactions);
-        self.lend_map(host);
+        self.lend_map(effects);
 
         // Respond first and drop the old map afterwards, because freeing its memory takes time.
-        let mut unsent = UnsentResponses::new(host);
+        let mut unsent = UnsentResponses::new(effects);
         let Self { watches, pending, write_latencies, .. } = &mut *self;
         let mut dispatcher =
-            WriteResultDispatcher { now, watches, pending, write_latencies, unsent: &mut unsent, host };
+            WriteResultDispatcher { now, watches, pending, write_latencies, unsent: &mut unsent, effects };
         for (position, outcome) in applied.outcomes {
             dispatcher.on_outcome(position, outcome);
         }
-        unsent.send(&mut self.write_latencies, host);
+        unsent.send(&mut self.write_latencies, effects);
         drop(old_map);
 
-        self.after_apply(&entries, host);
+        self.after_apply(&entries, effects);
     }
 
     /// Applies `entries` to the map itself, and responds to their clients. The entries must not need the disk.
@@ -293,25 +293,25 @@ impl Replica {
         &mut self,
         now: Duration,
         entries: &[Entry],
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
-        self.withdraw_lent_map(host);
-        let mut unsent = UnsentResponses::new(host);
-        let applied = entries.iter().try_for_each(|entry| self.apply_entry(now, entry, host, &mut unsent));
+        self.withdraw_lent_map(effects);
+        let mut unsent = UnsentResponses::new(effects);
+        let applied = entries.iter().try_for_each(|entry| self.apply_entry(now, entry, effects, &mut unsent));
 
         if applied.is_ok() {
             // Lend the map before responding, so that a caller who reads next finds it.
-            self.lend_map(host);
+            self.lend_map(effects);
         }
-        unsent.send(&mut self.write_latencies, host);
+        unsent.send(&mut self.write_latencies, effects);
 
         applied?;
-        self.after_apply(entries, host);
+        self.after_apply(entries, effects);
         Ok(())
     }
 
     /// Tells the rest of the replica that `entries` are applied.
-    fn after_apply(&mut self, entries: &[Entry], host: &mut impl ReplicaHost) {
+    fn after_apply(&mut self, entries: &[Entry], effects: &mut impl ReplicaHost) {
         let Some(last) = entries.last() else { return };
         self.raft.on_applied(last.position.index);
         if self.process.is_divided() {
@@ -322,9 +322,9 @@ impl Replica {
         self.bounds.release_through(last.position.index);
 
         // Slow the background work down, so that it does not compete with the writes.
-        self.throttle_snapshot_writing(host);
+        self.throttle_snapshot_writing(effects);
         if self.tables.should_throttle_merges(entries) {
-            host.request_background_pause();
+            effects.request_background_pause();
         }
 
         // The commit mark remembers a committed entry, against which the logs of peers are checked.
@@ -336,7 +336,7 @@ impl Replica {
         &mut self,
         now: Duration,
         entry: &Entry,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
         unsent: &mut UnsentResponses,
     ) -> Result<(), StopReason> {
         let position = entry.position;
@@ -360,10 +360,10 @@ impl Replica {
                 }
             }
             EntryKind::Command | EntryKind::Span => {
-                self.membership.learn_cluster_id(entry, &self.map, &mut self.raft, host);
+                self.membership.learn_cluster_id(entry, &self.map, &mut self.raft, effects);
                 let Self { map, watches, pending, write_latencies, .. } = self;
                 let mut dispatcher =
-                    WriteResultDispatcher { now, watches, pending, write_latencies, unsent, host };
+                    WriteResultDispatcher { now, watches, pending, write_latencies, unsent, effects };
                 match apply_commands(map, entry, &mut dispatcher) {
                     Ok(transactions) => self.count_span_transactions(transactions),
                     Err(ApplyBatchError::Entry(fault)) => return Err(fault),
@@ -397,30 +397,30 @@ impl<H: ReplicaHost> WriteObserver for WriteResultDispatcher<'_, H> {
     fn on_outcome(&mut self, position: Position, outcome: ApplyOutcome) {
         let body = response_for_outcome(outcome);
         let is_batched = self.pending.next_write_is_batched();
-        let requesters = self.pending.take_requesters_at(self.now, position, self.host);
+        let requesters = self.pending.take_requesters_at(self.now, position, self.effects);
         for requester in requesters {
             self.unsent.responses.push(requester, &body, is_batched);
         }
 
         self.unsent.indexes += 1;
         if self.unsent.indexes == APPLIED_INDEXES_PER_RESPONSE_FLUSH {
-            self.unsent.send(self.write_latencies, self.host);
+            self.unsent.send(self.write_latencies, self.effects);
         }
     }
 }
 
 impl UnsentResponses {
-    fn new(host: &impl ReplicaHost) -> Self {
-        Self { responses: ResponseBatcher::default(), indexes: 0, since: host.monotonic_time() }
+    fn new(effects: &impl ReplicaHost) -> Self {
+        Self { responses: ResponseBatcher::default(), indexes: 0, since: effects.monotonic_time() }
     }
 
     /// Sends the collected responses, and records how long applying and sending took.
-    fn send(&mut self, latencies: &mut WriteLatencies, host: &mut impl ReplicaHost) {
+    fn send(&mut self, latencies: &mut WriteLatencies, effects: &mut impl ReplicaHost) {
         let ResponseBatcher { list, request_count } = std::mem::take(&mut self.responses);
 
-        let done = host.monotonic_time();
-        host.reply_all(list);
-        let sent = host.monotonic_time();
+        let done = effects.monotonic_time();
+        effects.reply_all(list);
+        let sent = effects.monotonic_time();
         latencies.on_answered(request_count, done.saturating_sub(self.since), sent.saturating_sub(done));
 
         self.indexes = 0;

@@ -25,7 +25,7 @@ pub(super) struct DescriptorWatch {
 
 impl Replica {
     /// Refuses the waiting requests if a lack of descriptors has blocked them for too long. Called at each tick.
-    pub(super) fn watch_descriptors(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+    pub(super) fn watch_descriptors(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
         let applied = self.map.applied_index();
         let is_waiting =
             applied < self.raft.last_index() || !self.raft.has_room_for_entries() || self.shutdown.is_some();
@@ -39,7 +39,7 @@ impl Replica {
         };
 
         let has_timed_out = match watch.stalled_at {
-            Some((_, since)) => now >= since + DESCRIPTOR_TIMEOUT && host.lacks_descriptors(),
+            Some((_, since)) => now >= since + DESCRIPTOR_TIMEOUT && effects.lacks_descriptors(),
             None => false,
         };
         if has_timed_out && !watch.has_timed_out {
@@ -50,8 +50,8 @@ impl Replica {
         watch.has_timed_out = has_timed_out;
 
         if has_timed_out {
-            self.pending.fail_writes_from(Index(0), host);
-            self.pending.fail_unapplied_reads(&Refusal::NoDescriptors, host);
+            self.pending.fail_writes_from(Index(0), effects);
+            self.pending.fail_unapplied_reads(&Refusal::NoDescriptors, effects);
         }
     }
 }

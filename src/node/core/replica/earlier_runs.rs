@@ -116,7 +116,7 @@ impl Replica {
 
     /// Proposes the next round of the cleanup once the previous round is applied. Returns whether the replica has more
     /// work as a result.
-    pub(super) fn advance_startup_cleanup(&mut self, now: Duration, host: &mut impl ReplicaHost) -> bool {
+    pub(super) fn advance_startup_cleanup(&mut self, now: Duration, effects: &mut impl ReplicaHost) -> bool {
         let last_before = self.raft.last_index();
         let may_begin_round = self.cleanup.is_some()
             && self.is_leader()
@@ -127,7 +127,7 @@ impl Replica {
         }
 
         // Updating the time may restart the cleanup, so read its state afterwards.
-        self.update_private_time(now, host);
+        self.update_private_time(now, effects);
         let Some(cleanup) = self.cleanup else { return false };
         let (began_at, log_time) = match cleanup.started_at {
             Some(started_at) => started_at,

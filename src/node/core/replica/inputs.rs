@@ -30,52 +30,52 @@ use crate::wire::handshake::PeerNote;
 
 impl Replica {
     /// Handles one input. `now` is the driver's monotonic clock. Raft's timeouts count ticks, and do not depend on it.
-    pub fn step(&mut self, now: Duration, input: ReplicaInput, host: &mut impl ReplicaHost) {
+    pub fn step(&mut self, now: Duration, input: ReplicaInput, effects: &mut impl ReplicaHost) {
         match input {
-            ReplicaInput::Tick => self.tick(now, host),
+            ReplicaInput::Tick => self.tick(now, effects),
 
             // From peers and clients.
             ReplicaInput::Peer { from, message } => {
-                if let Some(message) = self.membership.filter_message(from, message, host) {
+                if let Some(message) = self.membership.filter_message(from, message, effects) {
                     self.raft.step(from, message);
                 }
             }
-            ReplicaInput::Connection(event) => self.on_peer_event(event, host),
+            ReplicaInput::Connection(event) => self.on_peer_event(event, effects),
             ReplicaInput::LeaderResponded(response) => {
-                self.membership.on_leader_response(response, &self.raft, host)
+                self.membership.on_leader_response(response, &self.raft, effects)
             }
             ReplicaInput::ProbeFinished(address, responder) => {
-                self.membership.on_probe_finished(address, responder, host);
+                self.membership.on_probe_finished(address, responder, effects);
                 self.refresh_leader_address();
-                host.publish_cluster_view(self.cluster_view());
+                effects.publish_cluster_view(self.cluster_view());
             }
             ReplicaInput::Client { client, owner, request } => {
-                self.handle_client_request(now, client, owner, request, host)
+                self.handle_client_request(now, client, owner, request, effects)
             }
             ReplicaInput::Compact { requester, condition } => {
-                self.queue_compaction_request(requester, condition, host)
+                self.queue_compaction_request(requester, condition, effects)
             }
 
             // From the log.
-            ReplicaInput::Durable(report) => self.on_log_synced(now, report, host),
+            ReplicaInput::Durable(report) => self.on_log_synced(now, report, effects),
             ReplicaInput::Reclaimed { outcome, no_space, disk } => {
                 if no_space != self.raft.is_disk_full() {
                     self.set_log_disk_full(no_space);
                 }
-                self.on_log_space_reclaimed(outcome, &disk, host);
+                self.on_log_space_reclaimed(outcome, &disk, effects);
             }
             ReplicaInput::NoSpace(no_space) => self.set_log_disk_full(no_space),
-            ReplicaInput::EvictedRead(entries) => self.on_evicted_read(entries, host),
+            ReplicaInput::EvictedRead(entries) => self.on_evicted_read(entries, effects),
 
             // From background jobs.
             ReplicaInput::SnapshotWritten(result) => {
                 let is_written = result.is_ok();
                 self.counters.snapshots_written += u64::from(is_written);
-                self.on_snapshot_written(result, host);
-                self.resume_waiting_transfers(is_written, host);
+                self.on_snapshot_written(result, effects);
+                self.resume_waiting_transfers(is_written, effects);
             }
-            ReplicaInput::SnapshotArrived(arrived) => self.on_snapshot_received(*arrived, host),
-            ReplicaInput::SnapshotRefused(refused) => self.on_snapshot_refused(refused, host),
+            ReplicaInput::SnapshotArrived(arrived) => self.on_snapshot_received(*arrived, effects),
+            ReplicaInput::SnapshotRefused(refused) => self.on_snapshot_refused(refused, effects),
             ReplicaInput::SnapshotSent { peer, result } => {
                 self.transfers.on_sent(peer, result);
                 self.raft.on_snapshot_transfer_result(peer, result);
@@ -84,36 +84,36 @@ impl Replica {
                 self.snapshot.mark_damaged(snapshot);
                 self.transfers.drop_streams_of(snapshot);
             }
-            ReplicaInput::Tables(event) => self.on_table_event(now, event, host),
+            ReplicaInput::Tables(event) => self.on_table_event(now, event, effects),
 
             // From the node and its process.
             ReplicaInput::ProcessShareChanged => self.process.invalidate(),
             ReplicaInput::Failed(fault) => self.fault = Some(fault),
-            ReplicaInput::BeginShutdown => self.begin_shutdown(now, host),
+            ReplicaInput::BeginShutdown => self.begin_shutdown(now, effects),
             ReplicaInput::HandOver => self.tables.begin_hand_over(self.raft.last_index()),
-            ReplicaInput::Stop => self.stop(host),
+            ReplicaInput::Stop => self.stop(effects),
         }
     }
 
     /// Takes back what lets the in-process client read by itself, and responds to every request that still waits.
-    fn stop(&mut self, host: &mut impl ReplicaHost) {
-        self.withdraw_lent_map(host);
-        self.withdraw_read_stamp(host);
-        self.membership.sync_commit_mark(&self.raft, host);
+    fn stop(&mut self, effects: &mut impl ReplicaHost) {
+        self.withdraw_lent_map(effects);
+        self.withdraw_read_stamp(effects);
+        self.membership.sync_commit_mark(&self.raft, effects);
 
-        self.compaction.refuse_all(host);
+        self.compaction.refuse_all(effects);
         for queued in self.rounds.take_queued() {
             for requester in queued.requesters() {
-                requester.reply(Err(Refusal::Stopping), host);
+                requester.reply(Err(Refusal::Stopping), effects);
             }
         }
-        self.refuse_transaction_turn_waiters(&Refusal::Stopping, host);
-        self.cold_reads.refuse_all(&Refusal::Stopping, host);
+        self.refuse_transaction_turn_waiters(&Refusal::Stopping, effects);
+        self.cold_reads.refuse_all(&Refusal::Stopping, effects);
 
         // A write that is already in the log may still be committed, so its outcome is unknown.
-        self.pending.fail_all(&Refusal::Lost, &Refusal::Stopping, host);
-        self.watches.refuse_all(self.map.applied().index.0, &Refusal::Stopping, host);
-        self.member_requests.refuse_all(&Refusal::Stopping, host);
+        self.pending.fail_all(&Refusal::Lost, &Refusal::Stopping, effects);
+        self.watches.refuse_all(self.map.applied().index.0, &Refusal::Stopping, effects);
+        self.member_requests.refuse_all(&Refusal::Stopping, effects);
     }
 
     /// Records whether the disk has run out of space for more log.
@@ -123,7 +123,7 @@ impl Replica {
     }
 
     /// Handles a new connection to a peer, the end of a connection, or a note from a peer.
-    fn on_peer_event(&mut self, event: PeerEvent, host: &mut impl ReplicaHost) {
+    fn on_peer_event(&mut self, event: PeerEvent, effects: &mut impl ReplicaHost) {
         let connected = if let PeerEvent::Connected(contact) = &event { Some(contact.id) } else { None };
         let disconnected = if let PeerEvent::Disconnected(peer) = event { Some(peer) } else { None };
 
@@ -133,27 +133,27 @@ impl Replica {
             self.transfers.on_report(peer, report);
         }
 
-        self.membership.on_peer_event(event, &mut self.raft, &mut self.evicted, host);
+        self.membership.on_peer_event(event, &mut self.raft, &mut self.evicted, effects);
 
         if let Some(peer) = connected.or(disconnected) {
-            self.reset_table_reports(peer, host);
+            self.reset_table_reports(peer, effects);
         }
         if let Some(peer) = connected {
-            self.membership.reprobe_peer(peer, host);
+            self.membership.reprobe_peer(peer, effects);
         }
 
         // Checking a peer's commit mark may have queued a read of evicted entries.
-        self.start_next_evicted_read(host);
+        self.start_next_evicted_read(effects);
         self.refresh_leader_address();
     }
 
     /// Handles the log writer's report that a sync has finished.
-    fn on_log_synced(&mut self, now: Duration, report: LogSyncReport, host: &mut impl ReplicaHost) {
-        host.record_latency(LatencyKind::Sync, report.sync_duration);
+    fn on_log_synced(&mut self, now: Duration, report: LogSyncReport, effects: &mut impl ReplicaHost) {
+        effects.record_latency(LatencyKind::Sync, report.sync_duration);
 
         // A full disk keeps the log from recording the snapshot that a compaction waits for.
         if report.through.is_none() && self.raft.is_disk_full() {
-            self.abort_compaction(Refusal::NoSpace, host);
+            self.abort_compaction(Refusal::NoSpace, effects);
         }
 
         let tables_base = self.tables.base();
@@ -162,7 +162,7 @@ impl Replica {
         // If the tables reach further now, tell the peers before a received snapshot is acknowledged. The leader may
         // send the next snapshot at once.
         if tables_base != self.tables.base() {
-            self.broadcast_table_report(host);
+            self.broadcast_table_report(effects);
         }
     }
 
@@ -211,7 +211,7 @@ impl Replica {
     fn on_evicted_read(
         &mut self,
         entries: Result<Vec<Entry>, EvictedReadError>,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         match self.evicted.on_read_finished(entries) {
             Ok(()) => {}
@@ -228,19 +228,19 @@ impl Replica {
         }
 
         self.raft.on_evicted_read();
-        self.membership.confirm_commit_marks(&self.raft, &mut self.evicted, host);
-        self.start_next_evicted_read(host);
+        self.membership.confirm_commit_marks(&self.raft, &mut self.evicted, effects);
+        self.start_next_evicted_read(effects);
     }
 
     /// Starts the next job that reads entries back from the disk, if one is waiting.
-    fn start_next_evicted_read(&mut self, host: &mut impl ReplicaHost) {
+    fn start_next_evicted_read(&mut self, effects: &mut impl ReplicaHost) {
         if let Some(read_job) = self.evicted.take_next_read() {
-            host.start_job(BackgroundJob::ReadEvicted(read_job));
+            effects.start_job(BackgroundJob::ReadEvicted(read_job));
         }
     }
 
     /// Advances all timers by one tick, and proposes the entries that have become due.
-    pub(super) fn tick(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+    pub(super) fn tick(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
         // Raft's timeouts stand still while a starting node has found another process that runs from a copy of its data
         // directory.
         let is_held = self.membership.is_held_at_startup(&self.raft);
@@ -250,15 +250,15 @@ impl Replica {
 
         // A node that cannot learn of new commits sends its waiting readers to the leader.
         if is_held || self.raft.cannot_catch_up() {
-            self.pending.fail_reads_awaiting_replay(&self.not_leader_refusal(), host);
-            self.watches.refuse_all(self.map.applied().index.0, &self.not_leader_refusal(), host);
+            self.pending.fail_reads_awaiting_replay(&self.not_leader_refusal(), effects);
+            self.watches.refuse_all(self.map.applied().index.0, &self.not_leader_refusal(), effects);
         }
 
         self.watches.tick(self.map.applied().index.0);
         self.read_snapshots.release_expired(now);
 
         // Membership, and what depends on the members.
-        self.membership.tick(&mut self.raft, host);
+        self.membership.tick(&mut self.raft, effects);
         self.propose_cluster_id();
         self.update_quota();
         self.maybe_decline_leadership(now);
@@ -266,20 +266,20 @@ impl Replica {
         // The work on the disk.
         self.snapshot.tick();
         self.backlog.tick_read_retry_delay();
-        self.tick_tables(now, host);
+        self.tick_tables(now, effects);
         if self.apply_waits_for_space() {
-            self.pending.fail_unapplied_reads(&Refusal::NoSpace, host);
+            self.pending.fail_unapplied_reads(&Refusal::NoSpace, effects);
         }
 
-        self.watch_descriptors(now, host);
-        self.watch_for_stall(host);
+        self.watch_descriptors(now, effects);
+        self.watch_for_stall(effects);
 
         // Timeouts, and the entries that make keys and sessions expire.
         self.expiry.tick(now, self.map.applied_index());
         self.shutdown = self.shutdown.map(ShutdownTimers::tick);
-        self.update_private_time(now, host);
+        self.update_private_time(now, effects);
         self.maybe_propose_time_entry(now);
         self.propose_table_move_entry(now);
-        self.advance_transaction_turns(now, host);
+        self.advance_transaction_turns(now, effects);
     }
 }

@@ -41,8 +41,8 @@ impl ShutdownTimers {
 
 impl Replica {
     /// Begins the orderly stop. Writes that are already queued are proposed first.
-    pub(super) fn begin_shutdown(&mut self, now: Duration, host: &mut impl ReplicaHost) {
-        self.begin_write_round(now, host);
+    pub(super) fn begin_shutdown(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
+        self.begin_write_round(now, effects);
         self.shutdown = Some(ShutdownTimers::INITIAL);
         self.transfer_leadership_if_stopping(now);
     }
@@ -53,13 +53,13 @@ impl Replica {
     /// over to one of them. A node that shuts down refuses writes, so it finishes its work first: otherwise the guests
     /// would have to wait for that work.
     #[inline]
-    pub(super) fn advance_hand_over(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+    pub(super) fn advance_hand_over(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
         if !self.tables.is_handing_over() || self.shutdown.is_some() {
             return;
         }
 
         // The job that has just ended may have made another job due.
-        self.maintain_tables(host);
+        self.maintain_tables(effects);
         if self.must_finish_work() {
             return;
         }
@@ -67,7 +67,7 @@ impl Replica {
         // The next host has no history of changes from before the latest snapshot. Tell each waiting watch the current
         // index, so that it needs none of that history and reports no gap.
         self.watches.wake_all(self.map.applied_index().0);
-        self.begin_shutdown(now, host);
+        self.begin_shutdown(now, effects);
     }
 
     /// Begins the leadership transfer of a stopping node, as soon as no membership change is left to finish.

@@ -39,21 +39,21 @@ impl MemberListRequests {
         self.queued.len() + self.running.iter().map(|(_, requesters)| requesters.len()).sum::<usize>()
     }
 
-    pub(super) fn refuse_all(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
+    pub(super) fn refuse_all(&mut self, refusal: &Refusal, effects: &mut impl ReplicaHost) {
         let running = self.running.drain(..).flat_map(|(_, requesters)| requesters);
         for requester in running.chain(self.queued.drain(..)) {
-            requester.reply(Err(refusal.clone()), host);
+            requester.reply(Err(refusal.clone()), effects);
         }
     }
 }
 
 impl Replica {
     /// Answers a request for the member list, or queues it for the next liveness check if this node leads.
-    pub(super) fn handle_members_request(&mut self, requester: Requester, host: &mut impl ReplicaHost) {
+    pub(super) fn handle_members_request(&mut self, requester: Requester, effects: &mut impl ReplicaHost) {
         if self.raft.soft_state().role != RoleKind::Leader {
-            self.reply_members(&[requester], None, host);
+            self.reply_members(&[requester], None, effects);
         } else if self.member_requests.len() >= self.config.pending_max {
-            requester.reply(Err(Refusal::Busy), host);
+            requester.reply(Err(Refusal::Busy), effects);
         } else {
             self.member_requests.queued.push(requester);
         }
@@ -61,9 +61,9 @@ impl Replica {
 
     /// Begins a check for the queued requests, and answers the requests whose check has ended. The heartbeats of a new
     /// check are sent with the next `Ready`.
-    pub(super) fn answer_members_requests(&mut self, host: &mut impl ReplicaHost) {
+    pub(super) fn answer_members_requests(&mut self, effects: &mut impl ReplicaHost) {
         if !self.member_requests.queued.is_empty() {
-            self.begin_liveness_check(host);
+            self.begin_liveness_check(effects);
         }
 
         // A later check requires at least as much as an earlier one, so the oldest check always ends first.
@@ -80,12 +80,12 @@ impl Replica {
             };
 
             let Some((_, requesters)) = self.member_requests.running.pop_front() else { return };
-            self.reply_members(&requesters, tolerates, host);
+            self.reply_members(&requesters, tolerates, effects);
         }
     }
 
     /// Begins a check for the queued requests, unless one has already begun in this tick.
-    fn begin_liveness_check(&mut self, host: &mut impl ReplicaHost) {
+    fn begin_liveness_check(&mut self, effects: &mut impl ReplicaHost) {
         let requests = &mut self.member_requests;
         if let Some(latest) = &requests.latest_check
             && self.raft.is_check_from_this_tick(latest)
@@ -98,7 +98,7 @@ impl Replica {
         match requests.latest_check {
             Some(check) => requests.running.push_back((check, requesters)),
             // This node no longer leads.
-            None => self.reply_members(&requesters, None, host),
+            None => self.reply_members(&requesters, None, effects),
         }
     }
 
@@ -114,7 +114,12 @@ impl Replica {
 
     /// Sends the member list to `requesters`. `tolerates` is the number of further voter failures that the cluster
     /// survives, if known.
-    fn reply_members(&self, requesters: &[Requester], tolerates: Option<u32>, host: &mut impl ReplicaHost) {
+    fn reply_members(
+        &self,
+        requesters: &[Requester],
+        tolerates: Option<u32>,
+        effects: &mut impl ReplicaHost,
+    ) {
         // Until the leader has committed the end of joint consensus, the next leader may still need the old voters.
         let knows_commit = self.is_leader() && self.has_applied_current_term();
         let in_force = if knows_commit {
@@ -125,7 +130,7 @@ impl Replica {
 
         let members = self.member_list(tolerates, in_force);
         for requester in requesters {
-            requester.reply(Ok(ResponseBody::Members(Box::new(members.clone()))), host);
+            requester.reply(Ok(ResponseBody::Members(Box::new(members.clone()))), effects);
         }
     }
 

@@ -185,7 +185,7 @@ impl PendingRequests {
         &mut self,
         now: Duration,
         position: Position,
-        host: &mut H,
+        effects: &mut H,
     ) -> impl Iterator<Item = Requester> + use<H> {
         let is_awaited = self.writes.front().is_some_and(|waiter| waiter.position.index == position.index);
         let waiter = if is_awaited { self.writes.pop_front() } else { None };
@@ -193,13 +193,13 @@ impl PendingRequests {
             Some(waiter) if waiter.position == position => (Some(waiter), None),
             other => (None, other),
         };
-        self.refuse_writes(lost, &Refusal::Lost, host);
+        self.refuse_writes(lost, &Refusal::Lost, effects);
 
         // Opening or closing a session does not count as a write in the metrics.
         if let Some(waiter) = &applied
             && (waiter.write.is_some() || waiter.origin.is_batched)
         {
-            host.record_latency(LatencyKind::Write, now.saturating_sub(waiter.origin.arrived_at));
+            effects.record_latency(LatencyKind::Write, now.saturating_sub(waiter.origin.arrived_at));
         }
         applied.map(|waiter| self.remove_write(waiter)).into_iter().flatten()
     }
@@ -214,17 +214,17 @@ impl PendingRequests {
     }
 
     /// Refuses the writes at index `from` and above as lost, for example because their entries were truncated.
-    pub fn fail_writes_from(&mut self, from: Index, host: &mut impl ReplicaHost) {
+    pub fn fail_writes_from(&mut self, from: Index, effects: &mut impl ReplicaHost) {
         let lost = self.writes.split_off(self.write_count_before_index(from));
-        self.refuse_writes(lost, &Refusal::Lost, host);
+        self.refuse_writes(lost, &Refusal::Lost, effects);
     }
 
     /// Refuses the writes up to index `through` as lost. A snapshot has replaced their entries, so their outcome is
     /// unknown.
-    pub fn fail_writes_through(&mut self, through: Index, host: &mut impl ReplicaHost) {
+    pub fn fail_writes_through(&mut self, through: Index, effects: &mut impl ReplicaHost) {
         let kept = self.writes.split_off(self.write_count_before_index(through.next()));
         let lost = std::mem::replace(&mut self.writes, kept);
-        self.refuse_writes(lost, &Refusal::Lost, host);
+        self.refuse_writes(lost, &Refusal::Lost, effects);
     }
 
     /// Queues a read for the next round.
@@ -289,9 +289,9 @@ impl PendingRequests {
 
     /// Refuses the reads that wait for the log recovered at startup, when no leader has said in time how much of it is
     /// committed.
-    pub fn fail_reads_awaiting_replay(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
+    pub fn fail_reads_awaiting_replay(&mut self, refusal: &Refusal, effects: &mut impl ReplicaHost) {
         let reads = std::mem::take(&mut self.reads_awaiting_replay);
-        self.refuse_reads(reads, refusal, host);
+        self.refuse_reads(reads, refusal, effects);
     }
 
     /// Makes the confirmed reads ready, given that all entries up to `through` are applied.
@@ -336,31 +336,31 @@ impl PendingRequests {
     }
 
     /// Refuses the reads that wait for entries to be applied.
-    pub fn fail_unapplied_reads(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
+    pub fn fail_unapplied_reads(&mut self, refusal: &Refusal, effects: &mut impl ReplicaHost) {
         let mut reads = std::mem::take(&mut self.reads_awaiting_replay);
         reads.extend(std::mem::take(&mut self.confirmed_reads).into_values().flatten());
-        self.refuse_reads(reads, refusal, host);
+        self.refuse_reads(reads, refusal, effects);
     }
 
     /// Refuses the reads of the rounds `ids`, which this node will never confirm.
-    pub fn fail_read_rounds(&mut self, ids: &[ReadId], refusal: &Refusal, host: &mut impl ReplicaHost) {
+    pub fn fail_read_rounds(&mut self, ids: &[ReadId], refusal: &Refusal, effects: &mut impl ReplicaHost) {
         for id in ids {
             if let Some(reads) = self.take_read_round(*id) {
-                self.refuse_reads(reads, refusal, host);
+                self.refuse_reads(reads, refusal, effects);
             }
         }
     }
 
     /// Refuses the reads that wait for a round, when this node cannot begin one.
-    pub fn fail_queued_reads(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
+    pub fn fail_queued_reads(&mut self, refusal: &Refusal, effects: &mut impl ReplicaHost) {
         let reads = std::mem::take(&mut self.queued_reads);
-        self.refuse_reads(reads, refusal, host);
+        self.refuse_reads(reads, refusal, effects);
     }
 
     /// Refuses all pending writes with `writes`, and all pending reads with `reads`.
-    pub fn fail_all(&mut self, writes: &Refusal, reads: &Refusal, host: &mut impl ReplicaHost) {
+    pub fn fail_all(&mut self, writes: &Refusal, reads: &Refusal, effects: &mut impl ReplicaHost) {
         let lost = std::mem::take(&mut self.writes);
-        self.refuse_writes(lost, writes, host);
+        self.refuse_writes(lost, writes, effects);
 
         let mut all = std::mem::take(&mut self.queued_reads);
         all.extend(std::mem::take(&mut self.read_rounds).into_iter().flat_map(|(_, reads)| reads));
@@ -368,34 +368,34 @@ impl PendingRequests {
         all.extend(std::mem::take(&mut self.reads_awaiting_replay));
         all.extend(std::mem::take(&mut self.ready_reads));
         all.extend(std::mem::take(&mut self.cold_reads));
-        self.refuse_reads(all, reads, host);
+        self.refuse_reads(all, reads, effects);
     }
 
     fn refuse_writes(
         &mut self,
         writes: impl IntoIterator<Item = WriteWaiter>,
         refusal: &Refusal,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         for waiter in writes {
             let requesters = self.remove_write(waiter);
             for Requester { client, id } in requesters {
-                refuse_request(client, id, refusal, host);
+                refuse_request(client, id, refusal, effects);
             }
         }
     }
 
-    fn refuse_reads(&mut self, reads: Vec<ReadWaiter>, refusal: &Refusal, host: &mut impl ReplicaHost) {
+    fn refuse_reads(&mut self, reads: Vec<ReadWaiter>, refusal: &Refusal, effects: &mut impl ReplicaHost) {
         self.read_count -= reads.len();
         self.read_bytes -= reads.iter().map(|read| read.query.memory_bytes()).sum::<usize>();
         for read in reads {
-            refuse_request(read.client, read.id, refusal, host);
+            refuse_request(read.client, read.id, refusal, effects);
         }
     }
 }
 
-fn refuse_request(client: ClientId, id: u64, refusal: &Refusal, host: &mut impl ReplicaHost) {
-    host.reply(client, Response { id, body: Err(refusal.clone()) });
+fn refuse_request(client: ClientId, id: u64, refusal: &Refusal, effects: &mut impl ReplicaHost) {
+    effects.reply(client, Response { id, body: Err(refusal.clone()) });
 }
 
 #[cfg(test)]
@@ -414,37 +414,41 @@ mod tests {
     #[test]
     fn a_pending_write_is_refused_as_lost_if_another_terms_entry_takes_its_index() {
         let mut waiting = PendingRequests::new(2);
-        let mut host = RecordingHost::default();
+        let mut effects = RecordingHost::default();
         waiting.add_write(Position::new(5, 2), None, unbatched_origin(1, 10));
-        assert_eq!(waiting.take_requesters_at(Duration::ZERO, Position::new(5, 3), &mut host).count(), 0);
-        assert_eq!(host.replies, vec![Response { id: 10, body: Err(Refusal::Lost) }]);
+        assert_eq!(waiting.take_requesters_at(Duration::ZERO, Position::new(5, 3), &mut effects).count(), 0);
+        assert_eq!(effects.replies, vec![Response { id: 10, body: Err(Refusal::Lost) }]);
         waiting.add_write(Position::new(6, 3), None, unbatched_origin(1, 11));
         assert!(
-            waiting.take_requesters_at(Duration::ZERO, Position::new(6, 3), &mut host).eq([requester(1, 11)])
+            waiting
+                .take_requesters_at(Duration::ZERO, Position::new(6, 3), &mut effects)
+                .eq([requester(1, 11)])
         );
-        assert_eq!(host.replies.len(), 1);
+        assert_eq!(effects.replies.len(), 1);
     }
 
     #[test]
     fn pending_writes_below_a_snapshot_or_above_a_truncation_are_refused_as_lost() {
         let mut waiting = PendingRequests::new(9);
-        let mut host = RecordingHost::default();
+        let mut effects = RecordingHost::default();
         for index in 1..=6 {
             waiting.add_write(Position::new(index, 1), None, unbatched_origin(1, index));
         }
-        waiting.fail_writes_through(Index(2), &mut host);
-        waiting.fail_writes_from(Index(5), &mut host);
-        let lost: Vec<u64> = host.replies.iter().map(|response| response.id).collect();
+        waiting.fail_writes_through(Index(2), &mut effects);
+        waiting.fail_writes_from(Index(5), &mut effects);
+        let lost: Vec<u64> = effects.replies.iter().map(|response| response.id).collect();
         assert_eq!(lost, vec![1, 2, 5, 6]);
         assert!(
-            waiting.take_requesters_at(Duration::ZERO, Position::new(3, 1), &mut host).eq([requester(1, 3)])
+            waiting
+                .take_requesters_at(Duration::ZERO, Position::new(3, 1), &mut effects)
+                .eq([requester(1, 3)])
         );
     }
 
     #[test]
     fn a_retry_of_a_pending_write_waits_for_the_same_entry_and_gets_the_same_response() {
         let mut waiting = PendingRequests::new(9);
-        let mut host = RecordingHost::default();
+        let mut effects = RecordingHost::default();
         let write = |sequence| (SessionId(7), sequence, SessionOwner([1; 16]), WriteFingerprint(5));
         waiting.add_write(Position::new(1, 1), Some(write(1)), unbatched_origin(1, 10));
         waiting.add_write(Position::new(2, 1), Some(write(2)), unbatched_origin(1, 11));
@@ -455,11 +459,11 @@ mod tests {
         let other = (SessionId(7), 1, SessionOwner([1; 16]), WriteFingerprint(6));
         assert!(!waiting.attach_retry(&other, requester(3, 31)), "another command");
         assert_eq!(waiting.count(), 4);
-        let requesters = waiting.take_requesters_at(Duration::ZERO, Position::new(1, 1), &mut host);
+        let requesters = waiting.take_requesters_at(Duration::ZERO, Position::new(1, 1), &mut effects);
         assert!(requesters.eq([requester(1, 10), requester(2, 20)]));
         assert!(!waiting.attach_retry(&write(1), requester(1, 12)), "that write is applied");
-        waiting.fail_writes_from(Index(2), &mut host);
-        assert_eq!(host.replies.iter().map(|response| response.id).collect::<Vec<_>>(), [11, 21]);
+        waiting.fail_writes_from(Index(2), &mut effects);
+        assert_eq!(effects.replies.iter().map(|response| response.id).collect::<Vec<_>>(), [11, 21]);
         assert_eq!(waiting.count(), 0);
     }
 }

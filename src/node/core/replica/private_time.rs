@@ -73,7 +73,7 @@ impl Replica {
     ///
     /// If the replica has missed the end of a TTL, a cleanup begins, and requests wait until the expired keys are
     /// removed.
-    pub(super) fn update_private_time(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+    pub(super) fn update_private_time(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
         let Some(clocks) = &mut self.private_time else { return };
 
         // Log time is known only once the entries of earlier terms are applied.
@@ -82,14 +82,14 @@ impl Replica {
         }
 
         let before = self.expiry.latest();
-        let wall_ms = if clocks.wall_clock.is_some() { host.wall_clock_ms() } else { None };
-        clocks.uptime = host.uptime();
+        let wall_ms = if clocks.wall_clock.is_some() { effects.wall_clock_ms() } else { None };
+        clocks.uptime = effects.uptime();
 
         // Follow the machine's clocks if the map is opened that way. Otherwise add the sleep to log time.
         self.expiry.deduct_slept_ticks(now);
         match (wall_ms, clocks.uptime) {
             (Some(wall_ms), Some(uptime)) => {
-                self.follow_machine_clocks(now, ClockReading::new(wall_ms, uptime), host)
+                self.follow_machine_clocks(now, ClockReading::new(wall_ms, uptime), effects)
             }
             _ => self.expiry.count_idle_sleep(now, &self.map),
         }
@@ -101,7 +101,12 @@ impl Replica {
 
     /// Sets log time from the machine's clocks. If their relation to log time has changed, it is stored before any
     /// entry carries the new time.
-    fn follow_machine_clocks(&mut self, now: Duration, reading: ClockReading, host: &mut impl ReplicaHost) {
+    fn follow_machine_clocks(
+        &mut self,
+        now: Duration,
+        reading: ClockReading,
+        effects: &mut impl ReplicaHost,
+    ) {
         let Some(PrivateMapClocks { wall_clock: Some(mapping), .. }) = &mut self.private_time else { return };
         let log = LogProgress {
             term: self.soft_state.term,
@@ -115,7 +120,7 @@ impl Replica {
         if self.map.keys_with_ttl_count() > 0 {
             mapping.schedule_checkpoint(reading.wall_ms);
         }
-        if let Err(fault) = mapping.store_if_due(now, |anchor| host.store_clock_anchor(anchor)) {
+        if let Err(fault) = mapping.store_if_due(now, |anchor| effects.store_clock_anchor(anchor)) {
             self.fault = Some(fault);
         }
     }

@@ -49,12 +49,12 @@ impl ProcessShareState {
 impl Replica {
     /// Reports the map's usage and adopts the resulting share, if either may have changed.
     #[inline]
-    pub(super) fn report_usage(&mut self, host: &mut impl ReplicaHost) {
+    pub(super) fn report_usage(&mut self, effects: &mut impl ReplicaHost) {
         let usage = self.tables.usage(&self.map, self.process.reported.peak_bytes);
         if usage != self.process.reported || !self.process.is_current {
             self.process.reported = usage;
             self.process.is_current = true;
-            self.follow_process_share(host.report_usage(usage));
+            self.follow_process_share(effects.report_usage(usage));
         }
 
         if self.has_replayed_log() {

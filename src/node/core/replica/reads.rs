@@ -51,7 +51,7 @@ const COLD_READ_COST: usize = 4;
 
 impl Replica {
     /// Queues a read for the next round of heartbeats, or refuses it if this node does not lead or is overloaded.
-    pub(super) fn queue_linearizable_read(&mut self, read: ReadWaiter, host: &mut impl ReplicaHost) {
+    pub(super) fn queue_linearizable_read(&mut self, read: ReadWaiter, effects: &mut impl ReplicaHost) {
         let refusal = if !self.is_leader() || !self.is_in_serving_cluster() {
             self.not_leader_refusal()
         } else if self.pending.is_full_of_reads() {
@@ -59,33 +59,33 @@ impl Replica {
         } else {
             return self.pending.queue_read(read);
         };
-        read.requester().reply(Err(refusal), host);
+        read.requester().reply(Err(refusal), effects);
     }
 
     /// Handles a linearizable read.
     ///
     /// A sole member has acknowledged and shown only what it has applied. So its reads do not wait for committed
     /// entries that are held up by the disk.
-    pub(super) fn handle_linearizable_read(&mut self, read: ReadWaiter, host: &mut impl ReplicaHost) {
+    pub(super) fn handle_linearizable_read(&mut self, read: ReadWaiter, effects: &mut impl ReplicaHost) {
         let may_skip_round = !self.backlog.is_empty()
             && self.applied_state_is_linearizable()
             && !self.pending.is_full_of_reads();
         if may_skip_round {
             self.pending.queue_ready_read(read);
         } else {
-            self.queue_linearizable_read(read, host);
+            self.queue_linearizable_read(read, effects);
         }
     }
 
     /// Handles a read that accepts any state of this node's map, as long as the log recovered at startup is applied.
     #[inline]
-    pub(super) fn handle_stale_read(&mut self, read: ReadWaiter, host: &mut impl ReplicaHost) {
+    pub(super) fn handle_stale_read(&mut self, read: ReadWaiter, effects: &mut impl ReplicaHost) {
         if self.pending.is_full_of_reads() {
-            read.requester().reply(Err(Refusal::Busy), host);
+            read.requester().reply(Err(Refusal::Busy), effects);
         } else if self.has_replayed_log() {
             self.pending.queue_ready_read(read);
         } else if self.raft.cannot_catch_up() {
-            read.requester().reply(Err(self.not_leader_refusal()), host);
+            read.requester().reply(Err(self.not_leader_refusal()), effects);
         } else {
             self.pending.queue_read_until_replayed(read);
         }
@@ -96,7 +96,12 @@ impl Replica {
     /// Any member that has applied that index serves the read. A follower that has not redirects to the leader, which
     /// is faster than waiting for replication. A leader that has not confirms the read with a quorum, so a response
     /// below `at_least` tells the client that this is a different log.
-    pub(super) fn handle_read_at(&mut self, at_least: Index, read: ReadWaiter, host: &mut impl ReplicaHost) {
+    pub(super) fn handle_read_at(
+        &mut self,
+        at_least: Index,
+        read: ReadWaiter,
+        effects: &mut impl ReplicaHost,
+    ) {
         let applied = self.map.applied().index;
         let requester = read.requester();
         let has_leader = self.soft_state.leader.is_some() && !self.raft.cannot_catch_up();
@@ -106,7 +111,7 @@ impl Replica {
             // A member that is partitioned, or accepts no entries, must not hold a watch. Its silence would look like
             // "nothing has changed".
             Query::WatchRequest(_) if !has_leader || (is_follower && !self.raft.has_room_for_entries()) => {
-                self.queue_linearizable_read(read, host)
+                self.queue_linearizable_read(read, effects)
             }
             // The client has seen a later index than this follower, which learns of commits a little late. If the
             // client needs only changes and is willing to wait, let the follower catch up.
@@ -116,13 +121,13 @@ impl Replica {
                     && watch.through == MirrorLoadProgress::All
                     && watch.wait_ms > 0 =>
             {
-                self.watches.park_until_caught_up(requester, watch, host);
+                self.watches.park_until_caught_up(requester, watch, effects);
             }
             // This map is too old for the read, or may not be served at all.
             _ if applied < at_least.max(self.recovered_last_index) || !self.is_in_serving_cluster() => {
-                self.queue_linearizable_read(read, host)
+                self.queue_linearizable_read(read, effects)
             }
-            _ if self.pending.is_full_of_reads() => requester.reply(Err(Refusal::Busy), host),
+            _ if self.pending.is_full_of_reads() => requester.reply(Err(Refusal::Busy), effects),
             _ => self.pending.queue_ready_read(read),
         }
     }
@@ -135,14 +140,14 @@ impl Replica {
         &mut self,
         at_least: Index,
         read: ReadWaiter,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         let is_current =
             self.is_leader() && self.has_applied_current_term() && self.map.applied_index() >= at_least;
         if is_current && self.serves_as_leader() && !self.pending.is_full_of_reads() {
             self.pending.queue_ready_read(read);
         } else {
-            self.queue_linearizable_read(read, host);
+            self.queue_linearizable_read(read, effects);
         }
     }
 
@@ -162,7 +167,7 @@ impl Replica {
     }
 
     /// Begins a round of heartbeats for all reads that have arrived since the last round.
-    pub(super) fn start_read_round(&mut self, host: &mut impl ReplicaHost) {
+    pub(super) fn start_read_round(&mut self, effects: &mut impl ReplicaHost) {
         if !self.pending.has_queued_reads() {
             return;
         }
@@ -178,29 +183,29 @@ impl Replica {
             // The reads stay queued, most often until the term's first entry is committed (thesis 6.4, step 1).
             Err(ReadIndexError::NotReady | ReadIndexError::Busy { .. }) => {}
             Err(ReadIndexError::NotLeader { .. }) => {
-                self.pending.fail_queued_reads(&self.not_leader_refusal(), host)
+                self.pending.fail_queued_reads(&self.not_leader_refusal(), effects)
             }
         }
     }
 
     /// Answers a batch of the reads that are ready, and of the watches that were woken.
-    pub(super) fn answer_reads(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+    pub(super) fn answer_reads(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
         self.read_snapshots.enforce_memory_limit(&mut self.map);
         self.pending.release_reads_through(self.map.applied_index());
         if self.has_replayed_log() {
             self.pending.on_log_replayed();
         }
 
-        let responses = self.execute_ready_reads(now, host);
-        self.start_gathered_cold_reads(host);
+        let responses = self.execute_ready_reads(now, effects);
+        self.start_gathered_cold_reads(effects);
 
         // Every `advance` ends here, so this keeps the lent map current. It comes before the responses, so that a new
         // read snapshot is already lent when its client learns of it.
-        self.lend_map(host);
-        host.reply_all(responses);
+        self.lend_map(effects);
+        effects.reply_all(responses);
 
-        self.grant_transaction_turns(now, host);
-        self.answer_woken_watches(host);
+        self.grant_transaction_turns(now, effects);
+        self.answer_woken_watches(effects);
     }
 
     /// Executes ready reads until the budget of a batch is spent, and returns their responses.
@@ -208,7 +213,7 @@ impl Replica {
     fn execute_ready_reads(
         &mut self,
         now: Duration,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Vec<(ClientId, Response)> {
         // A read that needs no confirmation is ready at once, but must not see keys that a cleanup is about to remove.
         let budget = if self.awaits_cleanup() { 0 } else { READ_BATCH_COST_MAX };
@@ -226,20 +231,20 @@ impl Replica {
 
             let has_reader = self.pending.first_cold_query().is_some_and(|query| self.has_reader_for(query));
             let Some(read) = self.pending.next_ready_read(has_reader) else { break };
-            cost += self.answer_read(now, read, host, &mut responses);
+            cost += self.answer_read(now, read, effects, &mut responses);
         }
         responses
     }
 
     /// Answers woken watches. They have a budget of their own, so that reads and watches cannot starve each other.
     #[inline]
-    fn answer_woken_watches(&mut self, host: &mut impl ReplicaHost) {
+    fn answer_woken_watches(&mut self, effects: &mut impl ReplicaHost) {
         let context =
             WatchContext { map: &self.map, is_leader: self.is_leader(), redirect: self.not_leader_refusal() };
 
         let mut cost = 0;
         while cost < READ_BATCH_COST_MAX {
-            let Some(watch_cost) = self.watches.answer_woken(&context, host) else { break };
+            let Some(watch_cost) = self.watches.answer_woken(&context, effects) else { break };
             cost += watch_cost;
         }
     }
@@ -258,7 +263,7 @@ impl Replica {
         &mut self,
         now: Duration,
         read: ReadWaiter,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
         responses: &mut Vec<(ClientId, Response)>,
     ) -> usize {
         let ReadWaiter { client, id, arrived_at, .. } = read;
@@ -270,7 +275,7 @@ impl Replica {
                     redirect: self.not_leader_refusal(),
                 };
                 // An `Err` hands the request back, because its response needs the disk.
-                match self.watches.answer_or_park(Requester { client, id }, watch, context, host) {
+                match self.watches.answer_or_park(Requester { client, id }, watch, context, effects) {
                     Ok(cost) => return cost,
                     Err(watch) => Query::WatchRequest(watch),
                 }
@@ -279,7 +284,7 @@ impl Replica {
                 Ok((cost, response)) => {
                     // Readiness probes ask for the length, and would look like load in the metrics.
                     if !matches!(query, Query::Len) {
-                        host.record_latency(LatencyKind::Read, now.saturating_sub(arrived_at));
+                        effects.record_latency(LatencyKind::Read, now.saturating_sub(arrived_at));
                     }
                     responses.push((client, Response { id, body: Ok(response) }));
                     return cost;
@@ -289,7 +294,7 @@ impl Replica {
         };
 
         // The read needs a block that is not in the cache.
-        self.start_cold_read(ReadWaiter { client, id, query, arrived_at }, host);
+        self.start_cold_read(ReadWaiter { client, id, query, arrived_at }, effects);
         COLD_READ_COST
     }
 

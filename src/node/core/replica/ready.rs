@@ -52,15 +52,15 @@ impl Replica {
     pub fn advance(
         &mut self,
         now: Duration,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Result<ReplicaAdvanceOutcome, StopReason> {
-        let outcome = self.process_ready_work(now, host);
+        let outcome = self.process_ready_work(now, effects);
         if outcome.is_ok() {
-            self.update_read_stamp(host);
+            self.update_read_stamp(effects);
         } else {
             // A node that stops must not serve or confirm any further in-process read.
-            self.withdraw_lent_map(host);
-            self.withdraw_read_stamp(host);
+            self.withdraw_lent_map(effects);
+            self.withdraw_read_stamp(effects);
         }
         outcome
     }
@@ -69,41 +69,41 @@ impl Replica {
     fn process_ready_work(
         &mut self,
         now: Duration,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Result<ReplicaAdvanceOutcome, StopReason> {
         // Catch up with the surroundings: the time that has passed, and the memory that other maps have left.
-        self.update_private_time(now, host);
-        self.report_usage(host);
+        self.update_private_time(now, effects);
+        self.report_usage(effects);
         self.check_fault()?;
         self.choose_page_cache_reads();
 
         // Go on with a shutdown, if one is under way.
-        self.advance_hand_over(now, host);
+        self.advance_hand_over(now, effects);
         self.transfer_leadership_if_stopping(now);
-        self.submit_queued_requests(now, host);
+        self.submit_queued_requests(now, effects);
 
         while self.raft.has_ready() {
             let ready =
                 self.raft.ready(&mut self.evicted).map_err(|error| StopReason::Storage(chain(&error)))?;
-            self.handle_ready(now, ready, host)?;
+            self.handle_ready(now, ready, effects)?;
             self.check_fault()?;
 
             // Under load there may always be more to apply, so snapshots and reads cannot wait until that ends.
             if self.raft.has_entries_to_apply() {
-                self.start_jobs_and_answer_reads(now, host);
+                self.start_jobs_and_answer_reads(now, effects);
                 return Ok(ReplicaAdvanceOutcome::MoreWork);
             }
         }
 
         // Continue with the committed entries that had to wait for the disk.
-        let has_applied = self.apply_backlog(now, host)?;
-        self.report_usage(host);
+        let has_applied = self.apply_backlog(now, effects)?;
+        self.report_usage(effects);
         self.check_fault()?;
 
         // A private map, which has no network, removes what its earlier runs have left.
-        let has_cleaned = self.advance_startup_cleanup(now, host);
-        self.discard_late_received_snapshots(host);
-        self.start_jobs_and_answer_reads(now, host);
+        let has_cleaned = self.advance_startup_cleanup(now, effects);
+        self.discard_late_received_snapshots(effects);
+        self.start_jobs_and_answer_reads(now, effects);
 
         let has_more = has_applied || has_cleaned || self.has_work_left();
         Ok(if has_more { ReplicaAdvanceOutcome::MoreWork } else { ReplicaAdvanceOutcome::Done })
@@ -111,24 +111,24 @@ impl Replica {
 
     /// Gives the queued client requests to the Raft core, so that their messages leave with the next `Ready`.
     #[inline]
-    fn submit_queued_requests(&mut self, now: Duration, host: &mut impl ReplicaHost) {
-        self.answer_members_requests(host);
-        self.start_read_round(host);
+    fn submit_queued_requests(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
+        self.answer_members_requests(effects);
+        self.start_read_round(effects);
 
         // Writes wait for the previous round of replication only under load. A node that does not lead has no pending
         // writes, so it refuses new writes at once.
         let is_round_due = self.rounds.may_begin_next(now, self.raft.commit_index());
         if is_round_due || self.pending.write_count() < self.config.writes_before_batching {
-            self.begin_write_round(now, host);
+            self.begin_write_round(now, effects);
         }
     }
 
     /// Starts the snapshot and the jobs on tables that are due, and answers a batch of reads.
     #[inline]
-    fn start_jobs_and_answer_reads(&mut self, now: Duration, host: &mut impl ReplicaHost) {
-        self.maybe_snapshot(host);
-        self.maintain_tables(host);
-        self.answer_reads(now, host);
+    fn start_jobs_and_answer_reads(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
+        self.maybe_snapshot(effects);
+        self.maintain_tables(effects);
+        self.answer_reads(now, effects);
     }
 
     /// Returns whether another call of `advance` would make progress without a new input.
@@ -149,47 +149,47 @@ impl Replica {
         &mut self,
         now: Duration,
         ready: Ready,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
         // In-process reads must stop relying on the old role before any peer hears of the new one.
-        self.withdraw_outdated_loan(host);
-        self.update_read_stamp(host);
+        self.withdraw_outdated_loan(effects);
+        self.update_read_stamp(effects);
 
         // Stop at once if this node's data directory cannot be trusted. If it contradicts the leader's log, the node is
         // *fenced*: it also refuses to start again. If it has merely lost data, the next start rebuilds it.
         if let Some(contradiction) = ready.contradiction {
-            self.membership.fence(&describe_contradiction(contradiction), host);
+            self.membership.fence(&describe_contradiction(contradiction), effects);
             return self.check_fault();
         }
         if let Some(report) = ready.forgot {
-            return Err(record_stale_directory(report, host));
+            return Err(record_stale_directory(report, effects));
         }
 
         // Send before persisting, so that the followers write in parallel with the leader.
-        self.send_messages(ready.messages, host);
+        self.send_messages(ready.messages, effects);
         // If the batch records a snapshot, remember that before the batch is given away.
         let snapshot_mark = ready.batch.as_ref().and_then(|(number, batch)| Some((*number, batch.snapshot?)));
         if let Some((number, batch)) = ready.batch {
-            self.persist_batch(now, number, batch, host);
+            self.persist_batch(now, number, batch, effects);
         }
 
         // Follow the changes to the role, the log and the snapshot.
         if let Some(state) = ready.status {
-            self.on_role_changed(now, state, host);
+            self.on_role_changed(now, state, effects);
         }
         if let Some(from) = ready.truncated_from {
             self.evicted.on_log_truncated();
             self.recovered_last_index = self.recovered_last_index.min(from.prev());
-            self.pending.fail_writes_from(from, host);
+            self.pending.fail_writes_from(from, effects);
         }
 
         // The Raft core has accepted a leader's snapshot, which replaces the map.
         if let Some(snapshot) = ready.restore {
             // Take back the clone that is lent to in-process readers first. Otherwise it would be the last owner of the
             // old map, and would free it on this thread.
-            self.withdraw_lent_map(host);
-            self.install_snapshot(snapshot, host)?;
-            self.update_repair(host);
+            self.withdraw_lent_map(effects);
+            self.install_snapshot(snapshot, effects)?;
+            self.update_repair(effects);
         }
 
         // The snapshot's tables may be merged once the batch that records the snapshot is durable.
@@ -198,28 +198,28 @@ impl Replica {
         }
 
         // Membership must record the cluster id before any write is acknowledged.
-        self.membership.refresh_from_raft(&self.raft, host);
+        self.membership.refresh_from_raft(&self.raft, effects);
         self.check_fault()?;
         if let Some(configuration) = &ready.configuration {
-            host.publish_configuration(configuration);
-            host.publish_cluster_view(self.cluster_view());
+            effects.publish_configuration(configuration);
+            effects.publish_cluster_view(self.cluster_view());
             // The leader's address may have changed since its election.
             self.refresh_leader_address();
         }
 
         // Apply the committed entries, and settle the reads that waited for a quorum.
-        self.apply_committed(now, ready.committed, host)?;
-        self.pending.fail_read_rounds(&ready.reads_failed, &self.not_leader_refusal(), host);
+        self.apply_committed(now, ready.committed, effects)?;
+        self.pending.fail_read_rounds(&ready.reads_failed, &self.not_leader_refusal(), effects);
         for (id, index) in ready.reads {
             self.pending.on_read_index_confirmed(id, index);
         }
 
         // Fetch what lagging followers need: old entries from the disk, or a snapshot.
         for read_job in self.evicted.take_jobs() {
-            host.start_job(BackgroundJob::ReadEvicted(read_job));
+            effects.start_job(BackgroundJob::ReadEvicted(read_job));
         }
         for peer in ready.snapshots_wanted {
-            self.send_snapshot(peer, host);
+            self.send_snapshot(peer, effects);
         }
         for regression in ready.regressions {
             self.record_regression(regression);
@@ -229,14 +229,14 @@ impl Replica {
 
     /// Sends Raft messages to peers.
     #[inline]
-    fn send_messages(&self, messages: Vec<Outbound>, host: &mut impl ReplicaHost) {
+    fn send_messages(&self, messages: Vec<Outbound>, effects: &mut impl ReplicaHost) {
         for outbound in messages {
             // A leader sends nothing to a data directory that has been replaced. That node would otherwise keep
             // following, and never learn of its replacement.
             let is_withheld =
                 self.is_leader() && self.membership.is_replaced_incarnation_connected(outbound.to);
             if !is_withheld {
-                host.send(outbound);
+                effects.send(outbound);
             }
         }
     }
@@ -248,13 +248,13 @@ impl Replica {
         now: Duration,
         number: BatchNumber,
         batch: Batch,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         let last = batch.entries.last().map(|entry| entry.position.index);
         if self.may_sync_inline(&batch) {
-            host.submit_batch_inline(number, batch);
+            effects.submit_batch_inline(number, batch);
         } else {
-            host.submit_batch(number, batch);
+            effects.submit_batch(number, batch);
         }
 
         if let Some(last) = last {
@@ -285,7 +285,7 @@ impl Replica {
     }
 
     /// Handles a change of this node's role, its term, or the known leader.
-    fn on_role_changed(&mut self, now: Duration, state: SoftState, host: &mut impl ReplicaHost) {
+    fn on_role_changed(&mut self, now: Duration, state: SoftState, effects: &mut impl ReplicaHost) {
         let was_leader = self.is_leader();
         let is_new = (state.term, state.leader) != (self.soft_state.term, self.soft_state.leader);
         if is_new && state.leader.is_some() {
@@ -303,8 +303,8 @@ impl Replica {
             self.expiry.forget_removal();
         } else if was_leader {
             // This node's entries may still commit under the next leader, so their outcome is unknown.
-            self.pending.fail_all(&Refusal::Lost, &self.not_leader_refusal(), host);
-            self.refuse_transaction_turn_waiters(&self.not_leader_refusal(), host);
+            self.pending.fail_all(&Refusal::Lost, &self.not_leader_refusal(), effects);
+            self.refuse_transaction_turn_waiters(&self.not_leader_refusal(), effects);
             self.transfers.drop_streams();
         }
 
@@ -312,8 +312,8 @@ impl Replica {
             self.offer_received_snapshots();
         }
 
-        host.publish_soft_state(state);
-        host.publish_cluster_view(self.cluster_view());
+        effects.publish_soft_state(state);
+        effects.publish_cluster_view(self.cluster_view());
     }
 }
 
@@ -327,10 +327,10 @@ fn describe_contradiction(LeaderLacksEntries { leader, committed, shown }: Leade
 }
 
 /// Marks the data directory as stale, so that the next start rebuilds it, and returns the reason to stop.
-fn record_stale_directory(report: StaleDirectoryReport, host: &mut impl ReplicaHost) -> StopReason {
+fn record_stale_directory(report: StaleDirectoryReport, effects: &mut impl ReplicaHost) -> StopReason {
     let StaleDirectoryReport { by, loss } = report;
     let why = format!("a stale copy, or has lost synced data: {loss}, as node {by} remembers");
-    host.record_stale_directory(&why);
+    effects.record_stale_directory(&why);
 
     StopReason::StaleDirectory(format!(
         "the data directory is {why}; start the node again, and it is rebuilt from the other members"

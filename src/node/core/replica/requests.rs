@@ -32,7 +32,7 @@ impl Replica {
         client: ClientId,
         owner: SessionOwner,
         request: Request,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         self.counters.count_request(&request.body);
 
@@ -40,12 +40,12 @@ impl Replica {
             && let Some(refusal) = self.refusal_until_repaired(&request.body)
         {
             for id in request.response_ids() {
-                host.reply(client, Response { id, body: Err(refusal.clone()) });
+                effects.reply(client, Response { id, body: Err(refusal.clone()) });
             }
             return;
         }
 
-        self.dispatch_unless_locked(now, client, owner, request, host);
+        self.dispatch_unless_locked(now, client, owner, request, effects);
     }
 
     /// Returns the refusal for a request while this node's damaged map awaits repair, or `None` if the request does not
@@ -85,7 +85,7 @@ impl Replica {
         client: ClientId,
         owner: SessionOwner,
         request: Request,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         let id = request.id;
         let requester = Requester { client, id };
@@ -102,26 +102,28 @@ impl Replica {
             | RequestBody::Image { .. }
                 if !self.is_in_serving_cluster() =>
             {
-                requester.reply(Err(self.not_leader_refusal()), host);
+                requester.reply(Err(self.not_leader_refusal()), effects);
             }
 
             // Writes.
             RequestBody::Open => {
-                self.queue_writes(origin, QueuedWrites::Session(kv::Request::Open { owner }), bytes, host);
+                self.queue_writes(origin, QueuedWrites::Session(kv::Request::Open { owner }), bytes, effects);
             }
             RequestBody::Close { session } => {
                 let close = kv::Request::Close { owner, session };
-                self.queue_writes(origin, QueuedWrites::Session(close), bytes, host);
+                self.queue_writes(origin, QueuedWrites::Session(close), bytes, effects);
             }
             RequestBody::Write(write) => {
-                self.queue_writes(origin, QueuedWrites::Command(owner, write), bytes, host)
+                self.queue_writes(origin, QueuedWrites::Command(owner, write), bytes, effects)
             }
             RequestBody::WriteBatch(batch) => {
-                self.queue_writes(origin, QueuedWrites::Batch(owner, batch), bytes, host)
+                self.queue_writes(origin, QueuedWrites::Batch(owner, batch), bytes, effects)
             }
-            RequestBody::Transact(transact) => self.queue_transaction(origin, owner, &transact, bytes, host),
+            RequestBody::Transact(transact) => {
+                self.queue_transaction(origin, owner, &transact, bytes, effects)
+            }
             RequestBody::Turn(turn) => {
-                self.handle_transaction_turn_request(now, requester, owner, *turn, host)
+                self.handle_transaction_turn_request(now, requester, owner, *turn, effects)
             }
 
             // Reads.
@@ -132,56 +134,64 @@ impl Replica {
             | RequestBody::StampedRead { query, .. }
                 if query.longest_key_len() > KEY_BYTES_MAX as usize =>
             {
-                requester.reply(Err(key_too_long_refusal()), host);
+                requester.reply(Err(key_too_long_refusal()), effects);
             }
 
             // Each kind of read has its own guarantee: see the table in `reads`.
-            RequestBody::Read(query) => self.handle_linearizable_read(read(query), host),
-            RequestBody::StampedRead { stamp, query } => self.handle_stamped_read(stamp, read(query), host),
-            RequestBody::ReadAt { at_least, query } => self.handle_read_at(at_least, read(query), host),
-            RequestBody::ReadAtLeader { at_least, query } => {
-                self.handle_leader_local_read(at_least, read(query), host)
+            RequestBody::Read(query) => self.handle_linearizable_read(read(query), effects),
+            RequestBody::StampedRead { stamp, query } => {
+                self.handle_stamped_read(stamp, read(query), effects)
             }
-            RequestBody::Stale(query) => self.handle_stale_read(read(query), host),
+            RequestBody::ReadAt { at_least, query } => self.handle_read_at(at_least, read(query), effects),
+            RequestBody::ReadAtLeader { at_least, query } => {
+                self.handle_leader_local_read(at_least, read(query), effects)
+            }
+            RequestBody::Stale(query) => self.handle_stale_read(read(query), effects),
 
             // Slow work, which is answered when it is done.
-            RequestBody::Image { at_least } => self.hold_image_for_backup(requester, at_least, host),
+            RequestBody::Image { at_least } => self.hold_image_for_backup(requester, at_least, effects),
             RequestBody::Part { image, offset } => {
-                host.start_job(BackgroundJob::SendImagePart { requester, image, offset })
+                effects.start_job(BackgroundJob::SendImagePart { requester, image, offset })
             }
             RequestBody::Digest => {
-                host.start_job(BackgroundJob::Digest { client, id, image: self.map.snapshot_image() })
+                effects.start_job(BackgroundJob::Digest { client, id, image: self.map.snapshot_image() })
             }
-            RequestBody::Compact => self.queue_compaction_request(requester, CompactCondition::Always, host),
+            RequestBody::Compact => {
+                self.queue_compaction_request(requester, CompactCondition::Always, effects)
+            }
 
             // Reports.
-            RequestBody::Members => self.handle_members_request(requester, host),
-            RequestBody::Status => requester.reply(Ok(ResponseBody::Status(Box::new(self.status()))), host),
-            RequestBody::Metrics => requester.reply(Ok(ResponseBody::Metrics(self.metrics(host))), host),
-            RequestBody::Quota => requester.reply(Ok(ResponseBody::Quota(self.quota())), host),
+            RequestBody::Members => self.handle_members_request(requester, effects),
+            RequestBody::Status => {
+                requester.reply(Ok(ResponseBody::Status(Box::new(self.status()))), effects)
+            }
+            RequestBody::Metrics => {
+                requester.reply(Ok(ResponseBody::Metrics(self.metrics(effects))), effects)
+            }
+            RequestBody::Quota => requester.reply(Ok(ResponseBody::Quota(self.quota())), effects),
             RequestBody::NodeInfo => {
-                requester.reply(Ok(ResponseBody::NodeInfo(Box::new(self.node_info(host)))), host)
+                requester.reply(Ok(ResponseBody::NodeInfo(Box::new(self.node_info(effects)))), effects)
             }
             RequestBody::ClusterInfo => {
                 let info = self.membership.cluster_info(&self.raft);
-                requester.reply(Ok(ResponseBody::ClusterInfo(info)), host);
+                requester.reply(Ok(ResponseBody::ClusterInfo(info)), effects);
             }
             RequestBody::Addresses => {
                 let report = self.membership.address_report();
-                requester.reply(Ok(ResponseBody::Addresses(Box::new(report))), host);
+                requester.reply(Ok(ResponseBody::Addresses(Box::new(report))), effects);
             }
 
             // Changes to the cluster.
             RequestBody::Init(init) => {
-                let body = match self.membership.handle_init_request(init, &mut self.raft, host) {
+                let body = match self.membership.handle_init_request(init, &mut self.raft, effects) {
                     Ok(()) => Ok(ResponseBody::Granted),
                     Err(why) => Err(admin_refusal(why)),
                 };
-                requester.reply(body, host);
+                requester.reply(body, effects);
             }
             RequestBody::AdminRequest(admin_request) => {
-                let body = self.handle_admin_request(now, &admin_request, host);
-                requester.reply(body, host);
+                let body = self.handle_admin_request(now, &admin_request, effects);
+                requester.reply(body, effects);
             }
         }
     }
@@ -194,14 +204,14 @@ impl Replica {
         origin: WriteOrigin,
         writes: QueuedWrites,
         bytes: usize,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         self.rounds.push(QueuedWriteRequest { origin, writes }, bytes);
 
         // Writes beyond the limit are refused when their round begins, so do not let them pile up in the queue.
         let unanswered = self.pending.write_count() + self.rounds.queued_writes();
         if self.rounds.is_full() || unanswered > self.config.pending_max {
-            self.begin_write_round(origin.arrived_at, host);
+            self.begin_write_round(origin.arrived_at, effects);
         }
     }
 
@@ -212,25 +222,25 @@ impl Replica {
         owner: SessionOwner,
         transact: &Transact,
         bytes: usize,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         if let Err(error) = transact.transaction.check(self.map.limits()) {
-            return origin.requester.reply(Err(Refusal::TooLarge { what: error.to_string() }), host);
+            return origin.requester.reply(Err(Refusal::TooLarge { what: error.to_string() }), effects);
         }
 
         let batch = WriteBatch::from_one_transaction(transact);
-        self.queue_writes(origin, QueuedWrites::Batch(owner, batch), bytes, host);
+        self.queue_writes(origin, QueuedWrites::Batch(owner, batch), bytes, effects);
     }
 
     /// Has a job hold a point-in-time image of the map, which the client then fetches in parts. Refuses the request
     /// until the index `at_least` is applied.
-    fn hold_image_for_backup(&self, requester: Requester, at_least: Index, host: &mut impl ReplicaHost) {
+    fn hold_image_for_backup(&self, requester: Requester, at_least: Index, effects: &mut impl ReplicaHost) {
         if self.map.applied_index() < at_least {
-            return requester.reply(Err(Refusal::Busy), host);
+            return requester.reply(Err(Refusal::Busy), effects);
         }
 
         let (image, configuration) = self.image_with_configuration();
-        host.start_job(BackgroundJob::HoldImage { requester, image, configuration });
+        effects.start_job(BackgroundJob::HoldImage { requester, image, configuration });
     }
 
     /// Returns whether `joiner` must wait until the cluster version allows *tables*, the sorted files of a map that is
@@ -256,7 +266,7 @@ impl Replica {
         &mut self,
         now: Duration,
         admin_request: &AdminRequest,
-        host: &impl ReplicaHost,
+        effects: &impl ReplicaHost,
     ) -> Result<ResponseBody, Refusal> {
         // Write down the clock for TTLs before a change of leader, so that the successor continues from it.
         if matches!(admin_request, AdminRequest::Lead(to) if *to != self.soft_state.leader) {
@@ -293,7 +303,7 @@ impl Replica {
         if let AdminRequest::Revoke(key) = admin_request
             && self.is_leader()
         {
-            host.check_revocation(*key, self.raft.configuration()).map_err(admin_refusal)?;
+            effects.check_revocation(*key, self.raft.configuration()).map_err(admin_refusal)?;
         }
 
         match self.membership.handle_admin_request(admin_request, &mut self.raft) {

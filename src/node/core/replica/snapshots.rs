@@ -243,9 +243,9 @@ impl Replica {
     }
 
     /// Takes a snapshot if one is due, and starts to write it once all of its entries are durable on this node.
-    pub(super) fn maybe_snapshot(&mut self, host: &mut impl ReplicaHost) {
+    pub(super) fn maybe_snapshot(&mut self, effects: &mut impl ReplicaHost) {
         self.grow_log_bound();
-        self.advance_space_reclaiming_compaction(host);
+        self.advance_space_reclaiming_compaction(effects);
 
         // A private map (one without a network) does no background work until its first write since it was opened,
         // unless it cannot go on without a snapshot.
@@ -259,14 +259,14 @@ impl Replica {
         if self.snapshot.awaiting_durable_log.is_none()
             && (self.is_snapshot_due() || self.compaction_needs_snapshot())
         {
-            self.take_snapshot(host);
+            self.take_snapshot(effects);
         }
-        self.write_snapshot_if_durable(host);
+        self.write_snapshot_if_durable(effects);
     }
 
     /// Starts the job that writes the waiting image, once all of its entries are durable on this node.
     #[inline]
-    fn write_snapshot_if_durable(&mut self, host: &mut impl ReplicaHost) {
+    fn write_snapshot_if_durable(&mut self, effects: &mut impl ReplicaHost) {
         let Some((image, _)) = &self.snapshot.awaiting_durable_log else { return };
         let index = image.applied().index;
         if index > self.raft.durable_index() {
@@ -274,14 +274,14 @@ impl Replica {
         }
 
         // Membership may first have to store a fact that only the compacted entries show. That fails on a full disk.
-        let is_prepared = self.membership.prepare_for_snapshot(index, host);
+        let is_prepared = self.membership.prepare_for_snapshot(index, effects);
         if !is_prepared {
             return;
         }
 
         if let Some((image, configuration)) = self.snapshot.awaiting_durable_log.take() {
             self.snapshot.is_writing_file = true;
-            host.start_job(BackgroundJob::WriteSnapshot { image, configuration });
+            effects.start_job(BackgroundJob::WriteSnapshot { image, configuration });
         }
     }
 
@@ -294,7 +294,7 @@ impl Replica {
 
     /// Takes the image for the next snapshot, and freezes the tree if the snapshot writes a table. Takes none while
     /// that freeze must wait.
-    fn take_snapshot(&mut self, host: &mut impl ReplicaHost) {
+    fn take_snapshot(&mut self, effects: &mut impl ReplicaHost) {
         // The tree cannot be frozen while a job applies entries to a clone of it, or while the flush must wait for
         // merges.
         let may_freeze =
@@ -317,7 +317,7 @@ impl Replica {
             }
 
             // The in-process client may hold a clone of the map, which must be taken back before the map changes.
-            self.withdraw_lent_map(host);
+            self.withdraw_lent_map(effects);
             if self.map.tables().is_empty() {
                 // A sole member delays upgrades so that it can return to an older release. Its first table rules that
                 // out, so further tables may as well have the newest format.
@@ -337,7 +337,7 @@ impl Replica {
 
     /// Slows the snapshot that is being written in favour of client writes, as long as the log is below its bound and
     /// no member waits for the snapshot.
-    pub(super) fn throttle_snapshot_writing(&self, host: &mut impl ReplicaHost) {
+    pub(super) fn throttle_snapshot_writing(&self, effects: &mut impl ReplicaHost) {
         if !self.snapshot.is_writing_file || !self.tables.may_throttle_snapshot(&self.map) {
             return;
         }
@@ -349,7 +349,7 @@ impl Replica {
 
         let Some(bound) = self.affordable_log_bound().or(self.config.max_raft_state) else { return };
         if self.raft.raft_state_bytes() < bound {
-            host.request_background_pause();
+            effects.request_background_pause();
         }
     }
 
@@ -481,7 +481,7 @@ impl Replica {
     pub(super) fn on_snapshot_written(
         &mut self,
         result: Result<SnapshotId, SnapshotError>,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         self.snapshot.is_writing_file = false;
 
@@ -502,7 +502,7 @@ impl Replica {
             Err(error) => {
                 tracing::warn!(error = chain(&error), "no snapshot could be written; trying again");
                 self.snapshot.retry_ticks = SNAPSHOT_RETRY_TICKS;
-                self.abort_compaction(if no_space { Refusal::NoSpace } else { Refusal::Busy }, host);
+                self.abort_compaction(if no_space { Refusal::NoSpace } else { Refusal::Busy }, effects);
             }
         }
     }

@@ -61,24 +61,24 @@ pub(super) struct StallWatch {
 
 impl Replica {
     /// Counts a tick without progress, or resets the count. Logs a warning when the node has just stalled.
-    pub(super) fn watch_for_stall(&mut self, host: &impl ReplicaHost) {
+    pub(super) fn watch_for_stall(&mut self, effects: &impl ReplicaHost) {
         let applied = self.map.applied_index();
-        if !self.has_waiting_entries(host) || applied != self.stall_watch.applied {
+        if !self.has_waiting_entries(effects) || applied != self.stall_watch.applied {
             self.stall_watch = StallWatch { applied, ..StallWatch::default() };
             return;
         }
 
         self.stall_watch.waited_ticks = self.stall_watch.waited_ticks.saturating_add(1);
         if self.stall_watch.waited_ticks >= STALL_TICKS {
-            self.stall_watch.cause = Some(self.cause_of_waiting(host));
+            self.stall_watch.cause = Some(self.cause_of_waiting(effects));
         }
         if self.stall_watch.waited_ticks == STALL_TICKS {
-            tracing::warn!("{}", self.stall_message(host).unwrap_or_default());
+            tracing::warn!("{}", self.stall_message(effects).unwrap_or_default());
         }
     }
 
     /// Returns whether entries wait for this node, either to be applied or to be appended.
-    fn has_waiting_entries(&self, host: &impl ReplicaHost) -> bool {
+    fn has_waiting_entries(&self, effects: &impl ReplicaHost) -> bool {
         let applied = self.map.applied_index();
         if applied < self.raft.commit_index() {
             return true;
@@ -90,7 +90,7 @@ impl Replica {
         }
 
         // A follower without a free descriptor cannot create its next segment file, so it accepts no entries.
-        if self.raft.is_outrun() && host.lacks_descriptors() {
+        if self.raft.is_outrun() && effects.lacks_descriptors() {
             return true;
         }
 
@@ -104,10 +104,10 @@ impl Replica {
     }
 
     /// Returns the most likely reason why entries wait.
-    fn cause_of_waiting(&self, host: &impl ReplicaHost) -> StallCause {
+    fn cause_of_waiting(&self, effects: &impl ReplicaHost) -> StallCause {
         if self.is_disk_full() {
             StallCause::Space
-        } else if host.lacks_descriptors() {
+        } else if effects.lacks_descriptors() {
             StallCause::Descriptors
         } else if self.snapshot.is_writing() {
             StallCause::Snapshot
@@ -132,7 +132,7 @@ impl Replica {
 
     /// Describes why this node applies no entries, with the figures and the remedy. Returns `None` if it has not
     /// stalled.
-    pub(super) fn stall_message(&self, host: &impl ReplicaHost) -> Option<String> {
+    pub(super) fn stall_message(&self, effects: &impl ReplicaHost) -> Option<String> {
         if let Some(message) = self.tables_wait_message() {
             return Some(message);
         }
@@ -143,7 +143,7 @@ impl Replica {
         let why = match cause {
             StallCause::Space => format!(
                 "its disk has {} MiB free, and no room for more log or for {} MiB of changes; free some space",
-                host.free_bytes().unwrap_or(0) >> 20,
+                effects.free_bytes().unwrap_or(0) >> 20,
                 mebibytes(self.map.active_tree_memory_bytes().max(tables.tree_bytes))
             ),
             StallCause::Descriptors => {

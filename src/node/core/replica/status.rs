@@ -124,11 +124,11 @@ impl Replica {
     }
 
     /// Returns the node info that the effects provide, completed with what the replica knows.
-    pub(super) fn node_info(&self, host: &impl ReplicaHost) -> NodeInfo {
+    pub(super) fn node_info(&self, effects: &impl ReplicaHost) -> NodeInfo {
         let configuration = self.raft.configuration();
-        let from_effects = host.node_info();
+        let from_effects = effects.node_info();
         NodeInfo {
-            waits_for: self.describe_wait(host),
+            waits_for: self.describe_wait(effects),
             removed: configuration.closed.iter().map(|id| id.0).collect(),
             revoked: configuration.revoked.iter().copied().collect(),
             limits: self.raft.is_bootstrapped().then(|| *self.map.limits()),
@@ -137,10 +137,10 @@ impl Replica {
     }
 
     /// Describes the most important thing that this node waits for, or returns `None` if it is ready.
-    fn describe_wait(&self, host: &impl ReplicaHost) -> Option<String> {
+    fn describe_wait(&self, effects: &impl ReplicaHost) -> Option<String> {
         // A stall comes first. A joining node that cannot apply entries is not let in, so the stall causes its other
         // waits.
-        if let Some(stall) = self.stall_message(host) {
+        if let Some(stall) = self.stall_message(effects) {
             return Some(stall);
         }
         if let Some(reason) = self.membership.reason_not_in_cluster(&self.raft) {
@@ -148,7 +148,7 @@ impl Replica {
         }
 
         // Failed handshakes matter only to a node that is cut off from its cluster.
-        if let Some(failures) = host.failed_handshakes()
+        if let Some(failures) = effects.failed_handshakes()
             && self.is_cut_off()
         {
             return Some(failures);
@@ -176,7 +176,7 @@ impl Replica {
     }
 
     /// Returns this node's metrics. A new counter of the replica is added here. Other components have their own lists.
-    pub(super) fn metrics(&self, host: &impl ReplicaHost) -> Metrics {
+    pub(super) fn metrics(&self, effects: &impl ReplicaHost) -> Metrics {
         let quota = self.quota();
         let tables = TableStatus {
             cold_reads: self.counters.cold_reads,
@@ -200,7 +200,7 @@ impl Replica {
             ("node_stamped_reads", self.counters.stamped_reads),
             ("node_asked_write", self.counters.writes),
             ("node_asked_transaction", self.counters.transactions),
-            ("node_asked_read", self.counters.reads + host.lent_map_read_count()),
+            ("node_asked_read", self.counters.reads + effects.lent_map_read_count()),
             ("node_asked_watch", self.counters.watches),
             ("node_asked_other", self.counters.other_requests),
             (WRONG_ADDRESSES_GAUGE, self.membership.wrong_addresses().len() as u64),
@@ -223,13 +223,13 @@ impl Replica {
             .chain(tables.counters())
             .chain(self.stall_gauges())
             .chain(self.write_latencies.stage_counters());
-        let mut metrics: Metrics = own.chain(self.disk.counters.named()).chain(host.counters()).collect();
+        let mut metrics: Metrics = own.chain(self.disk.counters.named()).chain(effects.counters()).collect();
 
         let protocols = self.membership.known_peer_protocols(&self.raft);
         metrics
             .counters
             .extend(protocols.map(|(id, protocol)| (peer_protocol_gauge(id.0), protocol.0.into())));
-        metrics.counters.extend(host.loaded_authorities().counters());
+        metrics.counters.extend(effects.loaded_authorities().counters());
         metrics
     }
 }

@@ -94,7 +94,7 @@ impl Replica {
     }
 
     /// Advances the timers of tables, repairs and transfers by one tick.
-    pub(super) fn tick_tables(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+    pub(super) fn tick_tables(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
         // A leader that awaits repair leads only until another voter has its log.
         if self.tables.awaits_repair() && self.is_leader() {
             sometimes!("a damaged leader began a leadership transfer");
@@ -107,28 +107,28 @@ impl Replica {
             }
         }
 
-        self.serve_repairs(host);
+        self.serve_repairs(effects);
         if let Some(job) = self.tables.tick(now, &self.map, self.view()) {
-            host.start_job(BackgroundJob::Tables(job));
+            effects.start_job(BackgroundJob::Tables(job));
         }
 
         self.tick_transfers();
-        self.broadcast_table_report(host);
+        self.broadcast_table_report(effects);
     }
 
     /// Starts the merges and the sweep that are due.
     #[inline]
-    pub(super) fn maintain_tables(&mut self, host: &mut impl ReplicaHost) {
+    pub(super) fn maintain_tables(&mut self, effects: &mut impl ReplicaHost) {
         if !self.tables.needs_maintenance() {
             return;
         }
-        self.update_repair(host);
+        self.update_repair(effects);
 
         // A leader's snapshot that came too late to be installed may have left a table. Once the recorded snapshot
         // reaches that table, a sweep would delete the tables within its range, so it must replace them in the map
         // first.
         while let Some(table) = self.tables.take_late_table() {
-            self.withdraw_lent_map(host);
+            self.withdraw_lent_map(effects);
             self.tables.adopt(&mut self.map, table);
         }
 
@@ -141,46 +141,53 @@ impl Replica {
         }
 
         for job in self.tables.due_jobs(&self.map, self.view()) {
-            host.start_job(BackgroundJob::Tables(job));
+            effects.start_job(BackgroundJob::Tables(job));
         }
     }
 
     /// Handles the result of a background job on the tables.
-    pub(super) fn on_table_event(&mut self, now: Duration, event: TableEvent, host: &mut impl ReplicaHost) {
+    pub(super) fn on_table_event(
+        &mut self,
+        now: Duration,
+        event: TableEvent,
+        effects: &mut impl ReplicaHost,
+    ) {
         match event {
-            TableEvent::Flushed(table) => self.on_flushed(table, host),
+            TableEvent::Flushed(table) => self.on_flushed(table, effects),
             TableEvent::Applied(result) => self.backlog.on_job_finished(result),
-            TableEvent::Read(job_id, outcomes) => self.on_cold_reads_finished(now, job_id, outcomes, host),
-            TableEvent::GrowthMeasured(job_id, result) => self.on_cold_quota_check(now, job_id, result, host),
-            TableEvent::Merged(inputs, merged) => self.on_merged(inputs, merged, host),
-            TableEvent::Scrubbed(result) => self.on_scrubbed(result, host),
+            TableEvent::Read(job_id, outcomes) => self.on_cold_reads_finished(now, job_id, outcomes, effects),
+            TableEvent::GrowthMeasured(job_id, result) => {
+                self.on_cold_quota_check(now, job_id, result, effects)
+            }
+            TableEvent::Merged(inputs, merged) => self.on_merged(inputs, merged, effects),
+            TableEvent::Scrubbed(result) => self.on_scrubbed(result, effects),
             TableEvent::Damaged(damage, result) => {
                 // A table whose file is missing can still be read through its open descriptor.
                 if damage.is_missing {
-                    self.record_damage(damage, host);
+                    self.record_damage(damage, effects);
                 } else {
-                    self.on_needed_block_damaged(damage, host);
+                    self.on_needed_block_damaged(damage, effects);
                 }
 
                 // The job that met the damage may have a result as well.
                 if let Some(result) = result {
-                    self.on_table_event(now, *result, host);
+                    self.on_table_event(now, *result, effects);
                 }
             }
             TableEvent::Swept { disk_space, capacity, is_complete } => {
                 self.tables.on_swept(now, disk_space, is_complete);
                 self.tables.raise_snapshot_capacity(capacity);
                 self.tables.recheck_refused_snapshot(now, &self.map, self.view());
-                self.on_disk_measured(host);
+                self.on_disk_measured(effects);
             }
         }
     }
 
     /// Replaces the `inputs` of a merge by its result, in the map and in the snapshots that wait to be written.
     /// `merged` is `None` if the merge has produced no table.
-    fn on_merged(&mut self, inputs: Vec<Table>, merged: Option<Table>, host: &mut impl ReplicaHost) {
+    fn on_merged(&mut self, inputs: Vec<Table>, merged: Option<Table>, effects: &mut impl ReplicaHost) {
         if merged.is_some() {
-            self.withdraw_lent_map(host);
+            self.withdraw_lent_map(effects);
         }
         self.tables.on_merged(&mut self.map, inputs, merged.clone());
 
@@ -192,20 +199,20 @@ impl Replica {
     }
 
     /// Updates the quota and the limit on the log to a new measurement of the disk, and tells the peers.
-    fn on_disk_measured(&mut self, host: &mut impl ReplicaHost) {
+    fn on_disk_measured(&mut self, effects: &mut impl ReplicaHost) {
         self.update_quota();
         if self.tables.log_bound(&self.map).is_some() {
             self.update_log_bound();
         }
         self.apply_log_bound();
-        self.broadcast_table_report(host);
+        self.broadcast_table_report(effects);
     }
 
     /// Handles a leader's snapshot that was refused for lack of disk space.
     ///
     /// As a last resort, the node drops its own tables to make space. It does so only if it is behind or damaged
     /// anyway, and the other voters can rebuild it.
-    pub(super) fn on_snapshot_refused(&mut self, refused: RefusedSnapshot, host: &mut impl ReplicaHost) {
+    pub(super) fn on_snapshot_refused(&mut self, refused: RefusedSnapshot, effects: &mut impl ReplicaHost) {
         // This node is *outrun* if a quorum without it has committed entries beyond its log.
         let is_outrun = self.raft.is_outrun() || refused.index > self.raft.last_index();
         let is_dispensable = (is_outrun || self.tables.awaits_repair())
@@ -214,13 +221,13 @@ impl Replica {
 
         let only_dropping_helps = self.tables.on_snapshot_refused(&self.map, self.view(), refused);
         if only_dropping_helps && is_dispensable {
-            self.withdraw_lent_map(host);
+            self.withdraw_lent_map(effects);
             self.tables.drop_all(&mut self.map);
             self.snapshot.on_tables_dropped();
-            self.update_repair(host);
+            self.update_repair(effects);
         }
 
-        self.broadcast_table_report(host);
+        self.broadcast_table_report(effects);
     }
 
     fn others(&self) -> OtherVoters<'_> {
@@ -228,47 +235,47 @@ impl Replica {
     }
 
     /// Replaces the frozen tree by the `table` that it was written to, and frees the tree in the background.
-    fn on_flushed(&mut self, table: Table, host: &mut impl ReplicaHost) {
+    fn on_flushed(&mut self, table: Table, effects: &mut impl ReplicaHost) {
         // End the loan first. Otherwise the lent clone would be the last owner of the tree, and would free it on this
         // thread.
-        self.withdraw_lent_map(host);
+        self.withdraw_lent_map(effects);
         let Some(frozen) = self.tables.on_flushed(&mut self.map, table) else { return };
 
         self.snapshot.on_memtable_flushed();
         self.read_snapshots.on_frozen_tree_written(&frozen, &self.map, self.tables.sizes().held_tree_bytes);
-        host.start_job(BackgroundJob::Tables(TableJob::DropTree(frozen)));
+        effects.start_job(BackgroundJob::Tables(TableJob::DropTree(frozen)));
     }
 
     /// Handles the result of one step of the scrub.
-    fn on_scrubbed(&mut self, result: Result<(), TableError>, host: &mut impl ReplicaHost) {
+    fn on_scrubbed(&mut self, result: Result<(), TableError>, effects: &mut impl ReplicaHost) {
         match self.tables.on_scrubbed(&self.map, result) {
             Some(ScrubFinding::Damage(damage)) => {
-                self.record_damage(damage, host);
+                self.record_damage(damage, effects);
             }
-            Some(ScrubFinding::Healed) => self.update_repair(host),
+            Some(ScrubFinding::Healed) => self.update_repair(effects),
             None => {}
         }
-        self.store_scrub_mark(host);
+        self.store_scrub_mark(effects);
     }
 
     /// Saves how far the scrub has come, so that the next run can continue from there.
-    fn store_scrub_mark(&mut self, host: &mut impl ReplicaHost) {
+    fn store_scrub_mark(&mut self, effects: &mut impl ReplicaHost) {
         if let Some(mark) = self.tables.take_scrub_mark() {
-            let _only_repeats_steps_if_lost = host.store_state_file(StateFileWrite::Scrub(mark));
+            let _only_repeats_steps_if_lost = effects.store_state_file(StateFileWrite::Scrub(mark));
         }
     }
 
     /// Handles damage in a block that some work needed. Stops the node unless a repair can replace the block.
-    pub(super) fn on_needed_block_damaged(&mut self, damage: TableDamage, host: &mut impl ReplicaHost) {
-        let is_in_map = self.record_damage(damage, host);
+    pub(super) fn on_needed_block_damaged(&mut self, damage: TableDamage, effects: &mut impl ReplicaHost) {
+        let is_in_map = self.record_damage(damage, effects);
         if is_in_map && !self.tables.awaits_repair() {
             self.fault = self.tables.damage_message(self.view()).map(StopReason::Storage);
         }
     }
 
     /// Records damage to a table, and begins a repair if possible. Returns whether the table is still part of the map.
-    fn record_damage(&mut self, damage: TableDamage, host: &mut impl ReplicaHost) -> bool {
-        self.update_repair(host);
+    fn record_damage(&mut self, damage: TableDamage, effects: &mut impl ReplicaHost) -> bool {
+        self.update_repair(effects);
         let is_unreadable = !damage.is_missing;
         let is_in_map = self.tables.on_damage(&self.map, self.view(), damage);
 
@@ -281,13 +288,13 @@ impl Replica {
             self.read_snapshots.clear();
         }
 
-        self.store_scrub_mark(host);
-        self.update_repair(host);
+        self.store_scrub_mark(effects);
+        self.update_repair(effects);
         is_in_map
     }
 
     /// Begins or ends the wait for a repair, if the damage, the map or the configuration has changed accordingly.
-    pub(super) fn update_repair(&mut self, host: &mut impl ReplicaHost) {
+    pub(super) fn update_repair(&mut self, effects: &mut impl ReplicaHost) {
         let view = self.view();
         let others =
             OtherVoters { raft: &self.raft, membership: &self.membership, transfers: &self.transfers };
@@ -299,19 +306,19 @@ impl Replica {
 
         self.raft.set_needs_snapshot(self.tables.awaits_repair());
         if self.tables.awaits_repair() {
-            self.redirect_all_clients(host);
+            self.redirect_all_clients(effects);
         }
-        self.broadcast_table_report(host);
+        self.broadcast_table_report(effects);
     }
 
     /// Sends all waiting clients to another member, and ends the loan and the read snapshots of the damaged map.
-    fn redirect_all_clients(&mut self, host: &mut impl ReplicaHost) {
+    fn redirect_all_clients(&mut self, effects: &mut impl ReplicaHost) {
         let redirect = self.not_leader_refusal();
-        self.withdraw_lent_map(host);
+        self.withdraw_lent_map(effects);
         self.read_snapshots.clear();
 
-        self.refuse_transaction_turn_waiters(&redirect, host);
-        self.pending.fail_all(&Refusal::Lost, &redirect, host);
-        self.watches.refuse_all(self.map.applied().index.0, &redirect, host);
+        self.refuse_transaction_turn_waiters(&redirect, effects);
+        self.pending.fail_all(&Refusal::Lost, &redirect, effects);
+        self.watches.refuse_all(self.map.applied().index.0, &redirect, effects);
     }
 }

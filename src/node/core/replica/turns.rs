@@ -40,40 +40,40 @@ impl Replica {
         requester @ Requester { client, id }: Requester,
         owner: SessionOwner,
         request: TransactionTurnRequest,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         match request {
             TransactionTurnRequest::Take { .. } if !self.is_leader() || !self.is_in_serving_cluster() => {
-                requester.reply(Err(self.not_leader_refusal()), host);
+                requester.reply(Err(self.not_leader_refusal()), effects);
             }
             TransactionTurnRequest::Take { turn_id, keys, length_ms } => {
                 let length = Duration::from_millis(length_ms.into());
                 match self.turns.enqueue(now, requester, (owner, turn_id), keys, length) {
                     Ok(None) => {}
                     // The client has asked again. Its earlier request is answered, and the new one waits.
-                    Ok(Some(earlier)) => earlier.reply(Ok(ResponseBody::Queued), host),
-                    Err(refusal) => requester.reply(Err(refusal), host),
+                    Ok(Some(earlier)) => earlier.reply(Ok(ResponseBody::Queued), effects),
+                    Err(refusal) => requester.reply(Err(refusal), effects),
                 }
             }
             TransactionTurnRequest::Commit { turn_id, transact } => {
                 let request = Request { id, body: RequestBody::Transact(transact) };
-                let had_begun = self.end_transaction_turn(owner, turn_id, host);
+                let had_begun = self.end_transaction_turn(owner, turn_id, effects);
                 if had_begun {
                     sometimes!("a transaction was committed in its turn");
                     self.counters.turn_commits += 1;
-                    self.dispatch_request(now, client, owner, request, host);
+                    self.dispatch_request(now, client, owner, request, effects);
                 } else {
                     sometimes!("a transaction arrived after its turn had ended");
-                    self.dispatch_unless_locked(now, client, owner, request, host);
+                    self.dispatch_unless_locked(now, client, owner, request, effects);
                 }
             }
             TransactionTurnRequest::End(turn_id) => {
-                self.end_transaction_turn(owner, turn_id, host);
-                requester.reply(Ok(ResponseBody::Granted), host);
+                self.end_transaction_turn(owner, turn_id, effects);
+                requester.reply(Ok(ResponseBody::Granted), effects);
             }
         }
 
-        self.advance_transaction_turns(now, host);
+        self.advance_transaction_turns(now, effects);
     }
 
     /// Ends a turn, or the wait for it. Returns whether the turn had begun.
@@ -81,11 +81,11 @@ impl Replica {
         &mut self,
         owner: SessionOwner,
         turn_id: TransactionTurnId,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> bool {
         let (had_begun, poll) = self.turns.end((owner, turn_id));
         if let Some(requester) = poll {
-            requester.reply(Ok(ResponseBody::Queued), host);
+            requester.reply(Ok(ResponseBody::Queued), effects);
         }
         had_begun
     }
@@ -98,12 +98,12 @@ impl Replica {
         client: ClientId,
         owner: SessionOwner,
         request: Request,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         if self.turns.has_locked_keys() {
-            self.hold_or_dispatch(now, client, owner, request, host);
+            self.hold_or_dispatch(now, client, owner, request, effects);
         } else {
-            self.dispatch_request(now, client, owner, request, host);
+            self.dispatch_request(now, client, owner, request, effects);
         }
     }
 
@@ -115,10 +115,10 @@ impl Replica {
         client: ClientId,
         owner: SessionOwner,
         request: Request,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         if let Some(newest) = request.body.first_write_id() {
-            self.refuse_lagging_held_writes(owner, newest, host);
+            self.refuse_lagging_held_writes(owner, newest, effects);
         }
 
         // Split a batch that touches a locked key, so that its other writes need not wait.
@@ -126,7 +126,7 @@ impl Replica {
             let singles = request.clone().into_singles();
             if singles.iter().any(|single| self.turns.locks_any_of(&keys_changed_by(&single.body))) {
                 for single in singles {
-                    self.hold_or_dispatch(now, client, owner, single, host);
+                    self.hold_or_dispatch(now, client, owner, single, effects);
                 }
                 return;
             }
@@ -135,12 +135,12 @@ impl Replica {
         let keys = keys_changed_by(&request.body);
         let id = request.id;
         if !self.turns.locks_any_of(&keys) {
-            return self.dispatch_request(now, client, owner, request, host);
+            return self.dispatch_request(now, client, owner, request, effects);
         }
 
         sometimes!("a write was held back for a turn");
         if let Err(refusal) = self.turns.hold_write(HeldWrite { client, owner, request, keys }) {
-            Requester { client, id }.reply(Err(refusal), host);
+            Requester { client, id }.reply(Err(refusal), effects);
         }
     }
 
@@ -152,7 +152,7 @@ impl Replica {
         &mut self,
         owner: SessionOwner,
         newest: RequestId,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         let is_far_behind =
             |sequence: u64| newest.sequence.saturating_sub(sequence) >= HELD_WRITE_SEQUENCE_LAG_MAX;
@@ -166,58 +166,62 @@ impl Replica {
             held.owner == owner && id.session == newest.session && is_far_behind(id.sequence)
         });
         for held in lagging {
-            Requester { client: held.client, id: held.request.id }.reply(Err(Refusal::Busy), host);
+            Requester { client: held.client, id: held.request.id }.reply(Err(Refusal::Busy), effects);
         }
     }
 
     /// Ends the turns whose time is over, proposes the writes that waited for them, and begins the next turns.
-    pub(super) fn advance_transaction_turns(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+    pub(super) fn advance_transaction_turns(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
         if self.turns.entry_count() == 0 {
             return;
         }
 
         for requester in self.turns.expire(now) {
-            requester.reply(Ok(ResponseBody::Queued), host);
+            requester.reply(Ok(ResponseBody::Queued), effects);
         }
 
         for HeldWrite { client, owner, request, .. } in self.turns.release_unblocked_writes() {
-            self.dispatch_request(now, client, owner, request, host);
+            self.dispatch_request(now, client, owner, request, effects);
         }
 
         // A turn must see all earlier writes to its keys. Propose the queued writes now, so that their last index is
         // known.
         let has_locked = self.turns.lock_next_keys(now);
         if has_locked {
-            self.begin_write_round(now, host);
+            self.begin_write_round(now, effects);
             self.turns.set_drain_index(self.raft.last_index());
         }
-        self.grant_transaction_turns(now, host);
+        self.grant_transaction_turns(now, effects);
     }
 
     /// Begins the turns whose earlier writes are applied, and sends each client the values of its keys.
-    pub(super) fn grant_transaction_turns(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+    pub(super) fn grant_transaction_turns(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
         let index = self.map.applied().index;
         let log_time = self.expiry.latest();
         for (requester, keys) in self.turns.activate_drained_turns(now, index) {
             // Read the keys' values together with their TTLs.
             let select = ConditionalSelect { conditions: Vec::new(), wanted: SelectTarget::Ttls(keys) };
             match self.map.select(&select, log_time) {
-                Ok(selected) => requester.reply(Ok(ResponseBody::Selected { index, selected }), host),
+                Ok(selected) => requester.reply(Ok(ResponseBody::Selected { index, selected }), effects),
                 Err(_) => {
                     // The values are not in the block cache, so a reader thread responds.
                     let Requester { client, id } = requester;
                     let query = Query::Select(select);
-                    self.start_cold_read(ReadWaiter { client, id, query, arrived_at: now }, host);
-                    self.start_gathered_cold_reads(host);
+                    self.start_cold_read(ReadWaiter { client, id, query, arrived_at: now }, effects);
+                    self.start_gathered_cold_reads(effects);
                 }
             }
         }
     }
 
     /// Forgets all turns, and refuses the requests that wait for or behind them.
-    pub(super) fn refuse_transaction_turn_waiters(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
+    pub(super) fn refuse_transaction_turn_waiters(
+        &mut self,
+        refusal: &Refusal,
+        effects: &mut impl ReplicaHost,
+    ) {
         for requester in self.turns.clear() {
-            requester.reply(Err(refusal.clone()), host);
+            requester.reply(Err(refusal.clone()), effects);
         }
     }
 }

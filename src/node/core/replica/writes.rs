@@ -45,28 +45,28 @@ use crate::wire::client::Refusal;
 
 impl Replica {
     /// Proposes or refuses each write that has been queued for this round.
-    pub(super) fn begin_write_round(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+    pub(super) fn begin_write_round(&mut self, now: Duration, effects: &mut impl ReplicaHost) {
         if self.rounds.queued_writes() == 0 {
             return;
         }
 
         // All writes of the round get the same log time.
-        self.update_private_time(now, host);
+        self.update_private_time(now, effects);
         let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
         let log_time = self.check_leadership().map(|()| self.expiry.log_time_at(now));
 
         for queued in self.rounds.take_queued() {
             match &log_time {
-                Ok(at) => self.propose_queued_request(now, *at, &queued, host),
+                Ok(at) => self.propose_queued_request(now, *at, &queued, effects),
                 Err(refusal) => {
                     for requester in queued.requesters() {
-                        requester.reply(Err(refusal.clone()), host);
+                        requester.reply(Err(refusal.clone()), effects);
                     }
                 }
             }
         }
 
-        self.propose_open_span(host);
+        self.propose_open_span(effects);
         self.rounds.on_round_started(now, self.raft.last_index());
     }
 
@@ -77,19 +77,19 @@ impl Replica {
         now: Duration,
         at: LogTime,
         queued: &QueuedWriteRequest,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         if let QueuedWrites::Session(request) = &queued.writes {
             let proposal = Proposal { at, request: request.clone() };
-            if let Err(refusal) = self.propose_session_change(proposal, queued.origin, host) {
-                queued.origin.requester.reply(Err(refusal), host);
+            if let Err(refusal) = self.propose_session_change(proposal, queued.origin, effects) {
+                queued.origin.requester.reply(Err(refusal), effects);
             }
             return;
         }
 
         for (origin, write) in queued.writes() {
-            if let Err(refusal) = self.propose_write(now, at, write, origin, None, host) {
-                origin.requester.reply(Err(refusal), host);
+            if let Err(refusal) = self.propose_write(now, at, write, origin, None, effects) {
+                origin.requester.reply(Err(refusal), effects);
             }
         }
     }
@@ -102,9 +102,9 @@ impl Replica {
         origin: WriteOrigin,
         request: kv::Request,
         growth: FootprintGrowth,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
-        self.update_private_time(now, host);
+        self.update_private_time(now, effects);
         let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
 
         let writes = match request {
@@ -119,12 +119,12 @@ impl Replica {
         let log_time = self.check_leadership().map(|()| self.expiry.log_time_at(now));
         if let Some((origin, write)) = queued.writes().next() {
             let result =
-                log_time.and_then(|at| self.propose_write(now, at, write, origin, Some(growth), host));
+                log_time.and_then(|at| self.propose_write(now, at, write, origin, Some(growth), effects));
             if let Err(refusal) = result {
-                origin.requester.reply(Err(refusal), host);
+                origin.requester.reply(Err(refusal), effects);
             }
         }
-        self.propose_open_span(host);
+        self.propose_open_span(effects);
     }
 
     /// Checks that this node leads, and is in a state to accept writes.
@@ -189,7 +189,7 @@ impl Replica {
         write: WriteRef<'_>,
         origin: WriteOrigin,
         measured: Option<FootprintGrowth>,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Result<(), Refusal> {
         let WriteRef { owner, id, operation } = write;
         self.check_operation(operation)?;
@@ -214,13 +214,13 @@ impl Replica {
 
         // On a full disk, clients can still learn the outcome of their earlier attempts.
         if self.is_disk_full() {
-            let is_answered = self.reply_from_session_cache(origin.requester, &write.into(), host);
+            let is_answered = self.reply_from_session_cache(origin.requester, &write.into(), effects);
             if is_answered {
                 return Ok(());
             }
             // A cancellation uses up the sequence number, so that no earlier attempt can be applied afterwards.
             if operation.cancels_in_doubt_write() {
-                let position = self.append_write_cancellation(write, host)?;
+                let position = self.append_write_cancellation(write, effects)?;
                 self.pending.add_write(position, retry_id, origin);
                 return Ok(());
             }
@@ -235,10 +235,10 @@ impl Replica {
         // Reserve the write's growth within the bounds. If measuring it needs the disk, a job does that, and the write
         // returns through `propose_after_quota_check`.
         let Some(reservation) = self.admit(now, write, measured)? else {
-            return self.start_cold_quota_check(origin, write.into(), host);
+            return self.start_cold_quota_check(origin, write.into(), effects);
         };
 
-        let position = self.append_write(at, write, host)?;
+        let position = self.append_write(at, write, effects)?;
         self.bounds.reserve(position.index, reservation);
         self.pending.add_write(position, retry_id, origin);
         self.write_latencies.on_proposed(origin.arrived_at);
@@ -264,10 +264,10 @@ impl Replica {
         &mut self,
         proposal: Proposal,
         origin: WriteOrigin,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Result<(), Refusal> {
         self.check_resources_for_write()?;
-        let position = self.append_entry(self.encode_proposal(&proposal)?, host)?;
+        let position = self.append_entry(self.encode_proposal(&proposal)?, effects)?;
         self.pending.add_write(position, None, origin);
         self.write_latencies.on_proposed(origin.arrived_at);
         Ok(())

@@ -73,10 +73,10 @@ impl ColdReads {
     pub(in crate::node::core::replica) fn refuse_all(
         &mut self,
         refusal: &Refusal,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         for pending in std::mem::take(&mut self.running).into_values().flatten() {
-            pending.requester().reply(Err(refusal.clone()), host);
+            pending.requester().reply(Err(refusal.clone()), effects);
         }
     }
 }
@@ -117,7 +117,7 @@ impl Replica {
     pub(in crate::node::core::replica) fn start_cold_read(
         &mut self,
         read: ReadWaiter,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         if !self.has_reader_for(&read.query) {
             sometimes!("a cold read waited for a reader thread");
@@ -134,7 +134,7 @@ impl Replica {
                         (PendingColdRequest::Mirror(requester, response.into()), Query::Scan(scan))
                     }
                     (response, None) => {
-                        return requester.reply(Ok(ResponseBody::WatchResponse(response.into())), host);
+                        return requester.reply(Ok(ResponseBody::WatchResponse(response.into())), effects);
                     }
                 }
             }
@@ -142,23 +142,26 @@ impl Replica {
         };
 
         if !may_share_job(&query) {
-            return self.start_read_job(vec![(pending, query)], host);
+            return self.start_read_job(vec![(pending, query)], effects);
         }
 
         self.cold_reads.gathered.push((pending, query));
         if self.cold_reads.gathered.len() >= self.tables.sizes().reads_per_job {
-            self.start_gathered_cold_reads(host);
+            self.start_gathered_cold_reads(effects);
         }
     }
 
     /// Starts the job for the gathered reads, if there are any.
-    pub(in crate::node::core::replica) fn start_gathered_cold_reads(&mut self, host: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn start_gathered_cold_reads(
+        &mut self,
+        effects: &mut impl ReplicaHost,
+    ) {
         let reads = std::mem::take(&mut self.cold_reads.gathered);
-        self.start_read_job(reads, host);
+        self.start_read_job(reads, effects);
     }
 
     /// Starts one job for `reads`, on a clone of the map's current state. Does nothing if `reads` is empty.
-    fn start_read_job(&mut self, reads: Vec<(PendingColdRequest, Query)>, host: &mut impl ReplicaHost) {
+    fn start_read_job(&mut self, reads: Vec<(PendingColdRequest, Query)>, effects: &mut impl ReplicaHost) {
         let (pending, queries): (Vec<_>, Vec<_>) = reads.into_iter().unzip();
         let Some(first) = queries.first() else { return };
         if queries.len() > 1 {
@@ -178,7 +181,7 @@ impl Replica {
 
         let job_id = self.cold_reads.add(pending);
         let batch = Box::new(ReadBatch { state, queries });
-        host.start_job(BackgroundJob::Tables(TableJob::Read { job_id, batch }));
+        effects.start_job(BackgroundJob::Tables(TableJob::Read { job_id, batch }));
     }
 
     /// Responds to the requests of a finished job. `outcomes` has one element for each of them, in order.
@@ -187,7 +190,7 @@ impl Replica {
         now: Duration,
         job_id: u64,
         outcomes: Vec<ReadOutcome>,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         let Some(requests) = self.cold_reads.running.remove(&job_id) else { return };
 
@@ -200,7 +203,7 @@ impl Replica {
                     self.pending.queue_cold_read(ReadWaiter { client, id, query, arrived_at });
                     continue;
                 }
-                (_, ReadOutcome::Served(Err(error))) => Err(self.refusal_for_table_error(&error, host)),
+                (_, ReadOutcome::Served(Err(error))) => Err(self.refusal_for_table_error(&error, effects)),
                 // The job has read the mirror's page, which completes the response.
                 (
                     PendingColdRequest::Mirror(_, changes),
@@ -209,7 +212,7 @@ impl Replica {
                     Ok(ResponseBody::WatchResponse(Box::new(WatchResponse { page: Some(page), ..*changes })))
                 }
                 (PendingColdRequest::Query(_, arrived), ReadOutcome::Served(Ok(Some(response)))) => {
-                    host.record_latency(LatencyKind::Read, now.saturating_sub(arrived));
+                    effects.record_latency(LatencyKind::Read, now.saturating_sub(arrived));
                     Ok(response)
                 }
                 // The job has no response for the request, so the client tries again.
@@ -219,7 +222,7 @@ impl Replica {
         }
 
         self.counters.cold_reads += responses.len() as u64;
-        host.reply_all(responses);
+        effects.reply_all(responses);
     }
 
     /// Starts a job that measures how much a write near the quota would grow the map. The write is proposed or refused
@@ -228,7 +231,7 @@ impl Replica {
         &mut self,
         origin: WriteOrigin,
         request: kv::Request,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Result<(), Refusal> {
         if !self.has_idle_disk_reader() {
             return Err(Refusal::Busy);
@@ -237,7 +240,11 @@ impl Replica {
         sometimes!("a write near the quota waited for a cold read");
         let job_id = self.cold_reads.add(vec![PendingColdRequest::Write(origin, request.clone().into())]);
         let map = self.map.clone_allowing_blocking_reads();
-        host.start_job(BackgroundJob::Tables(TableJob::MeasureGrowth { job_id, map: map.into(), request }));
+        effects.start_job(BackgroundJob::Tables(TableJob::MeasureGrowth {
+            job_id,
+            map: map.into(),
+            request,
+        }));
         Ok(())
     }
 
@@ -247,22 +254,22 @@ impl Replica {
         now: Duration,
         job_id: u64,
         result: ReadResult<FootprintGrowth>,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         let Some(mut requests) = self.cold_reads.running.remove(&job_id) else { return };
         let Some(PendingColdRequest::Write(origin, request)) = requests.pop() else { return };
 
         match result {
-            Ok(growth) => self.propose_after_quota_check(now, origin, *request, growth, host),
-            Err(error) => origin.requester.reply(Err(self.refusal_for_table_error(&error, host)), host),
+            Ok(growth) => self.propose_after_quota_check(now, origin, *request, growth, effects),
+            Err(error) => origin.requester.reply(Err(self.refusal_for_table_error(&error, effects)), effects),
         }
     }
 
     /// Handles a failed read of a table, and returns the refusal for its client. A damaged table also starts a repair,
     /// or stops the node.
-    fn refusal_for_table_error(&mut self, error: &TableError, host: &mut impl ReplicaHost) -> Refusal {
+    fn refusal_for_table_error(&mut self, error: &TableError, effects: &mut impl ReplicaHost) -> Refusal {
         if let Some(damage) = TableDamage::from_read_error(error) {
-            self.on_needed_block_damaged(damage, host);
+            self.on_needed_block_damaged(damage, effects);
             sometimes!("a cold read hit a damaged table");
             return match &self.fault {
                 Some(fault) => Refusal::NotServing { leader: None, why: format!("the node stops: {fault}") },

@@ -85,7 +85,7 @@ impl Replica {
     }
 
     /// Brings the loan up to date: lends the current map, or withdraws the loan if the map must not be lent.
-    pub(in crate::node::core::replica) fn lend_map(&mut self, host: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn lend_map(&mut self, effects: &mut impl ReplicaHost) {
         let clock = self.clock_for_loan();
         let read_snapshots_revision = self.read_snapshots.open_and_release_counter();
         let loan = self.lent_map_conditions().map(|conditions| LentMapState {
@@ -98,7 +98,7 @@ impl Replica {
         }
 
         self.map_loan = loan;
-        host.lend_map(loan.map(|loan| LentMap {
+        effects.lend_map(loan.map(|loan| LentMap {
             map: self.map_for_callers(),
             snapshots: self.read_snapshots.clone_held_states(),
             is_linearizable: loan.conditions.is_linearizable,
@@ -136,17 +136,17 @@ impl Replica {
     }
 
     /// Ends the loan, if there is one.
-    pub(in crate::node::core::replica) fn withdraw_lent_map(&mut self, host: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn withdraw_lent_map(&mut self, effects: &mut impl ReplicaHost) {
         if self.map_loan.take().is_some() {
-            host.lend_map(None);
+            effects.lend_map(None);
         }
     }
 
     /// Ends the loan if its conditions no longer hold.
-    pub(in crate::node::core::replica) fn withdraw_outdated_loan(&mut self, host: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn withdraw_outdated_loan(&mut self, effects: &mut impl ReplicaHost) {
         let Some(loan) = self.map_loan else { return };
         if Some(loan.conditions) != self.lent_map_conditions() {
-            self.withdraw_lent_map(host);
+            self.withdraw_lent_map(effects);
         }
     }
 }

@@ -14,18 +14,18 @@ use crate::raft::ReadStamp;
 impl Replica {
     /// Brings the published stamp up to date. Must be called before any message of a `Ready` is sent, so that the stamp
     /// is gone before this node votes in a later term.
-    pub(in crate::node::core::replica) fn update_read_stamp(&mut self, host: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn update_read_stamp(&mut self, effects: &mut impl ReplicaHost) {
         let stamp = if self.hears_leader() { self.raft.read_stamp() } else { None };
         if stamp != self.read_stamp {
             self.read_stamp = stamp;
-            host.publish_read_stamp(stamp);
+            effects.publish_read_stamp(stamp);
         }
     }
 
     /// Withdraws the published stamp, if there is one.
-    pub(in crate::node::core::replica) fn withdraw_read_stamp(&mut self, host: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn withdraw_read_stamp(&mut self, effects: &mut impl ReplicaHost) {
         if self.read_stamp.take().is_some() {
-            host.publish_read_stamp(None);
+            effects.publish_read_stamp(None);
         }
     }
 
@@ -40,7 +40,7 @@ impl Replica {
         &mut self,
         stamp: ReadStamp,
         read: ReadWaiter,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         let is_accepted = self.serves_as_leader()
             && self.membership.accepts_messages_from(stamp.voter.id)
@@ -54,7 +54,7 @@ impl Replica {
             }
             Some(_) | None => {
                 sometimes!("a stamped read took a round");
-                self.handle_linearizable_read(read, host);
+                self.handle_linearizable_read(read, effects);
             }
         }
     }

@@ -122,7 +122,7 @@ impl Watches {
         requester: Requester,
         watch: Box<WatchRequest>,
         context: WatchContext<'_>,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Result<usize, Box<WatchRequest>> {
         self.was_requested = true;
         self.history.set_bytes_max(self.history_bytes);
@@ -131,7 +131,7 @@ impl Watches {
         if watch.through != MirrorLoadProgress::Nothing
             && self.leader_may_remember_more(&context, watch.after)
         {
-            send_watch_response(requester, Err(context.redirect), host);
+            send_watch_response(requester, Err(context.redirect), effects);
             return Ok(1);
         }
 
@@ -140,9 +140,9 @@ impl Watches {
         let should_wait =
             watch.wait_ms > 0 && response == WatchResponse::without_changes(watch.after..response.index);
         if should_wait {
-            self.park(requester, watch, WATCH_WAIT_MS_MAX, host);
+            self.park(requester, watch, WATCH_WAIT_MS_MAX, effects);
         } else {
-            send_watch_response(requester, Ok(response), host);
+            send_watch_response(requester, Ok(response), effects);
         }
         Ok(cost)
     }
@@ -158,9 +158,9 @@ impl Watches {
         &mut self,
         requester: Requester,
         watch: Box<WatchRequest>,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
-        self.park(requester, watch, WATCH_CATCH_UP_TIMEOUT_MS, host);
+        self.park(requester, watch, WATCH_CATCH_UP_TIMEOUT_MS, effects);
     }
 
     /// Parks a request for as long as it asks, but at most `wait_ms_max`. Refuses it if too many requests wait.
@@ -169,12 +169,12 @@ impl Watches {
         requester: Requester,
         watch: Box<WatchRequest>,
         wait_ms_max: u32,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         let ticks = watch.wait_ms.min(wait_ms_max) / RAFT_TICK.as_millis() as u32;
         let is_parked = self.parked.park(requester, watch, ticks);
         if !is_parked {
-            send_watch_response(requester, Err(Refusal::Busy), host);
+            send_watch_response(requester, Err(Refusal::Busy), effects);
         }
     }
 
@@ -186,7 +186,7 @@ impl Watches {
     pub(super) fn answer_woken(
         &mut self,
         context: &WatchContext<'_>,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Option<usize> {
         let ParkedWatch { requester, mut watch, unchanged_through } = self.parked.next_woken()?;
 
@@ -194,7 +194,7 @@ impl Watches {
         if context.map.applied().index.0 < watch.after
             || self.leader_may_remember_more(context, unchanged_through)
         {
-            send_watch_response(requester, Err(context.redirect.clone()), host);
+            send_watch_response(requester, Err(context.redirect.clone()), effects);
             return Some(1);
         }
 
@@ -207,7 +207,7 @@ impl Watches {
         if response.after == unchanged_through {
             response.after = asked_after;
         }
-        send_watch_response(requester, Ok(response), host);
+        send_watch_response(requester, Ok(response), effects);
         Some(cost)
     }
 
@@ -216,11 +216,11 @@ impl Watches {
         &mut self,
         applied: u64,
         refusal: &Refusal,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         self.parked.wake_all(applied);
         while let Some(parked) = self.parked.next_woken() {
-            send_watch_response(parked.requester, Err(refusal.clone()), host);
+            send_watch_response(parked.requester, Err(refusal.clone()), effects);
         }
     }
 }
@@ -228,10 +228,10 @@ impl Watches {
 fn send_watch_response(
     requester: Requester,
     response: Result<WatchResponse, Refusal>,
-    host: &mut impl ReplicaHost,
+    effects: &mut impl ReplicaHost,
 ) {
     let body = response.map(|response| ResponseBody::WatchResponse(Box::new(response)));
-    requester.reply(body, host);
+    requester.reply(body, effects);
 }
 
 /// Returns the cost of building a response, where reading one value costs 1.

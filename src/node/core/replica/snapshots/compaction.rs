@@ -77,18 +77,18 @@ impl CompactionState {
     pub(in crate::node::core::replica) fn finish(
         &mut self,
         body: &Result<ResponseBody, Refusal>,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         self.stage = CompactionStage::Idle;
         for requester in self.current_requesters.drain(..) {
-            requester.reply(body.clone(), host);
+            requester.reply(body.clone(), effects);
         }
     }
 
     /// Refuses all requests, because the node stops.
-    pub(in crate::node::core::replica) fn refuse_all(&mut self, host: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn refuse_all(&mut self, effects: &mut impl ReplicaHost) {
         self.current_requesters.extend(self.queued_requests.drain(..).map(|(requester, _)| requester));
-        self.finish(&Err(Refusal::Stopping), host);
+        self.finish(&Err(Refusal::Stopping), effects);
     }
 }
 
@@ -98,10 +98,10 @@ impl Replica {
         &mut self,
         requester: Requester,
         condition: CompactCondition,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         if self.compaction.queued_requests.len() >= QUEUED_COMPACTION_REQUESTS_MAX {
-            return requester.reply(Err(Refusal::Busy), host);
+            return requester.reply(Err(Refusal::Busy), effects);
         }
         self.compaction.queued_requests.push((requester, condition));
     }
@@ -112,26 +112,26 @@ impl Replica {
     }
 
     /// Begins a compaction if one is due, or moves the running compaction to its next stage.
-    pub(super) fn advance_space_reclaiming_compaction(&mut self, host: &mut impl ReplicaHost) {
+    pub(super) fn advance_space_reclaiming_compaction(&mut self, effects: &mut impl ReplicaHost) {
         self.update_peak_map_size();
 
         match self.compaction.stage {
-            CompactionStage::Idle => self.maybe_begin_compaction(host),
+            CompactionStage::Idle => self.maybe_begin_compaction(effects),
             CompactionStage::Snapshotting(through) if self.raft.snapshot_index() >= through => {
                 // Start the jobs that unmap old segments. A deleted file keeps its space for as long as it is mapped.
                 for read_job in self.evicted.take_jobs() {
-                    host.start_job(BackgroundJob::ReadEvicted(read_job));
+                    effects.start_job(BackgroundJob::ReadEvicted(read_job));
                 }
 
                 self.compaction.stage = CompactionStage::Merging;
                 if self.compaction.merges_all_tables {
                     self.tables.request_full_merge(&self.map, through);
                 }
-                self.advance_space_reclaiming_compaction(host);
+                self.advance_space_reclaiming_compaction(effects);
             }
             CompactionStage::Merging if self.has_merged_for_compaction() => {
                 self.compaction.stage = CompactionStage::Purging;
-                host.reclaim_log_space(SpaceReclaimStep::Purge);
+                effects.reclaim_log_space(SpaceReclaimStep::Purge);
             }
             // A log without a bound records a snapshot only when it is told to.
             CompactionStage::Snapshotting(through) => self.compact_unbounded_log(through),
@@ -147,7 +147,7 @@ impl Replica {
 
     /// Begins a compaction if a request wants one or the map has shrunk. If the requests find nothing wasted, only
     /// unused files are deleted.
-    fn maybe_begin_compaction(&mut self, host: &mut impl ReplicaHost) {
+    fn maybe_begin_compaction(&mut self, effects: &mut impl ReplicaHost) {
         let is_wanted = self.compaction.queued_requests.iter().any(|(_, condition)| match condition {
             CompactCondition::Always => true,
             CompactCondition::IfWasteful => self.is_directory_wasteful(),
@@ -173,7 +173,7 @@ impl Replica {
             self.compaction.queued_requests.drain(..).map(|(requester, _)| requester).collect();
 
         self.compaction.stage = stage;
-        host.reclaim_log_space(step);
+        effects.reclaim_log_space(step);
     }
 
     /// Handles the log's report that it has finished rotating or purging.
@@ -181,15 +181,15 @@ impl Replica {
         &mut self,
         outcome: SpaceReclaimOutcome,
         disk: &LogSyncReport,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         self.record_disk_usage(disk);
         self.raft.set_preallocated_bytes(disk.log_capacity_bytes, disk.expects_spare);
 
         match self.compaction.stage {
             // Do not begin a snapshot that cannot fit. It would only fill the disk for other programs.
-            CompactionStage::Rotating if self.lacks_space_for_snapshot(host) => {
-                self.compaction.finish(&Err(Refusal::NoSpace), host);
+            CompactionStage::Rotating if self.lacks_space_for_snapshot(effects) => {
+                self.compaction.finish(&Err(Refusal::NoSpace), effects);
             }
             // Go on even if the rotation has failed, because a snapshot still frees the older segments.
             CompactionStage::Rotating => {
@@ -204,15 +204,15 @@ impl Replica {
                     SpaceReclaimOutcome::NoSpace => Err(Refusal::NoSpace),
                     _ => Err(Refusal::Busy),
                 };
-                self.compaction.finish(&response, host);
+                self.compaction.finish(&response, effects);
             }
             CompactionStage::Idle | CompactionStage::Snapshotting(_) | CompactionStage::Merging => {}
         }
     }
 
     /// Returns whether the disk is known to have less free space than the next snapshot takes at least.
-    fn lacks_space_for_snapshot(&self, host: &impl ReplicaHost) -> bool {
-        let Some(free) = host.free_bytes() else { return false };
+    fn lacks_space_for_snapshot(&self, effects: &impl ReplicaHost) -> bool {
+        let Some(free) = effects.free_bytes() else { return false };
         // A snapshot writes the whole map, or for a map with tables only the changes in memory.
         free < self.map.data_bytes().min(self.map.active_tree_memory_bytes())
     }
@@ -227,10 +227,10 @@ impl Replica {
     pub(in crate::node::core::replica) fn abort_compaction(
         &mut self,
         refusal: Refusal,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         if self.compaction.awaited_snapshot_index().is_some() {
-            self.compaction.finish(&Err(refusal), host);
+            self.compaction.finish(&Err(refusal), effects);
         }
     }
 

@@ -23,17 +23,17 @@ impl Replica {
     pub(in crate::node::core::replica) fn on_snapshot_received(
         &mut self,
         arrived: ReceivedSnapshot,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         self.tables.on_snapshot_received(&arrived.map);
 
         // Do not follow a sender that is not admitted, or that has yet to confirm that its log matches this node's.
         if !self.membership.accepts_messages_from(arrived.from) {
-            return self.discard_received_snapshot(arrived, host);
+            return self.discard_received_snapshot(arrived, effects);
         }
-        let awaits_confirmation = self.membership.request_commit_mark_confirmation(arrived.from, host);
+        let awaits_confirmation = self.membership.request_commit_mark_confirmation(arrived.from, effects);
         if awaits_confirmation {
-            return self.discard_received_snapshot(arrived, host);
+            return self.discard_received_snapshot(arrived, effects);
         }
 
         // All members must have the same limits on keys and values. A node with an empty log has none yet.
@@ -81,28 +81,28 @@ impl Replica {
     /// next leader.
     pub(in crate::node::core::replica) fn discard_late_received_snapshots(
         &mut self,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         self.received_snapshots.sort_by_key(|arrived| arrived.snapshot.position.index);
         let kept = if self.raft.soft_state().leader.is_none() { self.received_snapshots.pop() } else { None };
 
         for late in std::mem::take(&mut self.received_snapshots) {
-            self.discard_received_snapshot(late, host);
+            self.discard_received_snapshot(late, effects);
         }
         self.received_snapshots.extend(kept);
     }
 
     /// Drops a received snapshot's map in the background, because freeing a large map is slow.
-    fn discard_received_snapshot(&mut self, arrived: ReceivedSnapshot, host: &mut impl ReplicaHost) {
+    fn discard_received_snapshot(&mut self, arrived: ReceivedSnapshot, effects: &mut impl ReplicaHost) {
         self.tables.on_snapshot_discarded(&arrived.map);
-        host.start_job(BackgroundJob::DropMap { map: arrived.map });
+        effects.start_job(BackgroundJob::DropMap { map: arrived.map });
     }
 
     /// Replaces the map by the received `snapshot`, which the Raft core has accepted.
     pub(in crate::node::core::replica) fn install_snapshot(
         &mut self,
         snapshot: SnapshotId,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
         let found = self.received_snapshots.iter().position(|arrived| {
             arrived.snapshot == snapshot && arrived.map.can_stack_on_tables_of(&self.map)
@@ -120,7 +120,7 @@ impl Replica {
         self.read_snapshots.clear();
         arrived.map.stack_on_tables_of(&self.map);
         let old = std::mem::replace(&mut self.map, arrived.map);
-        host.start_job(BackgroundJob::DropMap { map: old });
+        effects.start_job(BackgroundJob::DropMap { map: old });
 
         // The new snapshot supersedes any snapshot of the old map, and covers all entries that were not applied.
         self.snapshot.latest = Some(snapshot);
@@ -132,8 +132,8 @@ impl Replica {
         self.snapshot.no_space = false;
 
         // The snapshot may be the first that this node learns of the cluster's id.
-        self.membership.adopt_snapshot_cluster_id(arrived.from, &self.map, &mut self.raft, host);
-        self.pending.fail_writes_through(snapshot.position.index, host);
+        self.membership.adopt_snapshot_cluster_id(arrived.from, &self.map, &mut self.raft, effects);
+        self.pending.fail_writes_through(snapshot.position.index, effects);
         Ok(())
     }
 }

@@ -20,12 +20,12 @@ use crate::wire::table_report::MemberTableReport;
 
 impl Replica {
     /// Sends this node's table report to the connected members, if the report has changed.
-    pub(in crate::node::core::replica) fn broadcast_table_report(&mut self, host: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn broadcast_table_report(&mut self, effects: &mut impl ReplicaHost) {
         let report = self.tables.report(&self.map, self.view());
         let has_changed = self.transfers.set_own_report(report);
         if has_changed {
             for peer in self.membership.peers_accepting_table_reports() {
-                host.send_peer_control_message(peer, PeerNote::Tables(report));
+                effects.send_peer_control_message(peer, PeerNote::Tables(report));
             }
         }
     }
@@ -34,7 +34,7 @@ impl Replica {
     pub(in crate::node::core::replica) fn reset_table_reports(
         &mut self,
         peer: NodeId,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         let is_connected = self.membership.accepts_table_reports(peer);
         // Only a peer with a memory limit is sure to send a report.
@@ -47,17 +47,17 @@ impl Replica {
         if is_connected
             && (report != MemberTableReport::default() || self.membership.own_memory_limit().is_some())
         {
-            host.send_peer_control_message(peer, PeerNote::Tables(report));
+            effects.send_peer_control_message(peer, PeerNote::Tables(report));
         }
 
-        self.broadcast_table_report(host);
+        self.broadcast_table_report(effects);
     }
 
     /// Sends `peer` the latest snapshot. If there is no suitable snapshot, the peer waits for a new one.
     pub(in crate::node::core::replica) fn send_snapshot(
         &mut self,
         peer: Incarnation,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         // An empty data directory that replaces a lost one must first be added to the configuration. If it got a log
         // before that, it would be mistaken for a former member, and be told that it was removed.
@@ -73,7 +73,7 @@ impl Replica {
         // Continue an interrupted transfer where it stopped.
         let to = Recipient { peer, boot_count: self.membership.boot_count_of(peer.id) };
         if let Some(transfer) = self.transfers.resume(to) {
-            return self.start_transfer(peer, transfer, host);
+            return self.start_transfer(peer, transfer, effects);
         }
 
         let suitable =
@@ -86,13 +86,13 @@ impl Replica {
         let index = snapshot.position.index;
         let source = self.tables.transfer_source(&self.map, index);
         match self.transfers.begin(to, snapshot, self.configuration_at(index), source) {
-            Some(transfer) => self.start_transfer(peer, transfer, host),
+            Some(transfer) => self.start_transfer(peer, transfer, effects),
             None => self.raft.on_snapshot_transfer_result(peer, Err(())),
         }
     }
 
     /// Starts the job that sends `transfer` to `peer`.
-    fn start_transfer(&mut self, peer: Incarnation, transfer: Transfer, host: &mut impl ReplicaHost) {
+    fn start_transfer(&mut self, peer: Incarnation, transfer: Transfer, effects: &mut impl ReplicaHost) {
         let Transfer { snapshot, configuration, tables, stream } = transfer;
         if self.transfers.is_repairing(peer) {
             self.raft.on_unrequested_snapshot_sent(peer.id, snapshot.position.index);
@@ -100,7 +100,14 @@ impl Replica {
 
         self.update_trailing_log();
         let term = self.soft_state.term;
-        host.start_job(BackgroundJob::SendSnapshot { peer, term, snapshot, tables, stream, configuration });
+        effects.start_job(BackgroundJob::SendSnapshot {
+            peer,
+            term,
+            snapshot,
+            tables,
+            stream,
+            configuration,
+        });
     }
 
     /// Releases what was kept for transfers, if their members have caught up or the disk needs the space. Called at
@@ -120,11 +127,11 @@ impl Replica {
     pub(in crate::node::core::replica) fn resume_waiting_transfers(
         &mut self,
         is_written: bool,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) {
         for peer in self.transfers.take_waiting() {
             if is_written && self.is_leader() {
-                self.send_snapshot(peer, host);
+                self.send_snapshot(peer, effects);
             } else {
                 self.raft.on_snapshot_transfer_result(peer, Err(()));
             }
@@ -132,7 +139,7 @@ impl Replica {
     }
 
     /// Takes the next step for each member that awaits repair. Called at each tick.
-    pub(in crate::node::core::replica) fn serve_repairs(&mut self, host: &mut impl ReplicaHost) {
+    pub(in crate::node::core::replica) fn serve_repairs(&mut self, effects: &mut impl ReplicaHost) {
         if !self.is_leader() || self.tables.awaits_repair() {
             return self.transfers.cancel_repairs();
         }
@@ -140,7 +147,7 @@ impl Replica {
         for step in self.transfers.repair_steps(self.raft.configuration(), self.snapshot.latest_index()) {
             match step {
                 RepairStep::ExtendLog(index) => self.raft.extend_log_beyond(index),
-                RepairStep::Send(peer) => self.send_snapshot(peer, host),
+                RepairStep::Send(peer) => self.send_snapshot(peer, effects),
             }
         }
     }

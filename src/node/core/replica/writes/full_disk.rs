@@ -31,11 +31,11 @@ impl Replica {
         &self,
         requester: Requester,
         request: &Request,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> bool {
         let Some(outcome) = self.map.cached_outcome(request) else { return false };
         sometimes!("a retry on a full disk was answered from its session");
-        requester.reply(response_for_outcome(outcome), host);
+        requester.reply(response_for_outcome(outcome), effects);
         true
     }
 
@@ -43,7 +43,7 @@ impl Replica {
     pub(super) fn append_write_cancellation(
         &mut self,
         cancellation: WriteRef<'_>,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Result<Position, Refusal> {
         if self.cancellations_on_full_disk >= WRITE_CANCELLATIONS_ON_FULL_DISK_MAX
             || self.pending.is_full_of_writes()
@@ -52,7 +52,7 @@ impl Replica {
         }
 
         // Keep the log time as it is, because nothing may expire on a full disk.
-        self.propose_open_span(host);
+        self.propose_open_span(effects);
         let payload = cancellation.encode_entry_payload(COMMAND_ENTRY_TAG, self.map.log_time()).into();
         let position = self.raft.propose_ignoring_log_bound(payload).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader_refusal(),

@@ -13,14 +13,14 @@ impl Replica {
     pub(super) fn reserve_entry_space(
         &mut self,
         payload_len: usize,
-        host: &impl ReplicaHost,
+        effects: &impl ReplicaHost,
     ) -> Result<(), Refusal> {
         let Some(first_segment_bytes) = self.config.first_segment_bytes else { return Ok(()) };
         if self.raft.has_disk_space_for(payload_len) {
             return Ok(());
         }
 
-        let Some(free) = host.free_bytes() else { return Ok(()) };
+        let Some(free) = effects.free_bytes() else { return Ok(()) };
 
         // Use only half of the free space. The rest is for the unused ends of segments, and for other programs.
         let capacity_bytes = free.saturating_sub(first_segment_bytes) / 2;

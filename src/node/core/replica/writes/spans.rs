@@ -50,7 +50,7 @@ impl Replica {
         &mut self,
         at: LogTime,
         write: WriteRef<'_>,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Result<Position, Refusal> {
         let may_join = !write.operation.is_transaction()
             || self.raft.newest_irrevocable_configuration().cluster_version.has_transaction_spans();
@@ -60,7 +60,7 @@ impl Replica {
 
         // Begin a new span if none is open, or the open span is full.
         if self.open_span.writes.count() == 0 || !self.open_span.fits(write.operation) {
-            self.propose_open_span(host);
+            self.propose_open_span(effects);
             // Keep within the map's limit on entries too. The Raft core of a node that began with an empty log accepts
             // any size, but that of a restarted follower does not.
             let bytes_max = self.raft.span_room().min(entry_payload_max(self.map.limits()) as u64);
@@ -69,7 +69,7 @@ impl Replica {
         }
 
         if !may_join || !self.open_span.fits(write.operation) {
-            return self.append_entry(write.encode_entry_payload(COMMAND_ENTRY_TAG, at).into(), host);
+            return self.append_entry(write.encode_entry_payload(COMMAND_ENTRY_TAG, at).into(), effects);
         }
 
         self.open_span.writes.push(at, write);
@@ -90,15 +90,15 @@ impl Replica {
     pub(super) fn append_entry(
         &mut self,
         payload: Bytes,
-        host: &mut impl ReplicaHost,
+        effects: &mut impl ReplicaHost,
     ) -> Result<Position, Refusal> {
-        self.propose_open_span(host);
-        self.reserve_entry_space(payload.len(), host)?;
+        self.propose_open_span(effects);
+        self.reserve_entry_space(payload.len(), effects)?;
         self.append_payload(payload)
     }
 
     /// Proposes the open span, if there is one. A single write becomes an ordinary entry.
-    pub(super) fn propose_open_span(&mut self, host: &mut impl ReplicaHost) {
+    pub(super) fn propose_open_span(&mut self, effects: &mut impl ReplicaHost) {
         let writes = &mut self.open_span.writes;
         let payload = match writes.single_write() {
             None if writes.count() == 0 => return,
@@ -115,7 +115,7 @@ impl Replica {
         let proposed = self.append_payload(payload);
         debug_assert!(proposed.is_ok(), "the span had room: {proposed:?}");
         if proposed.is_err() {
-            self.pending.fail_writes_from(self.raft.last_index().next(), host);
+            self.pending.fail_writes_from(self.raft.last_index().next(), effects);
         }
     }
 }
