@@ -7,6 +7,13 @@
 //! - In a directory that shows no sign of a log, every file with a reserved name is foreign.
 //! - In a directory with a log, a file that fails its checks counts as damaged. It is foreign only if it holds text
 //!   where the node writes binary data.
+//!
+//! The reserved names are those of the log's files (*segments*), of snapshots and tables, and of a few small files:
+//! `NODE` with the directory's identity, `LOCK`, the start counter `BOOT`, and the node's *state files* such as
+//! `COMMIT`. A damaged log is *quarantined* by moving these files into a subdirectory.
+//!
+//! The signs of a log are `NODE` together with a segment, a lock file in a node's format, a quarantined log, or any
+//! reserved file with a node's content. Most such files begin with a *magic*, a fixed string.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -61,7 +68,8 @@ fn find_text_under_binary_name<F: Fs>(fs: &F, dir: &Path, listed: &[String]) -> 
     None
 }
 
-/// Returns whether `name` is a small file that a node writes in binary. `FENCED` holds text.
+/// Returns whether `name` is a small file that a node writes in binary. That excludes `FENCED`, which holds as text the
+/// reason why the node must not start.
 fn is_binary_state_file(name: &str) -> bool {
     name == boots::FILE_NAME || (names::NODE_STATE_FILE_NAMES.contains(&name) && name != names::FENCED)
 }
@@ -73,8 +81,10 @@ fn find_foreign_file_without_log<F: Fs>(
     dir: &Path,
     listed: &[String],
 ) -> Result<Option<PathBuf>, OpenError> {
+    // Collect the reserved names that exist in the directory.
     let mut taken: Vec<&str> =
         listed.iter().map(String::as_str).filter(|name| names::is_reserved_name(name)).collect();
+
     // Also try to open the fixed names. The listing omits subdirectories, and on a file system that ignores case,
     // `node` is `NODE`.
     let fixed = names::LOG_METADATA_FILE_NAMES
@@ -83,7 +93,8 @@ fn find_foreign_file_without_log<F: Fs>(
         .chain([LOCK, aside::QUARANTINE_IN_PROGRESS_MARKER_FILE]);
     taken.extend(fixed.filter(|name| fs.open(&dir.join(name), false).is_ok()));
 
-    // Only a node writes a padded process id, and a crash can leave a node's lock file blank.
+    // Only a node pads the process id in its lock file, so that settles the question. A blank lock file proves nothing
+    // either way, because a crash can leave a node's lock file blank.
     match read_first_bytes(fs, &dir.join(LOCK)).as_deref().map(LockFileContent::of) {
         Some(LockFileContent::Padded(_)) => return Ok(None),
         Some(LockFileContent::Blank) => taken.retain(|name| *name != LOCK),
@@ -99,6 +110,7 @@ fn find_foreign_file_without_log<F: Fs>(
         return Ok(None);
     }
 
+    // Nothing shows a node, so the first of these files is foreign.
     let path = dir.join(first);
     match fs.open(&path, false) {
         // A file that could not be examined may be a node's own.
@@ -146,6 +158,7 @@ fn has_segment(names: &[String]) -> bool {
 fn has_raftmap_file_content<F: Fs>(fs: &F, path: &Path) -> bool {
     match path.file_name().and_then(|name| name.to_str()).unwrap_or_default() {
         boots::FILE_NAME => boots::read_boot_count(fs, path).is_some(),
+        // The mark of an orderly stop is an empty file, but its long name is proof enough.
         name if stop_mark::parse_file_name(name).is_some() => true,
         _ => read_first_bytes(fs, path).is_some_and(|head| has_own_magic(&head)),
     }

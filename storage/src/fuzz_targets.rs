@@ -9,6 +9,12 @@
 //! Random bytes almost never form a valid log. The second target therefore usually starts from a valid *template* log,
 //! and reads its input as a list of edits to that log's files. Most edits only *damage* the log. Others *forge* it:
 //! they also fix the checksums, and so may produce a different valid log.
+//!
+//! Other terms: a *segment* is one file of the log, and an *LSN* is a segment's id with an offset in it. Each frame
+//! records the LSN before which the log was synced when the frame was built, and so *proves* those bytes durable. The
+//! module `record` has the layout of a frame, to which the byte offsets in this file refer.
+//!
+//! The file has the two targets first, then the edits, and last the builders of the templates.
 
 #![allow(clippy::panic, reason = "a fuzz target tells what is wrong by panicking")]
 
@@ -47,8 +53,10 @@ pub fn fuzz_wal_frame_decoder(data: &[u8]) {
         capacity: file.len() as u64,
     };
     let seed = ChecksumSeed::new(&header);
+    // Bring the offset within the file, and to a multiple of 8, where frames begin.
     let offset = u64::from(number(12)) % (file.len() as u64 + 1) / 8 * 8;
 
+    // Neither decoding nor the scan for intact headers may panic on the raw bytes.
     assert_frame_round_trips(&seed, file, offset);
     record::highest_durable_lsn(&seed, file, offset);
 
@@ -58,6 +66,8 @@ pub fn fuzz_wal_frame_decoder(data: &[u8]) {
         let FrameReadResult::Valid(frame) = record::read_frame_at(&seed, &sealed, offset) else {
             panic!("a sealed frame is not valid");
         };
+
+        // The scan must find this frame, unless the frame claims that bytes after itself were synced.
         let witness = frame.durable <= header.id.at(offset);
         let found = record::highest_durable_lsn(&seed, &sealed, offset);
         assert!(found.is_some() || !witness, "a valid frame proves no durable LSN");
@@ -90,6 +100,7 @@ fn fix_frame_checksums(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> boo
     if frame[0] == 0 {
         return false;
     }
+
     let (header, payload) = frame.split_at_mut(FRAME_HEADER_LEN);
     let field = |at: usize| {
         let mut number = [0; 8];
@@ -97,18 +108,21 @@ fn fix_frame_checksums(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> boo
         u64::from_le_bytes(number)
     };
 
-    // Bring the payload's length within the file, and clear the padding.
+    // Bring the payload's length (bytes 4 to 7) within the file, and clear the padding.
     let length = (field(0) >> 32) as usize % (payload.len() / 8 * 8 + 1);
     let (payload, rest) = payload.split_at_mut(length);
     let padding = rest.len().min(length.next_multiple_of(8) - length);
     rest[..padding].fill(0);
 
+    // Checksum the index (byte 8 on), the term (byte 16 on) and the payload. Clear the reserved bytes up to byte 3,
+    // which include byte 1 unless the frame is an entry.
     let crc = payload_crc(Position::new(field(8), field(16)), payload);
     let is_entry = header[0] == record::KIND_ENTRY;
     header[if is_entry { 2 } else { 1 }..4].fill(0);
     header[4..8].copy_from_slice(&(length as u32).to_le_bytes());
     header[32..36].copy_from_slice(&crc.to_le_bytes());
 
+    // The header's own checksum comes last, because it covers the fields above.
     let crc = seed.header_crc(offset, &header[..36]);
     header[36..40].copy_from_slice(&crc.to_le_bytes());
     true
@@ -125,11 +139,13 @@ fn fix_frame_checksums(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> boo
 /// `directory_from_fuzz_input`.
 pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
     let Some((&first, rest)) = data.split_first() else { return 0 };
+    // `damaged` is `None` if nothing is known about what the log should hold.
     let (fs, damaged) = match first {
         128.. if first % 2 == 1 => (directory_from_fuzz_input(rest), None),
         _ => edit_template(first, rest),
     };
 
+    // Salvage and the offline check see the directory before recovery changes it.
     let size = fs.used();
     let proven = damaged.map(|template| template.proven_durable(&fs)).unwrap_or_default();
     check_salvaged_entries_equal_written(&fs, damaged);
@@ -211,6 +227,7 @@ fn check_salvaged_entries_equal_written(fs: &ModelFs, damaged: Option<&FuzzSeedW
         return;
     };
 
+    // The last known entry, if it can be read, matches its checksum.
     let last = found.last(Index(u64::MAX));
     let mut read =
         |position: Position| found.entry(position.index).filter(|entry| entry.position == position);
@@ -218,6 +235,7 @@ fn check_salvaged_entries_equal_written(fs: &ModelFs, damaged: Option<&FuzzSeedW
         assert!(entry.is_intact(), "{entry:?}");
     }
 
+    // An entry may be lost, but never altered.
     for entry in damaged.into_iter().flat_map(|template| &template.entries) {
         assert!(
             read(entry.position).is_none_or(|found| found == *entry),
@@ -255,6 +273,7 @@ fn open_and_read(fs: &ModelFs) -> Result<OpenedState, String> {
     .map_err(|error| error.to_string())?;
     drop(wal);
 
+    // Opening has collected exactly the entries that begin with the tag.
     let entries = every_entry(&recovered);
     let to_keep = entries.iter().filter(|entry| entry.payload.first() == Some(&OPEN_KEEPING_PAYLOAD_TAG));
     assert!(to_keep.eq(&kept), "kept {kept:?} of {entries:?}");
@@ -265,6 +284,7 @@ fn open_and_read(fs: &ModelFs) -> Result<OpenedState, String> {
 /// Returns the entries above the snapshot, and asserts that each entry the log reports can be read.
 fn every_entry(recovered: &RecoveredLog) -> Vec<Entry> {
     let base = recovered.snapshot.map_or(0, |snapshot| snapshot.position.index.0);
+    // An entry is either in the last segment, whose entries recovery returns, or in an earlier, sealed one.
     let read = |index| {
         let in_tail = recovered.tail.iter().find(|entry| entry.position.index == index).cloned();
         in_tail.or_else(|| crate::find(&recovered.sealed, index)?.entry(index).ok())
@@ -308,6 +328,7 @@ fn file_name_for(number: u8) -> PathBuf {
         8 => snapshot::file_name(Position::new(3, 1)),
         9 => crate::names::temporary::temp_file_name(1),
         10 => "LOCK".to_owned(),
+        // This name resembles a segment's, but is not valid.
         _ => "seg-1.wal".to_owned(),
     })
 }
@@ -333,7 +354,7 @@ const EDIT_KIND_COUNT: u8 = 10;
 const CHECKSUM_FORGING_EDITS: [u8; 2] = [8, 9];
 
 /// Applies one edit, which consists of its kind (1 byte), a number for the file's name (1), a value (2) and an offset
-/// (4).
+/// (4). An edit of a missing file does nothing.
 fn apply_edit(fs: &ModelFs, step: &[u8; 8]) {
     let [kind, number, low, high, at @ ..] = *step;
     let path = file_name_for(number);
@@ -343,14 +364,20 @@ fn apply_edit(fs: &ModelFs, step: &[u8; 8]) {
     let offset = offset % (bytes.len() + 1);
 
     match kind % EDIT_KIND_COUNT {
+        // Flip one bit.
         0 => drop(fs.flip(&path, offset, low)),
+        // Overwrite one byte, or two.
         1 => edit_file(fs, &path, |bytes| overwrite_bytes(bytes, offset, &[low])),
         2 => edit_file(fs, &path, |bytes| overwrite_bytes(bytes, offset, &value.to_le_bytes())),
+        // Cut the file short, or extend it with zeros.
         3 => edit_file(fs, &path, |bytes| bytes.truncate(offset)),
         4 => edit_file(fs, &path, |bytes| bytes.resize(bytes.len() + usize::from(value), 0)),
+        // Delete the file, or copy it to another name.
         5 => fs.delete(&path),
         6 => fs.put(&file_name_for(low), bytes),
+        // Zero a range.
         7 => edit_file(fs, &path, |bytes| overwrite_bytes(bytes, offset, &vec![0; usize::from(value)])),
+        // Fix the checksums of one frame.
         8 => edit_file(fs, &path, |bytes| fix_checksums_in_segment(bytes, offset as u64 / 8 * 8)),
         // Fix the checksum of a segment's header or of NODE. Both have it at offset 60.
         _ => edit_file(fs, &path, |bytes| {
@@ -450,6 +477,7 @@ impl FuzzSeedWal {
         };
         let durable = self.frames.iter().filter(intact).map(|frame| frame.durable).max().unwrap_or_default();
 
+        // An entry is proven if its frame ends within the durable part of the log.
         let on_disk = |entry: &&Entry| {
             let mut frames = self.frames.iter().filter(|frame| frame.position == entry.position);
             frames.any(|frame| frame.at.0 + frame.bytes.len() as u64 <= durable.0)
@@ -479,6 +507,7 @@ fn build_fuzz_seed_wal(number: u64) -> Option<ModelFs> {
         }
     }
 
+    // Template 3 is killed with its last frame unsynced. The others stop cleanly, and then lose power.
     if number == 3 {
         wal.push(100, Batch { truncate: Some(Position::new(8, 1)), ..Batch::default() }).ok()?;
         let _ = wal.sync().ok()?;

@@ -6,6 +6,10 @@
 //!
 //! A held file is *lost* if its name is gone, or leads to another file. The log and the tables regularly look for lost
 //! files with [`HeldFiles::lost_names`], and write them again from the held content with [`HeldFiles::rewrite`].
+//!
+//! The content of a file is held as a [`MappedFile`], which is a memory map, an [`OpenFile`] or a copy in memory.
+//! `NODE` is kept apart from the other files, because it changes: it has the directory's format version and cluster,
+//! beside its *disk id*, the random number that tells this directory from any other at the same path.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -62,7 +66,8 @@ impl HeldFiles {
         *self.node() = Some(node);
     }
 
-    /// Checks that `dir` still has the id `disk`. If `NODE` is held and has been deleted, it is written again first.
+    /// Checks that `dir` still has the id `disk`, and so has not been replaced. If `NODE` is held and has been deleted,
+    /// it is written again first.
     pub(crate) fn check_same_directory(
         &self,
         fs: &impl Fs,
@@ -87,6 +92,7 @@ impl HeldFiles {
             return Err(failed);
         }
 
+        // `NotFound` is also the error for another directory's `NODE`, which must not be overwritten.
         let path = dir.join(NODE_FILE_NAME);
         if is_lost(fs, &path, None) {
             tracing::warn!(path = %path.display(), "another program has deleted this file: it is written again");
@@ -95,7 +101,8 @@ impl HeldFiles {
         node_file::read_own_node_file(fs, dir, disk).map(drop)
     }
 
-    /// Upgrades the directory like [`node_file::raise_directory_format`], and upgrades the held content of `NODE` too.
+    /// Raises the format version in `NODE` to at least `format`, which keeps older releases out, both on the disk and
+    /// in the held content.
     pub(crate) fn raise_format(
         &self,
         fs: &impl Fs,
@@ -180,10 +187,12 @@ impl HeldFiles {
         self.files().get(name).cloned()
     }
 
+    /// Locks and returns the held content of `NODE`.
     fn node(&self) -> MutexGuard<'_, Option<NodeFile>> {
         self.node.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Locks and returns the other held files.
     fn files(&self) -> MutexGuard<'_, BTreeMap<String, Arc<dyn MappedFile>>> {
         self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -3,6 +3,9 @@
 //! Each record on disk, a *frame*, changes the [`LogState`] through one of its methods. A method refuses a change that
 //! no correct Raft node would make, and describes the violation in its error. The writer validates each batch with
 //! these rules before it queues the batch, and recovery validates each frame with the same rules.
+//!
+//! A [`Position`] is an entry's index and term. A [`SnapshotMark`] is the record that makes a snapshot the current one.
+//! It *resets* the log if the snapshot came from a leader and replaces all local entries.
 
 use crate::types::{HardState, Position, SnapshotId, SnapshotMark};
 
@@ -49,7 +52,8 @@ impl LogState {
             return Err(format!("truncation to {to} below the snapshot of {}", self.snapshot_position()));
         }
 
-        // This state knows the terms of only two entries. Any other entry's term is at most the last term.
+        // If `to` has the index of the last entry or of the snapshot, it must have their term too. Of any other entry,
+        // this state knows only that its term is at most the last term.
         let known = [self.last, self.snapshot_position()].into_iter().find(|known| known.index == to.index);
         let contradicts_known_entry = known.is_some_and(|known| known.term != to.term);
         if contradicts_known_entry || to.term > self.last.term {
@@ -60,8 +64,11 @@ impl LogState {
         Ok(())
     }
 
-    /// Appends an entry that spans `extra_indexes` indexes before its own. The entry must directly follow the last
-    /// entry, and its term must lie between that entry's term and the current term.
+    /// Appends an entry that spans `extra_indexes` indexes before its own. After index 5, an entry with 2 extra indexes
+    /// must thus have index 8.
+    ///
+    /// The entry must directly follow the last entry, and its term must lie between that entry's term and the current
+    /// term.
     pub(crate) fn append(&mut self, entry: Position, extra_indexes: u8) -> Result<(), String> {
         let expected_index = self.last.index.0.checked_add(1 + u64::from(extra_indexes));
         if expected_index != Some(entry.index.0) {

@@ -80,12 +80,19 @@ impl<W: Write> Write for EscapeControls<W> {
 ///
 /// Write `#[apply(debug_with_message)]` above the type's `derive`. The type must have no generic parameters, and each
 /// tuple variant or tuple struct must have exactly one field.
+///
+/// For `enum Error { Closed, Full { limit: u64 } }`, the generated `fmt` passes this code to `append_message`:
+///
+/// ```text
+/// if let Self::Closed = error { return f.write_str("Closed"); }
+/// if let Self::Full { limit } = error { return f.debug_struct("Full").field("limit", limit).finish(); }
+/// ```
 #[macro_export]
 macro_rules! debug_with_message {
     // Expansion starts at the last rule, and proceeds upwards through `@parse`, `@implement` and `@print`.
     //
-    // `@print` prints one variant, or the struct, if `$error` matches it. Its three rules are for no fields, a tuple
-    // field, and named fields.
+    // `@print` prints one variant, or the struct, if `$error` matches it. `$path` is `Self::Variant` or `Self`, and
+    // `$f` is the formatter. The three rules are for no fields, a tuple field, and named fields.
     (@print $error:ident $f:ident $name:ident [$($path:tt)*] $(;)?) => {
         if let $($path)* = $error {
             return $f.write_str(stringify!($name));

@@ -19,6 +19,10 @@
 //!
 //! The child only closes descriptors. It releases no file lock and shuts down no socket, because that would also affect
 //! the parent, which shares the open file.
+//!
+//! The module has two more tools that a process needs around forks and descriptors. [`PerProcess`] is a static that a
+//! child does not inherit. And [`without_forks`] also fills any closed standard stream, so that no file of the library
+//! gets its number.
 
 #![allow(unsafe_code)] // a fork handler cannot be had without it; the argument stands beside each call
 
@@ -43,6 +47,9 @@ static FORK_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// Identifies the process in which a value was created, by that process's fork count. A process id would not do,
 /// because a child in a new PID namespace can have the same id as its parent.
+///
+/// For example, a file that is opened in the first process has the origin 0. In a child the count is 1, so the origin
+/// differs from the count, and is an *ancestor* of the calling process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin(usize);
 
@@ -127,7 +134,7 @@ struct Registry {
 
 static REGISTRY: PerProcess<Registry> = PerProcess::new();
 
-/// The guards of both locks of the [`Registry`].
+/// The guards of both locks of the [`Registry`]: the gate, and the list of descriptors.
 type ForkGuards = (RwLockWriteGuard<'static, ()>, MutexGuard<'static, BTreeSet<RawFd>>);
 
 // Neither value has a destructor, so both stay usable while the thread exits.
@@ -157,6 +164,7 @@ extern "C" fn after_fork_in_parent() {
 /// Closes the listed descriptors in the child. The inherited registry stays locked and is not freed, because the
 /// allocator may not be usable yet. The child gets a new registry on first use.
 extern "C" fn after_fork_in_child() {
+    // If the handlers were installed twice, the second call finds no guards, and has nothing left to do.
     let Some(guards) = FORK_GUARDS.take() else { return };
     let (_gate, descriptors) = &*guards;
 

@@ -104,7 +104,9 @@ pub(crate) fn is_would_block<R>(result: &io::Result<R>) -> bool {
 /// The readiness of a socket in both directions.
 #[derive(Debug, Default)]
 pub(crate) struct SocketReadiness {
+    /// Whether a receive is worth trying.
     pub(crate) read: Readiness,
+    /// Whether a send is worth trying.
     pub(crate) write: Readiness,
 }
 
@@ -132,6 +134,7 @@ pub(crate) struct Reactor(Mutex<ReactorState>);
 
 #[derive(Debug, Default)]
 struct ReactorState {
+    /// The watched sockets, by the token under which the queue reports their events.
     sockets: BTreeMap<Token, Registration>,
     /// The token for the next socket. Tokens are never reused, so a late event cannot reach the wrong socket.
     next_token: usize,
@@ -234,7 +237,7 @@ impl Reactor {
         let mut events = Events::with_capacity(EVENTS_MAX);
 
         loop {
-            // The queue is open and the buffer is not empty, so the wait fails only if it is interrupted.
+            // `None` means that the queue has been closed. An open queue's wait fails only if it is interrupted.
             let waited = lock(poller).as_mut().map(|poller| poller.poll(&mut events, None));
             match waited {
                 Some(Ok(())) => {}
@@ -292,6 +295,7 @@ impl EventQueue {
         let poller = ParentOnly::open(mio::Poll::new)?;
         let registry = ParentOnly::open(|| poller.registry().try_clone())?;
 
+        // Open the socket pair, and register both ends to be closed in forked children, with no fork in between.
         let stop =
             without_forks(|| UnixStream::pair().map(|ends| <[_; 2]>::from(ends).map(ParentOnly::adopt)))?;
         registry.register(&mut SourceFd(&stop[1].as_raw_fd()), STOP_TOKEN, Interest::READABLE)?;

@@ -67,6 +67,7 @@ impl Runtime {
     /// # Errors
     /// The system is out of threads or descriptors.
     pub fn start(builder: &mut Builder, driver: IoDriver, on_thread_start: fn()) -> io::Result<Self> {
+        // `reactor` watches this runtime's sockets. `owned_reactor` is the same, if this runtime must also close it.
         let (reactor, owned_reactor) = match (driver, current_reactor()) {
             (IoDriver::Tokio, _) => {
                 builder.enable_io();
@@ -79,9 +80,9 @@ impl Runtime {
             }
         };
 
-        // Tokio keeps this closure, and with it `info`, as long as any handle exists. A socket that is created after
-        // the shutdown thus still finds the reactor and gets an error. Otherwise it would be offered to tokio's I/O
-        // driver, which this runtime does not have.
+        // Tokio keeps this closure as long as any handle exists, so moving `info` into it keeps the runtime's entry in
+        // the list that long. A socket that is created after the shutdown thus still finds the reactor and gets an
+        // error. Otherwise it would be offered to tokio's I/O driver, which this runtime does not have.
         let info = Arc::new(RuntimeInfo { reactor });
         let weak_info = Arc::downgrade(&info);
         builder.enable_time().on_thread_start(move || {

@@ -5,7 +5,13 @@
 //! the current runtime has, and offers the same calls on both.
 //!
 //! With a reactor, each message would cost a switch from the reactor's thread to a thread of the runtime.
-//! [`run_on_socket_thread`] avoids that switch by polling a task directly on the reactor's thread.
+//! [`run_on_socket_thread`] avoids that switch by polling a task directly on the reactor's thread:
+//!
+//! 1. The runtime polls the task for the first time. The task finds no data, and leaves its waker with the socket.
+//! 2. Data arrives, and the reactor's thread calls that waker, which polls the task on the spot.
+//! 3. Any other wake-up, such as by a timer or a channel, is passed to the runtime, which polls the task as usual.
+//!
+//! Every socket is wrapped in a [`ParentOnly`], which closes it in a forked child.
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
@@ -32,6 +38,7 @@ const CALLS_WITHOUT_YIELD_MAX: u32 = 32;
 pub struct AsyncSocket<T: Send + Sync> {
     /// `None` only during the drop.
     watcher: Option<Watcher>,
+    /// The socket. A reactor has a weak reference to it, in order to close it when the runtime ends.
     socket: Arc<Closable<T>>,
     /// The number of calls of [`Self::read`] and [`Self::write`] since a read last had to wait or the task last
     /// yielded.
@@ -56,7 +63,8 @@ impl<T: Send + Sync> Close for Closable<T> {
 enum Watcher {
     /// Tokio's I/O driver.
     Tokio(AsyncFd<RawFd>),
-    /// The library's reactor, which knows the socket by `token`.
+    /// The library's reactor, which knows the socket by `token`, and notes in `readiness` whether a read or a write is
+    /// worth trying.
     Own { reactor: Arc<Reactor>, token: Token, readiness: Arc<SocketReadiness> },
 }
 
@@ -160,6 +168,7 @@ impl<T: Send + Sync> AsyncSocket<T> {
         mut receive: impl FnMut(&T) -> io::Result<R>,
     ) -> Poll<io::Result<R>> {
         loop {
+            // Wait until the socket may be readable, and try. `try_io` clears the readiness if the call would block.
             let received = match self.watcher() {
                 Watcher::Tokio(watcher) => {
                     drop(ready!(watcher.poll_read_ready(context))?);
@@ -253,6 +262,7 @@ pub async fn run_on_socket_thread(task: impl Future<Output = ()> + Send + 'stati
         }
     }
 
+    // The first poll below replaces the waker that does nothing.
     let owner = Owner(Arc::new(SocketTask {
         progress: Mutex::new(Progress::Running(Box::pin(task))),
         outer_waker: Mutex::new(Waker::noop().clone()),
@@ -326,6 +336,7 @@ impl Wake for SocketTask {
             drop(context);
             MAY_RUN_WOKEN_TASK.set(true);
 
+            // The task was polled and waits again, so the runtime has nothing to do.
             if matches!(polled, Ok(Poll::Pending)) {
                 return;
             }

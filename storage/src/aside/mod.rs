@@ -11,6 +11,9 @@
 //! 3. Unlink the original names.
 //! 4. Empty `damaged/`, and link the files into it.
 //! 5. Remove `ASIDE`, and then `damaged.part/`.
+//!
+//! The files of a log are those whose names a node uses in its data directory: the log itself, snapshots, tables and
+//! small state files. In public names, setting them *aside* means the same as quarantining them.
 
 use std::io;
 use std::path::Path;
@@ -71,6 +74,7 @@ pub(crate) fn resume_quarantine<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenErr
     let has_marker = list_directory(fs, dir)?.iter().any(|name| name == QUARANTINE_IN_PROGRESS_MARKER_FILE);
     let is_committed = has_marker && !list_node_data_files(fs, &staging)?.is_empty();
     if is_committed {
+        // Steps 3 to 5. The staging directory keeps a link to every file throughout.
         remove_files(fs, dir, &list_node_data_files(fs, dir)?)?;
         remove_node_dir(fs, &damaged)?;
         hard_link_files(fs, &staging, &damaged, &list_node_data_files(fs, &staging)?)?;
@@ -78,6 +82,7 @@ pub(crate) fn resume_quarantine<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenErr
         tracing::warn!(to = %damaged.display(), "quarantined the files of the log");
     }
 
+    // This ends step 5, or discards the links of a quarantine that was never committed.
     remove_node_dir(fs, &staging)
 }
 

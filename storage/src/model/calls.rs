@@ -1,9 +1,13 @@
 //! Implements the [`File`] and [`Fs`] traits for the model disk, and with them the effect of each fault on each call.
 //!
-//! Nearly every method passes a closure to `run_call`, which locks the disk, counts and traces the
-//! call, and hands the closure the fault that is due, if any. Most calls simply fail without an effect. Writes, syncs
-//! and renames may fail and still take effect in part or in full, as they can on a real disk. A fault that does not
-//! apply to a call, such as a short write during a rename, is ignored.
+//! The *model disk* is an in-memory file system for tests, into which they inject *faults* ([`FaultEffect`]). It keeps
+//! each file (an *inode*) and each name twice: as readers see it in the page cache (`cached`, `current`), and as it
+//! would survive a power cut. A sync copies the first to the second.
+//!
+//! Nearly every method passes a closure to `run_call`, which locks the disk, counts and traces the call, and hands the
+//! closure the fault that is due, if any. Most calls simply fail without an effect. Writes, syncs and renames may fail
+//! and still take effect in part or in full, as they can on a real disk. A fault that does not apply to a call, such as
+//! a short write during a rename, is ignored.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,7 +25,7 @@ enum SyncOutcome {
     Whole,
     /// Everything is marked clean, but only a random selection reaches the disk, or nothing if there is no generator.
     Dropped(Option<SplitMix64>),
-    /// The length and a random selection of the sectors reach the disk.
+    /// The length and a random selection of the sectors reach the disk, although the sync reports success.
     Lied(SplitMix64),
     /// One random sector is written to the wrong place.
     Strayed(SplitMix64),
@@ -237,6 +241,8 @@ impl Fs for ModelFs {
                 return Err(io::ErrorKind::NotFound.into());
             }
 
+            // A name that was unlinked stays in the map, without a current inode, while a power cut could bring it
+            // back.
             let existing = state.disk.names.iter().filter(|(_, name)| name.current.is_some());
             let inside = existing
                 .filter(|(path, _)| path.parent() == Some(dir))

@@ -6,10 +6,14 @@
 //! every path inside the data directory relative to the descriptor. For example, with `/data/map` pinned, opening
 //! `/data/map/NODE` calls `openat(descriptor, "NODE")`. Paths outside the directory are resolved as usual.
 //!
-//! Two options change the behaviour further:
+//! Three options change the behaviour further:
 //!
 //! - A read-only directory has an *overlay*, which keeps all writes in memory ([`WriteOverlay`]).
 //! - [`Locking`] determines how a *claim*, a call of [`Fs::claim`], locks the directory.
+//! - An [`Interruption`] is a switch that makes all later calls fail, and so cancels a long recovery.
+//!
+//! Nearly every method of [`Fs`] has the same shape here. It translates its path with [`PinnedDirFs::resolve`], and
+//! then calls the overlay if there is one, or else the [`BaseDir`], which makes the system call.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -43,7 +47,8 @@ pub struct PinnedDirFs {
     lock_timeout: Option<Duration>,
     /// The changes that are kept in memory. `Some` only for a read-only directory.
     overlay: Option<Arc<WriteOverlay>>,
-    /// The callback that was last passed to [`Self::refuse_local_lockers_while`].
+    /// The callback that reports whether the user of this file system is still running, and so *stays* in the
+    /// directory. It is set by [`Self::refuse_local_lockers_while`], and shared by all clones.
     stays: Arc<Mutex<Option<Stays>>>,
     locking: Locking,
     /// The switch that cancels a recovery by making calls fail. `Some` only for the host of a shared map.
@@ -53,12 +58,13 @@ pub struct PinnedDirFs {
 /// How [`Fs::claim`] locks the directory.
 #[derive(Clone)]
 enum Locking {
-    /// Wait for the directory's locks.
+    /// Take the directory's locks, and wait for any other holder to release them. This is the default.
     Wait,
     /// Reuse the locks that this process has already taken as the host of a shared map, which is the process that
     /// writes the files for all that have the map open.
     Host(Weak<HostLock>),
-    /// Take no lock, but fail if a process writes to the directory.
+    /// Take no lock, but fail if a process writes to the directory. The value notes the state of the files, in order to
+    /// detect such a writer.
     None(Arc<UnlockedReading>),
 }
 
@@ -116,6 +122,7 @@ impl PinnedDirFs {
     #[doc(hidden)]
     #[must_use]
     pub fn unlocked(self) -> Self {
+        // Without locks, a writer may unlink files at any time. An overlay must therefore keep those that were opened.
         let overlay = self.overlay.map(|_| Arc::new(WriteOverlay::keeping_opened_files()));
         Self { locking: Locking::None(Arc::default()), overlay, ..self }
     }
@@ -325,19 +332,23 @@ impl Fs for PinnedDirFs {
         let mut request = LockRequest::new(claim, self.lock_timeout);
 
         match &self.locking {
+            // The host has the locks already, unless it has stopped and released them.
             Locking::Host(lock) => match lock.upgrade() {
                 Some(lock) => Ok(OsLock::of_host(lock)),
                 None => Err(LockError::Held { pid: None }),
             },
             Locking::None(reading) => {
+                // Wait until no process writes, and note the state of the files.
                 reading.begin(base, path, &request)?;
                 Ok(OsLock::NONE)
             }
             Locking::Wait => {
+                // A writer also checks that its locks reach other mounts of the volume.
                 if claim == DirectoryLockMode::Write {
                     request.guards_a_log = true;
                     request.stays = self.stays_callback();
                 }
+                // A read-only open shares the locks with other readers.
                 if overlay.is_some() {
                     request = request.shared();
                 }

@@ -9,6 +9,8 @@
 //! - An *unshared writer* is any other process that writes the directory, such as a member of a cluster.
 //! - *Another path* is a way to the same files through a different directory inode: a copy made of hard links, or a
 //!   second mount of the volume.
+//! - A *guest that may write* can own *leases*, by which it holds locks in the map.
+//! - To *knock* is to ask a host, over its socket, to give the directory up.
 //!
 //! # Who holds which lock
 //!
@@ -28,6 +30,9 @@
 //!
 //! A host that is alone at its start holds `LOCK` exclusively until it welcomes a guest that may write. Otherwise a
 //! host shares `LOCK` with its guests.
+//!
+//! This file takes the locks for unshared writers, read-only opens, restores and checks: see [`lock_directory`]. Hosts
+//! and guests take theirs in [`shared`](super::shared).
 //!
 //! # Why there are three
 //!
@@ -110,7 +115,7 @@ impl OsLock {
 
 /// How to take the locks of a directory, and how long to wait for them.
 pub(super) struct LockRequest {
-    /// Whether to create `LOCK` and record this process's id in it.
+    /// Whether the caller is a writer, which creates `LOCK` and records its process id there.
     writes: bool,
     /// Whether to knock while waiting. A `raftmap` command that hosts the map only for its own work gives way to a
     /// program that knocks.
@@ -123,8 +128,8 @@ pub(super) struct LockRequest {
     /// Whether the locks protect a log that will be written. If so, a file system whose locks do not reach other mounts
     /// of the volume is refused.
     pub(super) guards_a_log: bool,
-    /// Reports whether the caller still wants the locks. The wait ends when it returns `false`. Afterwards, it tells
-    /// other callers in this process whether the holder intends to keep the locks.
+    /// A callback that returns whether the caller is still running. While the caller waits for the locks, `false` ends
+    /// the wait. Once the caller holds them, `true` tells other callers in this process that waiting is pointless.
     pub(super) stays: Option<Stays>,
 }
 
@@ -154,7 +159,8 @@ impl LockRequest {
         !left.is_zero()
     }
 
-    /// Converts the request into that of a reader, which shares the locks with other readers and writes nothing.
+    /// Converts the request into that of a read-only open, which shares the locks with other readers and writes
+    /// nothing.
     pub(super) fn shared(self) -> Self {
         Self { writes: false, mode: LockMode::Shared, guards_a_log: false, ..self }
     }
@@ -173,6 +179,7 @@ pub(super) fn lock_directory(
     let acquirer = LockAcquirer { base, named, dir, inode: &inode, request: &request };
 
     // Lock the directory before touching LOCK: a new LOCK file must not hide the current holder's process id.
+    // An I/O error means that this file system cannot lock a directory, which is tolerated.
     let directory = match acquirer.wait_for(&[&directory]) {
         Ok(()) => Some(directory),
         Err(LockError::Io(error)) => {
@@ -363,6 +370,7 @@ impl LockAcquirer<'_> {
     fn try_lock_all(&self, locks: &[&FileLock]) -> io::Result<bool> {
         // A host that comes by another path may share `LOCK`, and its directory is a different one. A reader can detect
         // that host only by `RAFTMAP-HOST`.
+        // Only readers ask for shared locks here.
         if self.request.mode == LockMode::Shared && occupant::is_host_file_locked(self.base, self.dir) {
             unlock_all(locks);
             return Ok(false);

@@ -20,6 +20,11 @@
 //! The same files may also be reachable by *another path*: a copy made of hard links, or a second mount. The
 //! directory's lock does not extend to that path, but the lock files do. The table in [`lock`](super::lock) shows who
 //! holds which lock.
+//!
+//! Two more terms occur below. A process's *presence* is its hold on `LOCK`. By that hold, a new host learns whether
+//! any process survives that may own a *client session* or a *lease* (by which a client holds its locks) in the
+//! map. An *old host* is one of release 0.5.0, which predates `RAFTMAP-HOST` and so can be told from a guest only by
+//! indirect signs.
 
 use std::fs;
 use std::io;
@@ -173,6 +178,7 @@ impl SharedDir {
     /// A file cannot be opened or locked, or its lock would not keep a second host out.
     pub fn try_host(&self, directory: FileLock, known_host: Option<u32>) -> io::Result<Option<HostLock>> {
         let base = self.0.base()?;
+        // Look before the file is created below: `is_alone` must be `false` if `LOCK` was missing.
         let had_lock_file = statat(base.fd(), LOCK, AtFlags::empty()).is_ok();
 
         // Exclude every other host, by whatever path it comes.
@@ -197,6 +203,7 @@ impl SharedDir {
             }
         }
 
+        // Record the same id in both files. Other processes conclude from this that the host has taken `RAFTMAP-HOST`.
         lock_file.write_pid(self.0.path());
         host_file.write_pid(self.0.path());
         Ok(Some(HostLock {
@@ -211,7 +218,8 @@ impl SharedDir {
     /// Returns whether the processes that share `LOCK` can only be guests. The caller must hold the directory's lock.
     /// `known_host` is as in [`Self::try_host`].
     fn are_lock_holders_guests(&self, known_host: Option<u32>) -> bool {
-        // If the latest writer is a host that came by this path, holding the directory proves that it has ended.
+        // `LOCK` names the latest writer. If that is the host that the caller knew, it came by this path, and so held
+        // the directory's lock. The caller holds that lock now, so that host has ended.
         if known_host.is_some() && known_host == self.latest_writer_pid() {
             return true;
         }
@@ -300,6 +308,7 @@ impl SharedDir {
     pub fn check_proof(&self, proof: BorrowedFd<'_>) -> Option<Access> {
         let theirs = fstat(proof).ok()?;
         let ours = statat(self.0.base().ok()?.fd(), NODE_FILE_NAME, AtFlags::SYMLINK_NOFOLLOW).ok()?;
+        // The device and inode numbers identify the file, whatever its path.
         if theirs.st_dev != ours.st_dev || theirs.st_ino != ours.st_ino {
             return None;
         }

@@ -10,6 +10,10 @@
 //! A writer that starts after step 3 cannot falsify the result. What remains to be loaded is named by the log and has
 //! checksums, so loading it gives either the right data or an error. Tables and snapshots are never modified, only
 //! unlinked, so the files that the reader holds open stay as they were.
+//!
+//! *Recovery* is the code that reads and repairs the log at every open. An unlocked reader runs it too, with all its
+//! writes kept in memory. In this file, `base` is an open directory, and `dir` is the data directory's path relative to
+//! it.
 
 use std::io;
 use std::path::Path;
@@ -76,8 +80,8 @@ impl UnlockedReading {
 /// starts.
 #[derive(Debug, PartialEq, Eq)]
 struct DirectoryState(Vec<FileState>);
-/// What `stat` reports about one file. The numbers are `i128`, which holds the types of every platform.
 
+/// What `stat` reports about one file. The numbers are `i128`, which holds the types of every platform.
 #[derive(Debug, PartialEq, Eq)]
 struct FileState {
     name: String,

@@ -7,7 +7,7 @@
 //! | offset | bytes | field       | note                                                                  |
 //! |--------|-------|-------------|-----------------------------------------------------------------------|
 //! | 0      | 1     | kind        | see [`WalRecord`]; 0 where nothing was written                        |
-//! | 1      | 1     | earlier     | how many indexes before `index` an entry spans, else 0                |
+//! | 1      | 1     | extra       | `extra_indexes`: how many indexes before `index` an entry spans       |
 //! | 2      | 2     | reserved    | 0                                                                     |
 //! | 4      | 4     | payload_len | bytes of payload; checked against the file before use                 |
 //! | 8      | 8     | index       | of the entry the frame refers to, else 0                              |
@@ -20,9 +20,15 @@
 //! Integers are little-endian. The header checksum covers the segment's random salt, its id and the frame's offset. A
 //! frame that was copied, misdirected or left over from another file or offset therefore fails verification.
 //!
+//! An entry that carries several writes *spans* one log index for each. An entry for the indexes 6 to 8 has `index` 8
+//! and `extra_indexes` 2. With a payload of 100 bytes, its frame takes 40 + 100 + 4 = 144 bytes. In all other kinds of
+//! frames, `extra_indexes` is 0.
+//!
 //! `durable_lsn` is a position in the log (an [`Lsn`]) up to which everything was synced. It makes each frame a
 //! *witness* for the bytes before that position. If those bytes later fail verification, recovery knows that they are
 //! damaged, and not merely torn by a crash.
+//!
+//! A typical segment reads: OPEN, ENTRY, ENTRY, SYNCED, ENTRY, SYNCED, …, ENTRY, SEAL, and then zeros.
 
 use std::ops::RangeInclusive;
 
@@ -191,6 +197,7 @@ pub(crate) fn encode_wal_frame(
 fn encode_payload(record: &WalRecord<'_>, out: &mut Vec<u8>) -> (Position, Option<u32>) {
     match record {
         WalRecord::Open(open) => {
+            // The previous segment's end, the vote and flags, the term, the snapshot's id, and a reserved number.
             let snapshot = open.snapshot.unwrap_or(NO_SNAPSHOT);
             put_u64(out, open.previous.0);
             put_hard_state(out, &open.hard_state, open.snapshot.is_some());
@@ -203,6 +210,7 @@ fn encode_payload(record: &WalRecord<'_>, out: &mut Vec<u8>) -> (Position, Optio
             (open.last, None)
         }
         WalRecord::HardState(hard_state) => {
+            // The term goes into the frame's header.
             put_hard_state(out, hard_state, false);
             (Position { index: Index(0), term: hard_state.term }, None)
         }
@@ -212,6 +220,7 @@ fn encode_payload(record: &WalRecord<'_>, out: &mut Vec<u8>) -> (Position, Optio
             (*position, Some(*payload_crc))
         }
         WalRecord::Snapshot(mark) => {
+            // The snapshot's position goes into the frame's header.
             put_u64(out, mark.snapshot.length);
             out.extend_from_slice(&mark.snapshot.digest);
             put_u64(out, u64::from(mark.reset));
@@ -342,6 +351,7 @@ pub(crate) fn is_later_frame(seed: &ChecksumSeed, file: &[u8], offset: u64) -> b
         return false;
     }
 
+    // The header was written like this. It remains to tell whether this release could have written it.
     match read_frame(seed, rest, offset) {
         FrameReadResult::Valid(frame) => frame.record().is_err(),
         // The caller may have read only as many bytes as this release's OPEN has, so judge by the length.
@@ -389,6 +399,7 @@ fn decode_header_fields(
     offset: u64,
 ) -> Option<FrameHeaderFields> {
     // Do the cheap tests first, because recovery tries to decode a header at every eighth byte.
+    // No frame has the kind 0, or a non-zero reserved field.
     if header[0] == 0 || header[2..4] != [0; 2] {
         return None;
     }
@@ -425,8 +436,8 @@ fn le64(bytes: &[u8; FRAME_HEADER_BYTES], at: usize) -> u64 {
     u64::from_le_bytes(number)
 }
 
-/// Returns the highest `durable_lsn` in any intact frame header of `file` from `offset` on, followed by that header's
-/// offset.
+/// Scans `file` from `offset` on for the intact frame header with the highest `durable_lsn`. Returns that LSN and the
+/// header's offset, or `None` if there is no intact header.
 ///
 /// A header alone is a valid witness: the writer knew what was synced, whether or not the payload reached the disk.
 pub(crate) fn highest_durable_lsn(seed: &ChecksumSeed, file: &[u8], offset: u64) -> Option<(Lsn, u64)> {
@@ -434,7 +445,8 @@ pub(crate) fn highest_durable_lsn(seed: &ChecksumSeed, file: &[u8], offset: u64)
     witnesses.reduce(|highest, next| if highest.0 < next.0 { next } else { highest })
 }
 
-/// Returns the offset at which the frames with intact headers from `offset` on end, according to those headers.
+/// Scans `file` from `offset` on for intact frame headers, and returns the offset at which the last of their frames
+/// claims to end. Returns `None` if there is no intact header.
 pub(crate) fn last_intact_header_end(seed: &ChecksumSeed, file: &[u8], offset: u64) -> Option<u64> {
     intact_headers(seed, file, offset).map(|(at, fields)| at + frame_len(fields.payload_len as u64)).max()
 }

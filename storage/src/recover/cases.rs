@@ -5,9 +5,16 @@
 //! alike at the place itself. The evidence lies in the frames after it: each frame is a *witness* that records how far
 //! the log was synced when the frame was built.
 //!
+//! For example, the valid frames stop at offset 5000, and an intact frame further on says that the log was synced up
+//! to 6000. That is damage. If it says 5000, it belongs to the same unsynced write as the bad bytes, and the log ends
+//! at 5000.
+//!
 //! [`decide_tail_repair`] classifies the end in three ways: what is there ([`LogEndFinding`]), where it is
 //! ([`LogEndPlace`]), and what the witnesses prove ([`DurabilityProof`]). [`decision_for`] is the table that maps these
-//! to a decision. FORMAT.md has the same table, and [`crate::record`] describes the frames OPEN, SYNCED and SEAL.
+//! to a decision. FORMAT.md has the same table.
+//!
+//! The log's records are called *frames*, and its files *segments*. Three kinds of frames matter here. OPEN begins each
+//! segment. SEAL ends a full segment, which is then *sealed*. SYNCED follows each sync, and serves only as a witness.
 
 use crate::error::{Damage, OpenError};
 use crate::record::{KIND_ENTRY, kind_name};
@@ -20,8 +27,8 @@ use super::walk::{LogEndContent, WalkedLog, Witness};
 pub(super) enum LogEndFinding {
     /// Zeros: nothing seems to have been written.
     Zero,
-    /// Bytes that are not a valid frame. In a recycled file they may be left from its earlier use, and the end may be
-    /// clean.
+    /// Bytes that are not a valid frame. In a file that was reused from an older segment they may be left from that
+    /// use, and the end may be clean.
     Bad,
 }
 
@@ -140,6 +147,7 @@ pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailWitness, Open
 fn durability_proof(walked: &WalkedLog) -> DurabilityProof {
     if walked.witness_of_lost_bytes().is_some() {
         DurabilityProof::ProvesSync
+    // `newest` is the highest segment that has an OPEN frame.
     } else if walked.end.segment_id() < walked.newest {
         DurabilityProof::Begun
     } else if walked.is_wholly_proven() {

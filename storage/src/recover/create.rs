@@ -6,6 +6,15 @@
 //!
 //! The rest of this module tells an interrupted creation from a used directory that has lost files, which must never be
 //! overwritten.
+//!
+//! | the directory has | verdict |
+//! |---|---|
+//! | no NODE, and at most a first segment with only its OPEN frame | unused: create the log |
+//! | no NODE, but any other file of a data directory | damaged: refuse it |
+//! | NODE, no snapshot, and no frame but the first OPEN | perhaps incomplete: create it again, with the same id |
+//! | NODE, and anything else | a log: open it as it is |
+//!
+//! A *frame* is one record of the log. The *disk id* is the random number that identifies a data directory.
 
 use std::path::Path;
 
@@ -54,6 +63,7 @@ pub(super) fn create_if_absent<F: Fs>(
         DiskId(fs.entropy().map_err(OpenError::io("generate an id for", dir))?)
     };
 
+    // Publish the first segment. The salt makes the checksums of its frames differ from those of any other file.
     let salt = segment::random_checksum_salt(fs).map_err(OpenError::io("generate a salt for", dir))?;
     let header = SegmentHeader { disk, id: SegmentId::FIRST, salt, capacity: options.segment_bytes };
     let open = WalRecord::Open(FIRST_OPEN_RECORD);
@@ -68,9 +78,10 @@ pub(super) fn create_if_absent<F: Fs>(
 /// Returns the disk id of a directory whose creation may be incomplete, or `None` if the directory must be opened as it
 /// is.
 ///
-/// A directory that has NODE and only the initial OPEN frame has never been opened to the end, since that writes a
-/// SYNCED frame. The directory sync after NODE may have failed. The visible names may then be missing from the disk,
-/// and no later sync would put them there. Creating the files again renames them into place again, which does.
+/// Every complete open writes a SYNCED frame, so a directory that has NODE and only the initial OPEN frame was never
+/// opened to the end. Its creation may have failed at the last directory sync. The names may then be visible and yet
+/// missing from the disk, and no later sync would put them there. Only a new rename does, so the files are created
+/// again.
 fn incomplete_directory_id<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -114,7 +125,8 @@ fn is_as_created(header: &SegmentHeader, bytes: &[u8]) -> bool {
 
 /// Returns whether a segment shows any trace of a frame from `offset` on.
 fn has_frames_from(seed: &ChecksumSeed, bytes: &[u8], offset: u64) -> bool {
-    // The cheap first test suffices for a directory in use. The last test scans the whole file.
+    // Look for a valid frame at `offset`, for a frame of a later format there, and for an intact frame header anywhere
+    // after it. The cheap first test suffices for a directory in use. The last test scans the whole file.
     matches!(record::read_frame_at(seed, bytes, offset), FrameReadResult::Valid(_))
         || record::is_later_frame(seed, bytes, offset)
         || record::highest_durable_lsn(seed, bytes, offset).is_some()
@@ -132,6 +144,7 @@ pub(super) fn check_directory_is_unused<F: Fs>(
     for name in names.iter().filter(|name| is_data_dir_file_name(name)) {
         if segment::parse_file_name(name) == Some(SegmentId::FIRST) {
             let (header, bytes) = read_segment(fs, &dir.join(name), SegmentId::FIRST)?;
+            // This scan finds any intact frame header after the OPEN frame.
             let later_frame =
                 record::highest_durable_lsn(&ChecksumSeed::new(&header), &bytes, OPEN_FRAME_END);
             if later_frame.is_none() {

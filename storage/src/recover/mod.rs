@@ -18,6 +18,13 @@
 //!    and write a witness ([`repair`]).
 //! 8. Unlink obsolete files, which is safe only after the repair.
 //!
+//! The steps hand on three values. The *survey* ([`DataDirSurvey`]) lists the files. The *walked* log ([`WalkedLog`])
+//! has the place where the log ends, the segment with that end (its `tail`), and the state that the frames add up to
+//! (its `replay`). The [`RecoveredLog`] is what the caller gets, together with the writer.
+//!
+//! A full segment is *sealed*, and is only read from then on. The writer continues in the last one, the *active*
+//! segment. Any segments after it are *spares*: preallocated and still empty.
+//!
 //! Nothing up to step 6 changes what a later open would find in an existing log. Recovery is idempotent: a crash at any
 //! step leads to the same log.
 
@@ -98,8 +105,8 @@ pub fn open<F: Fs>(
 /// `keep`. The entries come in order and with their payloads, including those in sealed segments. raftmap uses this for
 /// its cluster configurations.
 ///
-/// Such entries require format version 2. The directory is upgraded before the first of them is written, so older
-/// releases refuse the log.
+/// Releases that predate such entries must not open the log. So before the first of them is written, the directory is
+/// upgraded to format version 2, which those releases refuse.
 ///
 /// # Errors
 /// The errors of [`open`].
@@ -129,6 +136,8 @@ pub fn open_checking<F: Fs>(
     options.validate()?;
     fs.create_dir_all(dir).map_err(OpenError::io("make", dir))?;
     let lock = take_lock(&fs, dir, DirectoryLockMode::Write)?;
+
+    // Warn of a file system that may lose even synced data, such as one in memory.
     if let Some(why) = fs.fleeting(dir) {
         tracing::error!(
             dir = %dir.display(),
@@ -148,7 +157,8 @@ pub fn open_checking<F: Fs>(
     survey.remove_temp_files(&fs)?;
     survey.sync(&fs)?;
 
-    // Read the log, decide where it ends, and verify its snapshot.
+    // Read the log, and choose the witness that will end it. Verify its snapshot, which yields the snapshot's encoded
+    // cluster configuration (`roster`).
     let walked = walk_log(&fs, &survey, keep)?;
     let ending = cases::decide_tail_repair(&walked)?;
     survey.sync_snapshot(&fs, walked.replay.state.snapshot.as_ref())?;
@@ -160,7 +170,8 @@ pub fn open_checking<F: Fs>(
     let recovered = build_recovered(&fs, &survey, &repaired.walked, fresh, repaired.dropped_tail_bytes)?;
     let kept = std::mem::take(&mut repaired.walked.replay.kept);
 
-    // Catch up on an upgrade of the directory's format that an earlier run may have missed.
+    // Catch up on an upgrade of the directory's format that an earlier run may have missed. Entries with several
+    // indexes (*spans*) and configurations each need a format that keeps older releases out.
     if repaired.walked.replay.has_spans {
         node_file::raise_directory_format(&fs, dir, survey.node.disk, DataDirFormat::Spans)?;
     } else if !kept.is_empty() || !roster.is_empty() {
@@ -190,7 +201,7 @@ fn repair_log<F: Fs>(
     ending: TailWitness,
     segment_bytes: u64,
 ) -> Result<RepairedLog, OpenError> {
-    // Only after a clean end may a part of the zeroing be left to the writer.
+    // The repair zeroes what follows the log's end. Only after a clean end may it leave a part of that to the writer.
     let dropped_tail_bytes = walked.bytes_after_end();
     let unrepaired_from =
         if dropped_tail_bytes == 0 { repair::unrepaired_offset(&walked, segment_bytes) } else { None };
@@ -284,6 +295,7 @@ fn build_recovered<F: Fs>(
 ) -> Result<RecoveredLog, OpenError> {
     let state = walked.replay.state;
 
+    // Every replayed segment but the last is sealed. Its `table` has the offsets of its entries.
     let mut sealed = Vec::new();
     for segment in walked.replay.segments.iter().filter(|segment| segment.id != walked.end.segment_id()) {
         let found = survey.segment(segment.id)?;
@@ -317,6 +329,8 @@ fn resume_wal<F: Fs>(
     lock: F::Lock,
 ) -> Result<Wal<F>, OpenError> {
     let RepairedLog { walked, unrepaired_from, cleanup, .. } = repaired;
+
+    // The writer decides from this list which segments a snapshot has made obsolete.
     let mut live = VecDeque::new();
     for segment in &walked.replay.segments {
         let bytes = survey.segment(segment.id)?.header.capacity;
@@ -344,7 +358,8 @@ fn resume_wal<F: Fs>(
     let stale_spares =
         later_segments.map(|(&id, later)| StaleSpare { id, bytes: later.header.capacity }).collect();
 
-    // The writer's first purge deletes the obsolete files that recovery could not delete.
+    // If recovery could not delete all obsolete files, tell the writer that no snapshot file was deleted. Its first
+    // cleanup then tries again.
     let snapshots_purged_below = match cleanup {
         CleanupOutcome::Complete => replay.state.snapshot_position(),
         CleanupOutcome::Partial => Position::ZERO,

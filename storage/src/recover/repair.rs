@@ -1,16 +1,26 @@
 //! Repairs the tail of a log that recovery has accepted, and removes the files that the log no longer needs.
 //!
-//! After a failed sync, the page cache may show bytes that the disk does not hold, or zeros where the disk holds data.
-//! The repair therefore does not trust that the disk matches what recovery has read. It takes these steps:
+//! The log is a sequence of *frames* (checksummed records) in files called *segments*. Recovery has read it into a
+//! [`WalkedLog`], in which these places matter. Each is an LSN, a segment's id with an offset:
 //!
-//! 1. Write the valid frames after the last proven sync again, from memory.
-//! 2. Overwrite the rest of the last segment (log file) with zeros, whatever seems to be there, and sync. A dropped
-//!    frame can then never reappear.
-//! 3. Only then write and sync a *witness*, a frame that records that everything before it is synced.
+//! ```text
+//!                 walked.durable          walked.end            end of the last segment
+//! ... proven frames     | unproven frames     | zeros, or a torn write     |
+//! ```
 //!
-//! A log whose segments grow is opened with a small segment size. If its last segment is larger and seems clean, step 2
-//! zeroes only that small size, so that a short run writes little. The writer zeroes the rest before the log gets
-//! there.
+//! A frame is *proven* if a later frame, a *witness*, records that it was synced. For the rest, the page cache may show
+//! bytes that the disk does not hold after a failed sync, or zeros where the disk holds data. The repair therefore does
+//! not trust that the disk matches what recovery has read. It takes these steps:
+//!
+//! 1. Write the unproven frames again, from memory.
+//! 2. Overwrite the rest of the last segment with zeros, whatever seems to be there, and sync. A dropped frame can then
+//!    never reappear.
+//! 3. Only then write and sync a witness for everything before it: a SYNCED frame, or in an empty segment the OPEN
+//!    frame with which every segment begins.
+//!
+//! Step 2 has one shortcut. A log may be opened with a small segment size, and let its segments grow later. If its last
+//! segment is larger than that size and seems clean, only that many bytes are zeroed, so that a short run writes
+//! little. The writer zeroes the rest, from the offset `unrepaired_from` on, before the log gets there.
 
 use std::ops::Range;
 
@@ -45,7 +55,7 @@ pub(super) fn apply_tail_repair<F: Fs>(
     // If the last segment has no frame yet, the unproven frames are in the segment before it.
     if let Some(before) = &walked.before_tail {
         sometimes!("recovery rewrote the segment before the last");
-        // That segment ends with its SEAL frame, so there is nothing to zero.
+        // That segment ends with its SEAL frame, at `last_content_end`, so there is nothing to zero.
         let from = first_unproven_offset(walked, before);
         let file = fs.open(&before.path, true).map_err(OpenError::io("open", &before.path))?;
         rewrite_segment_range(&file, before, from..walked.replay.last_content_end.offset())?;
@@ -70,10 +80,12 @@ pub(super) fn apply_tail_repair<F: Fs>(
 fn append_witness(file: &impl File, walked: &mut WalkedLog, ending: TailWitness) -> Result<(), OpenError> {
     let tail = &walked.tail;
     let end = walked.end;
+    // `witnessed` is the LSN before which the new frame declares everything synced.
     let (record, witnessed) = match ending {
         TailWitness::Attest => (WalRecord::Synced, end),
         // An OPEN frame attests to the end of the previous segment, because its own segment holds nothing yet.
         TailWitness::Open => (WalRecord::Open(next_open_record(walked)), walked.replay.last_content_end),
+        // The log already ends with a witness.
         TailWitness::Keep => {
             walked.durable = end;
             return Ok(());
@@ -85,7 +97,7 @@ fn append_witness(file: &impl File, walked: &mut WalkedLog, ending: TailWitness)
     write_all_at(file, &frame, end.offset()).map_err(OpenError::io("write", &tail.path))?;
     file.sync_data().map_err(OpenError::io("sync", &tail.path))?;
 
-    // Account for the new frame as if the walk had found it.
+    // Account for the new frame as if recovery had read it. An OPEN frame adds its segment to the replayed ones.
     if let WalRecord::Open(open) = record {
         let before = open.last.index;
         walked.replay.segments.push(ReplayedSegment { id: tail.id, before, table: Default::default() });
@@ -104,7 +116,8 @@ fn first_unproven_offset(walked: &WalkedLog, segment: &LoadedSegment) -> u64 {
     }
 }
 
-/// Returns the OPEN record for a segment that follows the last replayed frame.
+/// Returns the OPEN record for a segment that follows the last replayed frame. The record repeats the log's state, so
+/// that a later recovery can start at that segment.
 fn next_open_record(walked: &WalkedLog) -> SegmentOpenRecord {
     let state = walked.replay.state;
     SegmentOpenRecord {
@@ -134,6 +147,7 @@ pub(super) fn remove_obsolete_files<F: Fs>(
     survey: &DataDirSurvey,
     walked: &WalkedLog,
 ) -> Result<CleanupOutcome, OpenError> {
+    // `walked.start` is the oldest segment that recovery has needed.
     let segments = survey.segments.range(..walked.start).map(|(_, segment)| segment.path.clone());
     let current = walked.replay.state.snapshot.map(|snapshot| snapshot.position);
     let others = survey.snapshots.iter().filter(|&&position| Some(position) != current);

@@ -7,6 +7,18 @@
 //! The rules for terms, indexes and snapshots are in [`LogState`], which the writer uses too. This module adds the
 //! rules for the frames' layout, and collects what the node needs at startup: the term and size of each entry, and its
 //! offset in its segment.
+//!
+//! An entry may *span* several consecutive indexes, and its position is the last of them. The replay keeps one element
+//! for each index. After an entry of 20 bytes at index 5, and one of 90 bytes that spans 6 to 8, it has:
+//!
+//! | index                    | 5 (`first`) | 6     | 7     | 8    |
+//! |--------------------------|-------------|-------|-------|------|
+//! | `payload_len` in `metas` | 20          | 0     | 0     | 90   |
+//! | `ends`                   | true        | false | false | true |
+//!
+//! Three kinds of frames give the log its layout. OPEN begins each segment, and repeats the log's state. SEAL ends a
+//! full segment, and names the next. SYNCED follows a sync. Every frame also has a `durable_lsn`: the place in the log
+//! (an *LSN*) before which everything was synced when the frame was built.
 
 use bytes::Bytes;
 
@@ -63,7 +75,7 @@ pub(crate) struct ReplayedSegment {
 pub(crate) enum NextReplayPosition {
     /// At the next frame of the same segment.
     Frame,
-    /// At the start of this segment, because the frame was a SEAL.
+    /// At the start of the given segment, because the frame was a SEAL.
     Segment(SegmentId),
 }
 
@@ -168,10 +180,12 @@ impl WalReplay {
 
     /// Begins a new segment with the OPEN record at the LSN `at`. `durable` is the `durable_lsn` of that frame.
     fn apply_segment_open(&mut self, at: Lsn, open: &SegmentOpenRecord, durable: Lsn) -> Result<(), String> {
+        // `open.previous` is the end of the previous segment, which is synced before this frame is built.
         if durable != open.previous {
             return Err(format!("OPEN has durable_lsn {durable}, the prior SEAL ends at {}", open.previous));
         }
 
+        // The record repeats the log's state, which must agree with what the replay has found so far.
         let declared = LogState { last: open.last, hard_state: open.hard_state, snapshot: open.snapshot };
         if self.segments.is_empty() {
             // The replay begins here, so the record is authoritative.

@@ -5,6 +5,9 @@
 //! log's state at the start of the segment. The [walk](super::walk) chooses from these records where to begin reading
 //! the log.
 //!
+//! A *frame* is one checksummed record of the log. Besides segments, the directory may have snapshot files, *tables*
+//! (the sorted files of a map that is larger than memory), and temporary files that a crash has left.
+//!
 //! A segment gets its name only once its header is durable, so a bad header is always damage.
 
 use std::collections::BTreeMap;
@@ -36,7 +39,8 @@ pub(crate) struct DataDirSurvey {
     pub(crate) segments: BTreeMap<SegmentId, SurveyedSegment>,
     /// The positions in the names of the snapshot files. The files are not verified.
     pub(crate) snapshots: Vec<Position>,
-    /// The last log index and the name of the snapshot or table that reaches furthest.
+    /// The last log index and the name of the snapshot or table that reaches furthest. If the log ends before that
+    /// index, the caller may take it as a sign of lost entries.
     pub(crate) furthest_file: Option<(Index, String)>,
     /// Where the log ended at its last orderly stop, if a [stop mark](crate::stop_mark) records that.
     pub(crate) marked_end: Option<Lsn>,
@@ -74,6 +78,8 @@ pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey
     let mut temp_files = Vec::new();
     let furthest_file = names.iter().filter_map(|name| Some((last_index_of(name)?, name.clone()))).max();
     let marked_end = stop_mark::furthest_end(&names, node.disk);
+
+    // Sort the files by kind. Of these, only the segments are read.
     for name in names {
         if let Some(id) = segment::parse_file_name(&name) {
             segments.insert(id, survey_segment(fs, dir.join(name), id, &node)?);
@@ -192,6 +198,7 @@ fn survey_segment<F: Fs>(
         return Err(OpenError::damaged(&path, 0, what));
     }
 
+    // Read the first frame. One that a later release wrote is not damage, and gets its own error.
     let mut head = vec![0; (SEGMENT_HEADER_LEN + record::SEGMENT_OPEN_FRAME_LEN) as usize];
     read_at(&file, &path, &mut head)?;
     if record::is_later_frame(&ChecksumSeed::new(&header), &head, SEGMENT_HEADER_LEN) {

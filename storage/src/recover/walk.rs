@@ -12,6 +12,11 @@
 //!    synced when it was written (its `durable_lsn`).
 //!
 //! [`super::cases`] then decides whether the end is the result of a crash or of damage.
+//!
+//! For example, the segments 1, 2 and 3 open after the entries 0, 100 and 200, and the snapshot covers the entries up
+//! to 150, its *base*. The walk starts at segment 2, and ends at offset 5000 of segment 3, the *tail* segment. That
+//! place is written as the *LSN* 3:5000. If a header further on has the `durable_lsn` 3:6000, then synced bytes are
+//! lost.
 
 use std::path::PathBuf;
 
@@ -37,7 +42,7 @@ pub(crate) struct WalkedLog {
     pub(crate) start: SegmentId,
     /// The first LSN that holds no valid frame.
     pub(crate) end: Lsn,
-    /// The LSN before which a replayed frame proves everything durable. [`super::repair`] advances it to the end.
+    /// The LSN before which a replayed frame proves everything durable. [`super::repair`] later advances it to `end`.
     pub(crate) durable: Lsn,
     /// What was found at `end` instead of a frame.
     pub(crate) at_end: LogEndContent,
@@ -45,11 +50,12 @@ pub(crate) struct WalkedLog {
     strongest_witness: Option<Witness>,
     /// Where the log ended at its last orderly stop, if a [stop mark](crate::stop_mark) records that.
     pub(crate) marked_end: Option<Lsn>,
-    /// The highest segment that has a valid OPEN frame.
+    /// The highest segment that has a valid OPEN frame. If the log ends in an earlier segment, it is damaged.
     pub(crate) newest: SegmentId,
     /// The segment that `end` is in.
     pub(crate) tail: LoadedSegment,
-    /// The segment before `tail`, if `tail` has no OPEN frame to prove that segment durable.
+    /// The segment before `tail`, if `tail` has no OPEN frame to prove that segment durable. The repair must then write
+    /// its last frames again.
     pub(crate) before_tail: Option<LoadedSegment>,
 }
 
@@ -91,13 +97,14 @@ pub(crate) struct LoadedSegment {
 }
 
 impl LoadedSegment {
-    /// Returns the size of the torn write after `offset`, where the valid frames end: the bytes up to the last non-zero
-    /// byte that was written to this segment.
+    /// Returns the size of the torn write that begins at `offset`, where the valid frames end. That is the distance to
+    /// the last non-zero byte that was written to this segment, or 0 if there is none.
     pub(crate) fn written_bytes_after(&self, offset: u64) -> u64 {
         let mut end = self.bytes.len() as u64;
 
-        // A recycled file still holds bytes of its earlier use. Only two things are certainly new: the sector in which
-        // the last valid frame ends, which was written whole, and frames with an intact header.
+        // A file that was recycled from an older segment ends with a mark, and still holds bytes of its earlier use.
+        // Only two things are certainly new: the sector in which the last valid frame ends, which was written whole,
+        // and frames with an intact header.
         if self.bytes.ends_with(&segment::REUSED_SEGMENT_STALE_TAIL_MARK) {
             let claimed = record::last_intact_header_end(&self.seed, &self.bytes, offset).unwrap_or(0);
             end = end.min(claimed.max(offset.next_multiple_of(SECTOR_BYTES)));
@@ -150,6 +157,7 @@ pub(crate) fn walk_log<F: Fs>(
         }
     };
 
+    // Everything before the first replayed frame counts as durable, even if no frame says so.
     let end = tail.id.at(offset);
     let durable = replay.durable.max(start.at(SEGMENT_HEADER_LEN));
 
@@ -189,8 +197,8 @@ fn newest_opened_segment(survey: &DataDirSurvey) -> Result<SegmentId, OpenError>
     Err(OpenError::damaged(&path, SEGMENT_HEADER_LEN, what))
 }
 
-/// Scans the newest segment. Returns the index of the snapshot that is current at its end (from its OPEN or a later
-/// SNAPSHOT frame), followed by the offset at which its valid frames of known kinds end.
+/// Scans the newest segment for the current snapshot, which is named by its OPEN frame or by a later SNAPSHOT frame,
+/// and for the end of its valid frames.
 fn log_extent(survey: &DataDirSurvey, newest: &LoadedSegment) -> (Index, u64) {
     let open = survey.segments.get(&newest.id).and_then(|segment| segment.open);
     let mut base = match open.and_then(|open| open.snapshot) {
@@ -216,6 +224,7 @@ fn first_segment_to_replay<F: Fs>(
     survey: &DataDirSurvey,
     newest: &LoadedSegment,
 ) -> Result<SegmentId, OpenError> {
+    // `open.last` is the last entry before a segment. If the snapshot covers it, no older segment is needed.
     let (base, end) = log_extent(survey, newest);
     for (&id, segment) in survey.segments.range(..=newest.id).rev() {
         if let Some(open) = segment.open
@@ -338,7 +347,7 @@ impl WalkedLog {
         self.tail.written_bytes_after(self.end.offset())
     }
 
-    /// Returns the entries above `base` in the last segment, with copies of their payloads.
+    /// Returns the entries above the index `base` in the last segment, with copies of their payloads.
     pub(crate) fn tail_entries(&self, base: Index) -> Result<Vec<Entry>, OpenError> {
         let table = match self.replay.segments.last() {
             Some(segment) if segment.id == self.tail.id => &segment.table,

@@ -11,6 +11,15 @@
 //! and entry 9 would then follow a different entry 5.
 //!
 //! The scan records only where each entry is. [`SalvagedLog::entry`] reads a payload on demand.
+//!
+//! Besides entries, the scan draws on these frames:
+//!
+//! - OPEN begins each segment. It states the log's last entry at that point, and where the previous segment ended. So
+//!   it can reveal an entry whose own frame is lost, and can join two runs.
+//! - SEAL ends a full segment, and names the next one. If that segment is missing, entries may be lost with it.
+//! - TRUNCATE removes entries, and SNAPSHOT proves that the entry at its position existed.
+//!
+//! A place in the log is given as an *LSN*: a segment's id, and an offset in that file.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -36,7 +45,9 @@ use crate::types::{DiskId, Entry, Index, Position, Term};
 pub struct SalvagedLog<F: Fs> {
     fs: F,
     dir: PathBuf,
+    /// The cluster and node from the identity file NODE, or `None` if that file is lost.
     identity: Option<DataDirIdentity>,
+    /// The id of the data directory, or `None` if neither NODE nor any segment's header is readable.
     disk: Option<DiskId>,
     /// The damage for which recovery would refuse the log, if any.
     damage: Option<Damage>,
@@ -44,20 +55,21 @@ pub struct SalvagedLog<F: Fs> {
     term: Term,
     /// The entry at each index that is known to be in the log.
     entries: BTreeMap<Index, WrittenEntry>,
-    /// The run that the scan is in.
+    /// The run to which the scan assigns the entries that it finds.
     run: ContiguousLogRun,
     /// The number of gaps that the scan has passed, which serves as the id of the run after each gap.
     gaps: u64,
-    /// The LSN at which the next frame begins, unless there is a gap.
+    /// The end of the last frame found. A frame that begins anywhere else follows a gap.
     next: Lsn,
-    /// Whether frames that may have been entries are lost after the last known entry.
+    /// Whether a gap that could have held entries lies after the last known entry. A later entry or OPEN frame clears
+    /// the flag, because it shows how far the log reached.
     has_lost_end: bool,
     /// The segment that the last SEAL frame leads to, until the scan finds that segment.
     sealed_to: Option<SegmentId>,
     /// The error that kept a possibly intact entry from being read. It is only stored and taken, so a panic cannot
     /// leave it inconsistent.
     failure: AssertUnwindSafe<Option<OpenError>>,
-    /// The entries whose payload begins with the `keep` byte.
+    /// The entries whose payload begins with the byte `keep` that was passed to [`salvage`].
     kept: Vec<Entry>,
     /// The segment from which the last entry was read.
     loaded: Option<CachedSegment>,
@@ -130,6 +142,7 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, Ope
         _lock: lock,
     };
 
+    // Scan the segments in order. A segment that cannot be loaded leaves a gap.
     for id in ids {
         let Some((header, bytes)) = load_segment(&log.fs, &log.dir, id)? else { continue };
         if log.sealed_to == Some(id) {
@@ -139,7 +152,7 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, Ope
         log.scan(id, &ChecksumSeed::new(&header), &bytes, end, keep)?;
     }
 
-    // The mark of an orderly stop may show that the log once went on beyond the last frame that was found.
+    // An orderly stop leaves a file whose name records the log's end. That end may lie beyond the last frame found.
     if let Some(disk) = log.disk
         && let Some(marked_end) = crate::stop_mark::furthest_end(&names, disk)
         && marked_end > log.next
@@ -247,7 +260,8 @@ impl<F: Fs> SalvagedLog<F> {
         self.loaded.as_ref()
     }
 
-    /// Records every frame of the segment `id` that begins before `end`, and skips the damage between the frames.
+    /// Records every frame of the segment `id` that begins before the LSN `end`, and skips the damage between the
+    /// frames. `bytes` is the whole file, and `seed` starts the checksum of each of its frame headers.
     fn scan(
         &mut self,
         id: SegmentId,
@@ -265,6 +279,7 @@ impl<F: Fs> SalvagedLog<F> {
                 return Err(OpenError::newer_frame_format_error(&self.dir.join(segment::file_name(id))));
             }
 
+            // Each arm gives the number of bytes to advance by.
             let rest = bytes.get(offset as usize..).unwrap_or_default();
             offset += match record::read_frame_at(seed, bytes, offset) {
                 FrameReadResult::Valid(frame) => {
@@ -272,7 +287,7 @@ impl<F: Fs> SalvagedLog<F> {
                     self.record_frame(id.at(offset), &frame, keep);
                     frame.len()
                 }
-                // The header is intact, so the entry's position and length are reliable.
+                // Only the payload is damaged. The header is intact, so the entry's position and length are reliable.
                 FrameReadResult::Bad { kind: Some(record::KIND_ENTRY), position: Some(position), .. } => {
                     let len = record::frame_len_in_header(rest) as u64;
                     self.advance_over_frame(id.at(offset), len, None);
@@ -290,15 +305,16 @@ impl<F: Fs> SalvagedLog<F> {
     }
 
     /// Advances the scan over the frame of `len` bytes at `at`, and starts a new run if there is a gap before that
-    /// frame.
+    /// frame. `record` is the frame's content, or `None` if it cannot be decoded.
     fn advance_over_frame(&mut self, at: Lsn, len: u64, record: Option<WalRecord<'_>>) {
+        // An OPEN frame is in another file than the frame before it, and so states where that frame ended.
         let follows = match record {
             Some(WalRecord::Open(open)) => open.previous == self.next,
             _ => at == self.next,
         };
 
         if !follows {
-            // A gap that fits no more than a SYNCED frame cannot have held an entry.
+            // A gap no longer than a SYNCED frame, which has no payload, cannot have held an entry.
             self.has_lost_end |= at.0.saturating_sub(self.next.0) > record::SYNCED_FRAME_LEN;
             self.gaps += 1;
             self.run = ContiguousLogRun(self.gaps);
@@ -340,6 +356,7 @@ impl<F: Fs> SalvagedLog<F> {
                 }
             }
             Ok(WalRecord::Snapshot(mark)) => {
+                // A snapshot from the leader may have replaced the whole log.
                 if mark.reset {
                     self.truncate(Index(0));
                 }
@@ -350,8 +367,10 @@ impl<F: Fs> SalvagedLog<F> {
         }
     }
 
-    /// Records an entry whose frame is at `at`, or is unreadable if that is `None`. The entry replaces all entries from
-    /// its first index on, because the TRUNCATE frame before it may be lost.
+    /// Records an entry whose frame is at `at`, or is unreadable if that is `None`. The entry has the index of
+    /// `position`, and the `extra_indexes` before it.
+    ///
+    /// The entry replaces all entries from its first index on, because the TRUNCATE frame before it may be lost.
     fn record_entry_replacing_suffix(&mut self, position: Position, extra_indexes: u8, at: Option<Lsn>) {
         let indexes = record::indexes_of_entry(position, extra_indexes);
         self.truncate(Index(*indexes.start()).prev());

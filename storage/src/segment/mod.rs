@@ -8,6 +8,10 @@
 //! A segment gets its name only after its header and its zero fill are durable, so a named segment is never incomplete.
 //! A bad header, or a length other than the header's capacity, is therefore damage.
 //!
+//! A *frame* is one checksummed record. A used segment begins with an OPEN frame, which repeats the log's state. A full
+//! one ends with a SEAL frame, and a SYNCED frame records each sync. The module also has [`IoFailure`], the error of
+//! all code that changes files in a data directory.
+//!
 //! The first block of the file is the header:
 //!
 //! | offset | bytes | field          | note                                                       |
@@ -54,8 +58,8 @@ pub(crate) const SEGMENT_CAPACITY_MIN: u64 =
 /// The last bytes of a recycled file, until the log overwrites them. They tell recovery that the bytes after the last
 /// frame may be left from the file's earlier use.
 pub(crate) const REUSED_SEGMENT_STALE_TAIL_MARK: [u8; 8] = *b"RECYCLED";
-/// The size in bytes of each write that fills a segment with zeros. Linux caches each write as one folio, and a later
-/// small write to a large folio costs more CPU time at every sync.
+/// The size in bytes of each write that fills a segment with zeros. Linux caches each write as one *folio*, a run of
+/// pages, and a later small write to a large folio costs more CPU time at every sync.
 const ZERO_FILL_CHUNK_BYTES: usize = 64 << 10;
 
 /// The fields of a segment's header block.
@@ -106,6 +110,7 @@ impl SegmentHeader {
         if crc32fast::hash(&fields[..60]) != u32_at(fields, 60) {
             return Err(SegmentHeaderError::Bad("the segment header does not match its checksum"));
         }
+        // The magic's last byte is a version, and is checked below.
         if fields[0..7] != SEGMENT_MAGIC[0..7] {
             return Err(SegmentHeaderError::Bad("this is not a segment: wrong magic"));
         }
@@ -189,7 +194,8 @@ pub(crate) struct IoFailure {
     pub(crate) op: &'static str,
     pub(crate) path: PathBuf,
     pub(crate) source: io::Error,
-    /// Whether the call may have changed names in the directory, durably or not.
+    /// Whether the call may have changed names in the directory, durably or not. If so, it is unknown what a crash
+    /// would leave, and a retry is not safe.
     pub(crate) directory_unknown: bool,
 }
 
@@ -225,7 +231,7 @@ impl From<IoFailure> for OpenError {
 }
 
 /// Durably creates a segment that holds `header`, the encoded `frames`, and zeros up to its capacity. Replaces any file
-/// of the same name.
+/// of the same name. `progress` paces the syncs of the zeros, see [`fill_zeros`].
 pub(crate) fn create_segment<F: Fs>(
     fs: &F,
     dir: &Path,

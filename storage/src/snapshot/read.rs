@@ -10,6 +10,10 @@
 //!    which a bad sector is an ordinary error. It can also follow a file that is still being received.
 //! 2. A [`SnapshotFileReader`] maps the verified file into memory. It checks each chunk again before returning it,
 //!    because the chunk's pages may have been evicted and read back corrupt.
+//!
+//! [`SnapshotFileReader::open`] runs both stages, and [`verify`] only the first. The chunks are numbered from 0, and
+//! all but the last hold 64 KiB of content. So their positions, the *layout*, follow from the lengths of the file and
+//! of its header.
 
 use std::io;
 use std::ops::Range;
@@ -287,6 +291,7 @@ pub(crate) struct VerifiedSnapshotFile {
     pub(super) header: SnapshotFileHeader,
     /// The encoded cluster configuration. Empty if the header lists voters instead.
     pub(crate) roster: Bytes,
+    /// The positions of the chunks in the file.
     layout: SnapshotChunkLayout,
 }
 
@@ -372,7 +377,8 @@ impl SnapshotVerifier {
     /// Verifies the next chunk of a growing file, and returns its content. Returns `None` if that chunk has not fully
     /// arrived, or if no chunk is left.
     ///
-    /// `missing` is the byte range that has not arrived yet, and so ends at the file's final length.
+    /// `missing` is the byte range that has not arrived yet, and so ends at the file's final length. If 100 of 500
+    /// bytes have arrived, it is `100..500`.
     pub(super) fn verify_next_chunk(
         &mut self,
         file: &impl File,
@@ -417,6 +423,7 @@ impl SnapshotVerifier {
         let checked = self.read_header_and_trailer(file)?;
         while self.next < checked.layout.chunks {
             self.check_chunk(file, &checked.layout)?;
+            // The digest has seen the header and the chunks so far. The trailer was checked first, and counts too.
             progress(self.digest.count() + SNAPSHOT_TRAILER_BYTES as u64, checked.id.length);
         }
 
@@ -436,7 +443,8 @@ impl SnapshotVerifier {
         }
         let trailer_at = length - SNAPSHOT_TRAILER_BYTES as u64;
 
-        // A later format may have any trailer, so an unsupported header takes precedence over a bad trailer.
+        // Decode both before reporting an error. A later format may have any trailer, so an unsupported header takes
+        // precedence over a bad trailer, which in turn takes precedence over a damaged header.
         let trailer = decode_trailer(self.read(file, trailer_at, SNAPSHOT_TRAILER_BYTES)?);
         let header = match self.check_header(file, trailer_at) {
             Err(later @ SnapshotError::Unsupported { .. }) => return Err(later),
@@ -445,6 +453,7 @@ impl SnapshotVerifier {
         let trailer = trailer.map_err(|fault| self.format_error(trailer_at, fault))?;
         let CheckedHeader { header, roster, length: header_length } = header?;
 
+        // The trailer must agree with the layout that the file's length implies.
         let layout = match SnapshotChunkLayout::of(length, header_length) {
             Some(layout) if trailer.length == length && trailer.content == layout.content => layout,
             Some(_) | None => {

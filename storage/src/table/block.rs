@@ -21,6 +21,10 @@
 //! below that block. The key of an index entry is a *separator*: it is above all keys of the previous child, and at
 //! most the first key of the entry's own child.
 //!
+//! For example, if one data block ends with `apricot` and the next begins with `avocado`, the separator of the second
+//! is `av`. A search for `apt` goes to the first block, and a search for `axe` to the second. A record's *version* is
+//! the log index at which it was written.
+//!
 //! Throughout the table code, a `put` function appends an encoding to a buffer. A `take` function decodes from the
 //! front of a slice and advances the slice, or returns `None` if the bytes are malformed.
 
@@ -36,7 +40,8 @@ pub(super) const BLOCK_LENGTH_MAX: usize = 2 << 20;
 /// The size of each entry offset, and of the entry count, at the end of a block.
 const ENTRY_OFFSET_BYTES: usize = 4;
 
-/// The size of a Bloom filter. With this size and [`BLOOM_FILTER_PROBES`], one absent key in 120 passes the filter.
+/// The bits that a Bloom filter has for each key. With this size and [`BLOOM_FILTER_PROBES`], one absent key in 120
+/// passes the filter.
 const FILTER_BITS_PER_KEY: usize = 10;
 
 /// The number of bits that each key sets in a Bloom filter.

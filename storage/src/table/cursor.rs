@@ -1,13 +1,21 @@
 //! Iterates over the records of one part of a table, in ascending or descending key order.
 //!
-//! A part, such as a table's pairs or their tombstones, is a tree of index blocks with data blocks as its leaves. A
-//! [`TableCursor`] keeps the path from the root to its current data block. At the end of that block, it climbs to the
+//! A table is an immutable sorted file. A *part* of it, such as its pairs or their tombstones, is a tree of index
+//! blocks with data blocks as its leaves. An index entry has a *handle*, the location and checksum of a child. A long
+//! value is stored *out of line*, outside its data block, and is found by a handle too.
+//!
+//! A [`TableCursor`] keeps the path from the root to its current data block. At the end of that block, it climbs to the
 //! nearest index block that has another entry, and descends again.
 //!
 //! The first few reads after a seek go through the block cache, which suits short scans. After them, the cursor
 //! bypasses the cache, so that a long scan or a merge evicts nothing. It then also reads ahead, fetching many blocks
 //! with one call into a buffer, its *window*. A cursor that must not wait for the disk returns
 //! [`TableError::NotCached`] at that point instead.
+//!
+//! With the usual block size, the first four data blocks come through the cache. The fifth fills a window of 40 KiB,
+//! and each later window is larger, up to 128 KiB.
+//!
+//! A block's methods return `None` if its bytes are malformed. `Table::require_well_formed` turns that into an error.
 
 use std::ops::Range;
 
@@ -66,6 +74,7 @@ pub struct TableCursor {
     key: Range<usize>,
     /// The log index at which the current record was written.
     version: u64,
+    /// The location of the current value: within `data`, or out of line.
     value: BlockValue,
     /// The current value, if it is stored outside its data block and has been read.
     apart: Option<Bytes>,

@@ -1,8 +1,15 @@
 //! Manages the tables of one data directory: opens, creates, merges and unlinks them in an order that survives crashes.
 //!
-//! Two terms recur here. The *recorded* snapshot is the latest snapshot whose record in the write-ahead log is durable,
-//! and so the one from which the node would restart. A *cover* of a snapshot is a set of tables whose ranges of log
-//! indexes reach from 0 to the snapshot's index without a gap.
+//! A *table* is an immutable sorted file of a map that is larger than memory. Its name is a range of log indexes, and
+//! it holds the keys that changed after the index `after`, up to the index `through`. These terms recur:
+//!
+//! - The *recorded* snapshot is the latest snapshot whose record in the write-ahead log is durable, and so the one from
+//!   which the node would restart.
+//! - A *cover* of a snapshot is a set of tables whose ranges reach from 0 to the snapshot's index without a gap.
+//! - A *tombstone* records that a key was removed. A table's *horizon* is the log index up to which it may lack
+//!   tombstones.
+//! - A *hint* names a range of a table whose records have all been removed, so that scans can skip it.
+//! - A *placeholder* stands in for a missing or damaged table, and fails every lookup.
 //!
 //! There is no manifest. Instead, these rules ensure that a crash at any point leaves a cover of the recorded snapshot:
 //!
@@ -14,6 +21,10 @@
 //! 5. After a failed directory sync, a name may be visible and yet never reach the disk, whatever later syncs report.
 //!    So nothing is unlinked or published from then on, and a start prefers the inputs of a merge to its result as long
 //!    as all inputs exist.
+//!
+//! For example, the recorded snapshot is at 200, and the directory has `0-100`, `100-200` and `200-300`. A merge may
+//! turn the first two into `0-200`, but must leave out the third (rule 2). If the node crashes before the inputs are
+//! unlinked, its next start opens `0-100` and `100-200` (rule 5), and unlinks the other two tables (rule 4).
 //!
 //! A directory with a [`DirGuard`] also *holds* its tables: it keeps their files open, so that it can write a table
 //! again if another program deletes it.
@@ -268,8 +279,8 @@ impl<F: Fs> TableDir<F> {
         TableWriter::create(self.clone(), name, horizon)
     }
 
-    /// Starts a new table for records from elsewhere: another member's [`MergedTableView`], or a whole map. `recorded`
-    /// is the log index that this directory's own tables reach.
+    /// Starts a new table for records from elsewhere: the changes that another member sends, or a whole map. `recorded`
+    /// is the index of the recorded snapshot, up to which this directory's own tables reach.
     ///
     /// # Errors
     /// [`SnapshotError::Mismatch`] if the table would leave a gap. The other errors are those of
@@ -307,6 +318,8 @@ impl<F: Fs> TableDir<F> {
         let inputs = &tables[..tables.partition_point(|table| table.name().through <= recorded)];
         let Some(changes) = MergedTableView::merged(inputs, tombstones) else { return Ok(None) };
 
+        // The result needs the latest format among its inputs. It takes the lower bound on the map's expiry times from
+        // the newest input, because both end at the same index.
         let mut writer = self.create(changes.name(), changes.tombstone_horizon())?;
         writer.set_format(inputs.iter().map(Table::format).max().unwrap_or_default());
         writer.set_expiry_floor(inputs.last().and_then(Table::expiry_floor).cloned());
@@ -331,7 +344,8 @@ impl<F: Fs> TableDir<F> {
         self.rewrite_missing_files()?;
         let names = self.with_held_tables(listed);
 
-        // If the snapshot has all its tables, a marker for dropped tables is out of date.
+        // A member with a full disk may have dropped its tables on purpose, and left a marker file. If the snapshot has
+        // all its tables again, that marker is out of date.
         let needed = if needs_tables { self.cover(&names, recorded)? } else { Vec::new() };
         self.remove_dropped_marker();
         self.unlink_all_but(&needed, names, recorded)

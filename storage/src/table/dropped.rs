@@ -1,9 +1,12 @@
 //! Lets a member with a full disk give up its tables, to free space for a copy of its leader's map.
 //!
-//! Normally, a missing table that the log's recorded snapshot needs means that the directory is damaged. A member that
-//! drops its tables on purpose therefore first creates the marker file `DROPPED`. With the marker, a start accepts the
-//! missing tables, and the member keeps its log and its vote while it waits for the leader's map. The marker is empty,
-//! so that it fits on a full disk.
+//! A map that is larger than memory keeps its pairs in sorted files called *tables*. The *recorded* snapshot, from
+//! which the node would restart, needs the tables up to its log index. Normally, the directory counts as damaged if one
+//! of them is missing.
+//!
+//! A member that drops its tables on purpose therefore first creates the marker file `DROPPED`. With the marker, a
+//! start accepts the missing tables, and the member keeps its log and its vote while it waits for the leader's map. The
+//! marker is empty, so that it fits on a full disk.
 
 use super::directory::TableDir;
 use super::name::TableName;
@@ -28,6 +31,7 @@ impl<F: Fs> TableDir<F> {
             Err(error) => return Err(error),
         };
 
+        // The empty list says that no table is needed.
         let are_unlinked = self.unlink_all_but(&[], self.list()?, recorded)?;
         Ok(are_unlinked && is_marked)
     }
@@ -53,6 +57,8 @@ impl<F: Fs> TableDir<F> {
         let failed = |error| SnapshotError::io("create", &path, error);
         let temp = self.fs.temp(&self.path).map_err(failed)?;
         temp.sync_data().map_err(failed)?;
+        // Publish the marker as a table is published. The first table format asks for the least upgrade of the
+        // directory.
         self.persist(temp, &path, super::TableFormat::First)?;
         Ok(())
     }

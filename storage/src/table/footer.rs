@@ -15,7 +15,15 @@
 //!         | records, bytes of keys and values, index levels (varints), handle of the root, first key, last key
 //! ```
 //!
-//! A key is stored as its length (varint) and its bytes. [`TableFooter`] explains the fields.
+//! A *varint* is a LEB128 number, and a key is stored as its length (varint) and its bytes. The other fields mean:
+//!
+//! - `after` and `through`: the table holds the changes after the first of these log indexes, up to the second.
+//! - `horizon`: the log index up to which a merge may have dropped *tombstones*, the records of removed keys.
+//! - `floor`: a lower bound on the keys of the *expiry queue*, the part that lists keys by their expiry time.
+//! - `hint`: a range of an older table whose records have all been removed, so that scans can skip it.
+//!
+//! A `put` method appends an encoding to a buffer. A `take` method decodes from the front of a slice and advances the
+//! slice, or returns `None` if the bytes are malformed.
 
 use std::path::Path;
 
@@ -48,6 +56,7 @@ const INDEX_LEVELS_MAX: u64 = 64;
 /// The decoded footer of a table.
 #[derive(Clone, Debug)]
 pub(super) struct TableFooter {
+    /// The file's format version. Only the second has the parts for TTLs, compression, the floor and hints.
     pub(super) format: TableFormat,
     /// The id of the data directory for which the table was written.
     pub(super) disk: DiskId,
@@ -153,6 +162,7 @@ impl TableFooter {
         let mut trailer = [0; TABLE_TRAILER_BYTES];
         let trailer_at = length - TABLE_TRAILER_BYTES as u64;
         read(&mut trailer, trailer_at)?;
+        // Split the trailer into its three 4-byte numbers.
         let [footer_bytes, version, crc] =
             std::array::from_fn(|at| u32::from_le_bytes(trailer.as_chunks().0[at]));
         if u64::from(footer_bytes) > body_bytes.min(FOOTER_BYTES_MAX as u64) {
@@ -226,6 +236,7 @@ impl TableFooter {
             return false;
         }
 
+        // The horizon cannot lie beyond the table's own range of the log.
         if self.horizon > self.name.through {
             return false;
         }

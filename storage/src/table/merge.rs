@@ -1,12 +1,20 @@
 //! Presents several consecutive tables as one: for each key, only the newest record.
 //!
-//! A [`MergedTableView`] is the input of a merge, which writes the records to a new table. It is also what a leader
-//! sends to a member that has fallen behind its log.
+//! A table is an immutable sorted file with the keys that changed in a range of log indexes: after `after`, up to
+//! `through`. A [`MergedTableView`] is the input of a merge, which writes the records to a new table. It is also what a
+//! leader sends to a member that has fallen behind its log.
 //!
 //! A tombstone, the record of a removed key, is needed for two reasons. It hides the key's value in older tables, and
 //! it tells a lagging member to remove the key. A merge that includes the oldest table has no older value to hide, so
 //! it may drop the tombstones up to some log index. That index is the *horizon* of the resulting table. A member whose
 //! map is older than the horizon would miss removals, and is sent the whole map instead of the changes.
+//!
+//! For example, table `0-100` has `a` and `b`, and table `100-200` has a new `a` and a tombstone for `b` from
+//! index 150. With the horizon 100, their view has the new `a` and the tombstone. With the horizon 200 it has only the
+//! new `a`, so a member at index 120 could not learn from it that `b` is gone.
+//!
+//! A table has several *key spaces*, separately sorted sets of keys: the pairs, and two for TTLs. They are merged one
+//! after the other.
 
 use super::cursor::{Direction, TableCursor};
 use super::name::TableName;
@@ -115,7 +123,8 @@ impl MergedTableView {
     /// # Errors
     /// A table cannot be read.
     pub fn records_after(&self, space: KeySpace, key: &[u8]) -> Result<MergedRecordCursor, TableError> {
-        // Each table contributes two inputs: its records and its tombstones.
+        // Each table contributes two inputs: its records and its tombstones. Records count if they lie within the
+        // view's range, and tombstones only if they also lie above the horizon.
         let tombstones_after = self.name.after.max(self.horizon);
         let mut inputs = Vec::with_capacity(2 * self.tables.len());
         for (age, table) in self.tables.iter().rev().enumerate() {
@@ -123,6 +132,7 @@ impl MergedTableView {
             inputs.push(Box::new(MergeInput::new(table, space.tombstones(), age, tombstones_after)));
         }
 
+        // Move each input to `key`, drop those that have ended, and put the input with the next record first.
         for input in &mut inputs {
             input.cursor.seek(key)?;
         }
@@ -172,7 +182,8 @@ impl MergedRecordCursor {
         let Self { inputs, last, .. } = self;
         let Some(first) = inputs.first_mut() else { return Ok(false) };
 
-        // The first record of each key is the newest, and the only one that counts.
+        // The first record of each key is the newest, and the only one that counts. Even if it is left out, it hides
+        // the older records of its key.
         let key = first.cursor.key();
         if key != last.as_deref() {
             key.unwrap_or_default().clone_into(last.get_or_insert_default());

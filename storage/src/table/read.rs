@@ -14,6 +14,14 @@
 //! A long value is stored *out of line*, outside its data block, and only [`Table::value`] reads it. All these reads go
 //! through the [`BlockCache`]. On a miss, the caller's [`DiskWaitPolicy`] decides whether to read the file or to return
 //! an error.
+//!
+//! Some further terms:
+//!
+//! - A *tombstone* is the record of a removed key, and a record's *version* is the log index of its change.
+//! - The *stored* bytes of a block or value may be *packed* (compressed). Its *content* is those bytes after they have
+//!   been checked and unpacked.
+//! - To *announce* a block is to ask the operating system to start reading it in the background.
+//! - The *scrub* checks a table's file in the background, and *salvage* reads what is left of a damaged one.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -150,6 +158,7 @@ impl Table {
             disk_use,
         };
 
+        // Keep the root of each part in memory, so that a lookup never has to fetch it.
         for part in TablePart::ALL {
             let Some(footer) = &shared.footer.parts[part as usize] else { continue };
             let root = shared.block_of(shared.read(footer.root)?, footer.root)?;
@@ -188,14 +197,16 @@ impl Table {
         record_bytes: u64,
         cache: &BlockCache,
     ) -> Self {
-        // The root has one child, a single byte at offset 0, which cannot be read from the empty file.
+        // Build a root with one child, a single byte at offset 0, which cannot be read from the empty file. The root
+        // claims offset 1, because a child must precede its parent.
         let mut builder = BlockBuilder::default();
         BlockHandle { length: 1, ..BlockHandle::default() }.put(builder.begin_entry(&[]));
         let mut root = Vec::new();
         builder.finish(0, &[], &mut root);
         let root = TableBlock::new(root.into(), 1).unwrap_or_default();
 
-        // Each key space claims all keys. With two index levels, a lookup reads the child before any Bloom filter.
+        // Let the records of each key space (the pairs, and two sets for TTLs) range over all keys. With two index
+        // levels, a lookup reads the child, and fails, before it asks any Bloom filter.
         let above_all_keys = Bytes::from(vec![u8::MAX; super::TABLE_KEY_BYTES_MAX + 2]);
         let any_key = PartFooter { records: 1, levels: 2, last_key: above_all_keys, ..PartFooter::default() };
         let mut footer = TableFooter::new(TableFormat::First, disk, name, name.through);
@@ -259,8 +270,9 @@ impl Table {
         self.0.footer.format
     }
 
-    /// Returns a lower bound on the keys of the [expiry queue](KeySpace::ExpiryQueue), or `None` if none is known. The
-    /// bound holds for the whole map, as of this table's last log index.
+    /// Returns a lower bound on the keys of the [expiry queue](KeySpace::ExpiryQueue), which lists the map's keys by
+    /// their expiry time, or `None` if no bound is known. The bound holds for the whole map, as of this table's last
+    /// log index.
     pub fn expiry_floor(&self) -> Option<&Bytes> {
         self.0.footer.expiry_floor.as_ref()
     }
@@ -405,6 +417,7 @@ impl Table {
 
     /// Reads all records of `part`, and checks them against each other, the table's name and the footer.
     fn verify_part(&self, part: TablePart, verified: &mut impl FnMut(usize)) -> Result<(), TableError> {
+        // The table holds the changes after the log index `after`, up to `through`.
         let TableName { after, through } = self.name();
         let mut records = 0;
         let mut bytes = 0;
@@ -547,6 +560,7 @@ impl OpenTableFile {
     ) -> Result<Bytes, TableError> {
         match access {
             DiskWaitPolicy::Blocking => self.read(handle),
+            // `is_default` says whether this policy is configured to try the operating system's page cache too.
             DiskWaitPolicy::Cached if !self.cache.page_cache().is_default.load(Ordering::Relaxed) => {
                 Err(TableError::NotCached)
             }

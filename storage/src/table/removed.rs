@@ -8,12 +8,19 @@
 //! change no result, so they may be forgotten at any time. They live in memory, and each new table stores some hints
 //! about older tables in its footer, for the first scan after a restart.
 //!
+//! In this file, a *table* is an immutable sorted file, named after the range of log indexes whose changes it holds
+//! (`after` to `through`). A *tombstone* is its record of a removed key, and a *key space* is one of its separately
+//! sorted sets of keys. An *index* is always a log index.
+//!
 //! A hint carries the log index of its latest removal. A reader of an older state of the map must not use it, because
 //! that reader still sees some of the records. When a range grows, a few of its earlier hints are therefore kept:
 //!
 //! 1. A scan notes that the keys `a` to `f` were removed by index 10.
 //! 2. A later scan notes that `a` to `k` were removed by index 20. This hint now describes the whole range.
 //! 3. A reader at index 15 cannot use the second hint, but still finds the first.
+//!
+//! [`ScanSkipHints`] is the shared store. For each table and key space (a *subject*), it has [`HintedRange`]s that do
+//! not overlap, each with the hint for the whole range and the earlier ones.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -117,6 +124,7 @@ impl ScanSkipHints {
     /// Adds a hint, and joins it with all ranges that it overlaps.
     pub(super) fn add(&self, subject: HintSubject, hint: ScanSkipHint) {
         let mut map = self.lock();
+        // Take out every range that the new hint overlaps, and pool their hints.
         let mut hints = vec![hint.clone()];
         while let Some(overlapping) = map.take_overlapping(subject, &hint) {
             hints.push(overlapping.whole);
@@ -127,7 +135,8 @@ impl ScanSkipHints {
         let first = hints.iter().map(|other| &other.first).min().unwrap_or(&hint.first).clone();
         let last = hints.iter().map(|other| &other.last).max().unwrap_or(&hint.last).clone();
 
-        // The joined range gets the highest index, unless a single hint already proves all of it at a lower index.
+        // Choose the index of the joined range. If a single hint covers all of it, the lowest index of such a hint will
+        // do. Otherwise the range is proven only by the hints together, and needs the highest index among them.
         hints.sort_by(newest_and_widest_first);
         let oldest_spanning = hints.iter().rev().find(|other| other.first == first && other.last == last);
         let index = oldest_spanning.or(hints.first()).unwrap_or(&hint).index;
@@ -155,8 +164,8 @@ impl ScanSkipHints {
         }
     }
 
-    /// Selects the hints for the footer of the new table `name`: the most recently changed hints that it may store and
-    /// that fit in `bytes`. Returns them oldest first.
+    /// Selects the hints for the footer of the new table `name`: the most recently changed hints that it may store, up
+    /// to a total size of `bytes`. Returns them oldest first, so that loading them restores their order of age.
     pub(super) fn to_store_in(&self, name: TableName, mut bytes: usize) -> Vec<StoredHint> {
         let map = self.lock();
         let mut stored = Vec::new();
@@ -203,6 +212,8 @@ impl HintMap {
 
     /// Removes and returns a range that overlaps `hint`, if there is one.
     fn take_overlapping(&mut self, subject: HintSubject, hint: &ScanSkipHint) -> Option<HintedRange> {
+        // The ranges do not overlap each other. So if any overlaps the hint, the last one that begins at or before the
+        // hint's end does.
         let range = self.range_at_or_before(subject, &hint.last)?;
         if range.whole.last < hint.first {
             return None;

@@ -7,6 +7,12 @@
 //! A block's checksum is stored in its parent index block, so a step must descend from the roots. A table is written in
 //! one pass, which places all descendants of a block before that block in the file, and after the block's previous
 //! sibling. A step can therefore tell which subtrees overlap its range, and needs no state from earlier steps.
+//!
+//! For example, a file has the data blocks A and B, their index block X, the data blocks C and D, their index block Y,
+//! and the root, in this order. X's subtree ends with X, and Y's lies between the ends of X and Y. A step whose range
+//! holds only C reads the root, Y and C.
+//!
+//! A table has one such tree for each *part*, such as its pairs. A *handle* is the location and checksum of a block.
 
 use std::ops::Range;
 

@@ -6,6 +6,9 @@
 //!
 //! To limit the number of open files, runs are merged along the way. A new run has level 0, and [`RUNS_PER_MERGE`] runs
 //! of one level are merged into one run of the next level.
+//!
+//! For example, after 19 runs have been written, five are left: two of level 1, each merged from eight, and three of
+//! level 0.
 
 use super::directory::TableDir;
 use super::merge::{MergedTableView, TombstonePolicy};
@@ -29,12 +32,13 @@ pub struct KeySorter<F: Fs> {
     dir: TableDir<F>,
     /// The name of the table that the keys are for.
     name: TableName,
+    /// The part of the table that the keys are for, such as its expiry queue.
     part: TablePart,
     /// The keys that are not in a run yet, unsorted.
     keys: Vec<Box<[u8]>>,
     /// The estimated memory of `keys`.
     key_bytes: usize,
-    /// The runs, oldest first, each with its level: the number of merges that it has been through.
+    /// The runs, oldest first.
     runs: Vec<(usize, Table)>,
 }
 
@@ -60,8 +64,8 @@ impl<F: Fs> KeySorter<F> {
         Ok(())
     }
 
-    /// Returns the memory at which the keys are written as a run. That is 4 MiB with blocks of the usual size, and far
-    /// less with the small blocks of tests.
+    /// Returns the memory at which the keys are written as a run. That is 4 MiB with blocks of the usual 4 KiB. The
+    /// square makes it far less with the small blocks of tests, so that a few keys produce many runs.
     fn key_bytes_max(&self) -> usize {
         self.dir.block_bytes.pow(2) / 4
     }
@@ -102,7 +106,7 @@ impl<F: Fs> KeySorter<F> {
         if first_level == last_level { Some(*first_level) } else { None }
     }
 
-    /// Starts the temporary table for a run. It uses the second format, which has every part.
+    /// Starts the temporary table for a run. It uses the second table format, because the first has no parts for TTLs.
     fn create_run(&self) -> Result<TableWriter<F>, SnapshotError> {
         let mut writer = self.dir.create(self.name, 0)?;
         writer.set_format(TableFormat::Second);

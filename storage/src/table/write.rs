@@ -1,18 +1,26 @@
 //! Writes a table in one pass, from records that arrive in key order.
 //!
-//! A table consists of *parts*, such as its pairs and their tombstones, and each part is a tree that is built from the
-//! bottom up. The writer holds only one unfinished block for each level of each part. Level 0 is the data block, and
-//! the higher levels are index blocks.
+//! A table is an immutable sorted file. It consists of *parts*, such as its pairs and their tombstones, and each part
+//! is a tree that is built from the bottom up. Level 0 has the data blocks, which hold the records. The higher levels
+//! have index blocks. An index entry consists of a child's *handle* (its location and checksum) and its *separator*, a
+//! key that divides the child from the previous one.
+//!
+//! The writer holds only one unfinished block for each level of each part:
 //!
 //! 1. [`TableWriter::add`] appends a record to its part's data block. A long value is written *out of line*, before the
-//!    block, and the record gets its *handle*: the value's location and checksum.
+//!    block, and the record gets the value's handle.
 //! 2. A full block is appended to the file, and its handle is entered in the block one level up. That block may become
 //!    full in turn. An index block of level 1 also gets a Bloom filter of the keys below it.
 //! 3. [`TableWriter::publish`] writes the unfinished blocks and the footer, syncs the temporary file, and gives it its
 //!    name.
 //!
-//! In the second format, data blocks and out-of-line values are *packed* (compressed) if that saves enough. Data blocks
-//! that are not packed are sized and padded to end at page boundaries where possible.
+//! For example, the keys `apple` and `apricot` fill one data block, and `avocado` begins the next. The first block is
+//! written, and is entered in the index block under the empty separator. The second gets the separator `av`, the
+//! shortest prefix of `avocado` above `apricot`. Publishing writes the second block, the index block as the root, and
+//! the footer.
+//!
+//! In [`TableFormat::Second`], data blocks and out-of-line values are *packed* (compressed) if that saves enough. Data
+//! blocks that are not packed are sized and padded to end at page boundaries where possible.
 
 use std::path::PathBuf;
 
@@ -28,7 +36,7 @@ use super::{KeySpace, TABLE_KEY_BYTES_MAX, TableFormat, TablePart, TableRecord};
 use crate::fs::{File, Fs, write_all_at};
 use crate::snapshot::{CREATE_TEMP_OPERATION_TEXT, SnapshotError};
 
-/// The maximum length of a value.
+/// The maximum length of a value, in bytes.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// A block is at least this many times as long as its key in the parent block, so that long keys do not make the index
@@ -45,7 +53,8 @@ const WRITE_BUFFER_BYTES: usize = 256 << 10;
 /// table.
 const BYTES_BETWEEN_SYNCS: u64 = 4 << 20;
 
-/// The maximum size of the hints about removed ranges of older tables in one footer.
+/// The maximum size in bytes of the hints in one footer. A *hint* names a range of an older table whose records have
+/// all been removed, so that scans can skip it.
 const STORED_HINT_BYTES_MAX: u64 = 256 << 10;
 
 /// The hints in a footer also take at most one part in this many of their table's uncompressed size.
@@ -66,11 +75,13 @@ const LOWEST_INDEX_LEVEL: usize = 1;
 pub struct TableWriter<F: Fs> {
     dir: TableDir<F>,
     output: TableTempFile<F>,
+    /// The range of log indexes whose changes the table holds.
     name: TableName,
     /// The log index up to which tombstones may be missing. See [`Table::tombstone_horizon`].
     horizon: u64,
     /// The state of each part, indexed by [`TablePart`].
     parts: [TablePartBuilder; TablePart::ALL.len()],
+    /// A lower bound on the keys of the map's expiry queue, which is passed on to the footer.
     expiry_floor: Option<Bytes>,
     /// Whether a record could not be added. The table is then incomplete, and must not be published.
     has_failed: bool,
@@ -112,6 +123,7 @@ struct TablePartBuilder {
     value_packer: Packer,
     /// The part's description for the footer, completed by [`finish`](Self::finish).
     footer: PartFooter,
+    /// The key of the latest record.
     last_key: Vec<u8>,
 }
 
@@ -310,10 +322,13 @@ impl TablePartBuilder {
     fn end_block<F: Fs>(&mut self, level: usize, padding: usize, output: &mut TableTempFile<F>) {
         let handle = self.write_block(level, padding, output);
 
-        // A parent takes over the separator of its first child, as its own key in the level above.
+        // The topmost block has no parent yet, so the tree grows by a level.
         if self.levels.len() == level + 1 {
             self.levels.push(BlockBuilder::default());
         }
+
+        // Enter the block in its parent. A parent takes over the separator of its first child, as its own key in the
+        // level above.
         let [.., child, parent] = &mut self.levels[..level + 2] else { return };
         if parent.count() == 0 {
             parent.separator.clone_from(&child.separator);
@@ -388,6 +403,8 @@ impl<F: Fs> TableTempFile<F> {
 
     /// Returns the length at which a block that begins now would end at a multiple of the block size. If that block
     /// would be very short, it extends to the following multiple.
+    ///
+    /// With blocks of 4096 bytes, the result is 3096 at offset 1000, but 96 + 4096 at offset 4000.
     fn length_to_boundary(&self) -> usize {
         let length = self.block_bytes - (self.offset() % self.block_bytes as u64) as usize;
         let is_very_short = length < self.block_bytes / 4;
@@ -454,6 +471,7 @@ impl<F: Fs> TableTempFile<F> {
 
         self.written = self.offset() + more.len() as u64;
         self.buffer.clear();
+        // A very long block may have enlarged the buffer. Do not keep that memory.
         self.buffer.shrink_to(2 * WRITE_BUFFER_BYTES);
         self.disk_use.grow_to(self.written);
 

@@ -4,6 +4,13 @@
 //! created at once. That is wasteful for a short run with few writes. A *growing* log therefore begins with a small
 //! segment, doubles the size with each new segment, and creates a spare only when the active segment is about to fill
 //! up. A short run then creates no file at all.
+//!
+//! For example, a log that is opened with segments of 64 KiB and may grow to 1 MiB continues in segments of 128, 256
+//! and 512 KiB, and then stays at 1 MiB.
+//!
+//! The *active* segment is the one being written, and its *room* is the number of bytes that still fit into it. A
+//! *frame* is one record of the log. A *reclaim rotation* is a move to a new, small segment that the log's owner has
+//! requested in order to shrink the log ([`super::reclaim`]).
 
 use std::ops::RangeInclusive;
 
@@ -13,11 +20,12 @@ use crate::fs::Fs;
 use crate::options::WalOptions;
 use crate::segment::{SEGMENT_CAPACITY_MIN, SEGMENT_HEADER_LEN};
 
-/// A growing log requests a spare at the latest when fewer than this many bytes are free in its active segment.
+/// A growing log requests a spare at the latest when fewer than this many bytes are free in its active segment. That is
+/// twice the reserve for votes, so the request comes before entries are refused.
 const SPARE_TRIGGER_ROOM_BYTES: u64 = 2 * VOTE_RESERVE_BYTES;
 
-/// An upper bound on the bytes that an election writes: a hard state, a no-op and a configuration of one member, each
-/// followed by the frame that records its sync.
+/// An upper bound on the bytes that an election writes: the term and vote, the leader's empty entry, and a
+/// configuration of one member, each followed by the frame that records its sync.
 const ELECTION_RESERVE_BYTES: u64 = 1_024;
 
 /// A growing log expects to write this many times the bytes that it has recently written.
@@ -66,6 +74,7 @@ impl<F: Fs> Wal<F> {
     pub(super) fn wants_spare(&self) -> bool {
         let Some(SegmentSizeDoubling { since, .. }) = self.growth else { return true };
 
+        // Predict the coming writes from the past ones, and add the frames that are queued already.
         let recently_written = self.counters.bytes - since;
         let expected =
             EXPECTED_WRITES_FACTOR * recently_written + self.queue.bytes() + SPARE_TRIGGER_ROOM_BYTES;
@@ -82,7 +91,8 @@ impl<F: Fs> Wal<F> {
         let largest = self.options.segment_bytes;
         let Some(SegmentSizeDoubling { smallest, .. }) = self.growth else { return largest..=largest };
 
-        // The segment must fit the queued frames, if the active segment cannot take them all.
+        // The segment must fit the queued frames, if the active segment cannot take them all. Every size is a whole
+        // number of blocks, each as long as the segment's header.
         let waiting = if self.queue.bytes() > self.room() { self.queue.bytes() } else { 0 };
         let needed =
             (SEGMENT_CAPACITY_MIN + waiting).next_multiple_of(SEGMENT_HEADER_LEN).clamp(smallest, largest);

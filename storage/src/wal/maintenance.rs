@@ -1,8 +1,22 @@
 //! The log's background work: creating and deleting segment files without blocking the writer.
 //!
-//! There are two main jobs. One creates a *spare*, a preallocated empty segment in which the log continues when the
-//! active segment is full. The other is a *purge*, which removes the segments and snapshot files that the current
-//! snapshot has made obsolete. A purge may keep some segments for reuse as spares, see [`super::recycle`].
+//! # Terms
+//!
+//! - A *segment* is one file of the log. The writer appends to the *active* segment. The *live* segments are those that
+//!   recovery would replay.
+//! - A *spare* is a preallocated empty segment, in which the log continues when the active segment is full.
+//! - A *stale* spare is one that an earlier run left behind, or that this run has given up. The log never writes to it:
+//!   the file is either replaced by a new spare of the same name, or unlinked.
+//! - A *purge* removes the segments and snapshot files that the current snapshot has made obsolete. Its `start` is the
+//!   oldest segment that stays, and its `base` is the position of the current snapshot.
+//! - A *kept* segment is a purged one whose file waits in a *pool* to be reused as a spare, see [`super::recycle`].
+//!
+//! For example, the segments 1, 2 and 3 begin after the entries 0, 100 and 200, and a snapshot covers the entries up
+//! to 150. Recovery must replay entry 151, which is in segment 2. So `start` is 2, and the purge removes segment 1.
+//!
+//! # Jobs
+//!
+//! The two main jobs are to create a spare and to purge. Two lesser jobs unlink kept segments and stale spares.
 //!
 //! Each job takes three steps:
 //!
@@ -11,9 +25,6 @@
 //! 3. [`Wal::finish_maintenance_job`] records the outcome, on the writer's thread.
 //!
 //! At most one job runs at a time, so spares appear in order and each directory sync completes before the next rename.
-//!
-//! A *stale* spare is one that an earlier run left behind, or that this run has given up. The log never writes to it:
-//! the file is either replaced by a new spare of the same name, or unlinked.
 
 use std::collections::VecDeque;
 use std::io;
@@ -46,8 +57,11 @@ struct WalMaintenanceContext<F: Fs> {
     dir: PathBuf,
     /// The id of the directory, by which a job verifies that the directory has not been replaced.
     disk: DiskId,
+    /// The files that the log writes again if another program deletes them, among them the directory's identity file.
     held: crate::held::HeldFiles,
+    /// Records the first I/O failure of the log or of a job, after which neither does further work.
     latch: FailureLatch,
+    /// Tells the job whether the writer is waiting for a spare, and tells the writer that the job is advancing.
     progress: Arc<WalMaintenanceProgress>,
     /// Keeps the directory locked while the job runs, even if the log is dropped in the meantime.
     _lock: Arc<Mutex<F::Lock>>,
@@ -55,7 +69,7 @@ struct WalMaintenanceContext<F: Fs> {
 
 /// What a job has to do.
 enum WalMaintenanceWork<F: Fs> {
-    /// Create the spare `id` with one of `sizes`, replacing any stale spare of that name.
+    /// Create the spare `id`, replacing any stale spare of that name. Its size in bytes lies within `sizes`.
     Spare { id: SegmentId, sizes: RangeInclusive<u64>, source: SpareSegmentSource<F> },
     /// Remove the segments before `start`, oldest first, and the snapshot files below `base`. The segments in `keep`
     /// are kept for reuse, and the other files are unlinked.
@@ -77,6 +91,7 @@ pub(super) enum WalMaintenanceKind {
 #[must_use]
 pub struct WalMaintenanceOutcome<F: Fs>(OutcomeKind<F>);
 
+/// What a job has achieved, or why it could not do its work.
 enum OutcomeKind<F: Fs> {
     /// A spare was created.
     Spare {
@@ -127,10 +142,12 @@ impl<F: Fs> Wal<F> {
     /// Returns the next maintenance job to run. Returns `None` if there is nothing to do now, or if the previous job
     /// has not been finished yet.
     pub fn next_maintenance_job(&mut self) -> Option<WalMaintenanceJob<F>> {
+        // After a transient shortage, all jobs wait for `retry_maintenance`. After a failure, none runs again.
         if self.running_maintenance_job.is_some() || self.is_maintenance_deferred || self.latch.is_set() {
             return None;
         }
 
+        // If the owner has asked to shrink the log, mark the unneeded files first, so that the plan deletes them.
         self.release_unneeded_files();
         let work = self.plan_maintenance()?;
 
@@ -175,11 +192,13 @@ impl<F: Fs> Wal<F> {
                 }
             }
             OutcomeKind::NoSpace { unlinked } => {
+                // No further spare is tried until a purge frees space or the caller asks for a retry.
                 self.stale_spares.retain(|stale| Some(stale.id) != unlinked);
                 self.no_space = NoSpaceState::Wait;
                 self.free = 0;
                 self.release_kept_segments();
             }
+            // The next two flags hold back deleting, or all jobs, until `retry_maintenance` clears them.
             OutcomeKind::NotPurged => self.purge_waits = true,
             OutcomeKind::PutOff => self.is_maintenance_deferred = true,
             OutcomeKind::Released => self.on_space_freed(),
@@ -223,6 +242,7 @@ impl<F: Fs> Wal<F> {
 
     /// Plans the next spare, if the log needs one and is not waiting for disk space.
     fn plan_spare_segment_creation(&mut self) -> Option<WalMaintenanceWork<F>> {
+        // The spares have consecutive ids, which follow the active segment's.
         let id = self.active.header.id.plus(1 + self.spares.len() as u64);
         let may_create = self.spares.len() < self.options.spares
             && self.no_space != NoSpaceState::Wait
@@ -239,6 +259,7 @@ impl<F: Fs> Wal<F> {
     /// Plans to unlink the newest stale spare, if no new spare is about to replace it. Otherwise every later open would
     /// have to read the file.
     fn plan_stale_spare_removal(&self) -> Option<WalMaintenanceWork<F>> {
+        // `purge_waits` means that the last unlink has failed for lack of space.
         if self.wants_spare() || self.purge_waits {
             return None;
         }
@@ -254,6 +275,7 @@ impl<F: Fs> Wal<F> {
         }
         let start = self.oldest_segment_to_keep(self.durable)?;
 
+        // Stop protecting these files against deletion, or the log would write them again after the purge.
         self.release_segments_before(start);
         Some(WalMaintenanceWork::Purge {
             start,
@@ -269,6 +291,7 @@ impl<F: Fs> Wal<F> {
     /// that begins this segment must be durable. Otherwise a power cut could lose that frame, and leave a log without a
     /// start.
     pub(super) fn oldest_segment_to_keep(&self, durable: Lsn) -> Option<SegmentId> {
+        // `settled` is the log's state as far as it is durable, and `before` is the last index before a segment.
         let base = self.settled.snapshot_position();
         let can_start_log = |segment: &&super::LiveSegment| {
             segment.before <= base.index && segment.open_record_lsn() < durable
@@ -295,6 +318,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
     /// Does the work. A transient shortage postpones the job, and any other error fails the log.
     fn run(&self, work: WalMaintenanceWork<F>) -> Result<WalMaintenanceOutcome<F>, StoreError> {
         self.latch.check()?;
+        // Never create or unlink files in another directory that an operator has put at this path.
         let done = self.held.check_same_directory(&self.fs, &self.dir, self.disk).and_then(|()| match work {
             WalMaintenanceWork::Spare { id, sizes, source } => self.provide_spare_segment(id, &sizes, source),
             WalMaintenanceWork::Purge { start, base, keep } => self.purge(start, base, keep),
@@ -323,13 +347,14 @@ impl<F: Fs> WalMaintenanceContext<F> {
         sizes: &RangeInclusive<u64>,
         source: SpareSegmentSource<F>,
     ) -> Result<OutcomeKind<F>, IoFailure> {
+        // First use the kept file, if the plan has one. Dropping an unusable kept file unlinks it.
         match source {
             SpareSegmentSource::New => {}
             SpareSegmentSource::Replacing(kept) => drop(kept),
             SpareSegmentSource::Recycled(kept) => match self.recycle(id, kept) {
                 // The failed attempt has unlinked the file, which may free the space for a new file.
                 Err(failed) if failed.lacks_space() => {}
-                // An operator has deleted the kept file, which looks like a leftover.
+                // The rename found no file: an operator has deleted the kept file, which looks like a leftover.
                 Err(failed) if failed.op == "name" && failed.source.kind() == io::ErrorKind::NotFound => {}
                 done => return done,
             },
@@ -445,6 +470,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
             .iter()
             .filter(|name| snapshot::parse_file_name(name).is_some_and(|at| at.index < base.index));
 
+        // These two describe a complete purge, unless the loop stops early.
         let mut oldest_remaining = start;
         let mut purged_base = Some(base);
         let mut kept = Vec::new();

@@ -16,9 +16,27 @@
 //! Creating spares and purging are [`WalMaintenanceJob`]s that any thread may run, so a rotation costs the writer no
 //! more than any other batch.
 //!
+//! The writer tracks three stages of the log's state (its last entry, vote and snapshot). For example, the queue may
+//! end at entry 12, while a write has taken the entries up to 10 from it, and the previous write has completed the
+//! entries up to 7. Then the queue's *planned* state ends at 12, the *written* state at 10, and the *settled* state
+//! at 7. Purges rely only on the settled state.
+//!
+//! This file has the writer's state, [`Wal::push`], and the queries about disk space. The rest is in the submodules:
+//!
+//! | module | job |
+//! |---|---|
+//! | `queue`, `write` | queue the frames, and write and sync them |
+//! | `maintenance`, `pace` | plan and run the jobs that create spares and purge |
+//! | `growth` | lets a log start with a small segment, and double the size of each new one |
+//! | `recycle` | keeps the files of purged segments, to reuse them as spares |
+//! | `reclaim` | shrinks the log's files on request |
+//! | `upkeep` | writes again the files that another program has deleted, and closes the log |
+//! | `latch`, `stats` | record the first failure, and the counters |
+//!
 //! The writer maintains these invariants:
 //!
-//! 1. `durable` advances in one place, after a successful fdatasync, and only over the bytes that the sync covered.
+//! 1. [`Wal::durable`] advances in one place, after a successful fdatasync, and only over the bytes that the sync
+//!    covered.
 //! 2. A witness is written, though not synced, before a batch is reported durable. The witness is a SYNCED frame, or
 //!    the next segment's OPEN. So a killed process leaves no acknowledged byte without a witness.
 //! 3. The end of each segment is reserved, so that SYNCED and SEAL always fit.
@@ -70,8 +88,8 @@ use write::PendingWalWrite;
 /// A disk counts as nearly full if it lacks the space for this many more segments. No node accepts more entries than
 /// that before it writes them.
 const AMPLE_SPACE_SEGMENTS: u64 = 8;
-/// The bytes that stay reserved for hard states and no-ops once the log accepts no other entries. They suffice for a
-/// few dozen elections.
+/// The bytes that stay reserved for hard states (term and vote) and for a new leader's empty entry, once the log
+/// accepts no other entries. They suffice for a few dozen elections.
 const VOTE_RESERVE_BYTES: u64 = 4096;
 
 /// A write-ahead log, open for writing. Dropping it releases the directory at once and without flushing, as a kill would. For a
@@ -84,7 +102,8 @@ pub struct Wal<F: Fs> {
     growth: Option<SegmentSizeDoubling>,
     /// The progress of the step that [`Wal::begin_space_reclaim`] has requested, if any.
     reclaiming: Option<SpaceReclaimState>,
-    /// The first payload byte of configuration entries, which require [`DataDirFormat::Configurations`].
+    /// The first payload byte of the entries that hold a cluster configuration. Such an entry requires the directory
+    /// format [`DataDirFormat::Configurations`] or a later one.
     configuration_tag: Option<u8>,
     /// Returns the directory format that the payload of a configuration entry requires.
     format_of_configuration: fn(&[u8]) -> DataDirFormat,
@@ -102,6 +121,7 @@ pub struct Wal<F: Fs> {
     /// Records the first I/O failure, after which the log accepts no more writes.
     latch: FailureLatch,
 
+    /// The segment to which frames are appended.
     active: ActiveSegment<F>,
     /// The segments that recovery would replay, oldest first. The last is the active segment.
     live: VecDeque<LiveSegment>,
@@ -112,12 +132,13 @@ pub struct Wal<F: Fs> {
     /// Purged segments that are kept for reuse.
     pool: SegmentRecyclePool<F>,
 
+    /// The frames of the batches that were pushed, and that no write has taken yet.
     queue: WalWriteQueue,
-    /// The log's state after the last frame that has left the queue.
+    /// The log's state after the last frame that has left the queue. That frame may not be on the disk yet.
     written: LogState,
     /// The log's state after the last frame that is durable and has its witness. Purges are based on this state.
     settled: LogState,
-    /// A write that found no space and must be retried.
+    /// A write that found the disk full. The next [`Wal::sync`] resumes it before taking anything from the queue.
     unfinished: Option<PendingWalWrite>,
     /// Every frame before this LSN is durable.
     durable: Lsn,
@@ -131,7 +152,7 @@ pub struct Wal<F: Fs> {
     progress: Arc<WalMaintenanceProgress>,
     /// The number of maintenance job steps that [`Wal::has_maintenance_progressed`] has reported.
     steps_reported: u64,
-    /// Whether the last attempt to create a spare found disk space.
+    /// Whether the last attempt to create a spare found the disk full, and if so, whether another attempt may start.
     no_space: NoSpaceState,
     /// The free bytes on the disk after the last spare was created, or 0 before the first spare. Segments that are kept
     /// for reuse count as free.
@@ -161,12 +182,13 @@ pub(crate) struct ActiveSegment<F: Fs> {
     pub(crate) offset: u64,
     /// The offsets of the entries in this segment, for reading them back once it is sealed.
     pub(crate) table: EntryOffsetTable,
-    /// The size in bytes of the largest frame written since the segment became active.
+    /// The size in bytes of the largest frame written since the segment became active. The writer uses it to predict
+    /// whether the next frame will fit.
     pub(crate) largest: u64,
     /// Whether the segment has a SNAPSHOT frame. If so, an early rotation allows the compacted segments to be purged.
     pub(crate) holds_snapshot: bool,
-    /// The offset at which recovery stopped zeroing the segment. The writer must zero the rest before the log gets
-    /// there. It is `None` if nothing is left to zero.
+    /// The offset from which the segment may still hold frames that recovery has dropped, because recovery stopped
+    /// zeroing there. The writer must zero the rest before the log gets there. It is `None` if nothing is left to zero.
     pub(crate) unrepaired_from: Option<u64>,
 }
 
@@ -176,7 +198,8 @@ pub(crate) struct LiveSegment {
     pub(crate) id: SegmentId,
     /// The size of the file in bytes.
     pub(crate) bytes: u64,
-    /// The log's last index at the start of the segment.
+    /// The log's last index at the start of the segment. Once a snapshot covers this index, recovery needs no older
+    /// segment.
     pub(crate) before: Index,
 }
 
@@ -217,6 +240,7 @@ pub struct DirGuard<F: Fs> {
     fs: F,
     dir: PathBuf,
     disk: DiskId,
+    /// The log's set of files that are written again if another program deletes them.
     pub(crate) held: HeldFiles,
     _lock: Arc<Mutex<F::Lock>>,
 }
@@ -286,8 +310,9 @@ impl<F: Fs> DirGuard<F> {
         }
     }
 
-    /// Checks that the directory has not been replaced, and upgrades it to format version 2. Call this before
-    /// publishing a snapshot file of version 2.
+    /// Checks that the directory has not been replaced, and upgrades it to format version 2, which keeps out the
+    /// releases that cannot read cluster configurations. Call this before publishing a snapshot file that holds a
+    /// configuration.
     pub(crate) fn require_format_2(&self) -> Result<(), IoFailure> {
         self.held.raise_format(&self.fs, &self.dir, self.disk, DataDirFormat::Configurations)
     }
@@ -410,6 +435,7 @@ impl<F: Fs> Wal<F> {
             return DataDirFormat::Spans;
         }
 
+        // A configuration entry may announce a later format than it needs itself, for the entries that follow it.
         match self.configuration_tag {
             Some(tag) if payload.first() == Some(&tag) => {
                 (self.format_of_configuration)(payload).max(DataDirFormat::Configurations)
@@ -441,7 +467,7 @@ impl<F: Fs> Wal<F> {
         options.segment_bytes = options.segment_bytes.max(segment::segment_capacity_for(options.payload_max));
     }
 
-    /// The released name of [`Self::raise_payload_limit`].
+    /// An alias of [`Self::raise_payload_limit`], kept for callers of earlier releases.
     #[doc(hidden)]
     pub fn allow(&mut self, payload_max: u32) {
         self.raise_payload_limit(payload_max);
@@ -495,14 +521,14 @@ impl<F: Fs> Wal<F> {
         Some(free_in_last_segment.saturating_sub(VOTE_RESERVE_BYTES))
     }
 
-    /// The released name of [`Self::preallocated_bytes_if_nearly_full`].
+    /// An alias of [`Self::preallocated_bytes_if_nearly_full`], kept for callers of earlier releases.
     #[doc(hidden)]
     pub fn places(&self) -> Option<u64> {
         self.preallocated_bytes_if_nearly_full()
     }
 
-    /// Returns whether an entry may wait for the next segment. That is so if a spare is ready, or if the disk is not
-    /// known to lack the space for one.
+    /// Returns whether the log can count on a next segment, so that an entry which does not fit may wait for it. That
+    /// is so if a spare is ready, or if the disk is not known to lack the space for a spare.
     pub fn expects_spare(&self) -> bool {
         if !self.spares.is_empty() {
             return true;
@@ -511,6 +537,7 @@ impl<F: Fs> Wal<F> {
             return false;
         }
 
+        // The free space reads 0 until it has been measured.
         let is_free_space_unknown = self.free == 0;
         is_free_space_unknown || self.free >= self.capacity_min()
     }
@@ -530,25 +557,25 @@ impl<F: Fs> Wal<F> {
         has_progressed
     }
 
-    /// The released name of [`Self::next_maintenance_job`].
+    /// An alias of [`Self::next_maintenance_job`], kept for callers of earlier releases.
     #[doc(hidden)]
     pub fn next_chore(&mut self) -> Option<WalMaintenanceJob<F>> {
         self.next_maintenance_job()
     }
 
-    /// The released name of [`Self::finish_maintenance_job`].
+    /// An alias of [`Self::finish_maintenance_job`], kept for callers of earlier releases.
     #[doc(hidden)]
     pub fn chore_done(&mut self, done: WalMaintenanceOutcome<F>) -> Result<(), StoreError> {
         self.finish_maintenance_job(done)
     }
 
-    /// The released name of [`Self::retry_maintenance`].
+    /// An alias of [`Self::retry_maintenance`], kept for callers of earlier releases.
     #[doc(hidden)]
     pub fn retry_chores(&mut self) {
         self.retry_maintenance();
     }
 
-    /// The released name of [`Self::has_maintenance_progressed`].
+    /// An alias of [`Self::has_maintenance_progressed`], kept for callers of earlier releases.
     #[doc(hidden)]
     pub fn chore_got_on(&mut self) -> bool {
         self.has_maintenance_progressed()

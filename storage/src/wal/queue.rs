@@ -4,6 +4,9 @@
 //! that `Wal::sync` can end a write after any frame. The queue validates a batch on arrival with the rules of
 //! [`LogState`], which recovery applies too. The writer therefore never produces a sequence of frames that those rules
 //! would reject.
+//!
+//! For example, batch 7 with a new term and two entries becomes three operations, and only the third carries the
+//! number 7. Whichever write takes that operation has completed the batch.
 
 use std::collections::VecDeque;
 
@@ -15,10 +18,13 @@ use crate::types::{Batch, Entry, HardState, Position, SnapshotMark};
 /// One frame that waits to be written.
 #[derive(Debug)]
 pub(super) enum QueuedWalOp {
+    /// A new term or vote.
     HardState(HardState),
+    /// The removal of all entries after this position.
     Truncate(Position),
     /// An entry, and the number of indexes that it spans before the index of its position.
     Entry(Entry, u8),
+    /// The record that makes a snapshot the current one.
     Snapshot(SnapshotMark),
     /// An empty batch, which has no frame but still causes a sync.
     Nothing,
@@ -126,7 +132,8 @@ impl WalWriteQueue {
         self.ops.front().map(|(op, _)| op)
     }
 
-    /// Removes the first operation. Returns it with the number of its batch, if it is the last of that batch.
+    /// Removes and returns the first operation. The number is that of the batch which the operation completes, or
+    /// `None` if more of its batch follows.
     pub(super) fn pop_with_batch_number(&mut self) -> Option<(QueuedWalOp, Option<u64>)> {
         let (op, completed_batch) = self.ops.pop_front()?;
         self.bytes -= op.frame_len();

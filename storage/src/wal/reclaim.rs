@@ -1,15 +1,23 @@
 //! Shrinks the log's files on request, to give disk space back to the system.
 //!
-//! The log is stored in files called *segments*. A *purge* deletes only whole segments that a snapshot covers, and
-//! never the active segment, which may be large. To shrink the log as far as possible, its owner therefore takes three
-//! steps:
+//! The log is stored in files called *segments*, and is appended to in the *active* segment. A *purge* deletes only
+//! whole segments that a snapshot covers, and never the active segment, which may be large. To shrink the log as far as
+//! possible, its owner therefore takes three steps:
 //!
 //! 1. It requests [`SpaceReclaimStep::Rotate`], so that the log continues in a new, small segment.
 //! 2. It records a snapshot of all entries before that segment.
 //! 3. It requests [`SpaceReclaimStep::Purge`], and waits until the older files are gone.
 //!
-//! This module only tracks the request. The log's ordinary syncs and maintenance jobs do the work. A rotation needs a
-//! *spare*, a preallocated empty segment, which a maintenance job creates.
+//! This module only tracks the request. The log's ordinary syncs and maintenance jobs do the work. The *rotation* of
+//! step 1 needs a *spare*, a preallocated empty segment, and passes through these states:
+//!
+//! 1. `Clearing`: the existing spares may be too large. Before the next job is planned, they are given up, which makes
+//!    them *stale*: their files wait to be replaced or unlinked.
+//! 2. `Sealing`: a job creates a small spare, and the next write ends (*seals*) the active segment and moves there.
+//! 3. `Rotated`: the owner collects the outcome.
+//!
+//! Only a *growing* log, whose segments start small and double in size ([`super::growth`]), has spares of several
+//! sizes, or spares that it does not need yet.
 
 use super::maintenance::WalMaintenanceKind;
 use super::{NoSpaceState, StaleSpare, Wal};
@@ -63,7 +71,8 @@ impl<F: Fs> Wal<F> {
             growth.since = self.counters.bytes;
         }
 
-        // A rotation gains nothing if the active segment is already small and has no entry.
+        // A rotation gains nothing if the active segment is already small and has no entry. It is the last of the
+        // `live` segments, and `before` is the log's last index at its start.
         let is_small = self.active.header.capacity <= self.capacity_min();
         let is_empty = self.live.back().is_some_and(|active| active.before == self.written.last.index);
         self.reclaiming = Some(match step {
@@ -79,9 +88,13 @@ impl<F: Fs> Wal<F> {
         let outcome = match self.reclaiming? {
             SpaceReclaimState::Rotated => SpaceReclaimOutcome::Done,
             SpaceReclaimState::Purging if !self.has_files_to_delete() => SpaceReclaimOutcome::Done,
+            // A write has found the disk full.
             _ if self.unfinished.is_some() => SpaceReclaimOutcome::NoSpace,
+            // A maintenance job has met a shortage of another resource.
             _ if self.is_maintenance_deferred => SpaceReclaimOutcome::PutOff,
+            // The file system lacks the space even to unlink.
             SpaceReclaimState::Purging if self.purge_waits => SpaceReclaimOutcome::NoSpace,
+            // The disk lacks the space for the spare that the rotation needs.
             SpaceReclaimState::Sealing if self.spares.is_empty() && self.no_space == NoSpaceState::Wait => {
                 SpaceReclaimOutcome::NoSpace
             }
@@ -100,13 +113,13 @@ impl<F: Fs> Wal<F> {
             return true;
         }
 
-        // Obsolete segments and snapshots, and the segments that are kept for reuse.
+        // Look for obsolete segments and snapshots, and for purged segments that the pool keeps for reuse.
         let log_end = self.active.header.id.at(self.active.offset);
         if self.oldest_segment_to_keep(log_end).is_some() || self.pool.bytes() > 0 {
             return true;
         }
 
-        // Spares that the log does not need yet, including a spare that a running job is creating.
+        // Look for spares that the log does not need yet. A job that is running at this point is creating a spare.
         let has_spares = self.running_maintenance_job.is_some()
             || !self.spares.is_empty()
             || !self.stale_spares.is_empty();
@@ -132,6 +145,7 @@ impl<F: Fs> Wal<F> {
             return;
         }
 
+        // A rotation gives up the spares if any is too large, and a purge if the log does not need them yet.
         let gives_up_spares = match self.reclaiming {
             Some(SpaceReclaimState::Clearing) => {
                 self.reclaiming = Some(SpaceReclaimState::Sealing);

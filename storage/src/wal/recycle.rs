@@ -1,8 +1,10 @@
 //! Reuses the files of purged segments, so that a log in steady state writes no zeros.
 //!
-//! The log is stored in files called *segments*. A new *spare* (an empty segment for later use) must be filled with
-//! zeros, which doubles the bytes that the log writes. A recycled file needs only a new header. A file is recycled in
-//! these steps:
+//! The log is stored in files called *segments*. A full segment is *sealed*, and readers then map it into memory as a
+//! [`SealedSegment`]. The log continues in a *spare*, an empty segment that was prepared in advance. A new spare must
+//! be filled with zeros, which doubles the bytes that the log writes. A recycled file needs only a new header.
+//!
+//! The *pool*, a [`SegmentRecyclePool`], follows each file through these steps:
 //!
 //! 1. The writer seals a full segment, and the pool notes it as a [`SealedRecycleCandidate`].
 //! 2. A snapshot covers the segment. The *purge* that would unlink it renames it to a temporary name instead, and the
@@ -34,6 +36,7 @@ const SNAPSHOT_RESERVE_FACTOR: u64 = 2;
 /// A segment that this writer sealed, and whose file may therefore be recycled.
 #[derive(Clone)]
 pub(super) struct SealedRecycleCandidate {
+    /// The file's header, which gives the segment's id and the file's size (`capacity`).
     pub(super) header: SegmentHeader,
     /// A reference that dies when the segment's [`SealedSegment`] is dropped.
     mapping: Weak<()>,
@@ -53,6 +56,7 @@ impl SealedRecycleCandidate {
 pub(super) struct RecyclableSegment<F: Fs> {
     /// The segment that the file last held.
     pub(super) used: SealedRecycleCandidate,
+    /// The file, under its temporary name. Dropping it unlinks the file.
     pub(super) file: F::Temp,
 }
 
@@ -160,8 +164,8 @@ impl<F: Fs> Wal<F> {
         for_segments.saturating_add(snapshot.saturating_mul(SNAPSHOT_RESERVE_FACTOR))
     }
 
-    /// Chooses which of the segments before `start` a purge should keep. Only files of the current segment size
-    /// qualify.
+    /// Chooses which segments a purge should keep, among those that it removes: the segments before `start`. Only files
+    /// of the current segment size qualify, and only as many as the pool's limits allow.
     pub(super) fn plan_segment_recycling(&self, start: SegmentId) -> RecyclePlan {
         let SegmentRecyclePool { bytes_max, sealed, kept, .. } = &self.pool;
         let capacity = self.options.segment_bytes;

@@ -5,6 +5,10 @@
 //! the file open or mapped ([`crate::held`]). The caller regularly calls [`Wal::rewrite_missing_files`], which writes
 //! any lost file again from the held content.
 //!
+//! The log's files (*segments*) are protected in two ways. The *active* segment and the empty *spares* after it are
+//! open in the writer, which copies a lost one from its descriptor and continues in the copy. The full, *sealed*
+//! segments and the snapshot are in the set of held files, `Wal::held`, which the directory's tables share.
+//!
 //! [`Wal::close`] does that check a last time, and leaves a [stop mark](crate::stop_mark) that records where the log
 //! ends.
 
@@ -57,6 +61,7 @@ impl<F: Fs> Wal<F> {
     #[doc(hidden)]
     pub fn hold_files(&mut self, sealed: &[Arc<SealedSegment>]) {
         self.upkeep = Some(Upkeep { snapshot: None, lacks_file: false });
+        // Hold the identity file NODE as recovery read it, but with any format upgrade since then.
         self.held.hold_node_file(self.node_at_open.with_format_at_least(self.format));
         for segment in sealed.iter() {
             self.hold_segment(segment);
@@ -78,6 +83,7 @@ impl<F: Fs> Wal<F> {
 
     /// Holds the file of the snapshot that the log has durably recorded, in place of the previous snapshot's file.
     pub(super) fn hold_snapshot(&mut self) {
+        // `settled` is the log's state as far as it is durable.
         let recorded = self.settled.snapshot;
         let Some(upkeep) = &mut self.upkeep else { return };
         if upkeep.snapshot == recorded {
@@ -130,6 +136,7 @@ impl<F: Fs> Wal<F> {
             Err(IoFailure { op, path, source, .. }) => return Err(self.latch.fail(op, &path, 0, source)),
         };
 
+        // Remember the result, so that the log reports a full disk until the file is back.
         if let Some(upkeep) = &mut self.upkeep {
             upkeep.lacks_file = lacks_file;
         }
@@ -154,6 +161,7 @@ impl<F: Fs> Wal<F> {
             }
         }
 
+        // All other files are in the held set.
         let lost_names = self.held.lost_names(&self.fs, &self.dir);
         self.held.rewrite(&self.fs, &self.dir, &lost_names)
     }
@@ -164,6 +172,7 @@ impl<F: Fs> Wal<F> {
     /// # Errors
     /// The errors of [`Wal::sync`], or [`StoreError::Io`] if a deleted file cannot be written again.
     pub fn close(&mut self) -> Result<(), StoreError> {
+        // Sync the frame that records the last sync, so that the log is durable to its very end.
         self.sync_last_witness()?;
 
         self.rewrite_missing_files()?;

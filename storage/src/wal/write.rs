@@ -1,6 +1,10 @@
 //! The write path of the log: how [`Wal::sync`] turns queued frames into durable bytes.
 //!
-//! The [parent module](super) explains frames, segments and spares. One call takes these steps:
+//! The log is a sequence of *frames* (checksummed records) in preallocated files called *segments*. Frames are appended
+//! to the *active* segment. When that is full, it is *sealed*, and the log *rotates* to a *spare*, an empty segment
+//! that a background job has prepared. The caller queues numbered *batches* of frames.
+//!
+//! One call of `sync` takes these steps:
 //!
 //! 1. [`Wal::fill_buffer`] encodes as many queued frames as fit. If the active segment should end there, it adds a SEAL
 //!    frame that names the next segment.
@@ -8,8 +12,15 @@
 //! 3. A *witness* is written, but not synced: a frame that proves to recovery that the earlier bytes were synced. It is
 //!    a SYNCED frame, or after a SEAL the OPEN frame of the next segment, which then becomes the active segment.
 //!
+//! For example, batch 7 holds one entry, whose frame has 144 bytes, and the active segment is filled up to offset 5000.
+//! The call writes the frame there and syncs, so the log is durable up to offset 5144. It then writes a SYNCED frame at
+//! 5144, and reports `through: Some(7)`. The SYNCED frame becomes durable with the next sync.
+//!
 //! On a copy-on-write file system, even a write inside a preallocated segment can find the disk full. The
 //! [`PendingWalWrite`] is then kept together with the buffer, and the next call resumes at the step that failed.
+//!
+//! A call with no frame to write may *probe* the disk instead: it writes a few zeros and syncs, so that the caller can
+//! tell a disk that responds from one that hangs.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -41,7 +52,8 @@ pub(super) struct PendingWalWrite {
     blocked: bool,
     /// Whether the write ends with SEAL, so that the log continues in the next spare.
     seals: bool,
-    /// Whether the write is synced. If so, the buffer holds the write's witness.
+    /// Whether the write's frames are synced. If so, the buffer holds their witness instead, which remains to be
+    /// written.
     durable: bool,
     /// The segment that the write sealed.
     sealed: Option<Arc<SealedSegment>>,
@@ -58,11 +70,13 @@ impl<F: Fs> Wal<F> {
     /// [`StoreError::Io`], and [`StoreError::Failed`] on every later call: what reached the disk is unknown.
     pub fn sync(&mut self) -> Result<WalSyncOutcome, StoreError> {
         self.latch.check()?;
+        // Resume a write that found the disk full, whose bytes are still in the buffer. Otherwise start a new one.
         let write = match self.unfinished.take() {
             Some(write) => write,
             None => self.fill_buffer(),
         };
 
+        // A background job that is creating a spare hurries while the writer waits for it.
         let outcome =
             if self.buffer.is_empty() { self.sync_without_frames(&write)? } else { self.sync_buffer(write)? };
         self.progress.set_awaited(outcome.waiting_for_spare);
@@ -71,8 +85,8 @@ impl<F: Fs> Wal<F> {
 
     /// Completes a [`Wal::sync`] that has no frame to write.
     fn sync_without_frames(&mut self, write: &PendingWalWrite) -> Result<WalSyncOutcome, StoreError> {
-        // An empty batch asks for a probe. And on a full disk nothing can be written, so only a probe shows
-        // whether the disk still responds.
+        // A completed batch without frames is an empty batch, which asks for a probe. And on a full disk nothing can be
+        // written, so only a probe shows whether the disk still responds.
         let should_probe = write.through.is_some() || (write.blocked && self.no_space());
         if should_probe {
             self.probe_disk()?;
@@ -91,6 +105,7 @@ impl<F: Fs> Wal<F> {
     fn sync_buffer(&mut self, mut write: PendingWalWrite) -> Result<WalSyncOutcome, StoreError> {
         let is_complete = self.perform_write(&mut write)?;
         if !is_complete {
+            // The disk is full. Give up the old segment files that are kept for reuse, which may free the space.
             self.counters.writes_without_room += 1;
             self.release_kept_segments();
             self.unfinished = Some(write);
@@ -126,7 +141,7 @@ impl<F: Fs> Wal<F> {
         Ok(())
     }
 
-    /// The released name of [`Self::sync_last_witness`].
+    /// An alias of [`Self::sync_last_witness`], kept for callers of earlier releases.
     #[doc(hidden)]
     pub fn idle(&mut self) -> Result<(), StoreError> {
         self.sync_last_witness()
@@ -157,7 +172,8 @@ impl<F: Fs> Wal<F> {
             self.encode_next_queued_op(&mut filled.through);
         }
 
-        // SEAL names the next segment, so sealing needs a spare. Until there is one, a blocked frame waits.
+        // Seal if the segment is full, if an early rotation pays, or if the owner has asked for a rotation to shrink
+        // the log. SEAL names the next segment, so sealing needs a spare. Until there is one, a blocked frame waits.
         let should_seal = filled.blocked
             || self.wants_rotation()
             || (self.is_reclaim_rotation_ready() && self.queue.is_empty());
@@ -186,6 +202,7 @@ impl<F: Fs> Wal<F> {
             record::encode_wal_frame(&record, self.durable, &active.seed, offset, &mut self.buffer);
         }
 
+        // Advance the log's state (last entry, vote and snapshot) over this frame.
         let followed = op.apply(&mut self.written);
         assert!(followed.is_ok(), "checked when it was queued: {followed:?}");
 
@@ -250,6 +267,8 @@ impl<F: Fs> Wal<F> {
             return Ok(false);
         }
 
+        // The frames are durable and have their witness. Purges may rely on the state after them, so that state's
+        // snapshot must stay readable even if another program deletes its file.
         self.unsynced_witness = true;
         self.settled = self.written;
         self.hold_snapshot();
@@ -287,9 +306,11 @@ impl<F: Fs> Wal<F> {
         Ok(is_written)
     }
 
-    /// Zeroes the part of the active segment that recovery has left unrepaired, if a write that ends at `end` comes
-    /// within a page of that part. Otherwise an old frame that recovery dropped could reappear after the new frames.
-    /// Returns `false` if there is no space.
+    /// Zeroes the rest of the active segment, if recovery has left that to the writer and a write that ends at `end`
+    /// comes within a page of it. Returns `false` if there is no space.
+    ///
+    /// Recovery zeroes what follows the log's end, because a frame that it has dropped could otherwise reappear after
+    /// new frames. To start quickly, it may stop early, at the offset `unrepaired_from`.
     fn finish_repair_before(&mut self, end: u64) -> Result<bool, StoreError> {
         let ActiveSegment { file, path, header, unrepaired_from, .. } = &mut self.active;
         let Some(from) = *unrepaired_from else { return Ok(true) };
@@ -350,6 +371,7 @@ impl<F: Fs> Wal<F> {
             self.reclaiming = Some(SpaceReclaimState::Rotated);
         }
 
+        // Add the spare to the segments that recovery would replay, and continue the log after its OPEN frame.
         self.live.push_back(LiveSegment {
             id: header.id,
             bytes: header.capacity,
@@ -368,7 +390,8 @@ impl<F: Fs> Wal<F> {
         };
         let full = std::mem::replace(&mut self.active, next);
 
-        // The next entry that needs a later format checks the directory again, in case an upgrade has failed.
+        // Forget which directory format the entries have required so far. The next entry that needs a later format then
+        // repeats the upgrade of the directory, which may have been skipped for lack of space.
         self.format = crate::node_file::DataDirFormat::First;
 
         self.map_sealed_segment(full).map(Some)
@@ -378,6 +401,7 @@ impl<F: Fs> Wal<F> {
     fn map_sealed_segment(&mut self, full: ActiveSegment<F>) -> Result<Arc<SealedSegment>, StoreError> {
         let map = full.file.mapped().map_err(|source| self.latch.fail("map", &full.path, 0, source))?;
         let sealed = SealedSegment::new(full.path, full.header.id, full.seed, full.table, map);
+        // The file may be reused as a spare once it is purged. Until then, it is written again if it is deleted.
         self.pool.on_sealed(full.header, &sealed);
 
         let sealed = Arc::new(sealed);
