@@ -61,17 +61,17 @@ pub fn fuzz_wal_frame_decoder(data: &[u8]) {
     record::highest_durable_lsn(&seed, file, offset);
 
     // Few inputs have valid checksums, so test again with the checksums fixed.
-    let mut sealed = file.to_vec();
-    if fix_frame_checksums(&seed, &mut sealed, offset) {
-        let FrameReadResult::Valid(frame) = record::read_frame_at(&seed, &sealed, offset) else {
+    let mut fixed = file.to_vec();
+    if fix_frame_checksums(&seed, &mut fixed, offset) {
+        let FrameReadResult::Valid(frame) = record::read_frame_at(&seed, &fixed, offset) else {
             panic!("a sealed frame is not valid");
         };
 
         // The scan must find this frame, unless the frame claims that bytes after itself were synced.
-        let witness = frame.durable <= header.id.at(offset);
-        let found = record::highest_durable_lsn(&seed, &sealed, offset);
-        assert!(found.is_some() || !witness, "a valid frame proves no durable LSN");
-        assert_frame_round_trips(&seed, &sealed, offset);
+        let is_plausible = frame.durable <= header.id.at(offset);
+        let found = record::highest_durable_lsn(&seed, &fixed, offset);
+        assert!(found.is_some() || !is_plausible, "a valid frame proves no durable LSN");
+        assert_frame_round_trips(&seed, &fixed, offset);
     }
 }
 
@@ -138,11 +138,11 @@ fn fix_frame_checksums(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> boo
 /// first byte is odd and above 127, the input instead holds the raw files of a directory, see
 /// `directory_from_fuzz_input`.
 pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
-    let Some((&first, rest)) = data.split_first() else { return 0 };
+    let Some((&selector, rest)) = data.split_first() else { return 0 };
     // `damaged` is `None` if nothing is known about what the log should hold.
-    let (fs, damaged) = match first {
-        128.. if first % 2 == 1 => (directory_from_fuzz_input(rest), None),
-        _ => edit_template(first, rest),
+    let (fs, damaged) = match selector {
+        128.. if selector % 2 == 1 => (directory_from_fuzz_input(rest), None),
+        _ => edit_template(selector, rest),
     };
 
     // Salvage and the offline check see the directory before recovery changes it.
@@ -152,30 +152,30 @@ pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
     let checked = verify(fs.fork_after_process_kill(), fuzz_directory(), |_| ());
 
     // Recovery is idempotent, and its result survives a power cut.
-    let once = open_and_read(&fs);
-    let again = open_and_read(&fs.fork_after_process_kill());
-    assert_eq!(once, again, "a second open finds another state");
+    let first_open = open_and_read(&fs);
+    let second_open = open_and_read(&fs.fork_after_process_kill());
+    assert_eq!(first_open, second_open, "a second open finds another state");
     assert_eq!(
-        once.is_ok(),
+        first_open.is_ok(),
         open_and_read(&fs.fork_after_power_cut(PowerCutEffect::LoseAll)).is_ok(),
         "a power cut has changed the opened state"
     );
 
     // No provably synced entry is lost.
-    if let Ok(OpenedState { snapshot, entries, .. }) = &once {
+    if let Ok(OpenedState { snapshot, entries, .. }) = &first_open {
         let base = snapshot.map_or(Index(0), |snapshot| snapshot.position.index);
         let lost = proven.iter().find(|entry| entry.position.index > base && !entries.contains(entry));
         assert!(lost.is_none(), "{:?} is lost, although an intact frame proves that it was synced", lost);
     }
 
-    assert_offline_check_agrees(checked, &once);
+    assert_offline_check_agrees(checked, &first_open);
     size
 }
 
 /// Copies the template that `number` selects, and applies the edits in `input` to the copy. Returns the copy,
 /// and the template unless an edit may have forged the log.
-fn edit_template(number: u8, input: &[u8]) -> (ModelFs, Option<&'static FuzzSeedWal>) {
-    let templates = fuzz_seed_wals();
+fn edit_template(number: u8, input: &[u8]) -> (ModelFs, Option<&'static TemplateLog>) {
+    let templates = template_logs();
     let template = &templates[usize::from(number) % templates.len()];
     let fs = template.fs.fork_after_process_kill();
 
@@ -221,7 +221,7 @@ fn assert_offline_check_agrees(
 
 /// Checks that the entries salvaged from `fs` equal those that were written. `damaged` is the template that `fs` was
 /// made from, unless the log was forged or given raw.
-fn check_salvaged_entries_equal_written(fs: &ModelFs, damaged: Option<&FuzzSeedWal>) {
+fn check_salvaged_entries_equal_written(fs: &ModelFs, damaged: Option<&TemplateLog>) {
     let Ok(mut found) = salvage(fs.fork_after_process_kill(), fuzz_directory(), OPEN_KEEPING_PAYLOAD_TAG)
     else {
         return;
@@ -418,15 +418,15 @@ fn fix_checksums_in_segment(bytes: &mut [u8], offset: u64) {
 /// 3. a log whose process was killed after a truncation;
 /// 4. a log that ends in a recycled segment, and has a recycled spare;
 /// 5. a log with entries that span several indexes.
-fn fuzz_seed_wals() -> &'static [FuzzSeedWal] {
-    static TEMPLATES: OnceLock<Vec<FuzzSeedWal>> = OnceLock::new();
+fn template_logs() -> &'static [TemplateLog] {
+    static TEMPLATES: OnceLock<Vec<TemplateLog>> = OnceLock::new();
     let made = |fs: Option<ModelFs>| {
-        FuzzSeedWal::of(fs.unwrap_or_else(|| panic!("a template log cannot be written")))
+        TemplateLog::of(fs.unwrap_or_else(|| panic!("a template log cannot be written")))
     };
 
     TEMPLATES.get_or_init(|| {
         (0..4)
-            .map(build_fuzz_seed_wal)
+            .map(build_basic_template)
             .chain([wal_with_recycled_segments(), wal_with_entries_spanning_several_indexes()])
             .map(made)
             .collect()
@@ -434,7 +434,7 @@ fn fuzz_seed_wals() -> &'static [FuzzSeedWal] {
 }
 
 /// A template log, with its entries and the locations of its frames.
-struct FuzzSeedWal {
+struct TemplateLog {
     fs: ModelFs,
     entries: Vec<Entry>,
     frames: Vec<LocatedFrame>,
@@ -450,7 +450,7 @@ struct LocatedFrame {
     durable: Lsn,
 }
 
-impl FuzzSeedWal {
+impl TemplateLog {
     /// Reads the frames and entries of the intact log in `fs`.
     fn of(fs: ModelFs) -> Self {
         let mut frames = Vec::new();
@@ -494,7 +494,7 @@ fn bytes_at(fs: &ModelFs, at: Lsn, length: u64) -> Option<Vec<u8>> {
 }
 
 /// Builds one of the templates 0 to 3. Like the builders below, it returns `None` if any call fails.
-fn build_fuzz_seed_wal(number: u64) -> Option<ModelFs> {
+fn build_basic_template(number: u64) -> Option<ModelFs> {
     let fs = ModelFs::new(number);
     let (mut wal, _) = open(fs.clone(), fuzz_directory(), fuzz_identity(), fuzz_wal_options()).ok()?;
 

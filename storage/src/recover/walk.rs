@@ -197,9 +197,17 @@ fn newest_opened_segment(survey: &DataDirSurvey) -> Result<SegmentId, OpenError>
     Err(OpenError::damaged(&path, SEGMENT_HEADER_LEN, what))
 }
 
+/// The part of the log that lies beyond the current snapshot, as the newest segment shows it.
+struct LogExtent {
+    /// The last index that the snapshot covers, or 0 without a snapshot.
+    base: Index,
+    /// The offset in the newest segment at which its valid frames of known kinds end.
+    end: u64,
+}
+
 /// Scans the newest segment for the current snapshot, which is named by its OPEN frame or by a later SNAPSHOT frame,
 /// and for the end of its valid frames.
-fn log_extent(survey: &DataDirSurvey, newest: &LoadedSegment) -> (Index, u64) {
+fn log_extent(survey: &DataDirSurvey, newest: &LoadedSegment) -> LogExtent {
     let open = survey.segments.get(&newest.id).and_then(|segment| segment.open);
     let mut base = match open.and_then(|open| open.snapshot) {
         Some(snapshot) => snapshot.position.index,
@@ -215,7 +223,7 @@ fn log_extent(survey: &DataDirSurvey, newest: &LoadedSegment) -> (Index, u64) {
         offset += frame.len();
     }
 
-    (base, offset)
+    LogExtent { base, end: offset }
 }
 
 /// Returns the segment at which the replay starts: the newest segment before which the snapshot covers all entries.
@@ -225,7 +233,7 @@ fn first_segment_to_replay<F: Fs>(
     newest: &LoadedSegment,
 ) -> Result<SegmentId, OpenError> {
     // `open.last` is the last entry before a segment. If the snapshot covers it, no older segment is needed.
-    let (base, end) = log_extent(survey, newest);
+    let LogExtent { base, end } = log_extent(survey, newest);
     for (&id, segment) in survey.segments.range(..=newest.id).rev() {
         if let Some(open) = segment.open
             && open.last.index <= base

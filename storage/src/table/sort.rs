@@ -39,7 +39,14 @@ pub struct KeySorter<F: Fs> {
     /// The estimated memory of `keys`.
     key_bytes: usize,
     /// The runs, oldest first.
-    runs: Vec<(usize, Table)>,
+    runs: Vec<Run>,
+}
+
+/// A temporary table that holds some of the keys, sorted.
+struct Run {
+    /// The number of merges that the keys have been through.
+    level: usize,
+    table: Table,
 }
 
 impl<F: Fs> KeySorter<F> {
@@ -87,14 +94,14 @@ impl<F: Fs> KeySorter<F> {
     fn write_run(&mut self) -> Result<(), SnapshotError> {
         let mut writer = self.create_run()?;
         self.write_keys(&mut writer)?;
-        self.runs.push((0, writer.finish_unnamed()?));
+        self.runs.push(Run { level: 0, table: writer.finish_unnamed()? });
 
         while let Some(level) = self.full_level() {
             sometimes!("sorted runs were merged");
             let from = self.runs.len() - RUNS_PER_MERGE;
             let mut writer = self.create_run()?;
             self.merge_runs(from, &mut writer)?;
-            self.runs.push((level + 1, writer.finish_unnamed()?));
+            self.runs.push(Run { level: level + 1, table: writer.finish_unnamed()? });
         }
         Ok(())
     }
@@ -102,8 +109,8 @@ impl<F: Fs> KeySorter<F> {
     /// Returns the level of the newest [`RUNS_PER_MERGE`] runs, if there are that many and all have the same level.
     fn full_level(&self) -> Option<usize> {
         // Levels never rise along `runs`, so it suffices to compare the first and the last of these runs.
-        let [(first_level, _), .., (last_level, _)] = self.runs.last_chunk::<RUNS_PER_MERGE>()?;
-        if first_level == last_level { Some(*first_level) } else { None }
+        let [first, .., last] = self.runs.last_chunk::<RUNS_PER_MERGE>()?;
+        if first.level == last.level { Some(first.level) } else { None }
     }
 
     /// Starts the temporary table for a run. It uses the second table format, because the first has no parts for TTLs.
@@ -128,7 +135,7 @@ impl<F: Fs> KeySorter<F> {
 
     /// Removes the runs from position `from` on, and merges their keys into `writer`.
     fn merge_runs(&mut self, from: usize, writer: &mut TableWriter<F>) -> Result<(), SnapshotError> {
-        let runs: Vec<Table> = self.runs.drain(from..).map(|(_, run)| run).collect();
+        let runs: Vec<Table> = self.runs.drain(from..).map(|run| run.table).collect();
         let Some(merged) = MergedTableView::merged(&runs, TombstonePolicy::DropAll) else { return Ok(()) };
 
         let is_cancelled = || false;

@@ -199,7 +199,7 @@ impl<F: Fs> Wal<F> {
                 self.release_kept_segments();
             }
             // The next two flags hold back deleting, or all jobs, until `retry_maintenance` clears them.
-            OutcomeKind::NotPurged => self.purge_waits = true,
+            OutcomeKind::NotPurged => self.unlink_lacked_space = true,
             OutcomeKind::PutOff => self.is_maintenance_deferred = true,
             OutcomeKind::Released => self.on_space_freed(),
             OutcomeKind::Discarded(id) => self.stale_spares.retain(|stale| stale.id != id),
@@ -259,8 +259,7 @@ impl<F: Fs> Wal<F> {
     /// Plans to unlink the newest stale spare, if no new spare is about to replace it. Otherwise every later open would
     /// have to read the file.
     fn plan_stale_spare_removal(&self) -> Option<WalMaintenanceWork<F>> {
-        // `purge_waits` means that the last unlink has failed for lack of space.
-        if self.wants_spare() || self.purge_waits {
+        if self.wants_spare() || self.unlink_lacked_space {
             return None;
         }
 
@@ -270,7 +269,7 @@ impl<F: Fs> Wal<F> {
 
     /// Plans a purge, if the current snapshot has made any file obsolete.
     fn plan_segment_purge(&self) -> Option<WalMaintenanceWork<F>> {
-        if self.purge_waits {
+        if self.unlink_lacked_space {
             return None;
         }
         let start = self.oldest_segment_to_keep(self.durable)?;

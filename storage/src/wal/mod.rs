@@ -158,7 +158,7 @@ pub struct Wal<F: Fs> {
     /// for reuse count as free.
     free: u64,
     /// Whether the last purge lacked the space to unlink. The next purge then waits for [`Wal::retry_maintenance`].
-    purge_waits: bool,
+    unlink_lacked_space: bool,
     /// Whether a maintenance job met a transient shortage of resources. All jobs then wait for
     /// [`Wal::retry_maintenance`].
     is_maintenance_deferred: bool,
@@ -395,7 +395,7 @@ impl<F: Fs> Wal<F> {
             steps_reported: 0,
             no_space: NoSpaceState::Fine,
             free: 0,
-            purge_waits: false,
+            unlink_lacked_space: false,
             is_maintenance_deferred: false,
             snapshots_purged_below: from.snapshots_purged_below,
             counters: WalCounters::default(),
@@ -481,7 +481,7 @@ impl<F: Fs> Wal<F> {
     /// Allows a maintenance job that found no space or was postponed to be tried again. Call this about twice a second
     /// after [`WalMaintenanceOutcome::no_space`]. A purge that frees space triggers a retry by itself.
     pub fn retry_maintenance(&mut self) {
-        self.purge_waits = false;
+        self.unlink_lacked_space = false;
         self.is_maintenance_deferred = false;
         if self.no_space == NoSpaceState::Wait {
             sometimes!("a spare segment was retried after a full disk");

@@ -92,8 +92,7 @@ impl<F: Fs> Wal<F> {
             _ if self.unfinished.is_some() => SpaceReclaimOutcome::NoSpace,
             // A maintenance job has met a shortage of another resource.
             _ if self.is_maintenance_deferred => SpaceReclaimOutcome::PutOff,
-            // The file system lacks the space even to unlink.
-            SpaceReclaimState::Purging if self.purge_waits => SpaceReclaimOutcome::NoSpace,
+            SpaceReclaimState::Purging if self.unlink_lacked_space => SpaceReclaimOutcome::NoSpace,
             // The disk lacks the space for the spare that the rotation needs.
             SpaceReclaimState::Sealing if self.spares.is_empty() && self.no_space == NoSpaceState::Wait => {
                 SpaceReclaimOutcome::NoSpace
