@@ -1,4 +1,10 @@
-//! The catalogue of faults: the kinds that `--faults` selects, and the variants ([`FaultVariant`]) of each kind.
+//! The catalogue of all faults, and their names on the command line and in reports.
+//!
+//! A user selects *kinds* of faults with `--faults` ([`FaultKind`]). Each kind has several *variants*
+//! ([`FaultVariant`]), which differ in the nodes that they hit or in what they do to the network. For example, the kind
+//! `kill` has variants for one node, the leader, a majority and all nodes.
+//!
+//! `plan` draws the variants of a run from this catalogue, and the report counts how often each variant took effect.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -26,7 +32,7 @@ pub(crate) enum FaultKind {
 }
 
 impl FaultKind {
-    /// In the order of the table in docs/internals/torture.md.
+    /// All kinds, in the order of the table in docs/internals/torture.md.
     pub(crate) const ALL: [Self; 8] = [
         Self::Kill,
         Self::Stop,
@@ -38,25 +44,26 @@ impl FaultKind {
         Self::Damage,
     ];
 
-    /// The name in reports and tally files, which is that of release 0.3.0.
+    /// Returns the name of this kind in JSON reports and `--tally` files. These keep the names of release 0.3.0, in
+    /// which an operator mistake was called a "slip".
     pub(crate) fn json_name(self) -> String {
         if self == Self::Operator { "slip".into() } else { self.to_string() }
     }
 
-    /// Whether this fault destroys a member's data directory, or may make the member give it up.
+    /// Returns whether this kind of fault destroys a member's data directory, or may make the member give up its data.
     pub(crate) fn may_lose_data_directory(self) -> bool {
         matches!(self, Self::Wipe | Self::Replace | Self::Damage)
     }
 
-    /// Whether a fault of kind `other` must wait until one of this kind has ended. Faults of one kind never overlap, and no
-    /// member loses its data while another member's disk is lost or full.
+    /// Returns whether a fault of the kind `other` must wait until a fault of this kind has ended. Faults of the same
+    /// kind never overlap, and no member loses its data while another member's disk is lost or full.
     pub(crate) fn must_not_overlap_with(self, other: Self) -> bool {
         let is_of_disks = |kind: Self| kind == Self::Disk || kind.may_lose_data_directory();
         self == other || is_of_disks(self) && is_of_disks(other)
     }
 }
 
-/// As on the command line.
+/// Writes the name that the kind has on the command line.
 impl fmt::Display for FaultKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -72,54 +79,83 @@ impl fmt::Display for FaultKind {
     }
 }
 
-/// A variant of a fault kind.
+/// A specific fault that can be injected. A variant whose name ends in `One` hits one random node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FaultVariant {
     KillOne,
     KillLeader,
     KillMajority,
     KillAll,
+    /// Kills one node repeatedly, each time shortly after it has started and while it recovers its log.
     KillInRecovery,
+    /// Pauses one node with SIGSTOP.
     StopOne,
     StopLeader,
     StopMajority,
+    /// Cuts all links between one node and the other nodes.
     Isolate,
     IsolateLeader,
+    /// Splits the nodes into a minority and a majority that cannot reach each other.
     Halves,
+    /// Splits the nodes into two sides, except for one node that still reaches both sides.
     Bridge,
+    /// Arranges the nodes in a ring, in which each node reaches only its two neighbours.
     Ring,
+    /// Drops what the leader sends to other nodes.
     MuteLeader,
+    /// Drops what other nodes send to the leader.
     DeafLeader,
+    /// Delays all datagrams.
     Slow,
+    /// Drops some datagrams on all links.
     Lossy,
+    /// Delivers some datagrams twice on all links.
     Duplicating,
+    /// Lets datagrams overtake each other on all links.
     Reordering,
+    /// Delays, drops, duplicates and reorders datagrams at the same time.
     Storm,
+    /// Fills the disk of one node.
     FullOne,
     FullLeader,
+    /// Fills the disks of a majority that does not include the leader.
     FullMajority,
+    /// Restarts one node with an empty data directory.
     WipeOne,
     WipeLeader,
+    /// Restarts one node with an empty data directory and at a new address.
     ReplaceOne,
     ReplaceLeader,
+    /// Flips bytes in a table file of a running node.
     DamageRunning,
     DamageLeader,
+    /// Kills a node, flips bytes in one of its table files, and starts the node again.
     DamageStopped,
     Operator(OperatorMistake),
 }
 
-/// An operator mistake.
+/// A mistake that an operator might make, and that must not harm the cluster. `operator` has a script for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum OperatorMistake {
+    /// A majority boots without its volumes, and so with empty data directories.
     Unmounted,
+    /// `raftmap init` runs again on a live cluster.
     InitAgain,
+    /// A copy of one member's data directory runs at another address.
     CopyOne,
+    /// Copies of all data directories run at other addresses.
     CopyAll,
+    /// A new standalone node runs with the id and the address of a member.
     StrayNode,
+    /// A minority boots with the volumes of another cluster.
     ForeignVolume,
+    /// The members restart with different choices among `--peers`, `--join` and neither.
     EditedCommandLines,
+    /// All members move to new addresses at once, and back.
     MoveAll,
+    /// A second cluster is restored from copies of the data directories, and runs elsewhere.
     TrialRestore,
+    /// The disks of a majority are replaced in quick succession.
     DisksInTurn,
 }
 
@@ -137,6 +173,7 @@ impl OperatorMistake {
         Self::DisksInTurn,
     ];
 
+    /// Returns the name of this mistake in reports.
     fn name(self) -> &'static str {
         match self {
             Self::Unmounted => "unmounted",
@@ -188,7 +225,7 @@ impl FaultVariant {
         Self::DamageStopped,
     ];
 
-    /// The variant's kind, and its name within that kind.
+    /// Returns the variant's kind, and the variant's name within that kind.
     pub(crate) fn name(self) -> (FaultKind, &'static str) {
         match self {
             Self::KillOne => (FaultKind::Kill, "one"),
@@ -225,7 +262,7 @@ impl FaultVariant {
         }
     }
 
-    /// The name in a JSON report.
+    /// Returns the full name of this variant in a JSON report, such as "partition mute leader".
     pub(crate) fn json_name(self) -> String {
         let (kind, name) = self.name();
         format!("{} {}", kind.json_name(), name.replace('_', " "))
@@ -235,10 +272,12 @@ impl FaultVariant {
         self.name().0
     }
 
-    /// All variants of `kinds` that apply to this many nodes. A ring of three is fully connected, so it is left out.
+    /// Returns all variants of `kinds` that apply to a cluster of `nodes` nodes. A ring of three nodes is fully
+    /// connected, so the ring needs a larger cluster.
     pub(crate) fn applicable_variants(kinds: &BTreeSet<FaultKind>, nodes: u64) -> Vec<Self> {
         let can_be =
             |variant: &Self| kinds.contains(&variant.kind()) && (*variant != Self::Ring || nodes > 3);
+
         Self::ALL_EXCEPT_OPERATOR_MISTAKES
             .into_iter()
             .chain(OperatorMistake::ALL.map(Self::Operator))
@@ -246,7 +285,7 @@ impl FaultVariant {
             .collect()
     }
 
-    /// Whether this variant targets the leader.
+    /// Returns whether this variant is aimed at the leader.
     pub(crate) fn targets_leader(self) -> bool {
         matches!(
             self,
@@ -262,7 +301,8 @@ impl FaultVariant {
         )
     }
 
-    /// Whether this variant can hit its target: a fault aimed at the leader needs a leader.
+    /// Returns whether this variant can hit its intended target, given the id of the current leader if there is one.
+    /// Only a fault that is aimed at the leader needs a leader.
     pub(crate) fn is_target_available(self, leader: Option<u64>) -> bool {
         leader.is_some() || !self.targets_leader()
     }

@@ -1,5 +1,17 @@
-//! The run's clients, each with one operation in flight. Every operation goes to the ledger as it happens, and into a history
-//! that is checked at the end of the cycle.
+//! The plain clients of a run, whose operations are checked for linearizability, and the state that all parts of a run
+//! share.
+//!
+//! Each [`TortureClient`] has one random operation in flight at a time. It records the operation twice: in the
+//! *ledger*, a file that covers the whole run, and in an in-memory *history* that is checked when the current cycle of
+//! faults ends.
+//!
+//! Every written value contains a *token* that names the client and the operation, so the checkers can tell which write
+//! a read has seen. Each cycle has its own keys, of three types:
+//!
+//! - *Append keys* get tokens appended, and are read. Their values show the order of the appends, and any append that
+//!   was lost or applied twice.
+//! - *Registers* are overwritten with padded tokens, and are read. Their larger values make the Raft log grow.
+//! - *Deletable keys* are put, deleted, put only if absent, and read.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,54 +28,59 @@ use crate::cli::random::random_stream;
 use crate::cli::terminal::output;
 use crate::cli::terminal::progress::StatusLine;
 
-/// The number of keys that clients append to at a time (here called logs).
+/// The number of append keys that are in use at any time.
 const APPEND_KEY_COUNT: u64 = 3;
-/// Keys that clients put to, compare and read in a cycle.
+/// The number of registers in a cycle.
 const REGISTER_KEY_COUNT: u64 = 4;
-/// Keys that clients also delete.
+/// The number of deletable keys in a cycle.
 const DELETABLE_KEY_COUNT: u64 = 2;
-/// After about this many bytes a log continues under a new key, so that reading it stays cheap.
+/// The approximate size at which an append key is replaced by a new key, so that reads stay cheap.
 const APPEND_KEY_ROLLOVER_BYTES: u64 = 2 * 1024;
-/// The usual size of a put value.
+/// The usual size of a register's value.
 const VALUE_BYTES: usize = 512;
-/// Its size while the Raft logs should grow fast.
+/// The size of a register's value while the Raft log should grow fast, so that nodes notice a full disk.
 const LARGE_VALUE_BYTES: usize = 6 * 1024;
-/// The most operations that a client issues per cycle. Bounds memory, at about 100 bytes each.
+/// The most operations that a client issues in one cycle. This bounds the history, which takes about 100 bytes of
+/// memory for each operation.
 const CYCLE_OPERATIONS_MAX: usize = 200_000;
-/// The deadline of a call. After it the outcome is unknown and must be resolved.
+/// The deadline of a call. A write that reaches the deadline has an unknown outcome, which the client must then
+/// resolve.
 const CLIENT_CALL_DEADLINE: Duration = Duration::from_secs(3);
 /// A client's backoff after a failed operation.
 const ERROR_BACKOFF: Duration = Duration::from_millis(50);
-/// The pause between a client's operations in slow mode.
+/// The pause between a client's operations in slow mode; see [`TortureSharedState::set_slow_mode`].
 const THROTTLED_TORTURE_CLIENT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The update interval of the status line.
 const THROUGHPUT_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What clients and faults share.
+/// The clock, flags and counters that the clients share with the code that drives the run and injects the faults.
 pub(crate) struct TortureSharedState {
-    /// The zero of the run's clock.
+    /// The start of the run. All times in the history are relative to this instant.
     started: Instant,
+    /// The line on the terminal that shows the run's progress.
     pub(crate) status_line: StatusLine,
-    /// While set, clients start no operations.
+    /// While this is set, clients start no new operations.
     stop: AtomicBool,
-    /// Clients put large values, so that the Raft logs grow fast.
+    /// While this is set, clients put large values, so that the Raft log grows fast.
     large: AtomicBool,
-    /// Clients pause between operations.
+    /// While this is set, clients pause between operations.
     slow: AtomicBool,
-    /// Bytes appended to each log in this cycle, which select the key in use.
+    /// The bytes that were appended in this cycle to each series of append keys. The count selects the current key of
+    /// the series.
     logs: [AtomicU64; APPEND_KEY_COUNT as usize],
-    /// Acknowledged writes and answered reads so far, for the status line.
+    /// The number of writes that were acknowledged to the plain clients so far.
     pub(crate) acked: AtomicU64,
+    /// The number of their reads that were answered so far.
     pub(crate) reads: AtomicU64,
-    /// Calls whose outcome stayed unknown after healing.
+    /// The number of writes whose outcome stayed unknown even after all faults were undone.
     pub(crate) unresolved: AtomicU64,
-    /// The auditor's reads and deletes so far.
+    /// The number of reads and deletes so far by the client that audits the keys after each cycle.
     pub(crate) audited: AtomicU64,
 }
 
 impl TortureSharedState {
-    /// Starts the run's clock.
+    /// Creates the state and starts the run's clock. Clients count as stopped until the first cycle begins.
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
             started: Instant::now(),
@@ -79,7 +96,7 @@ impl TortureSharedState {
         })
     }
 
-    /// Nanoseconds since the start of the run.
+    /// Returns the nanoseconds since the start of the run.
     pub(crate) fn elapsed_ns(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
@@ -90,18 +107,23 @@ impl TortureSharedState {
         output::print_note(&format!("{:9.2} s  {text}", self.started.elapsed().as_secs_f64()));
     }
 
-    /// Updates the status line for as long as it is polled. `over` is the part of `load` that had elapsed before this call.
+    /// Shows the progress and the throughput in the status line, for as long as the future is polled. Never returns.
+    ///
+    /// `load` is the planned length of the run, and `over` is the part of that length that had passed before this call.
     pub(crate) async fn show_throughput<T>(&self, over: Duration, load: Duration) -> T {
         let done = || (self.acked.load(Ordering::Relaxed), self.reads.load(Ordering::Relaxed));
         let begun = Instant::now();
         let mut last = Instant::now();
         let mut before = done();
+
         loop {
             tokio::time::sleep(THROUGHPUT_REFRESH_INTERVAL).await;
+
             let (acked, reads) = done();
             let rate = (acked + reads - before.0 - before.1) as f64 / last.elapsed().as_secs_f64().max(0.001);
             before = (acked, reads);
             last = Instant::now();
+
             let at = (over + begun.elapsed()).as_secs();
             let of = load.as_secs();
             self.status_line
@@ -109,11 +131,12 @@ impl TortureSharedState {
         }
     }
 
+    /// Tells all clients to finish their current operation and stop.
     pub(crate) fn stop_clients(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Starts a new cycle, which has its own keys.
+    /// Lets the clients work again, and resets the byte counts for the append keys of the new cycle.
     pub(crate) fn begin_cycle(&self) {
         for log in &self.logs {
             log.store(0, Ordering::Relaxed);
@@ -121,11 +144,13 @@ impl TortureSharedState {
         self.stop.store(false, Ordering::Relaxed);
     }
 
+    /// Tells the clients whether to put large values, which make the Raft log grow fast.
     pub(crate) fn set_large_values(&self, large: bool) {
         self.large.store(large, Ordering::Relaxed);
     }
 
-    /// Switches slow mode on or off. An operator mistake mostly waits, and clients must not use up [`CYCLE_OPERATIONS_MAX`] meanwhile.
+    /// Switches slow mode on or off. In slow mode, clients pause between operations. An operator mistake consists
+    /// mostly of waiting, and the clients must not use up [`CYCLE_OPERATIONS_MAX`] during that time.
     pub(crate) fn set_slow_mode(&self, slow: bool) {
         self.slow.store(slow, Ordering::Relaxed);
     }
@@ -138,6 +163,7 @@ impl TortureSharedState {
         self.stop.load(Ordering::Relaxed)
     }
 
+    /// Adds `bytes` to the count of the series of append keys with the number `log`, and returns the previous count.
     fn add_appended_bytes(&self, log: u64, bytes: u64) -> u64 {
         self.logs.get(log as usize).map_or(0, |sent| sent.fetch_add(bytes, Ordering::Relaxed))
     }
@@ -147,26 +173,29 @@ impl TortureSharedState {
     }
 }
 
+/// A client that issues random operations, one at a time, and records them.
 pub(crate) struct TortureClient {
+    /// The id of this client in the history and in its tokens.
     id: u32,
     clerk: Clerk,
     random: SplitMix64,
     shared: Arc<TortureSharedState>,
     ledger: HistoryLedger,
-    /// Operations so far, in all cycles.
+    /// The number of the current operation, counted from 1 across all cycles.
     number: u32,
 }
 
 /// What a client did in a cycle.
 pub(crate) struct ClientCycleResult {
-    /// Handed back for the next cycle.
+    /// The client itself, which is handed back for the next cycle.
     pub(crate) client: TortureClient,
     pub(crate) history: OperationHistory,
-    /// Whether every operation reached the ledger.
+    /// An error if an operation could not be recorded in the ledger.
     pub(crate) written: Result<(), LedgerError>,
 }
 
 impl TortureClient {
+    /// Creates a client whose random choices are derived from the run's `seed` and the client's `id`.
     pub(crate) fn new(
         id: u32,
         seed: u64,
@@ -178,7 +207,8 @@ impl TortureClient {
         Self { id, clerk, random: random_stream(seed, id.into()), shared, ledger, number: 0 }
     }
 
-    /// Works on the cycle's keys until told to stop. Unknown outcomes are resolved for up to `timeout` after that.
+    /// Issues operations on the keys of `cycle` until the clients are told to stop. After that, the client keeps trying
+    /// for up to `timeout` to learn the outcome of its last write.
     pub(crate) async fn work(mut self, cycle: u64, timeout: Duration) -> ClientCycleResult {
         let mut history = OperationHistory::default();
         let mut written = Ok(());
@@ -186,25 +216,30 @@ impl TortureClient {
             if self.shared.is_slow() {
                 tokio::time::sleep(THROTTLED_TORTURE_CLIENT_PAUSE).await;
             }
+
             let (key, command, call) = self.choose_operation(cycle);
             written = match command {
                 Some(command) => self.write(&mut history, key, command, call, timeout).await,
                 None => self.read(&mut history, key).await,
             };
         }
+
         ClientCycleResult { client: self, history, written }
     }
 
-    /// Closes the client's session, best effort.
+    /// Closes the client's session if that is possible within a short time.
     pub(crate) async fn close(self) {
         // A session that cannot be closed in time expires.
         let _expires = self.clerk.with_deadline(Duration::from_millis(500)).close_session().await;
     }
 
-    /// Returns the key, the command unless it is a get, and what the history records.
+    /// Draws the next operation. Returns its key, the command to send (`None` for a get), and the call as the history
+    /// records it.
     fn choose_operation(&mut self, cycle: u64) -> (String, Option<Command>, Call) {
         self.number += 1;
         let token = format!("c{}-{:06};", self.id, self.number);
+
+        // In percent: 40 appends, 15 reads of an append key, 30 operations on a register and 15 on a deletable key.
         match self.random.scaled_below(100) {
             0..40 => {
                 let log = self.random.scaled_below(APPEND_KEY_COUNT);
@@ -228,6 +263,7 @@ impl TortureClient {
         }
     }
 
+    /// Draws a put or a get for the register `key`. While values are to be large, puts are also more frequent.
     fn choose_register_operation(&mut self, key: String, token: String) -> (String, Option<Command>, Call) {
         let large = self.shared.large.load(Ordering::Relaxed);
         let value_bytes = if large { LARGE_VALUE_BYTES } else { VALUE_BYTES };
@@ -235,10 +271,12 @@ impl TortureClient {
         if self.random.scaled_below(10) >= puts_in_ten {
             return (key, None, Call::Get);
         }
+
         let padded_token = format!("{token:.<value_bytes$}");
         put_operation(key, padded_token)
     }
 
+    /// Draws a put, a delete, a put-if-absent or a get for the deletable `key`.
     fn choose_deletable_key_operation(
         &mut self,
         key: String,
@@ -258,6 +296,7 @@ impl TortureClient {
         }
     }
 
+    /// Sends a write and records it. Fails only if the ledger cannot be written.
     async fn write(
         &mut self,
         history: &mut OperationHistory,
@@ -266,17 +305,21 @@ impl TortureClient {
         call: Call,
         timeout: Duration,
     ) -> Result<(), LedgerError> {
+        // Sync the write to the ledger before sending it, so that the ledger knows every value that a node may hold.
         let mut operation = self.new_history_operation(history, &key, call);
         let value = outcomes::written_value(&command);
         self.ledger
             .append_and_sync(|| lines::operation_to_json_line(&operation, key.as_bytes(), value.as_deref()))
             .await?;
+
         let result = self.clerk.write(command).await;
         operation.outcome = self.resolve_write_outcome(result, timeout).await;
         history.push(operation);
         if operation.reply().is_some() {
             self.shared.acked.fetch_add(1, Ordering::Relaxed);
         }
+
+        // A second line records the outcome.
         self.ledger
             .append(|| lines::operation_to_json_line(&operation, key.as_bytes(), value.as_deref()))
             .await?;
@@ -284,6 +327,8 @@ impl TortureClient {
         Ok(())
     }
 
+    /// Reads `key` and records the read. A read that fails keeps an unknown outcome. Fails only if the ledger cannot be
+    /// written.
     async fn read(&mut self, history: &mut OperationHistory, key: String) -> Result<(), LedgerError> {
         let mut operation = self.new_history_operation(history, &key, Call::Get);
         let Ok((index, found)) = self.clerk.get_with_index(&key).await else {
@@ -294,6 +339,7 @@ impl TortureClient {
                 .append(|| lines::operation_to_json_line(&operation, key.as_bytes(), None))
                 .await;
         };
+
         operation.outcome = Outcome::Done {
             returned_ns: self.shared.elapsed_ns(),
             index,
@@ -301,12 +347,15 @@ impl TortureClient {
         };
         history.push(operation);
         self.shared.reads.fetch_add(1, Ordering::Relaxed);
+
         let value = found.map(|found| found.value);
         self.ledger
             .append(|| lines::operation_to_json_line(&operation, key.as_bytes(), value.as_deref()))
             .await
     }
 
+    /// Returns the record of an operation that begins now, with an unknown outcome. The operation is not yet added to
+    /// `history`.
     fn new_history_operation(&self, history: &mut OperationHistory, key: &str, call: Call) -> Operation {
         let key = history.intern_key(key.as_bytes());
         let invoked_ns = self.shared.elapsed_ns();
@@ -319,7 +368,8 @@ impl TortureClient {
         }
     }
 
-    /// A write's outcome. An unknown outcome is retried until `timeout` after the client was told to stop.
+    /// Converts the `result` of a write into its outcome for the history. If the outcome is unknown, the write is
+    /// retried until `timeout` after the clients were told to stop.
     async fn resolve_write_outcome(&self, result: raftmap::Result<Written>, timeout: Duration) -> Outcome {
         let mut stopped = None;
         let more = || {
@@ -327,10 +377,12 @@ impl TortureClient {
                 self.shared.is_stopped() && stopped.get_or_insert_with(Instant::now).elapsed() > timeout;
             (!over).then_some(CLIENT_CALL_DEADLINE)
         };
+
         let known = match result {
             Err(Error::Unknown(pending)) => outcomes::resolve_unknown_outcome(pending, more).await,
             known => known,
         };
+
         if matches!(known, Err(Error::Unknown(_))) {
             self.shared.unresolved.fetch_add(1, Ordering::Relaxed);
         }
@@ -338,22 +390,25 @@ impl TortureClient {
     }
 }
 
+/// Returns a put of `value` under `key`, in the form that `choose_operation` returns.
 fn put_operation(key: String, value: String) -> (String, Option<Command>, Call) {
     let call = Call::Put(ValueFingerprint::of(value.as_bytes()));
     (key.clone(), Some(Command::Put { key: key.into(), value: value.into() }), call)
 }
 
-/// All keys of a cycle begin with this.
+/// Returns the prefix of all keys that the plain clients use in `cycle`.
 pub(crate) fn cycle_key_prefix(cycle: u64) -> String {
     format!("cycle-{cycle:05}/")
 }
 
-/// The cycle of a key that starts with a [`cycle_key_prefix`]; 0 for any other key.
+/// Returns the cycle of a key that starts with a [`cycle_key_prefix`], or 0 for any other key.
 pub(crate) fn torture_cycle_of_key(key: &[u8]) -> u64 {
     let key = std::str::from_utf8(key).ok().and_then(|key| key.strip_prefix("cycle-"));
     key.and_then(|key| key.split_once('/')?.0.parse().ok()).unwrap_or(0)
 }
 
+/// Returns the current key in the series of append keys with the number `log`, after `bytes` were appended to the
+/// series.
 fn append_key_at(cycle: u64, log: u64, bytes: u64) -> String {
     format!("{}log-{log}/{:05}", cycle_key_prefix(cycle), bytes / APPEND_KEY_ROLLOVER_BYTES)
 }

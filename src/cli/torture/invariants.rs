@@ -1,7 +1,20 @@
-//! Checks the observations of the clients in `workloads` for consistency. Does no I/O.
+//! Checks what the application clients in `workloads` have observed during one cycle of faults. This module does no
+//! I/O.
 //!
-//! Every response carries its log index. Transfers are replayed in log order: each read, view and event must equal the replayed
-//! state at its index, and the order must agree with real time. So no search for dependency cycles is needed.
+//! The main workload is a bank: *transfers* move money between four accounts, while reads, a mirror (a client's local
+//! copy) and a watch look at all balances. Each such look is a *view*. Every response carries its log index, and the
+//! index of a write is also called its *version*. The check can therefore replay the transfers in log order, and needs
+//! no search for dependency cycles:
+//!
+//! - The log order of the transfers must agree with real time.
+//! - Each view must equal the replayed balances at its index, and must be as recent as its kind of read promises.
+//! - The watch must report every transfer, in order.
+//!
+//! For example, if transfers have the versions 5 and 8, a view at index 6 must show the effect of the first transfer
+//! only. That view is stale if it comes from a linearizable read that began after the second transfer was acknowledged.
+//!
+//! A second workload increments a counter under a lock. The counter must rise in steps of one, and the lock's fencing
+//! token must rise with it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,34 +23,43 @@ use super::stats::Problem;
 
 pub(super) const BANK_ACCOUNT_COUNT: usize = 4;
 
+/// An amount of money for each account. All accounts start at 0, and may become negative.
 pub(super) type Balances = [i64; BANK_ACCOUNT_COUNT];
 
-/// A committed transaction.
+/// A committed transaction that has moved money between the accounts.
 #[derive(Clone, Debug)]
 pub(super) struct BankTransfer {
+    /// The log index of the transaction.
     pub(super) version: u64,
+    /// The amount that was added to each account. The amounts sum to 0.
     pub(super) moved: Balances,
-    /// From invocation to response, in nanoseconds since the start of the run.
+    /// The time from the call to its response, in nanoseconds since the start of the run.
     pub(super) time: Range<u64>,
 }
 
-/// All account balances, as seen by one read, mirror or watch.
+/// A view: the balances of all accounts, as one read, mirror or watch has seen them.
 #[derive(Clone, Debug)]
 pub(super) struct ObservedBalances {
+    /// The kind of reader, for error messages.
     pub(super) by: &'static str,
+    /// The log index whose state the reader claims to show.
     pub(super) index: u64,
     pub(super) balances: Balances,
-    /// The observation must include every transfer acknowledged before this time.
+    /// The view must include every transfer that was acknowledged before this time, in nanoseconds since the start of
+    /// the run. 0 demands nothing.
     pub(super) as_of: u64,
-    /// The observation must include every entry up to this index.
+    /// The view must include every log entry up to this index, which the reader had already seen.
     pub(super) at_least: u64,
 }
 
-/// One increment of the counter under the lock.
+/// One increment of the counter that a lock protects. Increments are ordered by their version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct IncrementUnderLock {
+    /// The log index of the write.
     pub(super) version: u64,
+    /// The fencing token of the lock, which must be higher for each new holder.
     pub(super) token: u64,
+    /// The new value of the counter.
     pub(super) written: i64,
 }
 
@@ -46,17 +68,20 @@ pub(super) struct IncrementUnderLock {
 pub(super) struct WorkloadObservations {
     pub(super) transfers: Vec<BankTransfer>,
     pub(super) views: Vec<ObservedBalances>,
-    /// Each watch event as `previous..index`: the watch claims that nothing changed in between.
+    /// Each watch event as `previous..index`, from the index that the watch had reached to the index of the event. The
+    /// watch claims that nothing changed in between.
     pub(super) events: Vec<Range<u64>>,
+    /// The increments of the counter under the lock.
     pub(super) counts: Vec<IncrementUnderLock>,
-    /// Keys that were seen to expire on time.
+    /// The number of keys that were seen to expire on time. The client has already checked these.
     pub(super) expiries: u64,
-    /// The sums to which acknowledged transactions have incremented the hot key.
+    /// The values to which transactions have incremented a contended key. The clients have already checked that no
+    /// value occurs twice.
     pub(super) increments: std::collections::BTreeSet<i64>,
 }
 
 impl WorkloadObservations {
-    /// The number of observations to check, by name.
+    /// Returns the number of observations of each type, under the names that the report uses.
     pub(super) fn counts_by_name(&self) -> [(&'static str, u64); 6] {
         let [transfers, views, events, counts] =
             [self.transfers.len(), self.views.len(), self.events.len(), self.counts.len()]
@@ -71,12 +96,15 @@ impl WorkloadObservations {
         ]
     }
 
-    /// Returns the first violation.
+    /// Checks all observations, and returns the first violation as an error.
     pub(super) fn check(mut self) -> Result<(), Problem> {
         self.transfers.sort_by_key(|transfer| transfer.version);
         self.counts.sort();
+
         let states = self.replay_transfers()?;
         self.views.iter().try_for_each(|view| self.check_observed_balances(&states, view))?;
+
+        // Each watch event must report the first transfer after the watch's previous position.
         for Range { start: after, end: reported } in &self.events {
             let next = states.range(after + 1..).next().map(|(version, _)| version);
             if next != Some(reported) {
@@ -85,6 +113,8 @@ impl WorkloadObservations {
                 ));
             }
         }
+
+        // If two clients had held the lock at once, one of their increments would be lost.
         let mut before = IncrementUnderLock { version: 0, token: 0, written: 0 };
         for count in self.counts {
             if count.written != before.written + 1 || count.token <= before.token {
@@ -97,11 +127,13 @@ impl WorkloadObservations {
         Ok(())
     }
 
-    /// The balances after each version. The transfers are sorted by version.
+    /// Replays the transfers, which must be sorted by version, and returns the balances after each version. Fails if
+    /// two transfers share a version, or if their order contradicts real time.
     fn replay_transfers(&self) -> Result<BTreeMap<u64, Balances>, Problem> {
         let mut states = BTreeMap::new();
         let mut balances = Balances::default();
         let mut latest_start = 0;
+
         for transfer in &self.transfers {
             if states.contains_key(&transfer.version) {
                 return Err(format!("{transfer:?} shares its version with another transfer"));
@@ -109,6 +141,7 @@ impl WorkloadObservations {
             if transfer.time.end < latest_start {
                 return Err(format!("{transfer:?} is ordered after a transfer that started after its end"));
             }
+
             for (balance, delta) in balances.iter_mut().zip(transfer.moved) {
                 *balance += delta;
             }
@@ -118,6 +151,8 @@ impl WorkloadObservations {
         Ok(states)
     }
 
+    /// Checks that `view` shows the right balances for its index, and that the index is recent enough. `states` holds
+    /// the replayed balances after each version.
     fn check_observed_balances(
         &self,
         states: &BTreeMap<u64, Balances>,
@@ -130,6 +165,7 @@ impl WorkloadObservations {
                 "{by} found {balances:?} at {index}, where transactions add up to {state:?}"
             ));
         }
+
         let answered = self.transfers.iter().rev().find(|transfer| transfer.time.end < *as_of);
         match answered.map_or(0, |transfer| transfer.version).max(*at_least) {
             due if due > *index => {

@@ -1,4 +1,13 @@
-//! The nodes of a run with `--large`, whose map outgrows their memory, and what shows that they have used their tables.
+//! The nodes' memory in a run with `--large`, and the evidence that the nodes have used tables.
+//!
+//! A node keeps a small map in memory, and moves a map that outgrows its memory to *tables*, sorted files on disk. To
+//! test that, `--large` gives the nodes little memory and loads filler pairs, the *bulk* (see `bulk`). This module has
+//! three parts:
+//!
+//! - [`MemoryLimits`] draws a different `--memory` for each node, so that members with different limits must work
+//!   together.
+//! - [`excess_memory_use`] checks that a node stays within its memory.
+//! - [`TortureTableActivity`] sums up the work on tables for the report.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,14 +19,17 @@ use super::cluster::nodes::NodeProcesses;
 use super::settings::{AMPLE_NODE_MEMORY, SMALL_NODE_MEMORY_LIMITS};
 use crate::cli::random::random_stream;
 
-/// Draws the memory of each machine. The draws have a random stream of their own, so they change no fault.
+/// The `--memory` of each node. The limits are drawn from their own random stream, so that they do not change the
+/// faults of a seed.
 #[derive(Clone, Debug)]
 pub(crate) struct MemoryLimits {
     random: SplitMix64,
+    /// The limit in bytes, by node id.
     memories: BTreeMap<u64, u64>,
 }
 
 impl MemoryLimits {
+    /// Draws a limit for each of the nodes `ids`.
     pub(crate) fn new(seed: u64, ids: &[u64]) -> Self {
         let mut drawn = Self { random: random_stream(seed, u64::MAX - 3), memories: BTreeMap::new() };
         for id in ids.iter() {
@@ -26,37 +38,50 @@ impl MemoryLimits {
         drawn
     }
 
-    /// Gives a node another machine. At most one has room for the whole map, and the others' memories differ if they can.
+    /// Draws a new limit for a node, as if the node had moved to another machine. At most one node has enough memory
+    /// for the whole map, and the limits of the others differ if possible.
     pub(crate) fn pick_new_limit(&mut self, id: u64) {
         self.memories.remove(&id);
+
         let is_free = |memory: &u64| !self.memories.values().any(|other| other == memory);
         let small: Vec<u64> = SMALL_NODE_MEMORY_LIMITS.into_iter().filter(is_free).collect();
+
         let is_roomy = self.random.scaled_below(6) == 0 && is_free(&AMPLE_NODE_MEMORY);
         let small = small.get(self.random.scaled_below(small.len() as u64) as usize).copied();
+
         self.memories.insert(
             id,
             if is_roomy { AMPLE_NODE_MEMORY } else { small.unwrap_or(SMALL_NODE_MEMORY_LIMITS[0]) },
         );
     }
 
+    /// Returns a node's limit in bytes, or `None` for an unknown id.
     pub(crate) fn memory(&self, id: u64) -> Option<u64> {
         self.memories.get(&id).copied()
     }
 }
 
-/// What a node with these counters holds of its map in memory, and the bound on that, if it exceeds the bound: half of the node's
-/// memory. The bulk alone is larger than that on the smallest nodes.
+/// Checks that a node fills at most half of its memory with the map, given the node's metrics by name. On the smallest
+/// nodes, the bulk alone is larger than that bound.
+///
+/// If the node exceeds the bound, returns the bytes that it holds and the bound. Returns `None` otherwise, or if the
+/// node reports no memory limit.
 pub(crate) fn excess_memory_use(counters: &BTreeMap<String, u64>) -> Option<(u64, u64)> {
     let of = |name: &str| counters.get(name).copied().unwrap_or(0);
+
+    // Without tables the whole map is in memory. With tables, only the latest changes, the block cache and the TTLs
+    // are.
     let held = match of("map_tables_now") {
         0 => of("map_used_bytes_now"),
         _ => of("map_tree_bytes_now") + of("map_cache_bytes_now") + of("map_ttl_bytes_now"),
     };
+
     let bound = counters.get("node_memory_bytes_now")? / 2;
     (held > bound).then_some((held, bound))
 }
 
-/// The counters of the nodes that the report has: each with its name in JSON, and its label in the text.
+/// The node metrics that appear in the report. Each has the metric's name, its key in the JSON report, and its label in
+/// the text report.
 const REPORTED_TABLE_COUNTERS: [(&str, &str, &str); 5] = [
     ("map_tables_written", "written_min", "written"),
     ("map_table_merges", "merges_min", "merges"),
@@ -65,41 +90,49 @@ const REPORTED_TABLE_COUNTERS: [(&str, &str, &str); 5] = [
     ("node_snapshots_received_whole", "whole_transfers_min", "whole transfers"),
 ];
 
-/// What the nodes have done with tables. The counts are lower bounds: a killed node takes its latest ones along.
+/// What the nodes and the clients have done with tables. The counts that come from node metrics are lower bounds,
+/// because a killed node loses what it has counted since the latest sample.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TortureTableActivity {
-    /// The sums of [`REPORTED_TABLE_COUNTERS`].
+    /// The totals over all nodes, in the order of [`REPORTED_TABLE_COUNTERS`].
     counts: [u64; REPORTED_TABLE_COUNTERS.len()],
-    /// Each node's process, and its counts at the latest look.
+    /// Each node's process id and counts at the latest sample, by node id.
     latest: BTreeMap<u64, (Option<u32>, [u64; REPORTED_TABLE_COUNTERS.len()])>,
-    /// The cycles at whose end members with tables were compared with one without.
+    /// The number of cycles that ended with equal replicas while some members had tables and others had none.
     pub(crate) mixed_cycles: u64,
-    /// The reads of bulk keys that were checked, and the acknowledged writes.
+    /// The number of bulk keys that were read and checked.
     pub(crate) bulk_reads: u64,
+    /// The number of acknowledged writes to bulk keys.
     pub(crate) bulk_writes: u64,
-    /// The reads of keys with a TTL that were checked.
+    /// The number of keys with a TTL that were read and checked.
     pub(crate) ttl_reads: u64,
-    /// How often another program has taken free space of a disk.
+    /// How often the simulated other program has taken free space on a disk.
     pub(crate) disks_crowded: u64,
-    /// The tables that were damaged. Those that a node has reported; and those of them that it has replaced.
+    /// The number of tables in which bytes were flipped.
     pub(crate) damaged: u64,
+    /// The number of damaged tables that their node has reported.
     pub(crate) damage_found: u64,
+    /// The number of damaged tables that their node has both reported and replaced.
     pub(crate) damage_repaired: u64,
 }
 
 impl TortureTableActivity {
-    /// Adds what the nodes have counted since the last look. Returns how many of them have tables.
+    /// Reads the nodes' metrics, and adds what the nodes have counted since the latest sample. Returns the number of
+    /// nodes that have tables.
     pub(crate) async fn sample_counters(&mut self, nodes: &NodeProcesses) -> usize {
         let all = nodes.counters().await;
         for (id, counters) in &all {
             let counts = REPORTED_TABLE_COUNTERS.map(|(name, ..)| counters.get(name).copied().unwrap_or(0));
             self.add_counter_increases(*id, nodes.pid(*id), counts);
         }
+
         all.values()
             .filter(|counters| counters.get("map_tables_now").is_some_and(|tables| *tables > 0))
             .count()
     }
 
+    /// Records a sample of node `id`, and adds the increase since the node's previous sample to the totals. If the
+    /// `process` id has changed, the node has restarted and counts from 0 again.
     pub(super) fn add_counter_increases(
         &mut self,
         id: u64,
@@ -108,11 +141,13 @@ impl TortureTableActivity {
     ) {
         let latest = self.latest.insert(id, (process, counts)).filter(|(earlier, _)| *earlier == process);
         let before = latest.map(|(_, counts)| counts).unwrap_or_default();
+
         for ((sum, now), before) in self.counts.iter_mut().zip(counts).zip(before) {
             *sum += now.saturating_sub(before);
         }
     }
 
+    /// Returns the number of tables that the nodes are known to have written.
     pub(crate) fn tables_written(&self) -> u64 {
         self.counts[0]
     }
@@ -128,6 +163,7 @@ impl TortureTableActivity {
             "damage_found": self.damage_found,
             "damage_repaired": self.damage_repaired,
         });
+
         for ((_, name, _), count) in REPORTED_TABLE_COUNTERS.iter().zip(self.counts) {
             all[name] = count.into();
         }
@@ -142,6 +178,7 @@ impl fmt::Display for TortureTableActivity {
             .zip(self.counts)
             .map(|((.., label), count)| format!("{count} {label}"));
         writeln!(f, "tables      at least {}", counts.collect::<Vec<_>>().join(", "))?;
+
         let Self { mixed_cycles, bulk_reads, bulk_writes, damaged, damage_found, damage_repaired, .. } = self;
         writeln!(f, "            {damaged} damaged, {damage_found} found, {damage_repaired} repaired")?;
         writeln!(f, "            {} times another program took free space of a disk", self.disks_crowded)?;

@@ -1,12 +1,13 @@
-//! The ledger: every operation of a run as JSON lines, in a file outside the nodes' directories.
+//! The *ledger*: a file of JSON lines that records every operation of a run, so that `raftmap check` can check the run
+//! again. The file lies outside the nodes' data directories, where no fault reaches it.
 //!
-//! A write is sent only after its first line, which has no outcome, is synced. A second line with the outcome follows and is
-//! synced soon after. So even if this process or its machine crashes, every value that a node may hold is in the ledger. The last
-//! outcomes may be missing and then count as unknown, which is weaker but never wrong. A read changes nothing, so it has one
-//! line, with its outcome.
+//! A write gets two lines. The first line has no outcome, and is synced before the write is sent. The second line has
+//! the outcome, and is synced soon after. So even if this process or its machine crashes, the ledger has every value
+//! that a node may hold. The last outcomes may then be missing and count as unknown, which weakens the check but never
+//! makes it wrong. A read changes nothing, so it gets only one line, with its outcome.
 //!
-//! One thread writes, and lines that arrive during a sync share the next sync. A device or a pipe cannot be synced, so there a
-//! line counts as synced once written. If no ledger is requested, nothing is written.
+//! Clients queue their lines through a [`HistoryLedger`], and one thread writes them. Lines that arrive during a sync
+//! share the next sync. A device or a pipe cannot be synced, so there a line counts as synced once it is written.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -22,43 +23,51 @@ const LEDGER_QUEUED_LINES_MAX: usize = 4_096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LedgerError;
 
-/// A handle for appending lines. The default discards them. Cheap to clone.
+/// A handle for appending lines, which is cheap to clone. The default handle is for a run without a ledger: it discards
+/// all lines without even formatting them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HistoryLedger(Option<mpsc::Sender<QueuedLedgerLine>>);
 
+/// A line on its way to the writer thread.
 #[derive(Debug)]
 struct QueuedLedgerLine {
+    /// The text, without a newline.
     line: String,
+    /// Notified once the line is synced, if the sender waits for that.
     synced: Option<oneshot::Sender<()>>,
 }
 
-/// The writer thread, if there is a ledger.
+/// The handle of the writer thread. The default value has no thread, for a run without a ledger.
 #[derive(Debug, Default)]
 pub(crate) struct HistoryLedgerThread(Option<JoinHandle<io::Result<()>>>);
 
 impl HistoryLedger {
-    /// Creates a ledger at `path`, which must not exist.
+    /// Creates a ledger at `path`, which must not exist, and starts its writer thread.
     pub(crate) fn create(path: &Path) -> io::Result<(Self, HistoryLedgerThread)> {
         let file = OpenOptions::new().create_new(true).append(true).open(path)?;
+
         // Sync the directory, so that the file's name survives a power cut.
         if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
             File::open(dir)?.sync_all()?;
         }
+
         Self::in_file(file)
     }
 
-    /// Creates a ledger in an open file.
+    /// Starts a writer thread on an open file, device or pipe.
     pub(crate) fn in_file(file: File) -> io::Result<(Self, HistoryLedgerThread)> {
         let (sender, receiver) = mpsc::channel(LEDGER_QUEUED_LINES_MAX);
         let syncs = file.metadata()?.is_file();
+
         let thread = std::thread::Builder::new().name("raftmap-ledger".into());
         let thread = thread.spawn(move || run_ledger_writer(file, syncs, receiver))?;
         Ok((Self(Some(sender)), HistoryLedgerThread(Some(thread))))
     }
 
-    /// Appends a line and waits until it is synced.
+    /// Appends the line that `line` returns, and waits until it is synced.
     pub(crate) async fn append_and_sync(&self, line: impl FnOnce() -> String) -> Result<(), LedgerError> {
         let Some(thread) = &self.0 else { return Ok(()) };
+
         let (sender, done) = oneshot::channel();
         thread
             .send(QueuedLedgerLine { line: line(), synced: Some(sender) })
@@ -67,7 +76,7 @@ impl HistoryLedger {
         done.await.map_err(|_| LedgerError)
     }
 
-    /// Queues a line without waiting for its write and sync.
+    /// Queues the line that `line` returns, without waiting until it is written or synced.
     pub(crate) async fn append(&self, line: impl FnOnce() -> String) -> Result<(), LedgerError> {
         let Some(thread) = &self.0 else { return Ok(()) };
         thread.send(QueuedLedgerLine { line: line(), synced: None }).await.map_err(|_| LedgerError)
@@ -82,15 +91,20 @@ impl HistoryLedgerThread {
     }
 }
 
-/// Writes until all senders are dropped. After an error no more lines are accepted, because a later sync would not cover the
-/// failed bytes. The channel closes before the waiters are notified, so that they cannot queue another line.
+/// Runs the writer thread, until all senders are dropped or an error occurs. `syncs` says whether `file` can be synced.
+///
+/// After an error no more lines are accepted, because a later sync would not cover the failed bytes.
 fn run_ledger_writer(file: File, syncs: bool, mut lines: mpsc::Receiver<QueuedLedgerLine>) -> io::Result<()> {
     let mut waiting = Vec::new();
     let written = write_queued_ledger_lines(file, syncs, &mut lines, &mut waiting);
+
+    // The waiters learn of an error when `waiting` is dropped. Close the channel first, so that they cannot queue
+    // another line.
     lines.close();
     written
 }
 
+/// Writes and syncs the queued lines in batches. After an error, `waiting` holds the waiters of the failed batch.
 fn write_queued_ledger_lines(
     mut file: File,
     syncs: bool,
@@ -99,17 +113,20 @@ fn write_queued_ledger_lines(
 ) -> io::Result<()> {
     let mut text = String::new();
     while let Some(first) = lines.blocking_recv() {
+        // Add the lines that are already queued to the batch, up to a limit.
         let more = std::iter::from_fn(|| lines.try_recv().ok()).take(LEDGER_QUEUED_LINES_MAX);
         for entry in std::iter::once(first).chain(more) {
             text.push_str(&entry.line);
             text.push('\n');
             waiting.extend(entry.synced);
         }
+
         file.write_all(text.as_bytes())?;
         if syncs {
             file.sync_data()?;
         }
         text.clear();
+
         for synced in waiting.drain(..) {
             // The waiter may have been cancelled.
             let _gone = synced.send(());

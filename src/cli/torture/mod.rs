@@ -1,6 +1,19 @@
-//! `raftmap torture`: fault injection that users can run themselves. Real nodes under load are killed, paused, partitioned and
-//! run out of disk space, then healed and checked, in cycles. Every client operation goes to a history file (the ledger) that can
-//! be rechecked.
+//! `raftmap torture`: a fault injection test that users can run on their own machines.
+//!
+//! The command starts a cluster of real `raftmap serve` processes and runs clients against it. The time is divided into
+//! *cycles* of 20 to 50 seconds, and each cycle has three steps:
+//!
+//! 1. While the clients work, nodes are killed, paused, partitioned, run out of disk space or lose their data. `plan`
+//!    derives these faults from a seed, and `faults` and `operator` inject them.
+//! 2. The cluster is *healed*: every fault is undone, and every node runs again.
+//! 3. `audit` checks that the replicas are equal and within their resource bounds, and that the clients' *history*, the
+//!    record of their calls and responses, is linearizable.
+//!
+//! The history also goes to a file, the *ledger*, which `raftmap check` can check again later.
+//!
+//! This file parses the command line, handles stop signals and prints the report. `run` drives the cycles. Two other
+//! tests live in this folder: `demo` is a short run with only kills, and `sharing` (`--shared`) tests processes that
+//! share one map instead of a cluster.
 
 mod audit;
 mod bulk;
@@ -44,12 +57,13 @@ use super::terminal::signals;
 use clap::ValueEnum;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
-/// The fault kinds used without `--faults`.
+/// The fault kinds that every run without `--faults` injects.
 const DEFAULT_FAULT_KINDS: [FaultKind; 4] =
     [FaultKind::Kill, FaultKind::Stop, FaultKind::Partition, FaultKind::Disk];
-/// Without `--faults`, runs of at least this length also include operator mistakes. One mistake may take longer than a shorter run.
+/// The run length from which the default faults include operator mistakes. A single mistake may take longer than a
+/// shorter run.
 const RUN_LENGTH_FOR_OPERATOR_FAULTS: Duration = Duration::from_secs(60);
-/// The ledger's default file name in the run's directory.
+/// The default file name of the ledger, in the run's directory.
 const TORTURE_HISTORY_FILE_NAME: &str = "history.jsonl";
 
 const TORTURE_HELP: &str = "\
@@ -134,10 +148,12 @@ pub(crate) struct TortureArgs {
     keep: bool,
 }
 
+/// Parses `--disk-quota` into bytes, and checks that the size is within the supported range.
 fn parse_disk_quota(text: &str) -> Result<u64, String> {
     let least = settings::LARGE_MAP_DISK_QUOTA_MIN;
     let most = settings::LARGE_MAP_DISK_QUOTA;
     let bytes = crate::cli::args::size::parse_byte_size(text)?;
+
     let is_in_range = (least..=most).contains(&bytes);
     is_in_range
         .then_some(bytes)
@@ -152,19 +168,20 @@ fn parse_node_count(text: &str) -> Result<u64, String> {
     }
 }
 
-/// From just long enough for one fault of each kind up to a week.
+/// The allowed values of `--minutes`: from just long enough for one fault of each kind, up to a week.
 const RUN_MINUTES_RANGE: std::ops::RangeInclusive<f64> = 0.2..=10_080.0;
 
 fn parse_minutes(text: &str) -> Result<Duration, String> {
     let least = RUN_MINUTES_RANGE.start();
     let most = RUN_MINUTES_RANGE.end();
+
     let minutes = text.parse::<f64>().ok().filter(|minutes| RUN_MINUTES_RANGE.contains(minutes));
     minutes
         .map(|minutes| Duration::from_secs_f64(minutes * 60.0))
         .ok_or_else(|| format!("`{text}` is not a number from {least} to {most}"))
 }
 
-/// Parses a fault kind, or the empty item after a comma.
+/// Returns the parser for one item of `--faults`. An empty item, as after a trailing comma, is parsed as `None`.
 fn fault_kind_parser() -> impl TypedValueParser<Value = Option<FaultKind>> {
     let values = FaultKind::ALL
         .iter()
@@ -174,16 +191,20 @@ fn fault_kind_parser() -> impl TypedValueParser<Value = Option<FaultKind>> {
 }
 
 impl TortureArgs {
+    /// Returns the fault kinds that `--faults` names, or the default kinds if the option is absent.
     fn fault_kinds(&self) -> Result<BTreeSet<FaultKind>, CliFailure> {
         if self.faults.is_empty() {
             let mistake = (self.minutes >= RUN_LENGTH_FOR_OPERATOR_FAULTS).then_some(FaultKind::Operator);
             let damage = self.large.then_some(FaultKind::Damage);
             return Ok(DEFAULT_FAULT_KINDS.into_iter().chain(mistake).chain(damage).collect());
         }
+
+        // A trailing comma is allowed, but no other empty item.
         let named = self.faults.strip_suffix(&[None]).unwrap_or(&self.faults);
         if named.is_empty() || named.contains(&None) {
             return Err(CliFailure::usage("--faults has an empty item"));
         }
+
         let fault_kinds: BTreeSet<FaultKind> = named.iter().flatten().copied().collect();
         if fault_kinds.len() != named.len() {
             return Err(CliFailure::usage("--faults names a kind twice: name each once"));
@@ -191,8 +212,10 @@ impl TortureArgs {
         Ok(fault_kinds)
     }
 
+    /// Returns the path for the ledger: the new file that `--history` names, or else a file in the run's directory.
     fn history_path(&self, directory: &TortureRunDirectory) -> Result<PathBuf, CliFailure> {
         let Some(path) = &self.history else { return Ok(directory.path().join(TORTURE_HISTORY_FILE_NAME)) };
+
         if path.exists() {
             let message = format!(
                 "--history {} exists: name a new file, a ledger is never overwritten",
@@ -203,27 +226,34 @@ impl TortureArgs {
         Ok(path.clone())
     }
 
-    /// The seed from `--seed`, else the tally's next seed, else a random one.
+    /// Returns the run's seed: the value of `--seed`, else the next seed of the `--tally` file, else a random seed.
     fn seed(&self) -> Result<u64, CliFailure> {
         let Some(path) = &self.tally else { return Ok(self.seed.unwrap_or_else(random_seed)) };
+
         let totals = TortureTotals::load(path).map_err(CliFailure::usage)?;
+
         // Detect an unwritable tally file now rather than after the run.
         totals.save(path).map_err(CliFailure::usage)?;
+
         Ok(self.seed.or(totals.next_seed()).unwrap_or_else(random_seed))
     }
 }
 
-/// Runs the test, prints the report, and keeps the data on failure.
+/// Runs `raftmap torture` and prints its report. The nodes' data is kept if the run does not pass.
 pub(crate) async fn run(args: TortureArgs, style: OutputStyle) -> CliCommandResult {
     if args.shared {
         return run_shared(args, style).await;
     }
+
     let fault_kinds = args.fault_kinds()?;
     let directory = TortureRunDirectory::new(args.dir.as_deref(), "raftmap-torture-")?;
     let history = args.history_path(&directory)?;
     let seed = args.seed()?;
+
+    // The seed also selects how the cluster is bootstrapped, so that consecutive seeds test both ways.
     let peer_flags = if seed.is_multiple_of(2) { PeerFlags::Join } else { PeerFlags::Peers };
     let is_large = args.large || fault_kinds.contains(&FaultKind::Damage);
+    // The report starts out with only the parameters of the run.
     let report = TortureReport {
         seed,
         nodes: args.nodes,
@@ -233,28 +263,36 @@ pub(crate) async fn run(args: TortureArgs, style: OutputStyle) -> CliCommandResu
         peer_flags,
         ..TortureReport::default()
     };
+
     let mut report =
         run_torture_until_done(report, args.minutes, args.disk_quota, directory.path(), &history).await?;
+
     if let Some(path) = &args.tally {
         match TortureTotals::add_run_to_file(path, &report) {
             Ok(totals) => report.totals = Some(totals),
             Err(message) => report.stats.add_problem(message),
         }
     }
+
+    // The default ledger is inside the run's directory, and is deleted with that directory.
     report.kept = directory.keep_or_delete(report.passed() && !args.keep);
     report.history = (args.history.is_some() || report.kept.is_some()).then_some(history);
+
     signals::exit_on_stop_signal();
     style.print(|| report.to_string(), || report.json())?;
     Ok(if report.passed() { CliExitCode::Done } else { CliExitCode::No })
 }
 
+/// Runs `raftmap torture --shared`, or one of the worker processes that this command starts.
 async fn run_shared(args: TortureArgs, style: OutputStyle) -> CliCommandResult {
     if let Some((worker, dir)) = args.worker.zip(args.dir.as_deref()) {
         return sharing::worker::run(dir, worker).await;
     }
+
     if args.clients < 2 {
         return Err(CliFailure::usage("--shared needs at least 2 --clients"));
     }
+
     let directory = TortureRunDirectory::new(args.dir.as_deref(), "raftmap-torture-")?;
     let parameters = sharing::SharingParameters {
         processes: args.clients as usize,
@@ -265,7 +303,10 @@ async fn run_shared(args: TortureArgs, style: OutputStyle) -> CliCommandResult {
     sharing::run(parameters, directory, style).await
 }
 
-/// Runs until the test is finished, healed and checked, or until a second stop signal arrives.
+/// Runs the cycles for `load`, and returns `report` with the results filled in. The nodes keep their data in `dir`, and
+/// the ledger is created at `history`.
+///
+/// The first stop signal makes the run heal, check and end early. A second signal skips the remaining checks.
 async fn run_torture_until_done(
     mut report: TortureReport,
     load: Duration,
@@ -280,12 +321,16 @@ async fn run_torture_until_done(
             return Ok(report);
         }
     };
+
     let dir = dir.to_owned();
     let history = Some(history.to_owned());
     let parameters = TortureParameters { dir, load, kill_every: None, ledger: history, disk_quota };
+
     let (stop, stopped) = watch::channel(None);
     let signal = signals::stop_signal_future().map_err(|error| CliFailure::not_done(chain(&error)))?;
     let mut torture = TortureRun::new(report, parameters, ledger, stopped);
+
+    // The first signal asks the run to heal, check and end. This future completes only on a second signal.
     let signals = async {
         let name = signal.await;
         let again = signals::stop_signal_future();
@@ -298,10 +343,12 @@ async fn run_torture_until_done(
             Err(_) => std::future::pending().await,
         }
     };
+
     let cut_off = tokio::select! {
         () = torture.run() => None,
         name = signals => Some(format!("stopped by a second {name}: the remaining checks were skipped")),
     };
+
     let mut report = torture.kill_nodes_and_report().await;
     if let Some(message) = cut_off {
         report.stats.add_problem(message);

@@ -1,7 +1,14 @@
-//! Network faults. Each node is reached through a UDP relay, which identifies senders by source address, so every directed link
-//! has its own [`LinkFaults`] (delay, loss, duplication, reordering).
+//! Injects network faults without any privileges, by putting a UDP *relay* in front of each node.
 //!
-//! The relays run on their own thread, so that clients and checkers cannot delay a datagram.
+//! The other nodes and the clients are given the relay's address instead of the node's own. The relay forwards their
+//! datagrams to the node, its *target*, and forwards the node's replies back. On the way it can drop, delay, duplicate
+//! or reorder them, as a [`LinkFaults`] says.
+//!
+//! A relay tells senders apart by their source address, so each direction between two nodes can have its own faults. To
+//! cut the link from node 1 to node 2, for example, two relays must act. The relay of node 2 drops what node 1 sends to
+//! it, and the relay of node 1 drops the replies of node 1 to node 2.
+//!
+//! The relays run on their own thread, so that busy clients and checkers cannot delay a datagram.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,25 +22,27 @@ use super::catalogue::FaultVariant;
 use super::cluster::nodes::NodeProcesses;
 use crate::cli::random::random_stream;
 
+/// The address to which a relay binds. Port 0 lets the system choose a free port.
 const ANY_LOOPBACK_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// All relays of a run. There are none if the run injects no network faults.
 pub(crate) struct FaultyNetwork {
-    /// By target node.
+    /// The relay of each node, by node id.
     relays: BTreeMap<u64, Relay>,
-    /// The counts of relays that were replaced.
+    /// The final datagram counts of the relays that were replaced when their node moved.
     gone: DatagramCounts,
     /// The directed links that are cut, as `(from, to)`.
     cuts: BTreeSet<(u64, u64)>,
-    /// The conditions on all other links, including the clients'.
+    /// The delay, loss, duplication and reordering on all links that are not cut, including the links of clients.
     conditions: LinkFaults,
-    /// Runs the relays. Taken only on drop.
+    /// The runtime of the relays, or `None` for a network without relays.
     runtime: Option<Runtime>,
+    /// The source of each new relay's seed.
     random: SplitMix64,
 }
 
 impl FaultyNetwork {
-    /// A network without relays.
+    /// Creates a network without relays, in which the nodes reach each other directly.
     pub(crate) fn direct() -> Self {
         Self {
             relays: BTreeMap::new(),
@@ -45,7 +54,7 @@ impl FaultyNetwork {
         }
     }
 
-    /// Puts a relay in front of each node, and configures the nodes to use the relays.
+    /// Puts a relay in front of each node, and configures the nodes to use the relays from their next start on.
     pub(crate) async fn with_relays(nodes: &mut NodeProcesses, seed: u64) -> io::Result<Self> {
         let random = random_stream(seed, u64::MAX - 1);
         let runtime = Builder::new_multi_thread()
@@ -56,6 +65,7 @@ impl FaultyNetwork {
         let mut network = Self::direct();
         network.runtime = Some(runtime);
         network.random = random;
+
         for id in nodes.ids() {
             network.add_relay(nodes, id).await?;
         }
@@ -65,7 +75,8 @@ impl FaultyNetwork {
         Ok(network)
     }
 
-    /// Gives a node that restarts empty the current addresses, and a new relay if it moved. The other nodes are not updated.
+    /// Prepares the restart of a node that has lost its data. Gives the node a new relay if it has moved, and tells it
+    /// the current addresses of all nodes. The other nodes are not told anything.
     ///
     /// # Errors
     /// No port is free for another relay.
@@ -81,21 +92,26 @@ impl FaultyNetwork {
         Ok(())
     }
 
-    /// Puts a relay in front of the node's current address.
+    /// Puts a relay in front of the node's current address, in place of any earlier relay of that node.
     async fn add_relay(&mut self, nodes: &NodeProcesses, id: u64) -> io::Result<()> {
         let (Some(runtime), Some(target)) = (&self.runtime, nodes.address(id)) else { return Ok(()) };
+
+        // Bind on the relays' own runtime, so that the relay runs there.
         let bound = runtime.handle().spawn(Relay::bind(ANY_LOOPBACK_PORT, target, self.random.draw())).await;
         let relay = bound.unwrap_or_else(|error| Err(io::Error::other(error)))?;
+
         if let Some(gone) = self.relays.insert(id, relay) {
             let (there, back) = gone.counts();
             self.gone += there;
             self.gone += back;
         }
+
         self.update_relays();
         Ok(())
     }
 
-    /// Gives a node all current addresses, effective from its next start.
+    /// Tells the node `id` the current address of every node, from its next start on. If a node has a relay, the
+    /// relay's address is used.
     pub(crate) fn set_addresses_of(&self, nodes: &mut NodeProcesses, id: u64) {
         for other in nodes.ids() {
             let relay = self.relays.get(&other).map(Relay::address);
@@ -105,7 +121,7 @@ impl FaultyNetwork {
         }
     }
 
-    /// The addresses for clients to use.
+    /// Returns the addresses at which clients reach the nodes.
     pub(crate) fn addresses(&self, nodes: &NodeProcesses) -> Vec<SocketAddr> {
         match self.relays.is_empty() {
             true => nodes.addresses(),
@@ -113,39 +129,44 @@ impl FaultyNetwork {
         }
     }
 
-    /// Cuts these directed links, and restores all others.
+    /// Cuts the directed links `cuts`, given as `(from, to)`, and removes all other network faults.
     pub(crate) fn cut_links(&mut self, cuts: BTreeSet<(u64, u64)>) {
         self.cuts = cuts;
         self.conditions = LinkFaults::default();
         self.update_relays();
     }
 
-    /// Applies these conditions to all links, including the clients'.
+    /// Applies `conditions` to all links, including the links of clients, and restores any links that were cut.
     pub(crate) fn set_link_faults(&mut self, conditions: LinkFaults) {
         self.cuts = BTreeSet::new();
         self.conditions = conditions;
         self.update_relays();
     }
 
+    /// Configures every relay according to `self.cuts` and `self.conditions`.
     fn update_relays(&self) {
         let way = |from, to| if self.cuts.contains(&(from, to)) { LinkFaults::CUT } else { self.conditions };
         for (to, relay) in &self.relays {
+            // The defaults apply to senders that are not nodes, which are the clients.
             relay.set_faults_to_target(self.conditions);
             relay.set_faults_from_target(self.conditions);
-            // A connection carries both directions, whichever node opened it.
+
+            // A connection carries data in both directions, whichever node opened it. So each relay needs the faults of
+            // both directions.
             for (from, other) in self.relays.iter().filter(|(from, _)| *from != to) {
                 relay.set_faults_for_source(other.target(), way(*from, *to), way(*to, *from));
             }
         }
     }
 
-    /// Whether this fault has affected any datagram since `before`.
+    /// Returns whether a fault of this `variant` has affected any datagram since the counts were `before`.
     pub(crate) fn has_affected_datagrams(&self, variant: FaultVariant, before: &DatagramCounts) -> bool {
         let now = self.counts();
         let cut = now.cut > before.cut;
         let lost = now.lost > before.lost;
         let doubled = now.doubled > before.doubled;
         let held = now.held > before.held;
+
         match variant {
             FaultVariant::Slow => now.delayed > before.delayed,
             FaultVariant::Lossy => lost,
@@ -156,7 +177,7 @@ impl FaultyNetwork {
         }
     }
 
-    /// The datagram counts of all relays, summed.
+    /// Returns the datagram counts since the start of the run, summed over all relays and both directions.
     pub(crate) fn counts(&self) -> DatagramCounts {
         let mut sum = self.gone;
         for relay in self.relays.values() {

@@ -1,5 +1,18 @@
-//! The fault plan: which faults hit which nodes, when and for how long. It is derived from a seed, so that a run can be repeated.
-//! Only the leader's identity is determined at injection time.
+//! The fault plan, which decides which faults hit which nodes, when, and for how long.
+//!
+//! A run consists of *cycles*: faults are injected for a while, and then the cluster is healed and checked. Before each
+//! cycle, `run` calls [`FaultPlan::draw_next_cycle`] and passes the resulting [`PlannedFault`]s to the fault injector.
+//! This module does no I/O.
+//!
+//! The plan depends only on the seed, so that a run can be repeated. Changing the order of the random draws in this
+//! file therefore changes the meaning of every seed. Only the identity of the leader cannot be planned, so the injector
+//! passes it to [`PlannedFault::victims`] when the fault begins.
+//!
+//! A fault has a *kind*, such as `kill`, and a *variant* of that kind, such as killing the leader. Variants are drawn
+//! from a *bag*: a shuffled list of all variants that is refilled only when it is empty. Every variant thus occurs once
+//! before any variant repeats.
+//!
+//! The plan for `raftmap demo` is different: it has only *periodic kills*, one node at a time at a fixed interval.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,20 +24,25 @@ use raftmap::storage::random::SplitMix64;
 use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
 use crate::cli::random::random_stream;
 
-/// One fault.
+/// One fault of a cycle, with all of its random choices already made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PlannedFault {
     pub(crate) variant: FaultVariant,
-    /// All nodes in random order. The first ones are the victims.
+    /// The ids of all nodes in random order. The fault takes its victims from the front, and a partition uses the order
+    /// to form its groups.
     pub(crate) order: Vec<u64>,
     /// The start time, relative to the start of the cycle.
     pub(crate) at: Duration,
+    /// How long the fault lasts before it is undone.
     pub(crate) duration: Duration,
-    /// The conditions on all links, for faults that degrade the network.
+    /// The delay, loss, duplication and reordering to apply to all links. This is the default value, which changes
+    /// nothing, unless the fault degrades the network.
     pub(crate) conditions: LinkFaults,
-    /// For kills during recovery: how long each start runs after locking the data directory.
+    /// For kills during recovery, how long the node runs after locking its data directory, for each kill. Empty for
+    /// other faults.
     pub(crate) uptimes: Vec<Duration>,
-    /// Whether the fault waits for a leader, and the next fault waits until this fault's victim has caught up.
+    /// Whether this is a periodic kill. A periodic kill waits until there is a leader, and the next kill waits until
+    /// the victim has caught up again.
     pub(crate) is_periodic_kill: bool,
 }
 
@@ -35,11 +53,13 @@ impl fmt::Display for PlannedFault {
 }
 
 impl PlannedFault {
-    /// The nodes that this fault hits. If there is no leader, the first node of the random `self.order` stands in for it.
+    /// Returns the nodes that this fault hits, given the current leader. If there is no leader, the first node of
+    /// `self.order` stands in for the leader.
     pub(crate) fn victims(&self, leader: Option<u64>) -> Vec<u64> {
         let leads = leader.or(self.order.first().copied());
         let order = self.order.iter().copied();
         let majority = self.order.len() / 2 + 1;
+
         match self.variant {
             variant if variant.targets_leader() => leads.into_iter().collect(),
             FaultVariant::KillMajority | FaultVariant::StopMajority => order.take(majority).collect(),
@@ -50,15 +70,19 @@ impl PlannedFault {
         }
     }
 
-    /// The directed links that this fault cuts, as `(from, to)`.
+    /// Returns the directed links that this fault cuts, as `(from, to)`, given the current leader. The set is empty for
+    /// a fault that cuts no links.
     pub(crate) fn links_to_cut(&self, leader: Option<u64>) -> BTreeSet<(u64, u64)> {
         let order = &self.order;
         let victims = self.victims(leader);
         let victim = |node: &u64| victims.contains(node);
+
         let place = |node: &u64| order.iter().position(|other| other == node).unwrap_or(0);
         let half = order.len() / 2;
+
         // The first node is the bridge; the others form two sides.
         let side = |node: &u64| (place(node) > 0).then(|| place(node) > half);
+
         let cut = |from: &u64, to: &u64| match self.variant {
             FaultVariant::Isolate | FaultVariant::IsolateLeader => victim(from) || victim(to),
             FaultVariant::MuteLeader => victim(from),
@@ -66,42 +90,50 @@ impl PlannedFault {
             FaultVariant::Halves => (place(from) < half) != (place(to) < half),
             FaultVariant::Bridge => side(from).zip(side(to)).is_some_and(|(one, other)| one != other),
             FaultVariant::Ring => {
+                // Only neighbours stay connected. The last node is a neighbour of the first.
                 let apart = place(from).abs_diff(place(to));
                 apart != 1 && apart != order.len() - 1
             }
             _ => false,
         };
+
         let pairs = order.iter().flat_map(|from| order.iter().map(move |to| (from, to)));
         pairs.filter(|(from, to)| from != to && cut(from, to)).map(|(from, to)| (*from, *to)).collect()
     }
 }
 
+/// The generator of a run's faults, one cycle at a time.
 #[derive(Clone, Debug)]
 pub(crate) struct FaultPlan {
     random: SplitMix64,
+    /// The ids of all nodes.
     nodes: Vec<u64>,
+    /// The variants that the run injects, apart from operator mistakes.
     variants: Vec<FaultVariant>,
-    /// The variants to draw, last first, before any variant repeats.
+    /// The variants that remain to be drawn before any variant repeats. The next variant is at the end.
     bag: Vec<FaultVariant>,
-    /// Set if the plan has only periodic kills.
+    /// The timing of the kills, if the plan has only periodic kills.
     schedule: Option<PeriodicKillTiming>,
-    /// Set if mistakes were requested.
+    /// The source of operator mistakes, if the user has requested them.
     mistakes: Option<OperatorMistakePicker>,
 }
 
-/// Mistakes have their own random stream, so that a seed gives the same other faults with and without them.
+/// Draws operator mistakes. They have their own random stream, so that a seed gives the same other faults with and
+/// without mistakes.
 #[derive(Clone, Debug)]
 struct OperatorMistakePicker {
     random: SplitMix64,
-    /// The mistakes to draw, last first, before any mistake repeats.
+    /// The mistakes that remain to be drawn before any mistake repeats. The next mistake is at the end.
     bag: Vec<OperatorMistake>,
 }
 
 impl OperatorMistakePicker {
+    /// Draws the next mistake, and a random order of `nodes` from which the mistake takes its victims.
     fn next(&mut self, nodes: &[u64]) -> Option<(OperatorMistake, Vec<u64>)> {
         if self.bag.is_empty() {
             self.bag = shuffled(&mut self.random, &OperatorMistake::ALL);
         }
+
         Some((self.bag.pop()?, shuffled(&mut self.random, nodes)))
     }
 }
@@ -109,6 +141,7 @@ impl OperatorMistakePicker {
 /// The schedule of periodic kills.
 #[derive(Clone, Debug)]
 struct PeriodicKillTiming {
+    /// The interval between two kills.
     every: Duration,
     /// The time of the next kill, relative to the start of the cycle.
     next: Duration,
@@ -118,22 +151,30 @@ struct PeriodicKillTiming {
 const FAULT_DURATION_MAX: Duration = Duration::from_secs(10);
 /// The longest downtime after a periodic kill, whatever the interval.
 const KILLED_NODE_DOWNTIME_MAX: Duration = Duration::from_secs(3);
-/// The shortest kill interval. No node restarts faster, so a shorter one would only make the plan long.
+/// The shortest interval between periodic kills. No node restarts faster, so a shorter interval would only make the
+/// plan long.
 const KILL_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// In a cycle, faults run for about this long at least, before healing and checks.
+/// The lower end of the range from which a cycle's length is drawn. The length covers only the faults, and not the
+/// healing and the checks.
 const CYCLE_LENGTH_MIN: Duration = Duration::from_secs(20);
+/// The upper end of the range of cycle lengths. The last cycle of a run may be shorter or longer than the range allows.
 const CYCLE_LENGTH_MAX: Duration = Duration::from_secs(40);
 
 impl FaultPlan {
+    /// Creates a plan that injects faults of the given `kinds` into the nodes with the ids `nodes`.
     pub(crate) fn new(seed: u64, nodes: Vec<u64>, kinds: &BTreeSet<FaultKind>) -> Self {
         let mut variants = FaultVariant::applicable_variants(kinds, nodes.len() as u64);
         variants.retain(|variant| variant.kind() != FaultKind::Operator);
+
         let mistakes = OperatorMistakePicker { random: random_stream(seed, u64::MAX - 2), bag: Vec::new() };
         let mistakes = kinds.contains(&FaultKind::Operator).then_some(mistakes);
+
         let random = random_stream(seed, u64::MAX);
         let mut plan = Self { random, nodes, variants, bag: Vec::new(), schedule: None, mistakes };
         plan.refill_variant_pool();
-        // Start with one fault of each kind, so that even a short run covers all kinds.
+
+        // Move one variant of each kind to the end of the bag, where it is drawn first. Even a short run then covers
+        // all kinds.
         let mut first = BTreeMap::new();
         plan.bag.retain(|variant| match first.contains_key(&variant.kind()) {
             true => true,
@@ -143,7 +184,7 @@ impl FaultPlan {
         plan
     }
 
-    /// A plan with only kills, at the interval `every`. At least every other kill hits the leader.
+    /// Creates a plan with only kills, at the interval `every`. At least every other kill hits the leader.
     pub(crate) fn periodic_kills(seed: u64, nodes: Vec<u64>, every: Duration) -> Self {
         let every = every.max(KILL_INTERVAL_MIN);
         Self {
@@ -152,24 +193,30 @@ impl FaultPlan {
         }
     }
 
+    /// Returns whether operator mistakes are the only faults of this plan.
     pub(crate) fn has_only_mistakes(&self) -> bool {
         self.mistakes.is_some() && self.variants.is_empty()
     }
 
-    /// The mistakes that start the next cycle, each with its order of nodes: one, or all of them if there are no other faults.
+    /// Draws the operator mistakes that start the next cycle, each with a random order of the nodes.
+    ///
+    /// A cycle has one mistake, or every mistake if the plan has no other faults. The list is empty if no mistakes were
+    /// requested.
     pub(crate) fn next_mistakes(&mut self) -> Vec<(OperatorMistake, Vec<u64>)> {
         let count = if self.has_only_mistakes() { OperatorMistake::ALL.len() } else { 1 };
         (0..count).filter_map(|_| self.mistakes.as_mut()?.next(&self.nodes)).collect()
     }
 
-    /// The faults and the length of the next cycle. `left` is the run's remaining time.
+    /// Draws the next cycle, and returns its faults and its length. `left` is the time that remains of the run.
     pub(crate) fn draw_next_cycle(&mut self, left: Duration) -> (Vec<PlannedFault>, Duration) {
         if self.has_only_mistakes() {
             return (Vec::new(), Duration::ZERO);
         }
+
         let length = self.draw_between(CYCLE_LENGTH_MIN, CYCLE_LENGTH_MAX);
-        // A remainder that is too short for its own cycle is added to this one.
+        // If the rest of the run would be too short for a cycle of its own, this cycle takes all the time that is left.
         let length = if left < length + CYCLE_LENGTH_MIN / 2 { left } else { length };
+
         let planned_faults = match self.schedule.take() {
             Some(schedule) => self.draw_periodic_kills(schedule, length),
             None => self.draw_mixed_faults(length),
@@ -177,7 +224,10 @@ impl FaultPlan {
         (planned_faults, length)
     }
 
-    /// Every cycle starts by killing the leader, however the previous cycle ended.
+    /// Draws the periodic kills for a cycle of the given `length`, and stores `schedule` for the next cycle.
+    ///
+    /// The kills alternate between the leader and a random node. Every cycle starts with the leader, however the
+    /// previous cycle ended.
     fn draw_periodic_kills(
         &mut self,
         mut schedule: PeriodicKillTiming,
@@ -188,6 +238,7 @@ impl FaultPlan {
             if schedule.next >= length {
                 break;
             }
+
             // The downtime is sometimes shorter than an election, but usually longer.
             let tenth = schedule.every.min(KILLED_NODE_DOWNTIME_MAX * 2) / 10;
             let duration = self.draw_between(tenth, tenth * 5);
@@ -197,26 +248,36 @@ impl FaultPlan {
             });
             schedule.next += schedule.every;
         }
+
+        // The next cycle counts time from its own start.
         schedule.next -= length;
         self.schedule = Some(schedule);
         planned_faults
     }
 
+    /// Draws faults of all requested kinds, one after another, until a cycle of the given `length` is filled.
     fn draw_mixed_faults(&mut self, length: Duration) -> Vec<PlannedFault> {
         let mut planned_faults = Vec::new();
+        // The time at which the latest fault of each kind ends.
         let mut free = BTreeMap::new();
         let mut clock = self.draw_between(Duration::ZERO, length / 40);
+
         while clock + length / 20 < length {
             let Some(variant) = self.draw_variant() else { break };
+
+            // Faults of the same kind must not overlap. If waiting makes this fault too late, keep it for the next
+            // cycle.
             let at = clock.max(free.get(&variant.kind()).copied().unwrap_or_default());
             if at + length / 20 >= length {
                 self.bag.push(variant);
                 break;
             }
+
             let duration = self.draw_duration(variant, length).min(length - at);
             free.insert(variant.kind(), at + duration);
             planned_faults.push(self.draw_fault(variant, at, duration));
-            // One fault in three overlaps the next.
+
+            // One fault in three overlaps with the next fault. The others are followed by a short calm.
             clock = match self.random.scaled_below(3) {
                 0 => at + duration / 2,
                 _ => at + duration + self.draw_between(length / 100, length / 30),
@@ -225,6 +286,7 @@ impl FaultPlan {
         planned_faults
     }
 
+    /// Draws the remaining choices of a fault whose variant, start and duration are known.
     fn draw_fault(&mut self, variant: FaultVariant, at: Duration, duration: Duration) -> PlannedFault {
         let order = shuffled(&mut self.random, &self.nodes);
         let conditions = self.draw_link_conditions(variant);
@@ -237,7 +299,7 @@ impl FaultPlan {
         PlannedFault { variant, order, at, duration, conditions, uptimes, is_periodic_kill: false }
     }
 
-    /// Draws a fault's duration: between 1/200 and 1/3 of the cycle, depending on its kind.
+    /// Draws the duration of a fault: between 1/200 and 1/3 of the cycle's `length`, depending on the fault's kind.
     fn draw_duration(&mut self, variant: FaultVariant, length: Duration) -> Duration {
         let (least, most) = match variant.kind() {
             FaultKind::Kill => (length / 200, length / 10),
@@ -251,6 +313,8 @@ impl FaultPlan {
         self.draw_between(least.min(FAULT_DURATION_MAX), most.min(FAULT_DURATION_MAX))
     }
 
+    /// Draws the conditions that `variant` applies to all links. The same values are drawn for every variant, even for
+    /// a variant that uses none of them.
     fn draw_link_conditions(&mut self, variant: FaultVariant) -> LinkFaults {
         let millis = |random: &mut SplitMix64, most| Duration::from_millis(1 + random.scaled_below(most));
         let mut per_mille = |least: u64, most: u64| (least + self.random.scaled_below(most - least)) as u16;
@@ -259,9 +323,12 @@ impl FaultPlan {
         let held = per_mille(50, 500);
         let delay = millis(&mut self.random, 60);
         let jitter = millis(&mut self.random, 30);
-        // From almost no delay to more than an election timeout, with each order of magnitude equally likely.
+
+        // A slow link has from almost no delay to more than an election timeout. Each order of magnitude is equally
+        // likely as the limit.
         let most = [10, 100, 1_000][self.random.scaled_below(3) as usize];
         let slow = millis(&mut self.random, most);
+
         let calm = LinkFaults::default();
         match variant {
             FaultVariant::Slow => LinkFaults { delay: slow, ..calm },
@@ -280,6 +347,7 @@ impl FaultPlan {
         }
     }
 
+    /// Takes the next variant from the bag. Returns `None` if the plan has no variants at all.
     fn draw_variant(&mut self) -> Option<FaultVariant> {
         if self.bag.is_empty() {
             self.refill_variant_pool();
@@ -291,12 +359,14 @@ impl FaultPlan {
         self.bag = shuffled(&mut self.random, &self.variants);
     }
 
+    /// Draws a duration from `least` to `most` inclusive, in whole microseconds.
     fn draw_between(&mut self, least: Duration, most: Duration) -> Duration {
         let range = most.saturating_sub(least).as_micros() as u64;
         least + Duration::from_micros(self.random.scaled_below(range + 1))
     }
 }
 
+/// Returns a copy of `items` in random order (a Fisher-Yates shuffle).
 fn shuffled<T: Clone>(random: &mut SplitMix64, items: &[T]) -> Vec<T> {
     let mut items = items.to_vec();
     for last in (1..items.len()).rev() {

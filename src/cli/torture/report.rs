@@ -1,4 +1,15 @@
-//! The result of a run: whether it passed, and its report as text or as one JSON object.
+//! Decides whether a run of `raftmap torture` has passed, and presents its results as text or as one JSON object.
+//!
+//! A run passes if it is both clean and conclusive:
+//!
+//! - It is *clean* if it completed without a finding or a problem. A *finding* is a violation in the clients' history,
+//!   such as a lost write or a stale read. A *problem* is any other failure, such as a crashed node.
+//! - It is *conclusive* if it tested enough to mean something: the requested faults took effect, the clients were
+//!   served, and the checkers reached a result.
+//!
+//! A run consists of *cycles*, in each of which faults are injected and undone, and the result is checked. Each *kind*
+//! of fault, such as `kill`, has several *variants*, such as killing the leader. Even a short run must show an effect
+//! of every requested kind, and a long run must show an effect of every variant.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
@@ -13,41 +24,48 @@ use super::cluster::nodes::PeerFlags;
 use super::stats::{PeakUsage, TortureStats};
 use super::totals::TortureTotals;
 
-/// A cycle with fewer acknowledged operations is idle. A run fails if more than one in ten of its cycles are idle.
+/// The number of acknowledged operations below which a cycle is *idle*. A run is inconclusive if more than one in ten
+/// of its cycles are idle.
 pub(crate) const ACKED_OPERATIONS_PER_CYCLE_MIN: u64 = 50;
-/// Once this many faults per variant have been started, a variant that never took effect fails the run.
+/// The average number of started faults per variant from which every variant must have taken effect.
 pub(crate) const FAULTS_PER_VARIANT_MIN: u64 = 6;
-/// A run's parameters and results.
+
+/// The parameters and the results of a run. The parameters are set before the run, which then fills in the rest.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TortureReport {
     pub(crate) seed: u64,
+    /// The number of nodes.
     pub(crate) nodes: u64,
+    /// The number of clients whose history is checked.
     pub(crate) clients: u64,
+    /// The kinds of faults that were requested.
     pub(crate) fault_kinds: BTreeSet<FaultKind>,
-    /// Whether the map outgrows the nodes' memory.
+    /// Whether the map outgrows the nodes' memory, as with `--large`.
     pub(crate) is_large: bool,
-    /// The members' command line, and so how the cluster was bootstrapped.
+    /// What the members' command lines say about their peers, which determines how the cluster is bootstrapped.
     pub(crate) peer_flags: PeerFlags,
+    /// The length of the whole run, including setup and checks.
     pub(crate) ran: Duration,
     pub(crate) stats: TortureStats,
+    /// What happened to the datagrams on the network. All counts are 0 unless network faults were requested.
     pub(crate) datagrams: DatagramCounts,
     /// Whether the run finished all requested faults and checks.
     pub(crate) complete: bool,
-    /// The ledger's path, if it was kept.
+    /// The path of the ledger, the file with every operation of the run, if that file was kept.
     pub(crate) history: Option<PathBuf>,
     /// The directory with the nodes' data, if it was kept.
     pub(crate) kept: Option<PathBuf>,
-    /// The totals including this run, with `--tally`.
+    /// The totals over this run and earlier runs, if `--tally` was given.
     pub(crate) totals: Option<TortureTotals>,
 }
 
 impl TortureReport {
-    /// Whether the run is clean and exercised enough to be conclusive.
+    /// Returns whether the run is both clean and conclusive.
     pub(crate) fn passed(&self) -> bool {
         self.is_clean() && self.why_inconclusive().is_none()
     }
 
-    /// Whether the run is complete and found no problem.
+    /// Returns whether the run completed without a finding or a problem.
     pub(crate) fn is_clean(&self) -> bool {
         let stats = &self.stats;
         self.complete
@@ -57,23 +75,29 @@ impl TortureReport {
             && stats.changed_later == 0
     }
 
+    /// Returns the first reason why the run has not passed, or `None` if it has passed.
     pub(crate) fn why_not_passed(&self) -> Option<String> {
         if self.passed() {
             return None;
         }
+
         let problem = self.stats.failure_messages().first().map(|message| (*message).to_owned());
         Some(problem.or_else(|| self.why_inconclusive()).unwrap_or_else(|| "see its report".into()))
     }
 
-    /// Why the run is inconclusive even if it found no problem: too few faults took effect, or too little was checked.
+    /// Returns the reason why the run proves too little even if it is clean, or `None` if the run is conclusive.
     pub(crate) fn why_inconclusive(&self) -> Option<String> {
         let stats = &self.stats;
+
+        // A run with a large map must have used tables, and the filler ("bulk") keys in them.
         if self.is_large && stats.tables.tables_written() == 0 {
             return Some("no node wrote a table".into());
         }
         if self.is_large && (stats.tables.bulk_writes == 0 || stats.tables.bulk_reads == 0) {
             return Some("the bulk keys were not both written and read".into());
         }
+
+        // The requested faults must have taken effect. Damage to tables has a message of its own.
         if self.fault_kinds.contains(&FaultKind::Damage)
             && stats.effective_faults_of_kind(FaultKind::Damage) == 0
         {
@@ -90,6 +114,8 @@ impl TortureReport {
         {
             return Some(format!("`{variant}` never took effect in {} faults", stats.begun));
         }
+
+        // The clients must have been served, and their history checked.
         if stats.cycles == 0 {
             return Some("no cycle was checked".into());
         }
@@ -103,7 +129,7 @@ impl TortureReport {
         self.too_many_inconclusive_checks()
     }
 
-    /// A message if too many checks were inconclusive.
+    /// Returns a message if too many linearizability checks ran out of their budget without a result.
     pub(crate) fn too_many_inconclusive_checks(&self) -> Option<String> {
         let checks = &self.stats.checks;
         checks.has_too_many_undecided().then(|| {
@@ -113,38 +139,44 @@ impl TortureReport {
         })
     }
 
-    /// The applicable variants that never took effect.
+    /// Returns the variants of the requested kinds that never took effect.
     fn variants_without_effect(&self) -> Vec<FaultVariant> {
         let mut variants = FaultVariant::applicable_variants(&self.fault_kinds, self.nodes);
         variants.retain(|variant| self.stats.effective_faults_of_variant(*variant) == 0);
         variants
     }
 
-    /// Whether enough faults ran to expect every variant of this kind. Mistakes cannot miss, so one round is enough for them.
+    /// Returns whether the run has started enough faults that every variant of `kind` should have taken effect.
     fn expects_every_variant(&self, kind: FaultKind) -> bool {
+        // Operator mistakes cannot miss, so one round through all of them is enough.
         let mistakes = self.stats.effective_faults_of_kind(FaultKind::Operator);
         if kind == FaultKind::Operator {
             return mistakes >= OperatorMistake::ALL.len() as u64;
         }
+
         let variants = FaultVariant::applicable_variants(&self.fault_kinds, self.nodes)
             .into_iter()
             .filter(|variant| variant.kind() != FaultKind::Operator);
         self.stats.begun >= mistakes + FAULTS_PER_VARIANT_MIN * variants.count() as u64
     }
 
-    /// Each applicable variant of a kind, and how often it took effect.
+    /// Returns the name of each variant of `kind`, and how often the variant took effect. The list is empty if the kind
+    /// was not requested.
     fn effective_faults(&self, kind: FaultKind) -> Vec<(&'static str, u64)> {
         if !self.fault_kinds.contains(&kind) {
             return Vec::new();
         }
+
         let variants = FaultVariant::applicable_variants(&[kind].into(), self.nodes).into_iter();
         variants.map(|variant| (variant.name().1, self.stats.effective_faults_of_variant(variant))).collect()
     }
 
+    /// Returns the rate of all client operations, over the length of the whole run.
     fn operations_per_second(&self) -> u64 {
         (self.stats.operations() as f64 / self.ran.as_secs_f64().max(0.001)).round() as u64
     }
 
+    /// Returns the report as one flat JSON object, which has the members of all sections.
     pub(crate) fn json(&self) -> Value {
         let parts = [
             self.verdict_and_parameters_json(),
@@ -152,6 +184,7 @@ impl TortureReport {
             self.operations_json(),
             self.findings_json(),
         ];
+
         let members = parts.into_iter().filter_map(|part| match part {
             Value::Object(members) => Some(members),
             _ => None,
@@ -189,6 +222,7 @@ impl TortureReport {
                 self.effective_faults(kind).into_iter().map(|(name, count)| (name.to_owned(), json!(count)));
             Value::from(variants.collect::<Map<_, _>>())
         };
+
         json!({
             "faults_begun": stats.begun,
             "never_fired": self.variants_without_effect().into_iter().map(FaultVariant::json_name).collect::<Vec<_>>(),
@@ -261,6 +295,7 @@ impl TortureReport {
         })
     }
 
+    /// Writes the lines about the faults that took effect, and about what they did to tables, datagrams and processes.
     fn write_faults(&self, text: &mut String) -> fmt::Result {
         let stats = &self.stats;
         for kind in &self.fault_kinds {
@@ -275,14 +310,18 @@ impl TortureReport {
                 variants.join(", ")
             )?;
         }
+
         if self.is_large {
             write!(text, "{}", stats.tables)?;
         }
+
+        // The "recipes" are the clients that use transactions, watches and locks.
         if !stats.recipes.is_empty() {
             let judged: Vec<String> =
                 stats.recipes.iter().map(|(name, count)| format!("{count} {name}")).collect();
             writeln!(text, "recipes     {}", judged.join(", "))?;
         }
+
         let DatagramCounts { came, cut, lost, doubled, held, .. } = self.datagrams;
         if self.fault_kinds.contains(&FaultKind::Partition) {
             writeln!(
@@ -290,18 +329,21 @@ impl TortureReport {
                 "datagrams   {came}: {cut} cut off, {lost} lost, {doubled} doubled, {held} held back"
             )?;
         }
+
         let kills = stats.processes_killed;
         let restarts = stats.restarts;
         let refused = stats.refused_starts;
         writeln!(text, "processes   {kills} killed, {restarts} restarts, {refused} refused on a full disk")
     }
 
+    /// Writes the lines about the operations, the recovery times and the peak resource usage.
     fn write_statistics(&self, text: &mut String) -> fmt::Result {
         let stats = &self.stats;
         let cycles = stats.cycles;
         let operations = stats.operations();
         let rate = self.operations_per_second();
         writeln!(text, "operations  {operations} in {} s and {cycles} cycles, {rate}/s", self.ran.as_secs())?;
+
         let acked = stats.acknowledged_writes;
         let reads = stats.answered_reads;
         let unknown = stats.unknown;
@@ -312,6 +354,7 @@ impl TortureReport {
             "            {acked} writes acknowledged, {unknown} unknown, {refused} refused; {reads} reads, \
              {unanswered} more without an answer"
         )?;
+
         let most = |times: &[Duration]| {
             longest_ms(times).map_or("none was seen".into(), |millis| format!("at most {millis} ms"))
         };
@@ -319,6 +362,7 @@ impl TortureReport {
         writeln!(text, "failovers   {count}, {} to the next acknowledged write", most(&stats.failovers))?;
         writeln!(text, "pauses      {}", most(&stats.pauses))?;
         writeln!(text, "healed      {} to equal replicas", most(&stats.converged))?;
+
         let taken = |most: PeakUsage| {
             let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
             format!("{:.1} of {:.1} MiB", mib(most.bytes), mib(most.bound))
@@ -329,6 +373,7 @@ impl TortureReport {
         writeln!(text, "a node      at most {log} of log, {disk} of disk, {memory} of memory")
     }
 
+    /// Writes the lines about what was checked and what was found.
     fn write_findings(&self, text: &mut String) -> fmt::Result {
         let stats = &self.stats;
         let of = |kind| stats.findings_of_kind(kind);
@@ -337,6 +382,7 @@ impl TortureReport {
         let stale = of("stale read");
         let others = stats.found.values().sum::<u64>() - lost - doubled - stale;
         writeln!(text, "checked     {lost} lost, {doubled} doubled, {stale} stale, {others} other findings")?;
+
         let checks = stats.checks.total();
         let unknown = stats.checks.undecided_count();
         let again = stats.read_again;
@@ -346,8 +392,10 @@ impl TortureReport {
             text,
             "            {checks} checks, {unknown} inconclusive; {again} keys of earlier cycles read again, {changed} changed"
         )?;
+
         let unresolved = stats.unresolved;
         writeln!(text, "            {verified} logs verified offline, {unresolved} calls unresolved")?;
+
         match stats.ledger_operations {
             Some(count) => writeln!(text, "            the whole ledger was checked, {count} operations"),
             None => writeln!(text, "            the whole ledger was not checked"),
@@ -361,17 +409,21 @@ impl fmt::Display for TortureReport {
         self.write_faults(&mut text)?;
         self.write_statistics(&mut text)?;
         self.write_findings(&mut text)?;
+
         for problem in self.stats.failure_messages() {
             writeln!(text, "  {problem}")?;
         }
         if let Some(totals) = &self.totals {
             writeln!(text, "{totals}")?;
         }
+
+        // If there are failure messages, they already explain the verdict.
         match (self.passed(), self.why_inconclusive().filter(|_| self.stats.failure_messages().is_empty())) {
             (true, _) => writeln!(text, "all is well (seed {})", self.seed),
             (false, Some(why)) => writeln!(text, "NOT PASSED: {why} (seed {})", self.seed),
             (false, None) => writeln!(text, "NOT PASSED (seed {})", self.seed),
         }?;
+
         if let Some(history) = &self.history {
             writeln!(text, "the ledger is {}", history.display())?;
         }
@@ -382,6 +434,7 @@ impl fmt::Display for TortureReport {
     }
 }
 
+/// Returns the longest of `times` in milliseconds, or `None` for an empty list.
 fn longest_ms(times: &[Duration]) -> Option<u64> {
     times.iter().max().map(|time| time.as_millis() as u64)
 }

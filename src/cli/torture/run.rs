@@ -1,4 +1,18 @@
-//! Drives a run: cycles of faults, healing and checks, then an offline verification of the data directories.
+//! Drives one run of `raftmap torture` or `raftmap demo`, from starting the nodes to the finished report.
+//!
+//! [`TortureRun::run`] takes these steps:
+//!
+//! 1. It starts the node processes, bootstraps a cluster and connects the clients. With `--large` it also loads the
+//!    *bulk*, filler data that makes the map outgrow the nodes' memory.
+//! 2. It runs *cycles* until the time is up. In a cycle the clients work while faults are injected. Then the cluster is
+//!    *healed* (all faults are undone), the clients stop, and the cluster and the clients' history are checked. A cycle
+//!    that fails a check ends the run.
+//! 3. It kills the nodes and verifies their data directories offline.
+//! 4. It checks the *ledger*, the file with the history of all cycles, as `raftmap check` would.
+//!
+//! Four groups of clients take part. The plain clients (`clients`) make the history. The *recipes* (`workloads`) use
+//! transactions, watches and locks. The bulk writers (`bulk`) keep the tables busy. The *auditor* (`audit`) reads every
+//! key after a cycle.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -34,55 +48,63 @@ use super::stats::{Problem, TortureStats};
 use super::workloads::CoordinationWorkloads;
 use crate::cli::exit::chain;
 
-/// How long the report waits for the killed nodes. A node that is blocked in disk I/O exits when that returns.
+/// How long the report waits for the killed nodes to exit. A node that is blocked in disk I/O exits only when the I/O
+/// returns.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A ledger with more operations is checked cycle by cycle, because each operation takes a few hundred bytes of memory.
+/// The most operations for which the ledger is checked as a whole. A longer ledger is checked cycle by cycle, because
+/// each operation takes a few hundred bytes of memory.
 const WHOLE_HISTORY_CHECK_OPERATIONS_MAX: u64 = 5_000_000;
 
-/// The parameters of a run.
+/// The parameters of a run that do not appear in its report.
 pub(crate) struct TortureParameters {
-    /// Where the nodes' directories are.
+    /// The directory that holds the nodes' data directories and log files.
     pub(crate) dir: PathBuf,
     /// How long faults are injected under load.
     pub(crate) load: Duration,
-    /// If set, the only faults are kills at this interval, and time spent on checks counts towards `load`. Otherwise the
-    /// requested fault kinds run, and checks do not reduce their number.
+    /// The interval between kills, if periodic kills are the only faults, as in the demo. In that case the time spent
+    /// on checks counts towards `load`. With `None`, the requested fault kinds are injected, and the checks take extra
+    /// time.
     pub(crate) kill_every: Option<Duration>,
     /// The ledger's path, if the whole ledger is to be checked at the end.
     pub(crate) ledger: Option<PathBuf>,
-    /// With a large map: the size of each node's disk, unless it is the default.
+    /// The size of each node's disk in bytes, for a run with `--large`. `None` selects the default size.
     pub(crate) disk_quota: Option<u64>,
 }
 
 /// A run in progress.
 pub(crate) struct TortureRun {
     parameters: TortureParameters,
+    /// The clock, flags and counters that the run shares with its clients.
     shared: Arc<TortureSharedState>,
-    /// Taken when the run starts.
+    /// The ledger and its writer thread. They are taken out when the run starts.
     ledger: Option<(HistoryLedger, HistoryLedgerThread)>,
+    /// The requested parameters, and the results so far.
     report: TortureReport,
-    /// Receives the reason for an early stop.
+    /// Receives the name of a signal that asks the run to end early.
     stop: watch::Receiver<Option<&'static str>>,
     begun: Instant,
+    /// The node processes, or `None` before they are set up.
     nodes: Option<NodeProcesses>,
+    /// The network between the nodes, or `None` until the cluster is bootstrapped.
     network: Option<FaultyNetwork>,
 }
 
-/// The state that carries over from cycle to cycle.
+/// The clients and the fault plan, which carry over from one cycle to the next.
 struct TortureWorkload {
     shared: Arc<TortureSharedState>,
+    /// The plain clients. The list is empty during a cycle, when each client has moved into its own task.
     clients: Vec<TortureClient>,
-    /// The clients for transactions, mirrors and locks.
+    /// The connections that the recipes use for transactions, mirrors and locks.
     recipe_clerks: [Clerk; 2],
     auditor: AuditClient,
-    /// With `--large`, between cycles.
+    /// The bulk writers of a run with `--large`. `None` during a cycle, when they have moved into their tasks.
     bulk: Option<TortureBulkWriters>,
     plan: FaultPlan,
 }
 
 impl TortureRun {
-    /// Starts the run's clock. `report` holds the requested parameters.
+    /// Creates a run and starts its clock. `report` holds the requested parameters, and no results yet.
     pub(crate) fn new(
         report: TortureReport,
         parameters: TortureParameters,
@@ -108,6 +130,7 @@ impl TortureRun {
         if let Some(nodes) = &mut self.nodes {
             let _killed_on_drop = tokio::time::timeout(KILL_TIMEOUT, nodes.kill_all()).await;
         }
+
         self.report.ran = self.begun.elapsed();
         if let Some(network) = &self.network {
             self.report.datagrams = network.counts();
@@ -115,11 +138,13 @@ impl TortureRun {
         self.report
     }
 
+    /// Sets up the cluster and the clients, runs all cycles, and makes the final checks.
     async fn run_phases(&mut self) -> Result<(), Problem> {
         let cannot = |error: &dyn std::error::Error| format!("cannot start: {}", chain(error));
         let seed = self.report.seed;
         let status_line = self.shared.status_line;
         let (ledger, ledger_thread) = self.ledger.take().unwrap_or_default();
+
         status_line.show(&format!("starting {} nodes", self.report.nodes));
         let nodes =
             NodeProcesses::new(&self.parameters.dir, self.report.nodes).map_err(|error| cannot(&error))?;
@@ -128,13 +153,16 @@ impl TortureRun {
             true => nodes.with_extra_serve_args(&large_map_serve_args(&disk_quota)).with_memory_limits(seed),
             false => nodes.with_extra_serve_args(&TORTURE_SERVE_ARGS),
         });
+
         let network = match self.report.fault_kinds.contains(&FaultKind::Partition) {
             true => FaultyNetwork::with_relays(nodes, seed).await.map_err(|error| cannot(&error))?,
             false => FaultyNetwork::direct(),
         };
+
         let leader = bootstrap_cluster(nodes, &mut self.report, CLUSTER_SETTLE_TIMEOUT).await?;
         self.shared
             .print_event(&format!("node {leader} leads; seed {seed}, in {}", self.parameters.dir.display()));
+
         let plan = match self.parameters.kill_every {
             Some(every) => FaultPlan::periodic_kills(seed, nodes.ids(), every),
             None => FaultPlan::new(seed, nodes.ids(), &self.report.fault_kinds),
@@ -144,6 +172,7 @@ impl TortureRun {
         self.network = Some(network);
         let mut workload =
             build_workload(&self.report, plan, shared, &addresses, ledger).map_err(|error| cannot(&error))?;
+
         if self.report.is_large {
             status_line.show("making the map outgrow the nodes' memory");
             let clerk =
@@ -152,6 +181,9 @@ impl TortureRun {
             workload.bulk = Some(TortureBulkWriters::load(&clerk, seed, disk_quota, &self.shared).await?);
             self.report.stats.tables.sample_counters(nodes).await;
         }
+
+        // The final checks run even after a failed cycle. The ledger's thread can only end once the workload has been
+        // dropped.
         let ended = self.run_cycles(workload).await;
         status_line.show("checking");
         let written = join_ledger_writer_thread(ledger_thread).await;
@@ -161,17 +193,21 @@ impl TortureRun {
         ended.and(written)
     }
 
-    /// Runs cycles until the time is up or a stop is requested.
+    /// Runs cycles until the time is up, a cycle fails, or a stop is requested.
     async fn run_cycles(&mut self, mut workload: TortureWorkload) -> Result<(), Problem> {
         let begun = Instant::now();
         let mut left = self.parameters.load;
         for cycle in 1.. {
             let (planned_faults, length) = workload.plan.draw_next_cycle(left);
             self.run_cycle(&mut workload, cycle, planned_faults, length, left).await?;
+
+            // Usually only the time under faults is deducted. Periodic kills and plans with only operator mistakes go
+            // by the clock instead.
             left = match self.parameters.kill_every.is_some() || workload.plan.has_only_mistakes() {
                 true => self.parameters.load.saturating_sub(begun.elapsed()),
                 false => left.saturating_sub(length),
             };
+
             if let Some(why) = *self.stop.borrow() {
                 return Err(format!("stopped by {why} after {} s", self.begun.elapsed().as_secs()));
             }
@@ -180,6 +216,7 @@ impl TortureRun {
             }
             workload.auditor.delete_old_cycles().await?;
         }
+
         let closing: Vec<_> =
             workload.clients.into_iter().map(|client| tokio::spawn(client.close())).collect();
         for closed in closing {
@@ -188,8 +225,11 @@ impl TortureRun {
         Ok(())
     }
 
-    /// One cycle: faults under load, healing, and checks. A failure does not skip the other checks, because a majority may still
-    /// be healthy and the clients' history is still worth checking.
+    /// Runs the cycle with the number `cycle`: injects faults under load for `length`, heals them, and checks the
+    /// result. `left` is the time that remained of the run before this cycle.
+    ///
+    /// A failed check does not skip the other checks, because a majority may still be healthy and the clients' history
+    /// is still worth checking.
     async fn run_cycle(
         &mut self,
         workload: &mut TortureWorkload,
@@ -201,6 +241,8 @@ impl TortureRun {
         let status_line = self.shared.status_line;
         let shared = self.shared.clone();
         let load = self.parameters.load;
+
+        // Start the clients. A run with periodic kills has no recipes.
         let working = workload.start_clients(cycle, CLUSTER_SETTLE_TIMEOUT);
         let bulk = workload.bulk.take().map(TortureBulkWriters::spawn_all);
         let begun = Instant::now();
@@ -212,9 +254,12 @@ impl TortureRun {
             CLUSTER_SETTLE_TIMEOUT,
         );
         let recipes = (!ends).then(|| tokio::spawn(recipes.work(self.report.seed ^ cycle)));
+
+        // Inject and heal the faults. The other two futures run alongside, and never complete.
         let stopping = async {
             tokio::time::sleep(length).await;
-            // After kills, clients can stop on time. Other runs need writes during healing, or a node never notices a full disk.
+            // With periodic kills the clients can stop on time. Other runs need writes during healing, or a node would
+            // never notice a full disk.
             if ends {
                 shared.stop_clients();
             }
@@ -225,6 +270,8 @@ impl TortureRun {
             never = shared.show_throughput(load.saturating_sub(left), load) => never,
             never = stopping => never,
         };
+
+        // Stop the clients, and check what they have seen.
         shared.stop_clients();
         let since = Instant::now();
         status_line.show("healed; resolving unknown outcomes and checking");
@@ -236,17 +283,21 @@ impl TortureRun {
         let built = self.report.stats.record_result(observations);
         let bulk = self.check_bulk_writers(bulk).await.map(|bulk| workload.bulk = bulk);
         let built = self.report.stats.record_result(bulk) && built;
+
+        // Check the cluster and the history.
         let acknowledged = self.count_cycle_operations(&history);
         let (settled, verdict) = self.audit_cycle(&mut workload.auditor, history, since).await?;
         self.shared
             .print_event(&format!("cycle {cycle}: {acknowledged} operations, {}", verdict_text(&verdict)));
+
         match healed && built && settled && verdict.is_clean() {
             true => Ok(()),
             false => Err(format!("cycle {cycle} failed its checks")),
         }
     }
 
-    /// Plays the mistakes and then the faults, until they are done or a stop is requested, and heals all faults.
+    /// Plays the operator mistakes, each with its order of nodes, and then injects the planned faults. Ends by healing
+    /// all faults, also if a stop is requested before they are done.
     async fn inject_and_heal(
         &mut self,
         cycle: u64,
@@ -259,6 +310,7 @@ impl TortureRun {
         let disk_bytes = self.parameters.disk_quota.unwrap_or(LARGE_MAP_DISK_QUOTA);
         let crowding = Crowding::new(self.report.seed, cycle, disk_bytes);
         let (nodes, network, stats) = split_borrows(&mut self.nodes, &mut self.network, &mut self.report)?;
+
         for (mistake, order) in mistakes.into_iter().take_while(|_| self.stop.borrow().is_none()) {
             // A machine may have been replaced since the command lines were written.
             for id in nodes.ids() {
@@ -270,26 +322,33 @@ impl TortureRun {
                     .await;
             played.map_err(|problem| format!("{}: {problem}", FaultVariant::Operator(mistake)))?;
         }
+
         let mut faults = FaultInjector::new(nodes, network, &self.shared, stats);
         if crowds_disks {
             faults.begin_crowding(crowding);
         }
+
+        // Heal even after an error, so that the checks that follow find a running cluster.
         let struck = faults.run(planned_faults, length, &mut self.stop).await;
         struck.and(faults.heal().await)
     }
 
+    /// Waits for the task of the recipes, if the run has one, and checks what the recipes have observed.
     async fn check_observations(
         &mut self,
         recipes: Option<JoinHandle<Result<WorkloadObservations, Problem>>>,
     ) -> Result<(), Problem> {
         let Some(recipes) = recipes else { return Ok(()) };
         let observations = recipes.await.map_err(|error| format!("a client ended early: {error}"))??;
+
         for (name, size) in observations.counts_by_name() {
             *self.report.stats.recipes.entry(name).or_default() += size;
         }
         observations.check()
     }
 
+    /// Waits for the bulk writers, if the run has any, and checks all of their keys. Returns the writers for the next
+    /// cycle.
     async fn check_bulk_writers(
         &mut self,
         working: Option<BulkWriters>,
@@ -300,18 +359,22 @@ impl TortureRun {
         Ok(Some(bulk))
     }
 
-    /// Counts a cycle's operations, and returns how many were acknowledged.
+    /// Adds a cycle's operations to the statistics, and returns how many of them were acknowledged.
     fn count_cycle_operations(&mut self, history: &OperationHistory) -> u64 {
         let stats = &mut self.report.stats;
         let before = stats.acknowledged_operation_count();
         stats.count_operations(history);
         stats.unresolved = self.shared.unresolved.load(Ordering::Relaxed);
+
         let acknowledged = stats.acknowledged_operation_count() - before;
         stats.idle_cycles += u64::from(acknowledged < ACKED_OPERATIONS_PER_CYCLE_MIN);
         acknowledged
     }
 
-    /// Checks the healed cluster and its resource bounds. Returns whether it settled, and the verdict on the clients' history.
+    /// Checks the healed cluster, the cycle's history and the nodes' resource bounds. `since` is the time at which
+    /// healing ended.
+    ///
+    /// Returns whether the cluster settled on one leader and equal replicas, and the verdict on the history.
     async fn audit_cycle(
         &mut self,
         auditor: &mut AuditClient,
@@ -319,15 +382,19 @@ impl TortureRun {
         since: Instant,
     ) -> Result<(bool, LinearizabilityVerdict), Problem> {
         let (nodes, _, stats) = split_borrows(&mut self.nodes, &mut self.network, &mut self.report)?;
+
         let settled = audit::wait_until_cluster_converges(nodes, CLUSTER_SETTLE_TIMEOUT, stats).await;
         let settled = stats.record_result(settled);
         if settled {
             stats.converged.push(since.elapsed());
         }
+
         let verdict = auditor.audit(history, stats).await?;
         stats.record_verdict(&verdict);
         audit::check_resource_bounds(nodes, auditor.map_bytes_upper_bound(), CLUSTER_SETTLE_TIMEOUT, stats)
             .await?;
+
+        // Record which features the nodes have exercised. A restart resets a node's counters, so keep the highest sum.
         stats.write_batches = stats.write_batches.max(nodes.counter_sum("node_write_batches").await);
         stats.span_transactions =
             stats.span_transactions.max(nodes.counter_sum("node_span_transactions").await);
@@ -337,15 +404,18 @@ impl TortureRun {
             stats.tables.mixed_cycles +=
                 u64::from(settled && (1..nodes.running_count()).contains(&with_tables));
         }
+
         stats.cycles += 1;
         Ok((settled, verdict))
     }
 
-    /// Rechecks the whole run from its ledger: consistency across cycles, and that no operation is missing.
+    /// Checks the whole run again from the ledger file. This finds inconsistencies across cycles, and operations that
+    /// are missing from the file.
     async fn recheck_ledger(&mut self) {
         let Some(path) = self.parameters.ledger.clone() else { return };
         let stats = &mut self.report.stats;
         let at_once = stats.operations() <= WHOLE_HISTORY_CHECK_OPERATIONS_MAX;
+
         match tokio::task::spawn_blocking(move || check_ledger_file(&path, at_once)).await {
             Ok(Ok(verdict)) => stats.record_ledger_verdict(&verdict),
             Ok(Err(problem)) => stats.add_problem(problem),
@@ -357,6 +427,7 @@ impl TortureRun {
     async fn verify_directories(&mut self) {
         let Some(nodes) = &mut self.nodes else { return };
         nodes.kill_all().await;
+
         for id in nodes.ids() {
             let dir = nodes.directory(id);
             let looked = tokio::task::spawn_blocking(move || raftmap::storage::verify(OsFs, &dir, |_| {}));
@@ -369,7 +440,8 @@ impl TortureRun {
     }
 }
 
-/// Starts all nodes with the run's command line, and returns the leader's id.
+/// Starts all nodes, bootstraps the cluster as `report.peer_flags` says, and returns the id of the first leader.
+/// `limit` is the timeout of each wait.
 async fn bootstrap_cluster(
     nodes: &mut NodeProcesses,
     report: &mut TortureReport,
@@ -379,6 +451,8 @@ async fn bootstrap_cluster(
     for id in nodes.ids() {
         nodes.start(id).map_err(|error| format!("cannot start node {id}: {error}"))?;
     }
+
+    // Nodes with `--join` wait for `init`. If that fails because a node has exited, the exit is the better explanation.
     if report.peer_flags == PeerFlags::Join
         && let Err(error) = nodes.init(limit).await
     {
@@ -386,15 +460,17 @@ async fn bootstrap_cluster(
             .take_unexpected_exit()
             .map_or_else(|| format!("init: {}", chain(&error)), |ended| ended.message));
     }
+
     let leader = audit::wait_for_leader(nodes, limit).await?;
     audit::check_one_cluster_id(nodes, &[], &mut report.stats).await?;
     Ok(leader)
 }
 
-/// Reads the ledger from its file and checks it.
+/// Reads the ledger file and checks it for linearizability: as one history if `at_once` is set, or else cycle by cycle.
 fn check_ledger_file(ledger: &Path, at_once: bool) -> Result<LinearizabilityVerdict, Problem> {
     let cannot = |error: &dyn std::fmt::Display| format!("the ledger {}: {error}", ledger.display());
     let file = BufReader::new(File::open(ledger).map_err(|error| cannot(&error))?);
+
     // Each key belongs to one cycle, so checking cycle by cycle omits only the comparison of log indexes across cycles.
     let part = |key: &[u8]| if at_once { 0 } else { torture_cycle_of_key(key) };
     let mut verdict = LinearizabilityVerdict::default();
@@ -409,7 +485,8 @@ fn verdict_text(verdict: &LinearizabilityVerdict) -> &'static str {
     if verdict.is_clean() { "nothing is wrong" } else { "SOMETHING IS WRONG" }
 }
 
-/// Borrows the parts of a run that a cycle needs, separately.
+/// Borrows the nodes, the network and the statistics of a run separately, so that the run's other fields stay usable.
+/// Fails if the nodes or the network are not set up yet.
 fn split_borrows<'a>(
     nodes: &'a mut Option<NodeProcesses>,
     network: &'a mut Option<FaultyNetwork>,
@@ -422,13 +499,14 @@ fn split_borrows<'a>(
 }
 
 impl TortureWorkload {
-    /// Starts all clients on the cycle's keys.
+    /// Starts a task for each plain client, which works on the keys of `cycle`. `timeout` limits how long a stopped
+    /// client tries to learn the outcome of its last write.
     fn start_clients(&mut self, cycle: u64, timeout: Duration) -> Vec<JoinHandle<ClientCycleResult>> {
         self.shared.begin_cycle();
         self.clients.drain(..).map(|client| tokio::spawn(client.work(cycle, timeout))).collect()
     }
 
-    /// Joins the clients, which have been told to stop, and merges their histories.
+    /// Waits for the plain clients, which must have been told to stop, and returns their merged history.
     async fn join_clients(
         &mut self,
         working: Vec<JoinHandle<ClientCycleResult>>,
@@ -445,6 +523,7 @@ impl TortureWorkload {
     }
 }
 
+/// Connects the plain clients, the auditor and the recipes to the nodes at `addresses`.
 fn build_workload(
     report: &TortureReport,
     plan: FaultPlan,
@@ -455,6 +534,7 @@ fn build_workload(
     let seed = report.seed;
     let clerk = || Clerk::connect(addresses, &ConnectOptions::default());
     let count = u32::try_from(report.clients).unwrap_or(u32::MAX);
+
     // Only the concurrent writes of one `Clerk` travel as write batches, so the second half of the clients share one.
     let common = clerk()?;
     let client = |id| {
@@ -462,10 +542,12 @@ fn build_workload(
         Ok(TortureClient::new(id, seed, clerk, shared.clone(), ledger.clone()))
     };
     let clients = (1..=count).map(client).collect::<Result<_, raftmap::ConnectError>>()?;
+
     let auditor = AuditClient::new(count + 1, clerk()?, shared.clone(), ledger.clone());
     Ok(TortureWorkload { shared, clients, recipe_clerks: [clerk()?, clerk()?], auditor, bulk: None, plan })
 }
 
+/// Waits until the ledger's thread has written and synced all lines. Every handle of the ledger must have been dropped.
 async fn join_ledger_writer_thread(thread: HistoryLedgerThread) -> Result<(), Problem> {
     let finished = tokio::task::spawn_blocking(|| thread.finish()).await;
     finished

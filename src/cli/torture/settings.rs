@@ -1,63 +1,85 @@
-//! The nodes' settings and resource bounds. Limits are small, so that log compaction, snapshots and full disks occur within
-//! seconds.
+//! The settings of the nodes under test, and the bounds on their log, disk and memory that `audit` checks.
+//!
+//! The nodes get small limits, so that log compaction, snapshots and full disks occur within seconds.
+//!
+//! Some settings apply only to a run with `--large`. In such a run the nodes get little memory, and filler data makes
+//! the map outgrow that memory and move to tables on disk. The filler consists of the *bulk*, a fixed set of keys with
+//! large values, and of many empty keys with a TTL.
 
 use std::time::Duration;
 
 use raftmap::storage::segment_bytes;
 
-/// The time for each step that a healthy cluster must complete: an election, a catch-up, a pending call. Exceeding it fails the
-/// run, so it is long enough for a busy machine.
+/// The time that a healthy cluster gets for any one step, such as an election, a catch-up or a pending call. The run
+/// fails if a step takes longer, so the timeout is long enough for a busy machine.
 pub(crate) const CLUSTER_SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Extra `serve` arguments for every node.
+/// The extra `serve` arguments for every node. The value of `--disk-quota` must stay last, because
+/// [`large_map_serve_args`] replaces that value.
 pub(crate) const TORTURE_SERVE_ARGS: [&str; 6] =
     ["--max-raft-state", "256KiB", "--limit-value", "16KiB", "--disk-quota", "64MiB"];
 
-/// The same with `--large`. The quota of the map follows the disk, and a scrub passes several times in a cycle.
+/// Returns the extra `serve` arguments for a run with `--large`, in which each node's disk has the size `disk_quota`.
+///
+/// The nodes derive the quota of the map from that size. The scrub, which reads all tables to find damage, completes
+/// several times in each cycle.
 pub(crate) fn large_map_serve_args(disk_quota: &str) -> Vec<&str> {
     [&TORTURE_SERVE_ARGS[..5], &[disk_quota, "--scrub-period", "5s"]].concat()
 }
 
-/// With `--large`: the memories of nodes whose map moves to tables at 3 to 6 MiB, and of one that keeps it in memory.
+/// The usual values of `--memory` with `--large`, in bytes. These nodes move the map to tables at 3 to 6 MiB.
 pub(crate) const SMALL_NODE_MEMORY_LIMITS: [u64; 5] = [16 << 20, 20 << 20, 24 << 20, 28 << 20, 32 << 20];
+/// The `--memory`, in bytes, of the occasional node that can keep a large map in memory.
 pub(crate) const AMPLE_NODE_MEMORY: u64 = 256 << 20;
-/// The [bulk](super::bulk) has 12 MiB at first, and up to a quarter less once its deletes and puts balance.
+/// The number of keys in the [bulk](super::bulk). The bulk has 12 MiB at first, and up to a quarter less once its
+/// deletes and puts balance.
 pub(crate) const BULK_KEY_COUNT: u64 = 6_000;
+/// The size of the largest value in the bulk. The average value has half this size.
 pub(crate) const BULK_VALUE_BYTES_MAX: u64 = 4 << 10;
 
-/// The values in [`TORTURE_SERVE_ARGS`], in bytes.
+/// The value of `--max-raft-state` in [`TORTURE_SERVE_ARGS`], in bytes: the log size at which a node takes a snapshot.
 pub(crate) const MAX_RAFT_STATE: u64 = 256 << 10;
+/// The value of `--limit-value` in [`TORTURE_SERVE_ARGS`], in bytes.
 const TORTURE_NODE_VALUE_SIZE_LIMIT: u64 = 16 << 10;
+/// The value of `--disk-quota` in [`TORTURE_SERVE_ARGS`], in bytes.
 pub(crate) const DISK_QUOTA: u64 = 64 << 20;
-/// With `--large`: the default, which is also the most; and the least, with which the map is near its quota.
+/// The default disk size of a node with `--large`, in bytes. This is also the largest size that a user may choose.
 pub(crate) const LARGE_MAP_DISK_QUOTA: u64 = 256 << 20;
+/// The smallest disk size of a node with `--large`, in bytes. On such a disk the map is near its quota.
 pub(crate) const LARGE_MAP_DISK_QUOTA_MIN: u64 = 56 << 20;
 
-/// With `--large`: the [keys with a TTL](super::ttls), from 1,000 on the smallest disk to 61,000 on the largest.
+/// Returns the number of [keys with a TTL](super::ttls) for disks of `disk_quota` bytes: from 1,000 on the smallest
+/// disk to 61,000 on the largest.
 pub(crate) const fn ttl_key_count(disk_quota: u64) -> u64 {
     1_000 + 300 * (disk_quota.saturating_sub(LARGE_MAP_DISK_QUOTA_MIN) >> 20)
 }
 
-/// The file that uses up the quota of a node's data directory.
+/// The name of the file that makes a node's disk full, by using up the quota of the data directory.
 pub(crate) const DISK_FILLER_FILE_NAME: &str = "ballast";
-/// The exit code of a node that starts on a full disk.
+/// The exit code of a node that refuses to start because its disk is full.
 pub(crate) const NO_SPACE_EXIT_CODE: i32 = 5;
 
-/// The largest log entry: a value, plus room for its key, session and framing.
+/// The size of the largest log entry: the largest value, plus an allowance for the key, the session and the framing.
 const LOG_ENTRY_BYTES_MAX: u64 = TORTURE_NODE_VALUE_SIZE_LIMIT + 4_096;
-/// The bound on the log after the latest snapshot. A node takes no more entries at twice `--max-raft-state`; one may overshoot.
+/// The bound on the log after a node's latest snapshot. A node takes no more entries once its log has reached twice
+/// `--max-raft-state`, but the last entry may overshoot that size.
 pub(crate) const OBSERVED_LOG_BYTES_ALLOWED: u64 = 2 * MAX_RAFT_STATE + LOG_ENTRY_BYTES_MAX;
-/// Segments allowed beyond twice `--max-raft-state`. A snapshot is due at four, as only whole segments are deleted. The other
-/// four: the active one, a spare, a spare from before a restart, and one being created.
+/// The number of log segments that a node may keep on disk beyond twice `--max-raft-state`.
+///
+/// Four are needed because only whole segments are deleted, so that a snapshot is due at four segments. The other four
+/// are the active segment, a spare, a spare from before a restart, and a segment that is being created.
 const EXTRA_LOG_SEGMENTS_ALLOWED: u64 = 4 + 4;
-/// Snapshots on disk: the current one, the previous one, and one being written or received.
+/// The most snapshot files on a node's disk: the current file, the previous file, and a file that is being written or
+/// received.
 const SNAPSHOT_FILES_MAX: u64 = 3;
-/// Snapshot bytes beyond what the audit reads after a cycle: sessions, and values that were temporarily large.
+/// The allowance for the parts of a snapshot that the audit does not see when it reads all keys after a cycle: client
+/// sessions, and values that were temporarily large.
 const EXTRA_SNAPSHOT_BYTES_ALLOWED: u64 = 128 << 10;
-/// Snapshot overhead per key-value pair.
+/// The bytes that a snapshot is assumed to need for each pair, in addition to the key and the value.
 pub(crate) const SNAPSHOT_OVERHEAD_PER_PAIR: u64 = 64;
 
-/// The bound on a data directory without ballast, if the keys and values of all retained cycles never exceeded `map_bytes`.
+/// Returns the bound on the size of a data directory without the filler file, for a map that never exceeded
+/// `map_bytes`. The directory holds the log, some extra segments and the snapshot files.
 pub(crate) fn disk_bytes_max(map_bytes: u64) -> u64 {
     let segment = segment_bytes(Some(MAX_RAFT_STATE), LOG_ENTRY_BYTES_MAX as u32);
     2 * MAX_RAFT_STATE
@@ -65,16 +87,17 @@ pub(crate) fn disk_bytes_max(map_bytes: u64) -> u64 {
         + SNAPSHOT_FILES_MAX * (map_bytes + EXTRA_SNAPSHOT_BYTES_ALLOWED)
 }
 
-/// Roughly the bytes of the bulk and of the keys with a TTL, on disks of this size.
+/// Returns the approximate size of the bulk and of the keys with a TTL together, for disks of `disk_quota` bytes.
 pub(crate) const fn bulk_bytes(disk_quota: u64) -> u64 {
     BULK_KEY_COUNT * (BULK_VALUE_BYTES_MAX / 2 + SNAPSHOT_OVERHEAD_PER_PAIR)
         + ttl_key_count(disk_quota) * SNAPSHOT_OVERHEAD_PER_PAIR
 }
 
-/// What the bulk adds to the bound on a directory: tables of up to twice its size, their merge, and a transfer or quarantined tables.
+/// The bytes by which `--large` raises the bound on a data directory. Five times the filler data covers tables of up to
+/// twice its size, the output of their merge, and an incoming transfer or quarantined tables.
 pub(crate) const BULK_DATA_EXTRA_DISK_BYTES_MAX: u64 = 5 * bulk_bytes(LARGE_MAP_DISK_QUOTA);
 
-/// The bound on a node's peak memory: several times the usual 40 MB.
+/// The bound on a node's peak resident memory. It is several times the usual 40 MB.
 pub(crate) const NODE_PEAK_MEMORY_BYTES_MAX: u64 = 128 << 20;
 
 #[cfg(test)]

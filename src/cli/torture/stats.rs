@@ -1,4 +1,16 @@
-//! The counters and findings of a run.
+//! The counters and failures that a run collects for its report.
+//!
+//! The fault injector, the clients' checks and the audit all write to one [`TortureStats`]. A run consists of *cycles*,
+//! in each of which faults are injected and then *healed* (undone), and the result is checked. There are two types of
+//! failures:
+//!
+//! - A *finding* is a violation that the linearizability checkers have found in the clients' history, such as a lost
+//!   write or a stale read. Findings are counted by kind.
+//! - A *problem* is any other failure, such as a node that crashed or replicas that differ.
+//!
+//! The same violation can be found several times: by several checkers, and again when the *ledger*, the file with the
+//! history of all cycles, is checked at the end. The counts of findings therefore take the maximum of these sources
+//! instead of their sum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +23,7 @@ use raftmap::check::{
 use super::catalogue::{FaultKind, FaultVariant};
 use super::large::TortureTableActivity;
 
-/// The most problem messages that are kept, and the most finding messages.
+/// The most messages that are kept of problems, and likewise of findings.
 const REPORTED_PROBLEMS_MAX: usize = 50;
 
 /// A reason why a run fails, as text for the report. No code interprets it.
@@ -20,84 +32,95 @@ pub(crate) type Problem = String;
 /// A SIGKILL of the leader while no other fault was active. Times are nanoseconds since the start of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LeaderKill {
-    /// Just before the signal was sent.
+    /// The time just before the signal was sent.
     pub(crate) before: u64,
-    /// When the process had exited.
+    /// The time at which the process had exited.
     pub(crate) after: u64,
-    /// When the next fault began, which may have delayed the election.
+    /// The time at which the next fault began, or `u64::MAX` if none has begun. That fault may have delayed the
+    /// election, so a later recovery is not measured.
     pub(crate) until: u64,
 }
 
+/// Everything that a run has counted and found so far.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TortureStats {
-    /// Completed cycles of faults, healing and checks.
+    /// The number of completed cycles.
     pub(crate) cycles: u64,
-    /// Cycles with too few acknowledged operations to check.
+    /// The number of cycles with too few acknowledged operations for a meaningful check.
     pub(crate) idle_cycles: u64,
     /// The total time under load.
     pub(crate) load: Duration,
-    /// Faults that were started, fully or in part.
+    /// The number of faults that were started, whether or not they took effect.
     pub(crate) begun: u64,
-    /// Faults that took effect, by variant: all intended nodes were hit, a leader fault hit a leader, nodes noticed their full
-    /// disks, datagrams were affected, or a node died during recovery.
+    /// How often each variant of a fault took effect. Depending on the variant, this means that all intended nodes were
+    /// hit, the leader was hit, the nodes noticed their full disks, datagrams were affected, or a node died during
+    /// recovery.
     pub(crate) fired: BTreeMap<FaultVariant, u64>,
     pub(crate) processes_killed: u64,
     pub(crate) leaders_killed: u64,
     pub(crate) restarts: u64,
-    /// Starts that a node correctly refused because its disk was full.
+    /// The number of starts that a node correctly refused because its disk was full.
     pub(crate) refused_starts: u64,
-    /// How long processes were paused.
+    /// The length of each pause by SIGSTOP.
     pub(crate) pauses: Vec<Duration>,
-    /// The leader kills of this cycle.
+    /// The leader kills of this cycle, which become `failovers` when the cycle's operations are counted.
     pub(crate) leader_kills: Vec<LeaderKill>,
-    /// Times from a leader kill, with no other fault active, to the next acknowledged write.
+    /// The time from each leader kill, with no other fault active, to the next acknowledged write.
     pub(crate) failovers: Vec<Duration>,
-    /// Whether all replicas were equal at the last comparison, if there was one.
+    /// Whether all replicas were equal at the latest comparison, or `None` before the first comparison.
     pub(crate) replicas_equal: Option<bool>,
     /// The first cluster id that a node reported. No member may ever report another.
     pub(crate) cluster_id: Option<ClusterUuid>,
-    /// Times from healing to equal replicas.
+    /// The time from healing to equal replicas, for each cycle.
     pub(crate) converged: Vec<Duration>,
-    /// Operations by outcome.
     pub(crate) acknowledged_writes: u64,
     pub(crate) answered_reads: u64,
     pub(crate) unanswered_reads: u64,
+    /// The number of writes whose client never learned the outcome.
     pub(crate) unknown: u64,
+    /// The number of writes that the cluster guaranteed not to have applied.
     pub(crate) refused: u64,
-    /// Calls whose outcome stayed unknown after healing.
+    /// The number of writes whose client gave up asking for the outcome after healing. Any such write fails the run.
     pub(crate) unresolved: u64,
-    /// A lower bound of the write batches that nodes received: a restart resets a node's counter.
+    /// The number of write batches that the nodes received. This is a lower bound, because a restart resets a node's
+    /// counter.
     pub(crate) write_batches: u64,
-    /// The same of the transactions that nodes applied from spans, and of those that were committed in a turn.
+    /// A lower bound on the transactions that the nodes applied from *spans*, log entries that hold several writes.
     pub(crate) span_transactions: u64,
+    /// A lower bound on the transactions that were committed in a *turn*, in which a transaction that has met a
+    /// conflict has its keys to itself.
     pub(crate) turn_commits: u64,
-    /// All zero without `--large`.
+    /// The work on tables. All counts are 0 without `--large`.
     pub(crate) tables: TortureTableActivity,
     /// How many transactions, views, watch events, locks and expiries were checked, by name.
     pub(crate) recipes: BTreeMap<&'static str, u64>,
-    /// Summed over all histories.
+    /// The number of linearizability checks, summed over the histories of all cycles.
     pub(crate) checks: LinearizabilityCheckCounts,
+    /// The number of findings, by the name of their kind.
     pub(crate) found: BTreeMap<&'static str, u64>,
-    /// Keys of earlier cycles that were read again, and how many of them had changed.
+    /// The number of reads of keys from earlier cycles, which nothing writes any more.
     pub(crate) read_again: u64,
+    /// The number of reads that found a key from an earlier cycle changed. Any such read fails the run.
     pub(crate) changed_later: u64,
-    /// The operations in the ledger, if the whole ledger was checked at the end as by `raftmap check`.
+    /// The number of operations in the ledger, or `None` if the ledger was not checked.
     pub(crate) ledger_operations: Option<u64>,
-    /// The auditor's own reads and removals, which are in the ledger too.
+    /// The number of reads and deletes that the audit made after the cycles. These operations are in the ledger too.
     pub(crate) audited: u64,
-    /// Directories that were verified offline.
+    /// The number of data directories that passed the offline verification at the end.
     pub(crate) verified: u64,
-    /// Peak bytes of a node's log after its latest snapshot, of its data directory, and of its memory.
+    /// The peak size of a node's log after its latest snapshot.
     pub(crate) log: PeakUsage,
+    /// The peak size of a node's data directory.
     pub(crate) disk: PeakUsage,
+    /// The peak resident memory of a node.
     pub(crate) memory: PeakUsage,
-    /// The first findings of the checkers.
+    /// The messages of the first findings.
     pub(crate) examples: Vec<String>,
-    /// The first other problems.
+    /// The messages of the first problems.
     pub(crate) problems: Vec<Problem>,
 }
 
-/// The peak usage seen on any node, and its bound.
+/// The peak usage of a resource on any node, and the highest bound that has applied to it. Both are in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PeakUsage {
     pub(crate) bytes: u64,
@@ -105,7 +128,7 @@ pub(crate) struct PeakUsage {
 }
 
 impl PeakUsage {
-    /// Records a measurement, and returns whether it is within the bound.
+    /// Records a measurement of `bytes`, and returns whether it is within `bound`.
     pub(crate) fn record_and_is_within(&mut self, bytes: u64, bound: u64) -> bool {
         *self = Self { bytes: self.bytes.max(bytes), bound: self.bound.max(bound) };
         bytes <= bound
@@ -113,18 +136,19 @@ impl PeakUsage {
 }
 
 impl TortureStats {
+    /// Records a problem, which fails the run. Once the list is full, further messages are dropped.
     pub(crate) fn add_problem(&mut self, problem: Problem) {
         if self.problems.len() < REPORTED_PROBLEMS_MAX {
             self.problems.push(problem);
         }
     }
 
-    /// Records the problem, if any. Returns whether `ended` is `Ok`.
+    /// Records the error of a check as a problem, if there is an error. Returns whether the check has succeeded.
     pub(crate) fn record_result(&mut self, ended: Result<(), Problem>) -> bool {
         ended.map_err(|problem| self.add_problem(problem)).is_ok()
     }
 
-    /// All failure messages, findings first.
+    /// Returns the messages of all findings, followed by the messages of all problems.
     pub(crate) fn failure_messages(&self) -> Vec<&str> {
         self.examples.iter().chain(&self.problems).map(String::as_str).collect()
     }
@@ -135,9 +159,11 @@ impl TortureStats {
         }
     }
 
-    /// Counts what clients did in a cycle.
+    /// Counts the operations in a cycle's history by outcome, and measures the failovers after the cycle's leader
+    /// kills.
     pub(crate) fn count_operations(&mut self, history: &OperationHistory) {
         self.failovers.extend(failover_durations(&std::mem::take(&mut self.leader_kills), history));
+
         for operation in history.operations() {
             match operation.outcome {
                 Outcome::Done { .. } if operation.is_write() => self.acknowledged_writes += 1,
@@ -149,12 +175,13 @@ impl TortureStats {
         }
     }
 
-    /// Records the verdict of one cycle.
+    /// Records the checkers' verdict on the history of one cycle.
     pub(crate) fn record_verdict(&mut self, verdict: &LinearizabilityVerdict) {
         self.checks += verdict.checks;
         for (kind, count) in findings_by_kind(verdict) {
             *self.found.entry(kind).or_default() += count;
         }
+
         for (checker, findings) in verdict.violations_by_checker() {
             for example in &findings.examples {
                 self.add_violation_description(format!("{example} (by {checker})"));
@@ -162,10 +189,11 @@ impl TortureStats {
         }
     }
 
-    /// Records the verdict on the whole ledger. It covers every cycle's operations again, so only additional findings are
-    /// counted.
+    /// Records the checkers' verdict on the whole ledger, and checks that the ledger is complete. The ledger covers
+    /// every cycle's operations again, so only additional findings are counted.
     pub(crate) fn record_ledger_verdict(&mut self, verdict: &LinearizabilityVerdict) {
         self.ledger_operations = Some(verdict.operations);
+
         for (kind, count) in findings_by_kind(verdict) {
             let found = self.found.entry(kind).or_default();
             *found = count.max(*found);
@@ -173,12 +201,14 @@ impl TortureStats {
         for example in verdict.violation_descriptions() {
             self.add_violation_description(format!("the ledger: {example}"));
         }
+
         let checks = verdict.checks;
         if checks.has_too_many_undecided() {
             let unknown = checks.undecided_count();
             let checks = checks.total();
             self.add_problem(format!("the ledger: {unknown} of {checks} checks were inconclusive"));
         }
+
         let held = verdict.operations;
         let done = self.operations() + self.audited;
         if held != done {
@@ -186,34 +216,35 @@ impl TortureStats {
         }
     }
 
-    /// Writes acknowledged and reads answered.
+    /// Returns the number of acknowledged writes and answered reads.
     pub(crate) fn acknowledged_operation_count(&self) -> u64 {
         self.acknowledged_writes + self.answered_reads
     }
 
-    /// All client operations.
+    /// Returns the number of all client operations, whatever their outcome. The operations of the audit are not
+    /// included.
     pub(crate) fn operations(&self) -> u64 {
         self.acknowledged_operation_count() + self.unanswered_reads + self.unknown + self.refused
     }
 
-    /// How often a variant took effect.
+    /// Returns how often `variant` took effect.
     pub(crate) fn effective_faults_of_variant(&self, variant: FaultVariant) -> u64 {
         self.fired.get(&variant).copied().unwrap_or(0)
     }
 
-    /// How often any variant of a kind took effect.
+    /// Returns how often any variant of `kind` took effect.
     pub(crate) fn effective_faults_of_kind(&self, kind: FaultKind) -> u64 {
         self.fired.iter().filter(|(variant, _)| variant.kind() == kind).map(|(_, count)| count).sum()
     }
 
-    /// Findings of one kind.
+    /// Returns the number of findings of the kind `name`, such as "lost".
     pub(crate) fn findings_of_kind(&self, name: &str) -> u64 {
         self.found.get(name).copied().unwrap_or(0)
     }
 }
 
-/// For each kind of finding, the highest count of any checker. The checkers examine the same operations, so counts are not
-/// summed.
+/// Returns the number of findings of each kind. The checkers examine the same operations, so this is the highest count
+/// of any checker and not their sum.
 fn findings_by_kind(verdict: &LinearizabilityVerdict) -> BTreeMap<&'static str, u64> {
     let mut found = BTreeMap::new();
     for (kind, count) in
@@ -225,13 +256,15 @@ fn findings_by_kind(verdict: &LinearizabilityVerdict) -> BTreeMap<&'static str, 
     found
 }
 
-/// The time from each leader kill to the first acknowledgement of a write that was sent after the leader had exited.
+/// Returns the time from each leader kill to the first acknowledgement of a write that was sent after the leader had
+/// exited. A kill is left out if no such write was acknowledged before the next fault began.
 fn failover_durations(leader_kills: &[LeaderKill], history: &OperationHistory) -> Vec<Duration> {
     let acked = |write: &&Operation| write.is_write() && write.reply().is_some();
     let next = |kill: &LeaderKill| {
         let writes = history.operations().iter().filter(acked).filter(|write| write.invoked_ns >= kill.after);
         writes.filter_map(Operation::returned_ns).min().filter(|returned| *returned < kill.until)
     };
+
     let took = |kill: &LeaderKill| next(kill).map(|at| Duration::from_nanos(at.saturating_sub(kill.before)));
     leader_kills.iter().filter_map(took).collect()
 }

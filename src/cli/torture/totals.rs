@@ -1,4 +1,8 @@
-//! Totals over several runs: the `--tally` file, to which each run adds its results.
+//! The `--tally` file, which sums up the results of several runs of `raftmap torture`.
+//!
+//! The file holds one [`TortureTotals`] as JSON. A run reads the file before it starts, to take the next unused seed,
+//! and adds its results when it ends. A shell loop can thus test with ever new seeds and keep a single summary. The
+//! field names are the keys in the file, so they must stay as they are.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,42 +17,55 @@ use super::catalogue::FaultKind;
 use super::report::TortureReport;
 use super::stats::Problem;
 
-/// The most failed runs that are listed.
+/// The most failed runs whose reasons the file lists.
 const FAILED_RUNS_LISTED_MAX: usize = 100;
 
-/// Sums of all runs so far.
+/// The sums over all runs so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TortureTotals {
-    /// The seed of the next run, unless `--seed` is given.
+    /// One more than the highest seed so far. The next run uses this seed unless `--seed` is given.
     next_seed: u64,
     runs: u64,
+    /// The number of runs that have passed.
     passed: u64,
     seconds: u64,
     cycles: u64,
     processes_killed: u64,
-    /// Faults that took effect, by kind and variant.
+    /// How often each fault took effect, by the name of its kind and then by the name of its variant.
     faults: BTreeMap<String, BTreeMap<String, u64>>,
+    /// The number of client operations, whatever their outcome.
     operations: u64,
+    /// The number of acknowledged writes.
     acknowledged: u64,
+    /// The number of answered reads.
     reads: u64,
+    /// The number of writes whose client never learned the outcome.
     unknown: u64,
+    /// The number of writes whose client gave up asking for the outcome after all faults were undone.
     unresolved: u64,
+    /// The number of linearizability checks.
     checks: u64,
+    /// The number of checks that ran out of their budget without a result.
     checks_unknown: u64,
+    /// The number of acknowledged writes that were lost.
     lost: u64,
+    /// The number of writes that were applied twice.
     doubled: u64,
+    /// The number of stale reads.
     stale: u64,
-    /// Findings of other kinds.
+    /// The number of other violations that the checkers have found.
     others: u64,
+    /// How often a key was found changed in a cycle after its last write.
     changed_later: u64,
+    /// The number of failure messages in the runs' reports.
     problems: u64,
-    /// The first failed runs: seed and reason.
+    /// The reasons why the first failed runs have failed, by seed.
     not_passed: BTreeMap<u64, String>,
 }
 
 impl TortureTotals {
-    /// Reads the file. A missing file gives empty totals.
+    /// Reads the tally file at `path`. A missing file gives empty totals.
     ///
     /// # Errors
     /// The file cannot be read or parsed.
@@ -62,7 +79,7 @@ impl TortureTotals {
         }
     }
 
-    /// Replaces the file atomically.
+    /// Replaces the tally file at `path` atomically with these totals.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -72,7 +89,7 @@ impl TortureTotals {
         saved.map_err(|error| format!("cannot write the tally {}: {error}", path.display()))
     }
 
-    /// Adds a run to the file's current contents.
+    /// Adds the run in `report` to the current contents of the tally file at `path`, and returns the new totals.
     ///
     /// # Errors
     /// As [`load`](Self::load) and [`save`](Self::save).
@@ -83,27 +100,31 @@ impl TortureTotals {
         Ok(totals)
     }
 
-    /// Returns `None` before the first run.
+    /// Returns the seed for the next run, or `None` before the first run.
     pub(crate) fn next_seed(&self) -> Option<u64> {
         (self.runs > 0).then_some(self.next_seed)
     }
 
+    /// Adds the results of one run.
     fn add(&mut self, report: &TortureReport) {
         let stats = &report.stats;
         self.next_seed = self.next_seed.max(report.seed.saturating_add(1));
         self.runs += 1;
         self.seconds += report.ran.as_secs();
+
         self.cycles += stats.cycles;
         self.processes_killed += stats.processes_killed;
         for (variant, count) in &stats.fired {
             let (kind, name) = variant.name();
             *self.faults.entry(kind.json_name()).or_default().entry(name.to_owned()).or_default() += count;
         }
+
         self.operations += stats.operations();
         self.acknowledged += stats.acknowledged_writes;
         self.reads += stats.answered_reads;
         self.unknown += stats.unknown;
         self.unresolved += stats.unresolved;
+
         self.checks += stats.checks.total();
         self.checks_unknown += stats.checks.undecided_count();
         let of = |kind| stats.findings_of_kind(kind);
@@ -116,6 +137,7 @@ impl TortureTotals {
         self.others += stats.found.values().sum::<u64>() - lost - doubled - stale;
         self.changed_later += stats.changed_later;
         self.problems += stats.failure_messages().len() as u64;
+
         match report.why_not_passed() {
             None => self.passed += 1,
             Some(why) if self.not_passed.len() < FAILED_RUNS_LISTED_MAX => {
@@ -125,6 +147,7 @@ impl TortureTotals {
         }
     }
 
+    /// Returns how often any variant of `kind` took effect, in all runs.
     fn total_effective_faults(&self, kind: FaultKind) -> u64 {
         self.faults.get(&kind.json_name()).map_or(0, |variants| variants.values().sum())
     }
@@ -136,12 +159,15 @@ impl fmt::Display for TortureTotals {
         let minutes = self.seconds as f64 / 60.0;
         let [kills, pauses, partitions, full, wiped, replaced, mistakes, damaged] =
             FaultKind::ALL.map(|kind| self.total_effective_faults(kind));
+
+        // The optional kinds of faults appear only if they have occurred.
         let gone = match wiped + replaced {
             0 => String::new(),
             _ => format!(", {wiped} emptied directories, {replaced} replaced machines"),
         };
         let mistakes = if mistakes == 0 { String::new() } else { format!(", {mistakes} operator mistakes") };
         let damaged = if damaged == 0 { String::new() } else { format!(", {damaged} damaged tables") };
+
         writeln!(
             f,
             "all runs    {passed} of {runs} passed, {minutes:.1} minutes; {kills} kills, {pauses} pauses, {partitions} \
@@ -155,12 +181,13 @@ impl fmt::Display for TortureTotals {
     }
 }
 
-/// Writes and syncs a temporary file, then renames it to `path`.
+/// Replaces the file at `path` atomically and durably, by writing and syncing a temporary file and renaming it.
 fn replace_file(path: &Path, text: &[u8]) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let fresh = OsFs.temp(dir)?;
     write_all_at(&fresh, text, 0)?;
     fresh.sync_data()?;
+
     OsFs.persist(fresh, path)?;
     OsFs.sync_dir(dir)
 }

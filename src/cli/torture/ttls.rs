@@ -1,6 +1,12 @@
-//! The keys with a TTL of a run with `--large`. At the default size of the disks, their TTLs alone outgrow the smaller nodes' memory.
+//! The keys with a TTL in a run with `--large`, which test that a node keeps TTLs correctly when the map is in tables
+//! on disk.
 //!
-//! One writer changes them in batches, each in one transaction. These operations are not in the ledger.
+//! At the default disk size there are so many of these keys that their TTLs alone outgrow the memory of the smaller
+//! nodes. The values are empty.
+//!
+//! One writer owns all the keys, and changes them in *batches*, each batch in one transaction. It renews a batch, lets
+//! it expire or stores it again, and remembers the resulting [`BatchState`]. After each cycle of faults, it checks
+//! every batch against that state. These operations are not in the run's history file.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,42 +21,51 @@ use super::stats::Problem;
 use crate::cli::random::random_stream;
 
 const KEYS_PER_BATCH: u64 = 200;
-/// Longer than any run.
+/// The TTL of keys that must not expire: a year, which is longer than any run.
 const LASTING_TTL: Duration = Duration::from_secs(365 * 86_400);
+/// The TTL of keys that are meant to expire.
 const BRIEF_TTL: Duration = Duration::from_millis(500);
+/// The pause between two writes, and between two checks whether a batch has expired.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// What the latest write has left of a batch's keys.
+/// The state in which the latest write has left the keys of a batch.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum BatchState {
+    /// The keys must exist, with most of [`LASTING_TTL`] left.
     Lasting,
+    /// The keys were given [`BRIEF_TTL`], and must be gone soon.
     Expiring,
-    /// A write may take effect at any time, so the batch is left alone.
+    /// A write has an unknown outcome and may take effect at any time, so the batch is neither changed nor checked
+    /// again.
     InDoubt,
 }
 
+/// The client that writes and checks the keys with a TTL.
 pub(super) struct TortureTtlWriter {
     clerk: Clerk,
     random: SplitMix64,
+    /// The state of each batch, by batch number.
     batches: Vec<BatchState>,
 }
 
 impl TortureTtlWriter {
-    /// Stores about `key_count` keys.
+    /// Stores `key_count` lasting keys, rounded up to whole batches, and returns their writer.
     ///
     /// # Errors
-    /// The cluster has not taken them in time.
+    /// The cluster did not accept the keys in time.
     pub(super) async fn load(clerk: &Clerk, seed: u64, key_count: u64) -> Result<Self, Problem> {
         let clerk = clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT);
         let batch_count = key_count.div_ceil(KEYS_PER_BATCH);
         let rows = (0..batch_count).flat_map(batch_keys).map(|key| (key, ""));
         let loaded = clerk.load_for(rows, LASTING_TTL).await;
         loaded.map_err(|error| format!("cannot store the keys with a TTL: {error}"))?;
+
         let batches = vec![BatchState::Lasting; batch_count as usize];
         Ok(Self { clerk, random: random_stream(seed, u64::MAX - 16), batches })
     }
 
-    /// Renews batches, lets them expire and stores them again, until the clients are told to stop.
+    /// Changes random batches until the run's clients are told to stop, and then returns this writer. The writer rests
+    /// while the clients are slowed down for an operator mistake.
     pub(super) async fn work(mut self, shared: Arc<TortureSharedState>) -> Self {
         while !shared.is_stopped() {
             if !shared.is_slow() {
@@ -61,9 +76,12 @@ impl TortureTtlWriter {
         self
     }
 
+    /// Changes a random batch. A lasting batch is renewed, or one time in four is made to expire. An expiring batch is
+    /// stored again.
     async fn change_one_batch(&mut self) {
         let batch = self.random.scaled_below(self.batches.len() as u64);
         let state = &mut self.batches[batch as usize];
+
         let keys = batch_keys(batch);
         let touch = |ttl| batch_keys(batch).fold(Transaction::new(), |all, key| all.touch(key, ttl));
         let (transaction, after) = match *state {
@@ -75,15 +93,17 @@ impl TortureTtlWriter {
                 (keys.fold(Transaction::new(), put), BatchState::Lasting)
             }
         };
+
         match self.clerk.apply(transaction).await {
             Ok(_) => *state = after,
             Err(Error::Unknown(_) | Error::SessionExpired) => *state = BatchState::InDoubt,
+            // Any other error guarantees that the transaction was not applied.
             Err(_) => {}
         }
     }
 
-    /// Checks on a healed cluster that each lasting key is there with its TTL, and that all others expire. Returns the number of
-    /// keys that were checked.
+    /// Checks that each lasting key exists with its TTL, and that all expiring keys disappear. All faults must have
+    /// been undone. Returns the number of keys that were checked.
     ///
     /// # Errors
     /// A key is wrong, or cannot be read.
@@ -91,6 +111,7 @@ impl TortureTtlWriter {
         let unreadable = |error: Error| format!("cannot read the keys with a TTL after healing: {error}");
         let begun = Instant::now();
         let mut checked = 0;
+
         for (batch, state) in (0..).zip(&self.batches) {
             match state {
                 BatchState::InDoubt => continue,
@@ -98,6 +119,8 @@ impl TortureTtlWriter {
                     let found = self.clerk.get_with_ttl(batch_keys(batch)).await.map_err(unreadable)?;
                     let left = found.into_iter().map(|found| found?.left);
                     let mut keys = batch_keys(batch).zip(left);
+                    // `left` is `None` for a key that is missing or has no TTL, and `None` compares as less than any
+                    // time.
                     if let Some((key, left)) = keys.find(|(_, left)| *left < Some(LASTING_TTL / 2)) {
                         return Err(format!("{key} was given a TTL of a year, and has {left:?}"));
                     }
@@ -114,6 +137,7 @@ impl TortureTtlWriter {
             }
             checked += KEYS_PER_BATCH;
         }
+
         Ok(checked)
     }
 }

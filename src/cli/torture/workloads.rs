@@ -1,5 +1,22 @@
-//! Application workloads that run alongside the plain clients, under the same faults: transfers, reads on any member, a mirror, a
-//! watch, a lock, a semaphore, a registration, keys with a TTL and a hot key. Their observations are recorded in [`WorkloadObservations`].
+//! Clients that use the map as applications do, under the same faults as the plain clients that only put and get. The
+//! report calls these workloads *recipes*.
+//!
+//! For each cycle of faults, [`CoordinationWorkloads::work`] runs all of these concurrently, on keys under a prefix of
+//! that cycle:
+//!
+//! | workload | what must hold |
+//! |---|---|
+//! | transfers between bank accounts, and reads of all balances | each read matches the transfers up to its log index |
+//! | a *mirror* (a client's local copy) and a watch of the accounts | the same, and the watch misses no transfer |
+//! | a counter that is read and written under a lock | no increment is lost |
+//! | a *hot key* that several transactions increment at once | no two transactions reach the same value |
+//! | a semaphore with two permits and three contenders | no third permit is granted |
+//! | a *registration*, a key that its client keeps alive | the key returns after it is deleted |
+//! | a key with a TTL | the key expires, but not early |
+//!
+//! The first three workloads record what they see in [`WorkloadObservations`], which are checked after the cycle. The
+//! others check their own results at once. A failed call is normal under faults, and is usually followed by another
+//! attempt.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -16,20 +33,24 @@ use super::stats::Problem;
 use crate::cli::random::random_stream;
 
 const BANK_ACCOUNT_KEYS: [&str; BANK_ACCOUNT_COUNT] = ["account/0", "account/1", "account/2", "account/3"];
+/// The usual pause between two steps of a workload. The other pauses are multiples of this one.
 const WORKLOAD_STEP_PAUSE: Duration = Duration::from_millis(25);
 /// The deadline of a call, and the TTL of a lease or a key.
 const WORKLOAD_DEADLINE_AND_TTL: Duration = Duration::from_secs(1);
 
-/// The clients of one cycle.
+/// The application workloads of one cycle.
 pub(super) struct CoordinationWorkloads {
+    /// Two separate clients, between which the workloads are divided. Both are confined to the cycle's key prefix.
     clerks: [Clerk; 2],
+    /// The run's clock, and the flags that stop the clients or slow them down.
     shared: Arc<TortureSharedState>,
-    /// The time allowed for the workloads to finish after healing.
+    /// The time that the workloads get to finish after the clients are told to stop.
     heal_timeout: Duration,
     observations: Mutex<WorkloadObservations>,
 }
 
 impl CoordinationWorkloads {
+    /// Prepares the workloads of the cycle with the number `cycle`.
     pub(super) fn new(
         clerks: &[Clerk; 2],
         cycle: u64,
@@ -42,7 +63,9 @@ impl CoordinationWorkloads {
         Self { clerks, shared, heal_timeout, observations: Mutex::default() }
     }
 
-    /// Runs until the clients are told to stop and the cluster is healed, then deletes its keys.
+    /// Runs all workloads until the clients are told to stop and every workload has finished its last step. Then
+    /// deletes the cycle's keys and returns the observations. Fails if a workload finds a violation, or does not finish
+    /// in time.
     pub(super) async fn work(self, seed: u64) -> Result<WorkloadObservations, Problem> {
         let [one, other] = &self.clerks;
         let all = async {
@@ -64,14 +87,18 @@ impl CoordinationWorkloads {
                 self.run_mirror(one),
                 self.run_watch(other)
             )?;
+
+            // A final read shows whether any transfer was lost.
             while !self.read_balances(one, Reads::Newest).await {}
             self.commit(one, Transaction::new().clear(Keys::prefix(""))).await?;
             Ok::<_, Problem>(())
         };
+
         let late = async {
             while self.pause_and_is_running().await {}
             sleep(self.heal_timeout).await;
         };
+
         tokio::select! {
             ended = all => ended?,
             () = late => return Err("a transaction, mirror, watch, registration or key expiry did not complete after healing".into()),
@@ -79,14 +106,17 @@ impl CoordinationWorkloads {
         Ok(std::mem::take(&mut *self.observations()))
     }
 
+    /// Alternates between a transfer of random amounts and a read of all balances at a random consistency level.
     async fn run_transfers(&self, clerk: &Clerk, mut random: SplitMix64) -> Result<(), Problem> {
         while self.pause_and_is_running().await {
+            // The first account pays for the others, so that the amounts sum to 0.
             let mut moved: Balances = std::array::from_fn(|_| random.scaled_below(1_000) as i64);
             moved[0] -= moved.iter().sum::<i64>();
             let transfer = BANK_ACCOUNT_KEYS
                 .iter()
                 .zip(moved)
                 .fold(Transaction::new(), |all, (key, by)| all.add(key, by));
+
             let called = self.shared.elapsed_ns();
             if let Some(version) = self.commit(clerk, transfer).await? {
                 self.observations().transfers.push(BankTransfer {
@@ -95,6 +125,7 @@ impl CoordinationWorkloads {
                     time: called..self.shared.elapsed_ns(),
                 });
             }
+
             self.read_balances(
                 clerk,
                 [Reads::Newest, Reads::Own, Reads::Within(WORKLOAD_STEP_PAUSE * 4)]
@@ -105,8 +136,9 @@ impl CoordinationWorkloads {
         Ok(())
     }
 
-    /// Reads all accounts and records the result. Returns whether the read succeeded.
+    /// Reads all accounts at the consistency level `reads`, and records the result. Returns whether the read succeeded.
     async fn read_balances(&self, clerk: &Clerk, reads: Reads) -> bool {
+        // The read must include all that this client has seen, and every transfer acknowledged before `as_of`.
         let now = self.shared.elapsed_ns();
         let at_least = clerk.seen();
         let (by, as_of) = match reads {
@@ -114,21 +146,26 @@ impl CoordinationWorkloads {
             Reads::Within(age) => ("a bounded-staleness read", now.saturating_sub(age.as_nanos() as u64)),
             _ => ("a read-your-writes read", 0),
         };
+
         let Ok((index, found)) = clerk.with_reads(reads).get_many(BANK_ACCOUNT_KEYS).await else {
             sleep(WORKLOAD_STEP_PAUSE).await;
             return false;
         };
+
         let balances = std::array::from_fn(|at| parse_number(found.get(at).and_then(Option::as_ref)));
         self.observations().views.push(ObservedBalances { by, index, balances, as_of, at_least });
         true
     }
 
-    /// Mirrors the accounts from the nearest member.
+    /// Mirrors the accounts from the nearest member, and records each new state of the mirror. After the clients are
+    /// told to stop, the mirror must still reach the last transfer.
     async fn run_mirror(&self, clerk: &Clerk) -> Result<(), Problem> {
         let nearby = clerk.with_reads(Reads::Own);
         let Some(follower) = self.retry_until_ok(|| nearby.mirror(Keys::prefix("account/"))).await else {
             return Ok(());
         };
+
+        // The index of the previous view. A mirror must never go backwards.
         let mut at_least = 0;
         while self.pause_and_is_running().await || at_least < self.last_transfer_version() {
             let view = follower.view();
@@ -148,18 +185,24 @@ impl CoordinationWorkloads {
         Ok(())
     }
 
+    /// Watches the accounts, and records each event. After the clients are told to stop, the watch must still reach the
+    /// last transfer.
     async fn run_watch(&self, clerk: &Clerk) -> Result<(), Problem> {
+        // The log index up to which the watch has reported.
         let mut after = clerk.seen();
         let Some(mut watch) =
             self.retry_until_ok(|| clerk.watch(Keys::prefix("account/"), Some(after))).await
         else {
             return Ok(());
         };
+
         while !self.shared.is_stopped() || after < self.last_transfer_version() {
             let Ok(event) = timeout(WORKLOAD_STEP_PAUSE, watch.next()).await else { continue };
             after = match event.map_err(|error| format!("a watch has ended: {error}"))? {
+                // The watch admits that it may have missed changes, so there is nothing to check.
                 Event::Gap { until, .. } => until,
                 Event::Changes { index, changes } => {
+                    // Every transfer changes all accounts, so one event shows all balances.
                     let balances = std::array::from_fn(|at| {
                         parse_number(changes.get(at).and_then(|change| change.now.as_ref()))
                     });
@@ -178,26 +221,32 @@ impl CoordinationWorkloads {
         Ok(())
     }
 
-    /// Increments a counter by read and write, so that only the lock prevents lost updates.
+    /// Increments a counter by a separate read and write, so that only the lock prevents lost updates.
     async fn count_under_lock(&self, clerk: &Clerk) -> Result<(), Problem> {
         let Some(lease) = self.retry_until_ok(|| clerk.lease(WORKLOAD_DEADLINE_AND_TTL)).await else {
             return Ok(());
         };
+
         while self.pause_and_is_running().await {
             let Ok(lock) = lease.lock("lock").await else { continue };
             let Ok(found) = clerk.get("counter").await else { continue };
             sleep(WORKLOAD_STEP_PAUSE * 2).await;
+
+            // The write applies only if the lock is still held.
             let written = parse_number(found.as_ref()) + 1;
             let store = Transaction::new().when(lock.held()).put("counter", written.to_string());
             if let Some(version) = self.commit(clerk, store).await? {
                 self.observations().counts.push(IncrementUnderLock { version, token: lock.token(), written });
             }
+
+            // A lock that cannot be released expires by its TTL.
             let _expires = lock.release().await;
         }
         Ok(())
     }
 
-    /// Increments a key by `transact`, in bursts, beside other such tasks.
+    /// Increments the hot key in short bursts of read-modify-write transactions. Other tasks do the same, so the
+    /// transactions conflict.
     async fn increment_hot_key(&self, clerk: &Clerk) -> Result<(), Problem> {
         while self.pause_and_is_running().await {
             for _ in 0..4 {
@@ -207,6 +256,7 @@ impl CoordinationWorkloads {
                     Ok::<_, Error>(sum)
                 };
                 let Ok(sum) = clerk.transact(increment).await else { break };
+
                 if !self.observations().increments.insert(sum) {
                     return Err(format!("two transactions have incremented a hot key to {sum}"));
                 }
@@ -215,13 +265,17 @@ impl CoordinationWorkloads {
         Ok(())
     }
 
-    /// One of three contenders for a semaphore with two permits.
+    /// Repeatedly takes and releases a permit of a semaphore with two permits. Three tasks run this function.
     async fn contend_for_permits(&self, clerk: &Clerk) -> Result<(), Problem> {
         let Some(lease) = self.retry_until_ok(|| clerk.lease(WORKLOAD_DEADLINE_AND_TTL)).await else {
             return Ok(());
         };
+
         while self.pause_and_is_running().await {
             let Ok(permit) = lease.permit("permits", 2).await else { continue };
+
+            // Each contender has a key in the semaphore's queue, and a permit's token is the version of its key. If two
+            // keys are ahead of this permit, it is a third.
             let Ok(line) = clerk.scan(Scan::prefix("permits/")).await else { continue };
             if line.pairs.get(1).is_some_and(|second| second.version < permit.token()) {
                 return Err(format!(
@@ -229,28 +283,32 @@ impl CoordinationWorkloads {
                     permit.token()
                 ));
             }
+
             sleep(WORKLOAD_STEP_PAUSE * 8).await;
             let _expires = permit.release().await;
         }
         Ok(())
     }
 
-    /// Deletes a registration's key repeatedly, and waits for it to be recreated.
+    /// Repeatedly deletes the key of a registration, and waits until the registration has created the key again.
     async fn check_deleted_registration_returns(&self, clerk: &Clerk) -> Result<(), Problem> {
         let Some(here) = self.retry_until_ok(|| clerk.register("here", "", WORKLOAD_DEADLINE_AND_TTL)).await
         else {
             return Ok(());
         };
+
         while self.pause_and_is_running().await {
             self.commit(clerk, Transaction::new().delete("here")).await?;
             while !matches!(clerk.get("here").await, Ok(Some(_))) {
                 sleep(WORKLOAD_STEP_PAUSE * 4).await;
             }
         }
+
         let _expires = here.end().await;
         Ok(())
     }
 
+    /// Repeatedly stores a key with a TTL and waits until it is gone. Fails if the key expires early.
     async fn check_key_expiry(&self, clerk: &Clerk) -> Result<(), Problem> {
         while self.pause_and_is_running().await {
             let called = Instant::now();
@@ -261,10 +319,12 @@ impl CoordinationWorkloads {
             {
                 continue;
             }
+
             while !matches!(clerk.get("brief").await, Ok(None)) {
                 sleep(WORKLOAD_STEP_PAUSE * 2).await;
             }
-            // Log time counts whole milliseconds.
+
+            // The cluster's clock counts whole milliseconds, so a key may expire up to 1 ms early.
             if called.elapsed() + Duration::from_millis(1) < WORKLOAD_DEADLINE_AND_TTL {
                 return Err(format!(
                     "a key with a TTL of {WORKLOAD_DEADLINE_AND_TTL:?} expired after {:?}",
@@ -276,7 +336,8 @@ impl CoordinationWorkloads {
         Ok(())
     }
 
-    /// Returns the transaction's version, or `None` if it definitely was not applied. Retries until the outcome is known.
+    /// Commits `transaction`, and retries until the outcome is known. Returns the transaction's version (its log
+    /// index), or `None` if it definitely was not applied. Fails if the outcome can no longer be learned.
     async fn commit(&self, clerk: &Clerk, transaction: Transaction) -> Result<Option<u64>, Problem> {
         let mut result = clerk.commit(transaction).await;
         loop {
@@ -291,7 +352,7 @@ impl CoordinationWorkloads {
         }
     }
 
-    /// Retries `begin` until it succeeds or the cycle is over.
+    /// Retries `begin` until it succeeds, and returns its result. Returns `None` if the clients are told to stop first.
     async fn retry_until_ok<T, F: Future<Output = raftmap::Result<T>>>(
         &self,
         begin: impl Fn() -> F,
@@ -304,11 +365,14 @@ impl CoordinationWorkloads {
         None
     }
 
+    /// Pauses between two steps, for longer while the clients are slowed down. Then returns whether the clients are
+    /// still meant to run.
     async fn pause_and_is_running(&self) -> bool {
         sleep(if self.shared.is_slow() { WORKLOAD_STEP_PAUSE * 16 } else { WORKLOAD_STEP_PAUSE }).await;
         !self.shared.is_stopped()
     }
 
+    /// Returns the highest version of any acknowledged transfer, or 0 if there is none.
     fn last_transfer_version(&self) -> u64 {
         self.observations().transfers.iter().map(|transfer| transfer.version).max().unwrap_or(0)
     }
@@ -318,7 +382,8 @@ impl CoordinationWorkloads {
     }
 }
 
-/// An absent key counts as 0. A non-numeric value counts as `i64::MIN`, which no sum reaches.
+/// Parses a value as a decimal number. An absent key counts as 0. A value that is not a number counts as `i64::MIN`,
+/// which no sum reaches, so that a check fails.
 fn parse_number(found: Option<&Versioned>) -> i64 {
     found.map_or(0, |found| String::from_utf8_lossy(&found.value).parse().unwrap_or(i64::MIN))
 }

@@ -1,4 +1,7 @@
-//! Checks each node's log, disk and memory usage against the bounds in `settings`.
+//! Checks that each node's log, disk and memory usage stay within the bounds in `settings`.
+//!
+//! raftmap promises to use bounded resources under any fault, so exceeding a bound fails the run like a lost write. The
+//! check runs at the end of each cycle, on the healed cluster. It also records the peak usage for the report.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,7 +18,8 @@ use crate::cli::torture::settings::{
 };
 use crate::cli::torture::stats::{Problem, TortureStats};
 
-/// Checks each node's log, disk and memory usage against its bounds.
+/// Checks each node's log, disk and memory usage, and adds a problem to `stats` for each bound that is exceeded.
+/// `map_bytes` is the largest size that the clients' keys and values have had so far.
 ///
 /// # Errors
 /// A node does not report its status, or a directory cannot be measured.
@@ -25,8 +29,10 @@ pub(crate) async fn check_resource_bounds(
     timeout: Duration,
     stats: &mut TortureStats,
 ) -> Result<(), Problem> {
+    // Only a run with `--large` limits the nodes' memory. Its filler data needs additional disk space.
     let disk_bound = disk_bytes_max(map_bytes)
         + if nodes.have_memory_limits() { BULK_DATA_EXTRA_DISK_BYTES_MAX } else { 0 };
+
     for (id, status) in wait_for_all_statuses(nodes, timeout).await? {
         let log = status.raft_state_bytes;
         if !stats.log.record_and_is_within(log, OBSERVED_LOG_BYTES_ALLOWED) {
@@ -34,6 +40,8 @@ pub(crate) async fn check_resource_bounds(
                 "node {id} keeps {log} bytes of log, above the bound of {OBSERVED_LOG_BYTES_ALLOWED}"
             ));
         }
+
+        // Take the larger of the directory's measured size and the size that the node reports.
         let dir = nodes.directory(id);
         let disk =
             directory_bytes(&dir).map_err(|error| format!("cannot measure {}: {error}", dir.display()))?;
@@ -43,6 +51,7 @@ pub(crate) async fn check_resource_bounds(
                 "node {id} takes {disk} bytes of disk, above the bound of {disk_bound}"
             ));
         }
+
         let Some(memory) = nodes.pid(id).and_then(peak_resident_bytes) else { continue };
         if !stats.memory.record_and_is_within(memory, NODE_PEAK_MEMORY_BYTES_MAX) {
             stats.add_problem(format!(
@@ -50,6 +59,8 @@ pub(crate) async fn check_resource_bounds(
             ));
         }
     }
+
+    // A map that is too large for a node's memory must have moved to tables.
     for (id, counters) in nodes.counters().await {
         if let Some((held, bound)) = excess_memory_use(&counters) {
             stats.add_problem(format!(
@@ -60,6 +71,7 @@ pub(crate) async fn check_resource_bounds(
     Ok(())
 }
 
+/// Polls the nodes until every running node responds, and returns their statuses by node id.
 async fn wait_for_all_statuses(
     nodes: &NodeProcesses,
     timeout: Duration,
@@ -72,10 +84,12 @@ async fn wait_for_all_statuses(
         }
         sleep(AUDIT_POLL_INTERVAL).await;
     }
+
     Err(format!("the nodes did not all report their status within {timeout:?}"))
 }
 
-/// The total size of a directory's files. A file that is deleted meanwhile counts as 0.
+/// Returns the total size of the files in `dir`, without descending into subdirectories. A file that is deleted during
+/// the listing counts as 0.
 pub(crate) fn directory_bytes(dir: &Path) -> std::io::Result<u64> {
     let mut bytes = 0;
     for file in std::fs::read_dir(dir)? {
@@ -88,7 +102,7 @@ pub(crate) fn directory_bytes(dir: &Path) -> std::io::Result<u64> {
     Ok(bytes)
 }
 
-/// A process's peak resident memory, if the system reports it.
+/// Returns the peak resident memory of the process with this id, or `None` if the system does not report it.
 fn peak_resident_bytes(process: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;

@@ -1,8 +1,13 @@
-//! The checks on a healed cluster at the end of each cycle: it settles with equal replicas, every key reads as the cycle's
-//! history allows, keys of earlier cycles are unchanged, and no node exceeds its resource bounds.
+//! The audit: the checks on the cluster at the end of each cycle of faults, once all faults have been undone.
 //!
-//! A cycle's keys are written only in that cycle, so each cycle is checked on its own and its history is then dropped. Its keys
-//! are read again for two more cycles and then deleted, so memory and the map stay bounded however long the run is.
+//! - `settle` waits until the cluster has one leader and equal replicas.
+//! - [`AuditClient`], in this file, reads every key that the clients have used in the cycle. These final reads complete
+//!   the cycle's *history*, the record of all calls and responses, which must then be linearizable.
+//! - `bounds` checks that no node exceeds its bounds on log, disk and memory.
+//!
+//! Each cycle has its own keys, which no later cycle writes. A cycle's history can therefore be checked on its own and
+//! then dropped. The keys are read again after each of the next two cycles, to detect later corruption, and are then
+//! deleted. The memory of the test and the size of the map thus stay bounded however long the run is.
 
 pub(super) mod bounds;
 mod settle;
@@ -25,38 +30,45 @@ use super::stats::{Problem, TortureStats};
 pub(crate) use self::bounds::check_resource_bounds;
 pub(crate) use self::settle::{check_one_cluster_id, wait_for_leader, wait_until_cluster_converges};
 
+/// The pause between two polls of the nodes, while the audit waits for a condition.
 const AUDIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The number of past cycles whose keys are retained.
+/// The number of past cycles whose keys are kept and read again.
 const RECHECKED_CYCLES: usize = 2;
-/// The number of cycles with live keys: the current one and the retained ones.
+/// The number of cycles whose keys exist at the same time: the current cycle and the past cycles that are read again.
 pub(crate) const KEPT_CYCLES: usize = RECHECKED_CYCLES + 1;
 
-/// An ordinary client that reads all keys after each cycle, and remembers the results of earlier cycles.
+/// The client that reads all keys after each cycle, and remembers what it found in earlier cycles.
+///
+/// Like any other client, it records its operations in the ledger, the run's history file.
 pub(crate) struct AuditClient {
+    /// The id of this client in the history.
     id: u32,
+    /// The number of this client's latest operation.
     number: u32,
     clerk: Clerk,
     shared: Arc<TortureSharedState>,
     ledger: HistoryLedger,
+    /// The outcome of each key's final read, for each cycle whose keys still exist. The oldest cycle comes first.
     older: VecDeque<BTreeMap<String, Outcome>>,
-    /// The peak total size of the keys and values of all retained cycles.
+    /// The largest total size that the keys and values in `older` have had.
     map_bytes: u64,
 }
 
 impl AuditClient {
-    /// `id` is the next client id after the workload's clients.
+    /// Creates the client. `id` must differ from the ids of the clients that make the load.
     pub(crate) fn new(id: u32, clerk: Clerk, shared: Arc<TortureSharedState>, ledger: HistoryLedger) -> Self {
         let clerk = clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT);
         let older = VecDeque::new();
         Self { id, number: 0, clerk, shared, ledger, older, map_bytes: 0 }
     }
 
-    /// An upper bound on the map's size between cycles.
+    /// Returns the largest size in bytes that the audited keys and values have had between two cycles.
     pub(crate) fn map_bytes_upper_bound(&self) -> u64 {
         self.map_bytes
     }
 
-    /// Reads every key of the cycle, checks the cycle's history, and rereads the keys of earlier cycles.
+    /// Reads every key in the cycle's `history`, reads the keys of earlier cycles again, and returns the verdict of the
+    /// linearizability checkers on the history. A changed key of an earlier cycle is recorded in `stats`.
     ///
     /// # Errors
     /// A read, the ledger or the checker failed.
@@ -65,6 +77,7 @@ impl AuditClient {
         mut history: OperationHistory,
         stats: &mut TortureStats,
     ) -> Result<LinearizabilityVerdict, Problem> {
+        // A final read of each key shows whether an acknowledged write was lost.
         let names: Vec<Vec<u8>> = history.keys().map(|key| history.key_name(key).to_vec()).collect();
         let mut seen = BTreeMap::new();
         for name in names {
@@ -75,9 +88,11 @@ impl AuditClient {
             history.set_final_read(place, value);
             seen.insert(name, operation.outcome);
         }
+
         self.recheck_earlier_cycles(stats).await?;
         self.older.push_back(seen);
         self.map_bytes = self.map_bytes.max(self.older.iter().flatten().map(pair_bytes).sum());
+
         let checked =
             tokio::task::spawn_blocking(move || check::run_linearizability_checkers(&history)).await;
         checked.map_err(|error| format!("the check itself ended early: {error}"))
@@ -94,11 +109,12 @@ impl AuditClient {
                 stats.add_problem(format!("{name} changed after its last write: {before:?}, now {now:?}"));
             }
         }
+
         self.older = older;
         Ok(())
     }
 
-    /// Deletes the keys of cycles that are no longer retained.
+    /// Deletes the keys of the cycles that have been read again often enough.
     ///
     /// # Errors
     /// A key could not be deleted.
@@ -111,6 +127,8 @@ impl AuditClient {
         Ok(())
     }
 
+    /// Reads the key `name` and records the read in the ledger. Returns the operation for the history, and the value,
+    /// which is empty if the key is absent.
     async fn read(&mut self, name: &str) -> Result<(Operation, Vec<u8>), Problem> {
         let mut operation = self.new_history_operation(Call::Get);
         let read = self.clerk.get_with_index(name).await;
@@ -119,31 +137,40 @@ impl AuditClient {
             let reply = outcomes::history_reply_of_read(found.as_ref());
             operation.outcome = Outcome::Done { returned_ns, index: *index, reply };
         }
+
+        // A failed read is recorded too, because the ledger must hold every operation that was counted.
         let value = read.as_ref().ok().and_then(|(_, found)| Some(found.as_ref()?.value.to_vec()));
         let written = self
             .ledger
             .append(|| lines::operation_to_json_line(&operation, name.as_bytes(), value.as_deref()))
             .await;
         written.map_err(ledger_problem)?;
+
         read.map_err(|error| format!("cannot read {name} after healing: {error}"))?;
         Ok((operation, value.unwrap_or_default()))
     }
 
+    /// Deletes the key `name`. As for every write, the ledger gets a synced line before the call and a second line with
+    /// the outcome.
     async fn remove(&mut self, name: &str) -> Result<(), Problem> {
         let mut operation = self.new_history_operation(Call::Delete);
         self.ledger
             .append_and_sync(|| lines::operation_to_json_line(&operation, name.as_bytes(), None))
             .await
             .map_err(ledger_problem)?;
+
         let written = self.clerk.write(Command::Delete { key: name.to_owned().into() }).await;
         operation.outcome = outcomes::history_outcome_of_write(&written, self.shared.elapsed_ns());
         self.ledger
             .append(|| lines::operation_to_json_line(&operation, name.as_bytes(), None))
             .await
             .map_err(ledger_problem)?;
+
         written.map(drop).map_err(|error| format!("cannot remove {name} after healing: {error}"))
     }
 
+    /// Counts a new operation and returns its record, with the current time and an unknown outcome. The key is a
+    /// placeholder, which the caller must replace before adding the operation to a history.
     fn new_history_operation(&mut self, call: Call) -> Operation {
         self.number += 1;
         self.shared.audited.fetch_add(1, Ordering::Relaxed);
@@ -153,6 +180,7 @@ impl AuditClient {
     }
 }
 
+/// Returns the reply of an operation that completed, without its time and log index.
 fn reply_of(outcome: Outcome) -> Option<check::Reply> {
     match outcome {
         Outcome::Done { reply, .. } => Some(reply),
@@ -160,7 +188,7 @@ fn reply_of(outcome: Outcome) -> Option<check::Reply> {
     }
 }
 
-/// The bytes that a key and its value take in the map.
+/// Returns the bytes that a key takes in a snapshot, together with the value that a read of the key has found.
 fn pair_bytes((key, outcome): (&String, &Outcome)) -> u64 {
     let value = match reply_of(*outcome) {
         Some(check::Reply::Found { value, .. }) => value.length(),
@@ -169,6 +197,7 @@ fn pair_bytes((key, outcome): (&String, &Outcome)) -> u64 {
     key.len() as u64 + u64::from(value) + SNAPSHOT_OVERHEAD_PER_PAIR
 }
 
+/// Describes a ledger error for the report. The cause is reported later, when the ledger's thread is joined.
 pub(crate) fn ledger_problem(_: LedgerError) -> Problem {
     "the ledger cannot be written".into()
 }

@@ -1,4 +1,8 @@
-//! Waits until a healed cluster has settled: one leader, disk space, equal replicas and one cluster id.
+//! Waits until the cluster has *settled* after its faults were undone. The run fails if that takes too long.
+//!
+//! A settled cluster has a leader, no full disk, and equal replicas. Replicas are compared by their *digests*, hashes
+//! of the map at a node's applied index. All nodes must also still report the run's first *cluster id*. That id is
+//! drawn at random by each bootstrap, so a second id shows that a fault has created a second cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,8 +13,10 @@ use super::AUDIT_POLL_INTERVAL;
 use crate::cli::torture::cluster::nodes::{NodeProcesses, leader_of};
 use crate::cli::torture::stats::{Problem, TortureStats};
 
-/// Waits until the healed nodes have settled: one leader, space on all disks, equal replicas, one cluster id. A node that exited
-/// unexpectedly has already been reported, and is left out.
+/// Waits until the nodes have a leader, free disk space and equal replicas, and checks their cluster id. Each wait may
+/// take up to `timeout`.
+///
+/// A node that exited unexpectedly during the faults has already been reported, and is left out.
 ///
 /// # Errors
 /// One of these conditions did not hold in time.
@@ -25,7 +31,8 @@ pub(crate) async fn wait_until_cluster_converges(
     check_one_cluster_id(nodes, &[], stats).await
 }
 
-/// Checks that every node except `strangers` reports the run's first cluster id.
+/// Checks that every responding node reports the run's first cluster id, which the first call records in `stats`.
+/// `foreign_nodes` are exempt, because they were deliberately started as part of another cluster.
 ///
 /// # Errors
 /// A node reports another cluster id.
@@ -46,7 +53,7 @@ pub(crate) async fn check_one_cluster_id(
     Ok(())
 }
 
-/// Waits until all running nodes respond and there is a leader.
+/// Waits until all running nodes respond and one of them leads, and returns the leader's id.
 ///
 /// # Errors
 /// `limit` passed, or a node exited unexpectedly.
@@ -54,14 +61,17 @@ pub(crate) async fn wait_for_leader(nodes: &mut NodeProcesses, limit: Duration) 
     let begun = Instant::now();
     while begun.elapsed() < limit {
         nodes.take_unexpected_exit().map_or(Ok(()), |ended| Err(ended.message))?;
+
         let statuses = nodes.statuses_with_growing_timeout(begun.elapsed()).await;
         if let Some(leader) = leader_of(&statuses)
             && statuses.len() == nodes.running_count()
         {
             return Ok(leader);
         }
+
         sleep(AUDIT_POLL_INTERVAL).await;
     }
+
     Err(format!("the nodes did not all agree on a leader within {limit:?}"))
 }
 
@@ -76,9 +86,11 @@ async fn wait_for_disk_space(nodes: &NodeProcesses, timeout: Duration) -> Result
         let has_room = |id: &u64| statuses.get(id).is_some_and(|status| !status.no_space);
         let running = nodes.ids().into_iter().filter(|id| nodes.is_running(*id));
         let full: Vec<u64> = running.filter(|id| !has_room(id)).collect();
+
         if full.is_empty() {
             return Ok(());
         }
+
         if begun.elapsed() >= timeout {
             return Err(format!(
                 "nodes {full:?} report a full disk or do not respond, {timeout:?} after space was freed"
@@ -88,7 +100,7 @@ async fn wait_for_disk_space(nodes: &NodeProcesses, timeout: Duration) -> Result
     }
 }
 
-/// Waits until all nodes have the same applied index, and compares their digests.
+/// Waits until all running nodes have the same applied index, and checks that their digests are equal.
 ///
 /// # Errors
 /// The applied indexes do not converge within `timeout`, or the digests differ.
@@ -101,6 +113,7 @@ async fn wait_for_equal_replicas(
     let mut digests = BTreeMap::new();
     while begun.elapsed() < timeout {
         nodes.take_unexpected_exit().map_or(Ok(()), |ended| Err(ended.message))?;
+
         digests = nodes.digests().await;
         if let Some(equal) = are_digests_equal(&digests)
             && digests.len() == nodes.running_count()
@@ -108,21 +121,25 @@ async fn wait_for_equal_replicas(
             stats.replicas_equal = Some(equal);
             return if equal { Ok(()) } else { Err(format!("replicas differ: {}", digests_text(&digests))) };
         }
+
         sleep(AUDIT_POLL_INTERVAL).await;
     }
+
     Err(format!(
         "the replicas did not reach the same applied index within {timeout:?}: {}",
         digests_text(&digests)
     ))
 }
 
-/// Returns [`None`] if the applied indexes differ.
+/// Returns whether all nodes have the same digest. `digests` holds the applied index and the digest of each node.
+/// Returns `None` if it is empty, or if the indexes differ so that the digests cannot be compared.
 fn are_digests_equal(digests: &BTreeMap<u64, (u64, [u8; 32])>) -> Option<bool> {
     let (applied, digest) = digests.values().next()?;
     let at_one = digests.values().all(|(index, _)| index == applied);
     at_one.then(|| digests.values().all(|(_, other)| other == digest))
 }
 
+/// Formats each node's applied index and the first four bytes of its digest.
 fn digests_text(digests: &BTreeMap<u64, (u64, [u8; 32])>) -> String {
     let node = |(id, (index, digest)): (&u64, &(u64, [u8; 32]))| {
         let [a, b, c, d, ..] = digest;

@@ -1,18 +1,25 @@
-//! The directory for a run's data: one that the user names, or a temporary one that is kept only for inspection.
+//! The directory in which `raftmap torture`, `raftmap demo` and `raftmap bench` keep the data of their nodes.
+//!
+//! The user may name a directory with `--dir`, which is always kept. Otherwise the command uses a temporary directory,
+//! and keeps it only if there is something to inspect, such as the data of a failed run.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::cli::exit::CliFailure;
 
+/// The directory for the data of one run.
 #[derive(Debug)]
 pub(crate) enum TortureRunDirectory {
+    /// A directory that the user has named. It is never deleted.
     Given(PathBuf),
+    /// A temporary directory, which is deleted when this value is dropped.
     Temporary(tempfile::TempDir),
 }
 
 impl TortureRunDirectory {
-    /// The given directory, which must be empty, or a temporary one whose name begins with `prefix`.
+    /// Uses the `given` directory, which must be empty or missing. If none is given, creates a temporary directory
+    /// whose name begins with `prefix`.
     pub(crate) fn new(given: Option<&Path>, prefix: &str) -> Result<Self, CliFailure> {
         let Some(dir) = given else {
             let temporary = tempfile::Builder::new().prefix(prefix).tempdir();
@@ -22,7 +29,9 @@ impl TortureRunDirectory {
                 ))
             });
         };
-        // The checkers would report data from an earlier run as values that were never sent.
+
+        // The directory must be empty, or the checkers would report data from an earlier run as values that were never
+        // sent.
         match is_directory_empty(dir) {
             Ok(true) => Ok(Self::Given(dir.to_owned())),
             Ok(false) => {
@@ -39,7 +48,8 @@ impl TortureRunDirectory {
         }
     }
 
-    /// Returns the directory's path if it is kept. A temporary directory is deleted if `is_disposable` is true.
+    /// Deletes a temporary directory if `is_disposable` is set, and keeps the directory in every other case. Returns
+    /// the path if the directory is kept.
     pub(crate) fn keep_or_delete(self, is_disposable: bool) -> Option<PathBuf> {
         match self {
             Self::Given(dir) => Some(dir),
@@ -49,6 +59,7 @@ impl TortureRunDirectory {
     }
 }
 
+/// Creates `dir` if it is missing, and returns whether it is empty.
 fn is_directory_empty(dir: &Path) -> io::Result<bool> {
     std::fs::create_dir_all(dir)?;
     Ok(std::fs::read_dir(dir)?.next().is_none())

@@ -1,7 +1,15 @@
-//! A run's nodes: child processes that each run `raftmap serve` on loopback, with their own data directory.
+//! The nodes of a test cluster: child processes that each run `raftmap serve` on a loopback port.
 //!
-//! The nodes exit with this process, however it ends: each has a pipe as stdin and stops when that closes. An orderly shutdown
-//! kills them.
+//! [`NodeProcesses`] remembers each node's command line, and starts, signals, kills and queries the processes. The
+//! fault injector and the checks reach the nodes only through this type. Node `N` keeps its data in `node-N`, and its
+//! standard error goes to the *log file* `node-N.log`, which is unrelated to the Raft log.
+//!
+//! A node has two addresses. It *listens* on its own port, where this module queries it directly, unaffected by network
+//! faults. It *advertises* the address at which other nodes reach it. If the run injects network faults, the advertised
+//! address belongs to a relay that forwards datagrams to the node.
+//!
+//! The nodes never outlive this process, however it ends: each node has a pipe as its standard input, and stops when
+//! the pipe closes. An orderly shutdown kills them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -23,15 +31,17 @@ use crate::cli::terminal::signals::{self, Signal};
 use crate::cli::torture::large::MemoryLimits;
 use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
 
-/// The nodes' ports, below the ephemeral range. Otherwise a client socket could take the port of a node that is briefly down.
+/// The ports for nodes. They lie below the ephemeral range, or a client socket could take the port of a node that is
+/// briefly down.
 const NODE_PORT_RANGE: std::ops::Range<u16> = 12_000..32_000;
-/// Ports tried before giving up.
+/// The number of random ports that are tried before the search for a free port fails.
 const FREE_PORT_ATTEMPTS: usize = 1_000;
 /// The timeout of a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
-/// Longer, for busy machines, because a node that times out escapes the check of its cluster id.
+/// The timeout of a request for a node's cluster id. It is long enough for a busy machine, because a node that times
+/// out escapes the check of that id.
 const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(3);
-/// The digest of a large map takes time to compute.
+/// The timeout of a request for a digest, which takes time to compute for a large map.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of log lines quoted when a node exits unexpectedly.
 const QUOTED_LOG_LINES: usize = 3;
@@ -39,49 +49,55 @@ const QUOTED_LOG_LINES: usize = 3;
 /// What a node's command line says about the other members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum PeerFlags {
-    /// `--peers`: a majority with empty data directories bootstraps a cluster.
+    /// `--peers`: a majority with empty data directories bootstraps a cluster by itself.
     #[default]
     Peers,
-    /// `--join`: only `init` bootstraps one.
+    /// `--join`: only `raftmap init` bootstraps a cluster.
     Join,
-    /// Neither: with an empty data directory the node bootstraps alone.
+    /// Neither flag: a node with an empty data directory bootstraps a cluster of its own.
     Alone,
 }
 
-/// All nodes of a run.
+/// The nodes of one cluster, whether they are running or not. Dropping this value kills them.
 pub(crate) struct NodeProcesses {
+    /// The directory that holds the nodes' data directories and log files.
     dir: PathBuf,
     /// Extra `serve` arguments for all nodes.
     settings: Vec<String>,
-    /// With `--large`, their memories.
+    /// The `--memory` of each node. Only a run with `--large` limits the memory.
     memories: Option<MemoryLimits>,
+    /// The nodes, by id.
     members: BTreeMap<u64, NodeProcess>,
-    /// Holding a TCP port of the same number keeps other runs from choosing it.
+    /// A TCP listener on the number of each UDP port that a node has used. The listeners keep other runs from choosing
+    /// these ports while a node is down.
     reserved: Vec<TcpListener>,
 }
 
+/// The command line of one node, and its process if it is running.
 struct NodeProcess {
+    /// The address on which the node listens.
     address: SocketAddr,
-    /// The addresses of all nodes, as given to this node.
+    /// The advertised addresses of all nodes, including this node, as this node's command line gives them.
     peers: BTreeMap<u64, SocketAddr>,
     peer_flags: PeerFlags,
+    /// The process, or `None` if it was never started, was killed, or was seen to exit.
     child: Option<Child>,
     /// The size of the node's log file before its latest start.
     log_bytes_before: u64,
 }
 
-/// A node that exited unexpectedly.
+/// A node that exited although this process did not kill it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UnexpectedNodeExit {
     pub(crate) node: u64,
-    /// `None` if a signal ended the process.
+    /// The exit code, or `None` if a signal ended the process.
     pub(crate) code: Option<i32>,
     /// A description that includes the node's last log lines.
     pub(crate) message: String,
 }
 
 impl NodeProcesses {
-    /// Nodes 1 to `count`, none of them running yet, with their directories below `dir`.
+    /// Reserves addresses for the nodes 1 to `count`, whose files will be in `dir`. Starts no process.
     pub(crate) fn new(dir: &Path, count: u64) -> io::Result<Self> {
         let mut addresses = BTreeMap::new();
         let mut reserved = Vec::new();
@@ -90,6 +106,7 @@ impl NodeProcesses {
             addresses.insert(id, address);
             reserved.push(held);
         }
+
         let member = |address: &SocketAddr| NodeProcess {
             address: *address,
             peers: addresses.clone(),
@@ -106,25 +123,25 @@ impl NodeProcesses {
         Self { settings: settings.iter().map(|setting| (*setting).to_owned()).collect(), ..self }
     }
 
-    /// Gives each node a `--memory`.
+    /// Gives each node a `--memory` that is drawn from `seed`.
     pub(crate) fn with_memory_limits(self, seed: u64) -> Self {
         Self { memories: Some(MemoryLimits::new(seed, &self.ids())), ..self }
     }
 
-    /// Whether the map is to outgrow the nodes' memory.
+    /// Returns whether the nodes have a `--memory`, which is the case in a run with `--large`.
     pub(crate) fn have_memory_limits(&self) -> bool {
         self.memories.is_some()
     }
 
-    /// Draws a new `--memory` for a node, if it has one.
+    /// Draws a new `--memory` for a node, from its next start on. Does nothing if the nodes have no memory limits.
     pub(crate) fn pick_new_memory_limit(&mut self, id: u64) {
         if let Some(memories) = &mut self.memories {
             memories.pick_new_limit(id);
         }
     }
 
-    /// A second set of nodes, as many as these and with their settings, at new addresses and with `--join`. The new nodes know
-    /// only each other.
+    /// Creates a second set of nodes in `dir`, with the same ids and settings but at new addresses and with `--join`.
+    /// The new nodes know only each other, and none of them is started.
     pub(crate) fn second_cluster(&self, dir: &Path) -> io::Result<Self> {
         let mut nodes = Self {
             settings: self.settings.clone(),
@@ -135,21 +152,21 @@ impl NodeProcesses {
         Ok(nodes)
     }
 
-    /// Gives these nodes another command line, from their next start on.
+    /// Sets the peer flags of the nodes `ids`, from their next start on.
     pub(crate) fn set_peer_flags(&mut self, ids: &[u64], peer_flags: PeerFlags) {
         for (_, member) in self.members.iter_mut().filter(|(id, _)| ids.contains(id)) {
             member.peer_flags = peer_flags;
         }
     }
 
-    /// Gives `node` this address for `peer`, effective from its next start.
+    /// Tells `node` to reach `peer` at `address`, from the next start of `node` on.
     pub(crate) fn set_peer_address(&mut self, node: u64, peer: u64, address: SocketAddr) {
         if let Some(member) = self.members.get_mut(&node) {
             member.peers.insert(peer, address);
         }
     }
 
-    /// Moves a node to a new address from its next start. The other nodes are not told.
+    /// Makes a node listen on a new address, from its next start on. The other nodes are not told.
     pub(crate) fn move_to_new_address(&mut self, id: u64) -> io::Result<()> {
         let (address, held) = free_address()?;
         let Some(member) = self.members.get_mut(&id) else { return Err(io::ErrorKind::NotFound.into()) };
@@ -162,55 +179,60 @@ impl NodeProcesses {
         self.members.keys().copied().collect()
     }
 
-    /// The number of nodes that are running, as last observed.
+    /// Returns the number of running nodes. A node that has exited by itself counts until
+    /// [`take_unexpected_exit`](Self::take_unexpected_exit) has returned it.
     pub(crate) fn running_count(&self) -> usize {
         self.members.values().filter(|member| member.child.is_some()).count()
     }
 
-    /// Whether a node is running, as last observed.
+    /// Returns whether a node was started, and has been neither killed nor seen to exit since.
     pub(crate) fn is_running(&self, id: u64) -> bool {
         self.members.get(&id).is_some_and(|member| member.child.is_some())
     }
 
+    /// Returns the addresses on which the nodes listen, in the order of their ids.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         self.members.values().map(|member| member.address).collect()
     }
 
+    /// Returns the address on which a node listens, or `None` for an unknown id.
     pub(crate) fn address(&self, id: u64) -> Option<SocketAddr> {
         self.members.get(&id).map(|member| member.address)
     }
 
-    /// Each node's advertised address: its relay, if it has one.
+    /// Returns the id and the advertised address of each node.
     pub(crate) fn advertised(&self) -> Vec<(u64, Address)> {
         self.members.iter().map(|(id, member)| (*id, member.advertised(*id).into())).collect()
     }
 
-    /// The directory that holds their data directories and logs.
+    /// Returns the directory that holds the nodes' data directories and log files.
     pub(crate) fn root(&self) -> &Path {
         &self.dir
     }
 
-    /// A node's data directory.
+    /// Returns a node's data directory.
     pub(crate) fn directory(&self, id: u64) -> PathBuf {
         self.dir.join(format!("node-{id}"))
     }
 
-    /// A running node's process id.
+    /// Returns a node's process id, or `None` if the node is not running.
     pub(crate) fn pid(&self, id: u64) -> Option<u32> {
         self.members.get(&id)?.child.as_ref()?.id()
     }
 
-    /// Starts or restarts a node. Its stderr is appended to `node-<id>.log`.
+    /// Starts or restarts a node. Its standard error is appended to its log file.
     pub(crate) fn start(&mut self, id: u64) -> io::Result<()> {
         let log = OpenOptions::new().create(true).append(true).open(self.stderr_log_path(id))?;
         let dir = self.directory(id);
         let Some(member) = self.members.get_mut(&id) else { return Err(io::ErrorKind::NotFound.into()) };
         member.log_bytes_before = log.metadata()?.len();
+
         let mut command = Command::new(std::env::current_exe()?);
-        // The caller's variables describe a real node, with its identity and its cluster.
+        // The user's environment may describe a real node, whose identity and cluster this node must not take.
         for variable in crate::cli::commands::serve::serve_environment_variables() {
             command.env_remove(variable);
         }
+
         command
             .arg("serve")
             .args(["--id", &id.to_string()])
@@ -227,6 +249,7 @@ impl NodeProcesses {
             // A terminal interrupt must reach only this process, which then shuts the run down in order.
             .process_group(0)
             .kill_on_drop(true);
+
         member.child = Some(command.spawn()?);
         Ok(())
     }
@@ -236,28 +259,29 @@ impl NodeProcesses {
         raftmap::admin::init(&self.advertised(), &ConnectOptions::default(), timeout).await
     }
 
-    /// Whether a running node holds the lock on its data directory.
+    /// Returns whether a node is running and holds the lock on its data directory.
     pub(crate) fn holds_directory_lock(&self, id: u64) -> bool {
         self.pid(id).is_some_and(|process| lock_holder(&self.directory(id)) == Some(process))
     }
 
-    /// Whether a node has reported opening its write-ahead log since its latest start.
+    /// Returns whether a node has finished its recovery since its latest start. A node logs that it listens only after
+    /// it has opened its write-ahead log.
     pub(crate) fn has_logged_wal_opened(&self, id: u64) -> bool {
         self.has_logged(id, SERVE_LISTENING_MESSAGE)
     }
 
-    /// Whether a node has logged this text since its latest start.
+    /// Returns whether a node has logged `message` since its latest start.
     pub(crate) fn has_logged(&self, id: u64, message: &str) -> bool {
         self.has_logged_since(id, self.members.get(&id).map_or(0, |member| member.log_bytes_before), message)
     }
 
-    /// Whether a node has logged this text since its log file had `before` bytes.
+    /// Returns whether a node has logged `message` since its log file had the size `before`.
     pub(crate) fn has_logged_since(&self, id: u64, before: u64, message: &str) -> bool {
         let logged = fs::read(self.stderr_log_path(id)).unwrap_or_default();
         String::from_utf8_lossy(logged.get(before as usize..).unwrap_or_default()).contains(message)
     }
 
-    /// The size of a node's log file.
+    /// Returns the size of a node's log file, or 0 if there is no such file.
     pub(crate) fn stderr_log_bytes(&self, id: u64) -> u64 {
         fs::metadata(self.stderr_log_path(id)).map_or(0, |metadata| metadata.len())
     }
@@ -270,7 +294,8 @@ impl NodeProcesses {
         }
     }
 
-    /// Kills all nodes and waits until they are gone: a node holds its data directory until its last fsync returns.
+    /// Kills all nodes and waits until they are gone. The wait matters because a killed node holds the lock on its data
+    /// directory until its last fsync returns.
     pub(crate) async fn kill_all(&mut self) {
         for id in self.ids() {
             // Errors are ignored: the node has already exited, or its disk hangs.
@@ -283,7 +308,8 @@ impl NodeProcesses {
         self.pid(id).map_or(Ok(false), |process| signals::send_signal(process, signal))
     }
 
-    /// Returns a node that exited unexpectedly, if there is one.
+    /// Returns a node that has exited by itself, if there is one, and marks that node as not running. Each exit is
+    /// returned once.
     pub(crate) fn take_unexpected_exit(&mut self) -> Option<UnexpectedNodeExit> {
         let ended = self.members.iter_mut().find_map(|(id, member)| {
             let status = member.child.as_mut()?.try_wait().ok()??;
@@ -293,11 +319,13 @@ impl NodeProcesses {
         ended.map(|(id, status)| self.describe_exit(id, status))
     }
 
+    /// Describes a node's exit, and quotes the last lines of its log file.
     fn describe_exit(&self, id: u64, status: ExitStatus) -> UnexpectedNodeExit {
         let log = fs::read(self.stderr_log_path(id)).unwrap_or_default();
         let log = String::from_utf8_lossy(&log).into_owned();
         let lines: Vec<&str> = log.lines().collect();
         let last = lines.get(lines.len().saturating_sub(QUOTED_LOG_LINES)..).unwrap_or_default().join(" | ");
+
         let message = format!("node {id} exited unexpectedly ({status}): {last}");
         UnexpectedNodeExit { node: id, code: status.code(), message }
     }
@@ -306,13 +334,14 @@ impl NodeProcesses {
         self.dir.join(format!("node-{id}.log"))
     }
 
-    /// The status of each running node that responds.
+    /// Returns the status of each running node that responds, by node id.
     pub(crate) async fn statuses(&self) -> BTreeMap<u64, NodeStatus> {
         self.statuses_with_growing_timeout(Duration::ZERO).await
     }
 
-    /// As [`statuses`](Self::statuses), for a caller that has polled in vain for `waited`. The timeout grows with that time,
-    /// because a busy machine may never get a response from all nodes within [`STATUS_TIMEOUT`].
+    /// Works like [`statuses`](Self::statuses), for a caller that has already polled in vain for the time `waited`. The
+    /// timeout grows with that time, because a busy machine may never get a response from all nodes within
+    /// [`STATUS_TIMEOUT`].
     pub(crate) async fn statuses_with_growing_timeout(&self, waited: Duration) -> BTreeMap<u64, NodeStatus> {
         let timeout = STATUS_TIMEOUT.max(waited / 2);
         let query = |address| async move {
@@ -321,7 +350,7 @@ impl NodeProcesses {
         self.query_running_nodes(query).await
     }
 
-    /// The applied index and digest of each running node that responds.
+    /// Returns the applied index of each running node that responds, and the digest (a hash) of its map at that index.
     pub(crate) async fn digests(&self) -> BTreeMap<u64, (u64, [u8; 32])> {
         let query = |address| async move {
             raftmap::admin::digest(address, &ConnectOptions::default(), DIGEST_TIMEOUT).await.ok()
@@ -329,7 +358,7 @@ impl NodeProcesses {
         self.query_running_nodes(query).await
     }
 
-    /// The cluster id of each running node that responds and has one.
+    /// Returns the cluster id of each running node that responds and already belongs to a cluster.
     pub(crate) async fn cluster_ids(&self) -> BTreeMap<u64, ClusterUuid> {
         let query = |address| async move {
             raftmap::admin::cluster_info(address, &ConnectOptions::default(), CLUSTER_ID_TIMEOUT)
@@ -340,12 +369,12 @@ impl NodeProcesses {
         self.query_running_nodes(query).await
     }
 
-    /// The sum of a counter over the running nodes, since their latest starts.
+    /// Returns the sum of the metric `name` over the nodes that respond. Each node counts from its latest start.
     pub(crate) async fn counter_sum(&self, name: &str) -> u64 {
         self.counters().await.values().filter_map(|counters| counters.get(name)).sum()
     }
 
-    /// The counters of each running node that responds.
+    /// Returns the metrics of each running node that responds, by node id and then by name.
     pub(crate) async fn counters(&self) -> BTreeMap<u64, BTreeMap<String, u64>> {
         let query = |address| async move {
             let metrics = raftmap::admin::metrics(address, &ConnectOptions::default(), STATUS_TIMEOUT).await;
@@ -354,6 +383,8 @@ impl NodeProcesses {
         self.query_running_nodes(query).await
     }
 
+    /// Runs `query` concurrently on the address of each running node, and returns the answers by node id. A node is
+    /// left out if its query returns `None`.
     async fn query_running_nodes<T, F>(&self, query: impl Fn(SocketAddr) -> F) -> BTreeMap<u64, T>
     where
         T: Send + 'static,
@@ -362,6 +393,7 @@ impl NodeProcesses {
         let running = self.members.iter().filter(|(_, member)| member.child.is_some());
         let requests: Vec<_> =
             running.map(|(id, member)| (*id, tokio::spawn(query(member.address)))).collect();
+
         let mut answers = BTreeMap::new();
         for (id, answer) in requests {
             if let Ok(Some(answer)) = answer.await {
@@ -373,16 +405,18 @@ impl NodeProcesses {
 }
 
 impl NodeProcess {
+    /// Returns the address at which other nodes reach this node. `id` is this node's own id.
     fn advertised(&self, id: u64) -> SocketAddr {
         self.peers.get(&id).copied().unwrap_or(self.address)
     }
 
-    /// The `serve` arguments for this member's [`PeerFlags`].
+    /// Returns the `serve` arguments that express this node's [`PeerFlags`]. `id` is this node's own id.
     fn arguments(&self, id: u64) -> Vec<String> {
         let list = |item: fn((&u64, &SocketAddr)) -> String| {
             self.peers.iter().map(item).collect::<Vec<_>>().join(",")
         };
         let advertise = format!("--advertise={}", self.advertised(id));
+
         match self.peer_flags {
             PeerFlags::Peers => {
                 vec!["--peers".into(), list(|(peer, address)| format!("{peer}={address}"))]
@@ -395,14 +429,15 @@ impl NodeProcess {
     }
 }
 
-/// The leader, according to the nodes' statuses.
+/// Returns the id of the leader according to the nodes' statuses, or `None` if they show no leader.
 pub(crate) fn leader_of(statuses: &BTreeMap<u64, NodeStatus>) -> Option<u64> {
     raftmap::status::find_leader(statuses.values()).map(|leader| leader.id.0)
 }
 
-/// A free loopback address, and the TCP listener that reserves it against other runs.
+/// Finds a loopback address with a free UDP port. Returns the address, and the TCP listener that reserves the port's
+/// number against other runs.
 fn free_address() -> io::Result<(SocketAddr, TcpListener)> {
-    // Not the run's seed: two runs with the same seed may run concurrently.
+    // The run's seed is not used here, because two runs with the same seed may run concurrently.
     let mut random = SplitMix64(random_seed());
     for _ in 0..FREE_PORT_ATTEMPTS {
         let port = NODE_PORT_RANGE.start + random.scaled_below(NODE_PORT_RANGE.len() as u64) as u16;
@@ -412,6 +447,7 @@ fn free_address() -> io::Result<(SocketAddr, TcpListener)> {
             return Ok((address, held));
         }
     }
+
     Err(io::Error::new(
         io::ErrorKind::AddrInUse,
         format!("no free port among {FREE_PORT_ATTEMPTS} of {NODE_PORT_RANGE:?}"),

@@ -1,4 +1,8 @@
-//! Converts the map's responses into the checkers' types.
+//! Converts the responses that a client gets into the types of the linearizability checkers (`raftmap::check`).
+//!
+//! The checkers know three outcomes of a write. A write is *done* if it was acknowledged, and must then take effect
+//! exactly once. It is *refused* if the cluster has guaranteed that it was not applied. Otherwise its outcome is
+//! *unknown*, and it may take effect at any later time, or never.
 
 use std::time::Duration;
 
@@ -6,7 +10,7 @@ use bytes::Bytes;
 use raftmap::check::{Outcome, Reply, ValueFingerprint};
 use raftmap::{Command, Error, Pending, Reply as Answer, Versioned, Written};
 
-/// The value that a command writes.
+/// Returns the value that a command writes, or `None` for a delete.
 pub(crate) fn written_value(command: &Command) -> Option<Bytes> {
     match command {
         Command::Put { value, .. } | Command::Append { value, .. } | Command::CompareAndPut { value, .. } => {
@@ -16,7 +20,8 @@ pub(crate) fn written_value(command: &Command) -> Option<Bytes> {
     }
 }
 
-/// A write's outcome. An unknown write may take effect later, or never.
+/// Converts the result of a write into its outcome. `returned_ns` is the time of the response, in nanoseconds since the
+/// start of the run.
 pub(crate) fn history_outcome_of_write(result: &raftmap::Result<Written>, returned_ns: u64) -> Outcome {
     match result {
         Ok(Written { index, reply }) => match history_reply_of_write(reply) {
@@ -29,9 +34,11 @@ pub(crate) fn history_outcome_of_write(result: &raftmap::Result<Written>, return
     }
 }
 
-/// Retries a write under its original request id until its outcome is known. `timeout` returns each attempt's timeout, or `None`
-/// to give up. Any other error leaves the outcome unknown, since the write was already sent, and is reported as an expired
-/// session.
+/// Retries a write under its original request id until its outcome is known.
+///
+/// `timeout` is called before each attempt, and returns the attempt's timeout or `None` to give up. Giving up returns
+/// `Error::Unknown`. If an attempt fails with any other error, the outcome can no longer be learned, since the write
+/// was already sent. That case is reported as `Error::SessionExpired`.
 pub(crate) async fn resolve_unknown_outcome(
     mut pending: Pending,
     mut timeout: impl FnMut() -> Option<Duration>,
@@ -46,7 +53,7 @@ pub(crate) async fn resolve_unknown_outcome(
     Err(Error::Unknown(pending))
 }
 
-/// A write's reply, or [`None`] if the write exceeded a limit and was not applied.
+/// Converts the reply to a write. Returns `None` if the write exceeded a limit and was not applied.
 fn history_reply_of_write(answer: &Answer) -> Option<Reply> {
     match answer {
         Answer::Put { version } | Answer::Append { version, .. } | Answer::Swapped { version } => {
@@ -58,7 +65,7 @@ fn history_reply_of_write(answer: &Answer) -> Option<Reply> {
     }
 }
 
-/// A read's reply.
+/// Converts the result of a get, where `None` means that the key was absent.
 pub(crate) fn history_reply_of_read(found: Option<&Versioned>) -> Reply {
     match found {
         Some(found) => Reply::Found { version: found.version, value: ValueFingerprint::of(&found.value) },

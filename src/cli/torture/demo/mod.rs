@@ -1,4 +1,8 @@
-//! `raftmap demo`: a `torture` run whose only fault is a periodic node kill, with its own shorter report (`report`).
+//! `raftmap demo`: a short demonstration that a cluster loses no write when its nodes are killed.
+//!
+//! The demo is a run of `raftmap torture` whose only fault is a kill at a fixed interval. [`TortureRun`] starts the
+//! nodes, drives the clients and makes the checks. This file supplies the command line and a time limit, and `report`
+//! presents the result in a shorter form than `torture` does.
 
 mod report;
 
@@ -21,7 +25,8 @@ use crate::cli::random::random_seed;
 use crate::cli::terminal::output::OutputStyle;
 use crate::cli::terminal::signals;
 
-/// The hard limit on a run beyond `--seconds`. The help promises 3 minutes.
+/// The time by which a demo may exceed `--seconds` before it is cut off. This is a little less than the 3 minutes that
+/// the help promises.
 const DEMO_OVERTIME_MAX: Duration = Duration::from_secs(175);
 
 const DEMO_SUBCOMMAND_HELP: &str = "\
@@ -65,6 +70,7 @@ pub(crate) struct DemoArgs {
 }
 
 impl DemoArgs {
+    /// Checks that the run is long enough for at least one kill.
     fn validate(&self) -> Result<(), CliFailure> {
         let load = Duration::from_secs(self.seconds);
         if self.kill_every >= load {
@@ -77,12 +83,14 @@ impl DemoArgs {
     }
 }
 
-/// Runs the demo, prints the report, and keeps the data on failure.
+/// Runs the demo and prints its report. The nodes' data is kept if the run does not pass.
 pub(crate) async fn run(args: DemoArgs, style: OutputStyle) -> CliCommandResult {
     args.validate()?;
     let stop_signal = signals::stop_signal_future().map_err(|error| CliFailure::not_done(chain(&error)))?;
     let directory = TortureRunDirectory::new(args.dir.as_deref(), "raftmap-demo-")?;
     let ledger = open_history_ledger(args.history.as_deref())?;
+
+    // The report starts out with only the parameters of the run.
     let report = TortureReport {
         seed: args.seed.unwrap_or_else(random_seed),
         nodes: args.nodes,
@@ -94,6 +102,7 @@ pub(crate) async fn run(args: DemoArgs, style: OutputStyle) -> CliCommandResult 
     let dir = directory.path().to_owned();
     let kill_every = Some(args.kill_every);
     let parameters = TortureParameters { dir, load, kill_every, ledger: None, disk_quota: None };
+
     // The demo has no graceful stop: a signal ends it at once, without checks.
     let (_never, stop) = watch::channel(None);
     let mut torture = TortureRun::new(report, parameters, ledger, stop);
@@ -102,17 +111,20 @@ pub(crate) async fn run(args: DemoArgs, style: OutputStyle) -> CliCommandResult 
         done = tokio::time::timeout(limit, torture.run()) => done.is_err().then(|| format!("cut off after {limit:?}")),
         signal = stop_signal => Some(format!("stopped by {signal}")),
     };
+
     let mut summary = DemoSummary(torture.kill_nodes_and_report().await);
     if let Some(message) = cut_off {
         summary.0.stats.add_problem(message);
     }
     summary.0.kept = directory.keep_or_delete(summary.passed());
+
     signals::exit_on_stop_signal();
     style.print(|| summary.to_string(), || summary.json())?;
     Ok(if summary.passed() { CliExitCode::Done } else { CliExitCode::No })
 }
 
-/// Opens the ledger, if requested: a new file, or an existing device or pipe.
+/// Opens the ledger, the file in which the clients record every operation. `path` must name a new file, or an existing
+/// device or pipe. Without a path, the returned ledger discards all lines.
 fn open_history_ledger(path: Option<&Path>) -> Result<(HistoryLedger, HistoryLedgerThread), CliFailure> {
     let Some(path) = path else { return Ok(Default::default()) };
     if path.is_file() {
@@ -120,6 +132,7 @@ fn open_history_ledger(path: Option<&Path>) -> Result<(HistoryLedger, HistoryLed
             format!("--history {} exists: name a new file, a history is never overwritten", path.display());
         return Err(CliFailure::usage(message));
     }
+
     let made: io::Result<_> = File::create(path).and_then(HistoryLedger::in_file);
     made.map_err(|error| {
         CliFailure::usage(format!("cannot write the history to {}: {error}", path.display()))

@@ -1,4 +1,11 @@
-//! The demo's report, as text or as one JSON object.
+//! The report of `raftmap demo`, as text or as one JSON object.
+//!
+//! The demo collects the same results as `raftmap torture`, but shows only those that concern kills. It also has its
+//! own rule for passing: the run must have found no problem, and must have shown the cluster serving clients after the
+//! death of a leader.
+//!
+//! A *failover* is the time from killing a leader to the next acknowledged write. A *finding* is a violation that the
+//! linearizability checkers have found in the clients' history, such as a lost write or a stale read.
 
 use std::fmt::{self, Write as _};
 use std::time::Duration;
@@ -7,15 +14,17 @@ use serde_json::{Value, json};
 
 use crate::cli::torture::report::TortureReport;
 
+/// The results of a run, as the demo judges and presents them.
 pub(super) struct DemoSummary(pub(super) TortureReport);
 
 impl DemoSummary {
-    /// Whether the run is clean and exercised enough to be conclusive.
+    /// Returns whether the run found no problem, and exercised the cluster enough to be conclusive.
     pub(super) fn passed(&self) -> bool {
         self.0.is_clean() && self.why_inconclusive().is_none()
     }
 
-    /// Why the run is inconclusive even if it found no problem.
+    /// Returns the reason why the run proves too little even if it found no problem, or `None` if the run is
+    /// conclusive.
     fn why_inconclusive(&self) -> Option<String> {
         let stats = &self.0.stats;
         let nothing = if stats.leaders_killed == 0 {
@@ -34,18 +43,19 @@ impl DemoSummary {
         Some(nothing.to_owned())
     }
 
+    /// Returns the rate of all writes and of answered reads, over the time under load.
     fn operations_per_second(&self) -> u64 {
         let stats = &self.0.stats;
         let operations = stats.acknowledged_operation_count() + stats.unknown + stats.refused;
         (operations as f64 / stats.load.as_secs_f64().max(0.001)).round() as u64
     }
 
-    /// The number of findings of one kind, or [`None`] if nothing was checked.
+    /// Returns the number of findings of the kind `name`, or `None` if the run ended before anything was checked.
     fn findings_of_kind(&self, name: &str) -> Option<u64> {
         (self.0.stats.checks.total() > 0).then(|| self.0.stats.findings_of_kind(name))
     }
 
-    /// Values that were not measured are `null`.
+    /// Returns the report as JSON. Values that were not measured are `null`.
     pub(super) fn json(&self) -> Value {
         let TortureReport { seed, nodes, clients, stats, kept, .. } = &self.0;
         json!({
@@ -79,6 +89,7 @@ impl DemoSummary {
         })
     }
 
+    /// Writes the lines about operations, kills and failovers.
     fn write_statistics(&self, text: &mut String) -> fmt::Result {
         let stats = &self.0.stats;
         let acked = stats.acknowledged_writes;
@@ -86,10 +97,12 @@ impl DemoSummary {
         let reads = stats.answered_reads;
         writeln!(text, "writes      {acked} acknowledged, {unknown} unknown, {} refused", stats.refused)?;
         writeln!(text, "reads       {reads}; {} operations/s in all", self.operations_per_second())?;
+
         let kills = stats.processes_killed;
         let leaders = stats.leaders_killed;
         let restarts = stats.restarts;
         writeln!(text, "kills       {kills}, {leaders} of them leaders; {restarts} restarts")?;
+
         match (median(&stats.failovers), stats.failovers.iter().max()) {
             (Some(median), Some(most)) => {
                 let median = milliseconds(median);
@@ -103,7 +116,9 @@ impl DemoSummary {
         }
     }
 
+    /// Writes the lines about findings, replicas and other problems.
     fn write_checks(&self, text: &mut String) -> fmt::Result {
+        // Each kind of finding, by its name in the checkers and by its label in the report.
         let kinds = [
             ("lost", "lost"),
             ("doubled", "doubled"),
@@ -117,12 +132,14 @@ impl DemoSummary {
             Some(found) => writeln!(text, "checked     {}", found.join(", "))?,
             None => writeln!(text, "checked     no: the run did not get that far")?,
         }
+
         let digests = match self.0.stats.replicas_equal {
             Some(true) => "equal on all nodes",
             Some(false) => "NOT equal",
             None => "not compared",
         };
         writeln!(text, "replicas    {digests}")?;
+
         if self.0.stats.unresolved > 0 {
             writeln!(text, "  {} calls unresolved after healing", self.0.stats.unresolved)?;
         }
@@ -136,11 +153,13 @@ impl fmt::Display for DemoSummary {
         let seed = self.0.seed;
         self.write_statistics(&mut text)?;
         self.write_checks(&mut text)?;
+
         match (self.passed(), self.why_inconclusive()) {
             (true, _) => write!(text, "all is well (seed {seed})"),
             (false, Some(why)) => write!(text, "NOT PASSED: {why} (seed {seed})"),
             (false, None) => write!(text, "NOT PASSED (seed {seed})"),
         }?;
+
         if let Some(dir) = &self.0.kept {
             write!(text, "\nthe nodes' data and logs are in {}", dir.display())?;
         }
@@ -148,7 +167,7 @@ impl fmt::Display for DemoSummary {
     }
 }
 
-/// For an even count, returns the higher of the two middle values.
+/// Returns the median, or `None` for an empty list. For an even count, this is the higher of the two middle values.
 fn median(durations: &[Duration]) -> Option<Duration> {
     let mut sorted = durations.to_vec();
     sorted.sort_unstable();

@@ -1,5 +1,16 @@
-//! The `damage` fault: bytes of one member's table are flipped. The member must notice, and have its map back without help. No
-//! other member loses data until then.
+//! The `damage` fault flips bytes in one table file of one member. The member must notice the damage and get an intact
+//! map back without help.
+//!
+//! A table is an immutable file that holds part of a map that is too large for memory. The fault takes these steps:
+//!
+//! 1. `prepare_for_table_damage` checks that the cluster can afford to lose a member's data, and that a suitable node
+//!    has tables.
+//! 2. `begin_table_damage` flips a few bytes in one of that node's tables.
+//! 3. `check_repaired` polls until the damaged file is gone and the node has caught up. No other member loses data
+//!    until then.
+//!
+//! The damage is *found* once the node has named the table in its log file. Only then does the fault count as having
+//! taken effect, because a node may also replace the table in its normal work without ever reading the flipped bytes.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,45 +29,55 @@ use crate::cli::torture::plan::PlannedFault;
 use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
 use crate::cli::torture::stats::Problem;
 
-/// The interval of checks whether the damage is repaired.
+/// The interval between two checks whether the damage is repaired.
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The most consecutive bytes that are flipped.
 const FLIPPED_BYTES_MAX: u64 = 8;
-/// So many bytes at a table's end belong to its footer, which a start reads.
+/// The number of bytes at the end of a table that belong to its footer. A node reads the footer when it starts.
 const TABLE_FOOTER_BYTES: u64 = 32;
 
-/// A damaged table.
+/// A `damage` fault that is in progress.
 #[derive(Debug)]
 pub(super) struct UnrepairedDamage {
+    /// The id of the node whose table was damaged.
     node: u64,
     variant: FaultVariant,
     table: DamagedTable,
-    /// The size of the node's log file before the damage.
+    /// The size of the node's log file before the damage. Only later lines count as a report of the damage.
     log_bytes_before: u64,
+    /// The time of the damage.
     since: Instant,
+    /// Whether the node has named the table in its log file.
     is_found: bool,
-    /// Once the table is gone: the commit index that the node must apply.
+    /// The index that the node must apply to count as caught up: the leader's commit index when the table was first
+    /// seen to be gone.
     wanted: Option<u64>,
 }
 
+/// A table file in which bytes were flipped.
 #[derive(Debug)]
 struct DamagedTable {
     name: TableName,
     path: PathBuf,
-    /// While it is open, no other file gets its inode.
+    /// The file is kept open so that no other file can get its inode, by which `is_gone` recognizes it.
     file: File,
+    /// The position of the first flipped byte.
     offset: u64,
 }
 
 impl DamagedTable {
-    /// Flips bytes in one of the directory's current tables. `None`: it has none, or the chosen one was just replaced.
+    /// Flips bytes in one of the current tables in the data directory `dir`. If `may_hit_footer` is set, one call in
+    /// three aims at the table's footer.
+    ///
+    /// Returns `None` if the directory has no tables, or if the node has just replaced the chosen table.
     fn damage_random_table(
         dir: &Path,
         may_hit_footer: bool,
         random: &mut SplitMix64,
     ) -> io::Result<Option<Self>> {
         let tables = current_tables(dir);
-        // The oldest table has most of the bytes, and the others do not last.
+        // At least half of the time, choose the oldest table. It has most of the bytes, and the others are soon merged
+        // away.
         let chosen = random.scaled_below(2) * random.scaled_below(tables.len() as u64);
         let Some(name) = tables.get(chosen as usize).copied() else { return Ok(None) };
         let path = dir.join(name.to_string());
@@ -64,6 +85,8 @@ impl DamagedTable {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             opened => opened?,
         };
+
+        // The damage begins somewhere in the last `reach` bytes of the file.
         let length = file.metadata()?.len();
         let reach = if may_hit_footer && random.scaled_below(3) == 0 {
             TABLE_FOOTER_BYTES.min(length)
@@ -71,23 +94,28 @@ impl DamagedTable {
             length
         };
         let offset = length - reach + random.scaled_below(reach);
+
+        // XOR each byte with a value other than 0, so that every byte changes.
         let mut bytes = vec![0; (1 + random.scaled_below(FLIPPED_BYTES_MAX)).min(length - offset) as usize];
         file.read_exact_at(&mut bytes, offset)?;
         for byte in bytes.iter_mut() {
             *byte ^= 1 + random.scaled_below(255) as u8;
         }
         file.write_all_at(&bytes, offset)?;
+
         Ok(Some(Self { name, path, file, offset }))
     }
 
-    /// Whether the directory no longer has this file. A new table may have its name.
+    /// Returns whether the damaged file has left the directory. Inodes are compared, because a new table may have the
+    /// same name.
     fn is_gone(&self) -> bool {
         let inode = |metadata: io::Result<fs::Metadata>| metadata.ok().map(|metadata| metadata.ino());
         inode(fs::metadata(&self.path)) != inode(self.file.metadata())
     }
 }
 
-/// The tables of a directory's newest snapshot, oldest first.
+/// Returns the tables that make up the newest snapshot in the data directory `dir`, oldest first. The list is empty if
+/// the directory cannot be read or has no complete set of tables.
 fn current_tables(dir: &Path) -> Vec<TableName> {
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     let names: Vec<TableName> =
@@ -97,7 +125,7 @@ fn current_tables(dir: &Path) -> Vec<TableName> {
 }
 
 impl FaultInjector<'_> {
-    /// The first node that the fault may hit and that has tables.
+    /// Returns the first running node with tables among the nodes that `fault` may hit.
     fn victim_with_tables(&self, fault: &PlannedFault, leader: Option<u64>) -> Option<u64> {
         let candidates =
             if fault.variant.targets_leader() { fault.victims(leader) } else { fault.order.clone() };
@@ -106,8 +134,10 @@ impl FaultInjector<'_> {
             .find(|id| self.nodes.is_running(*id) && !current_tables(&self.nodes.directory(*id)).is_empty())
     }
 
-    /// Whether a table can be damaged now. A leader without tables is restarted if that disturbs no other fault, so that another
-    /// member may lead at the next attempt.
+    /// Returns whether a table can be damaged now.
+    ///
+    /// If the fault is aimed at a leader that has no tables, and no other fault is active, that leader is killed and
+    /// later restarted. Another member may then lead at the next attempt.
     ///
     /// # Errors
     /// The leader could not be restarted.
@@ -118,15 +148,20 @@ impl FaultInjector<'_> {
     ) -> Result<bool, Problem> {
         let has_victim = self.victim_with_tables(fault, leader).is_some();
         let may_lose_member = self.tolerates_member_loss(fault.variant, leader).await;
+
         if may_lose_member && !has_victim && fault.variant.targets_leader() && self.active.is_empty() {
             let leader = Vec::from_iter(leader);
             self.kill(&leader).await?;
             self.active.insert(FaultKind::Kill);
             self.schedule(Instant::now() + fault.duration / 2, FaultStep::Start(leader));
         }
+
         Ok(may_lose_member && has_victim)
     }
 
+    /// Damages a table of one node, and schedules the first check for its repair. Ends the fault without effect if
+    /// there is no table to damage.
+    ///
     /// # Errors
     /// The table could not be changed, or its node not restarted.
     pub(super) async fn begin_table_damage(
@@ -140,18 +175,23 @@ impl FaultInjector<'_> {
             self.active.remove(&FaultKind::Damage);
             return Ok(());
         };
+
         if is_stopped {
             self.kill(&[node]).await?;
         }
-        // The seed has determined the fault's time.
+
+        // The fault's start time was drawn from the run's seed, so it can serve as a seed in turn.
         let mut random = SplitMix64(fault.at.as_micros() as u64);
         let log_bytes_before = self.nodes.stderr_log_bytes(node);
         let flipped = DamagedTable::damage_random_table(&self.nodes.directory(node), is_stopped, &mut random);
+
+        // This starts the node only if it is down.
         self.start(&[node])?;
         let Some(table) = flipped.map_err(|error| format!("cannot damage node {node}: {error}"))? else {
             self.active.remove(&FaultKind::Damage);
             return Ok(());
         };
+
         self.shared.print_event(&format!("damaged {} of node {node} at byte {}", table.name, table.offset));
         self.stats.tables.damaged += 1;
         let since = Instant::now();
@@ -168,10 +208,12 @@ impl FaultInjector<'_> {
         Ok(())
     }
 
-    /// Counts the fault if the node has reported the table and has its map back, or else schedules another check.
+    /// Ends the fault if the damaged table is gone and the node has caught up, or else schedules another check. The
+    /// fault counts only if the node has reported the table.
     pub(super) async fn check_repaired(&mut self) {
         let Some(mut damage) = self.damage.take() else { return };
         let is_over = damage.table.is_gone() && self.has_caught_up(&mut damage).await;
+
         let UnrepairedDamage { node, variant, log_bytes_before, since, .. } = damage;
         if !damage.is_found
             && self.nodes.has_logged_since(node, log_bytes_before, &damage.table.name.to_string())
@@ -179,26 +221,32 @@ impl FaultInjector<'_> {
             damage.is_found = true;
             self.stats.tables.damage_found += 1;
         }
+
         if !is_over {
             self.damage = Some(damage);
             return self.schedule(Instant::now() + REPAIR_POLL_INTERVAL, FaultStep::CheckRepaired);
         }
+
         self.active.remove(&FaultKind::Damage);
         if damage.is_found {
             self.stats.tables.damage_repaired += 1;
             self.count_fault(variant);
         }
+
         // A merge or a leader's snapshot can replace a table without reading the damaged bytes.
         let how = if damage.is_found { "repaired" } else { "replaced the table without noticing" };
         self.shared.print_event(&format!("node {node} has {how} after {} ms", since.elapsed().as_millis()));
     }
 
-    /// Whether the node votes with its present data directory, and applies entries.
+    /// Returns whether the damaged node has applied all that was committed when its table was gone, and is a voter with
+    /// its present data directory. The first call that finds a leader records the index to wait for in `damage`.
     async fn has_caught_up(&self, damage: &mut UnrepairedDamage) -> bool {
         let statuses = self.nodes.statuses().await;
         let committed = raftmap::status::find_leader(statuses.values()).map(|leader| leader.committed.0);
         damage.wanted = damage.wanted.or(committed);
         let applied = statuses.get(&damage.node).map(|status| status.applied.0);
+
+        // The membership lists each member with the random id of its data directory, which a repair may change.
         let disk = raftmap::storage::disk_of(&OsFs, &self.nodes.directory(damage.node));
         let is_member = |members: raftmap::Members| {
             super::rebuild::are_all_voters(&members)
@@ -223,6 +271,7 @@ impl FaultInjector<'_> {
                     "node {node} has not {what} the damage at byte {offset} of {name}, {CLUSTER_SETTLE_TIMEOUT:?} after healing"
                 ));
             }
+
             sleep(REPAIR_POLL_INTERVAL).await;
             self.check_exits()?;
             self.check_repaired().await;

@@ -1,4 +1,23 @@
-//! Injects a cycle's planned faults into real processes and links, and heals them.
+//! Injects the planned faults of one cycle into the real processes and links, and *heals* (undoes) them.
+//!
+//! [`FaultInjector`] is a small event loop over a queue of timed [`FaultStep`]s. At first the queue holds a `Begin`
+//! step for each planned fault, and every step may schedule further steps. For example, killing the leader goes like
+//! this:
+//!
+//! 1. `Begin` comes due. If another kill is still *active*, meaning begun and not yet ended, the step is postponed.
+//! 2. Otherwise the injector asks the nodes who leads, kills that node, and schedules a `Start` step for the end of the
+//!    fault.
+//! 3. `Start` restarts the node, and the next kill may begin.
+//!
+//! When the cycle's time is up, [`FaultInjector::heal`] drops the remaining steps and undoes whatever is still active.
+//!
+//! A fault that has begun can still miss: there may be no leader to kill, or no datagram on a cut link. A fault
+//! therefore *counts* only once there is evidence that it took effect. The run is inconclusive if a requested kind of
+//! fault never counted.
+//!
+//! This file has the kills, pauses, network faults and full disks. The submodules add the faults that need more state:
+//! lost data directories (`rebuild`), damaged tables (`damage`), another program on the disks (`crowding`), and the
+//! kills of `raftmap demo` (`periodic_kills`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -22,81 +41,101 @@ use super::settings::{DISK_FILLER_FILE_NAME, DISK_QUOTA, LARGE_MAP_DISK_QUOTA, N
 use super::stats::{LeaderKill, Problem, TortureStats};
 use crate::cli::terminal::signals::Signal;
 
-/// The interval of checks for nodes that exited unexpectedly.
+/// The interval between two checks for nodes that exited unexpectedly.
 const NODE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The retry interval of a fault that waits for an earlier one to end.
+/// The delay before another attempt to begin a fault that could not begin yet.
 const FAULT_POSTPONE_DELAY: Duration = Duration::from_millis(100);
 
-/// The interval of checks whether a node to be killed during recovery has locked its data directory.
+/// The interval between two checks whether a node that is to be killed during recovery has locked its data directory.
 const DIRECTORY_LOCK_ACQUIRED_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Attempts to find the leader, as nodes may be busy, paused or down.
+/// The number of attempts to find the leader. One attempt may fail because nodes are busy, paused or down.
 const LEADER_LOOKUP_ATTEMPTS_MAX: usize = 3;
 
-/// Attempts to see the nodes report their full disks, after all other faults are healed.
+/// The number of times that healing asks the nodes whether they have noticed their full disks, before it frees the
+/// disks anyway.
 const FULL_DISK_QUERIES_MAX: usize = 20;
-/// The interval between queries whether a node's disk is full.
+/// The interval between two queries whether the nodes have noticed their full disks.
 const FULL_DISK_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Executes the fault plan against the cluster.
+/// Executes the planned faults of one cycle against the cluster.
 pub(crate) struct FaultInjector<'a> {
     pub(crate) nodes: &'a mut NodeProcesses,
     pub(crate) network: &'a mut FaultyNetwork,
+    /// The run's clock, and the flags that steer the clients.
     pub(crate) shared: &'a TortureSharedState,
     pub(crate) stats: &'a mut TortureStats,
-    /// The cycle's beginning.
+    /// The start of the cycle. The times of planned faults are relative to this instant.
     begun: Instant,
-    /// Scheduled steps, ordered by time and then by insertion.
+    /// The scheduled steps, by due time and sequence number. The number keeps steps with the same time in order.
     steps: BTreeMap<(Instant, u64), FaultStep>,
+    /// The sequence number of the step that was scheduled last.
     planned: u64,
-    /// Nodes whose disk is full now.
+    /// The nodes whose disk is full.
     full: BTreeSet<u64>,
-    /// Nodes that exited unexpectedly. They are not restarted, so that the cause can be investigated.
+    /// The nodes that exited unexpectedly. They are not restarted, so that the cause can be investigated.
     crashed: BTreeSet<u64>,
-    /// Nodes that were started on a full disk. They may refuse to start, possibly after a short delay.
+    /// The nodes that were last started on a full disk. They may refuse to start and exit, possibly after a short
+    /// delay.
     started_on_full_disk: BTreeSet<u64>,
-    /// The active disk fault, and the nodes that have not yet noticed their full disk.
+    /// The disk fault that does not count yet, and its victims that have yet to notice their full disk.
     disk_fault: Option<(FaultVariant, BTreeSet<u64>)>,
-    /// The active network fault, and the datagram counts from before it.
+    /// The active network fault, and the datagram counts from before the fault. `None` also if the fault was aimed at a
+    /// leader and found none.
     network_fault: Option<(FaultVariant, DatagramCounts)>,
     /// When the current pause (SIGSTOP) began.
     paused_since: Option<Instant>,
-    /// The member that lost its data directory and is not a voter again yet.
+    /// The member that has lost its data directory and is not yet a voter again.
     rebuild: Option<MemberRebuild>,
-    /// The table that is damaged and not replaced yet.
+    /// The table that is damaged and not yet replaced.
     damage: Option<UnrepairedDamage>,
-    /// The active fault kinds. One fault per kind runs at a time, because healing one would also heal the other.
+    /// The kinds of the active faults. Only one fault of a kind is active at a time, because healing one fault would
+    /// also heal the other.
     active: BTreeSet<FaultKind>,
 }
 
+/// An action that the injector has scheduled for a certain time.
 #[derive(Debug)]
 enum FaultStep {
+    /// Begins a fault, or postpones it if it cannot begin yet.
     Begin(PlannedFault),
+    /// Ends a kill by restarting these nodes.
     Start(Vec<u64>),
+    /// Ends a pause by sending SIGCONT to these nodes.
     Continue(Vec<u64>),
+    /// Ends a network fault.
     Reconnect,
+    /// Ends a disk fault on these nodes, once they have noticed their full disks.
     FreeDisks(Vec<u64>),
+    /// Changes the disk space that the simulated other program takes.
     Crowd(Crowding),
+    /// Checks whether a restarted node has begun its recovery, and then schedules its next kill.
     AwaitRecovery(KillsDuringRecovery),
+    /// Kills the recovering node and starts it again.
     EndRecovery(KillsDuringRecovery),
+    /// Restarts the victim of a periodic kill when due, and checks whether it has caught up.
     RestartKilled(KilledNode),
+    /// Checks whether the member that lost its data directory is a voter again.
     CheckRebuilt,
+    /// Checks whether the damaged table has been replaced.
     CheckRepaired,
+    /// Only wakes the loop, which checks for unexpected exits before every step.
     CheckExits,
 }
 
-/// A node that is killed repeatedly during its recovery.
+/// A node that is killed repeatedly during its *recovery*, the time from locking its data directory to listening for
+/// requests.
 #[derive(Debug)]
 struct KillsDuringRecovery {
     node: u64,
-    /// How long each remaining start runs after locking the data directory, in reverse order.
+    /// For each remaining kill, how long the node runs after locking its data directory. The next kill is at the end.
     uptimes: Vec<Duration>,
-    /// Whether a kill has interrupted a recovery.
+    /// Whether one of the kills has interrupted a recovery, so that the fault has been counted.
     cut_short: bool,
 }
 
-/// Sleeps until `at`. Returns `true` early if a stop is requested.
+/// Sleeps until `at`, or until a stop of the run is requested. Returns whether a stop was requested.
 async fn sleep_unless_stopped(stop: &mut watch::Receiver<Option<&'static str>>, at: Instant) -> bool {
     timeout_at(at, stop.wait_for(Option::is_some)).await.is_ok()
 }
@@ -131,8 +170,10 @@ impl<'a> FaultInjector<'a> {
         }
     }
 
-    /// Executes these faults and their follow-up steps until `length` has passed or a stop is requested. A step in progress is
-    /// never cancelled, because a signal in flight could arrive after healing.
+    /// Executes `planned_faults` and their follow-up steps until `length` has passed or a stop is requested. Faults may
+    /// still be active afterwards, so the caller must then call [`heal`](Self::heal).
+    ///
+    /// A step in progress is never cancelled, because a signal in flight could then arrive after healing.
     ///
     /// # Errors
     /// A node exited unexpectedly, or could not be started or signalled. This ends the run.
@@ -147,6 +188,7 @@ impl<'a> FaultInjector<'a> {
             self.schedule(self.begun + fault.at, FaultStep::Begin(fault));
         }
         self.schedule(self.begun, FaultStep::CheckExits);
+
         let end = self.begun + length;
         while let Some(((at, _), step)) = self.steps.pop_first().filter(|((at, _), _)| *at < end) {
             if sleep_unless_stopped(stop, at).await {
@@ -155,14 +197,16 @@ impl<'a> FaultInjector<'a> {
             self.check_exits()?;
             self.step(step).await?;
         }
+
         sleep_unless_stopped(stop, end).await;
         self.check_exits()
     }
 
-    /// Heals all faults: frees the disks, restores the links, and resumes or restarts every node.
+    /// Undoes all faults: restores the links, frees the disks, and resumes or restarts every node. Then waits until a
+    /// member that has lost data or has a damaged table is whole again.
     ///
     /// # Errors
-    /// As [`run`](Self::run).
+    /// As [`run`](Self::run), or such a member is not whole again in time.
     pub(crate) async fn heal(&mut self) -> Result<(), Problem> {
         self.steps.clear();
         self.restore_links();
@@ -170,33 +214,39 @@ impl<'a> FaultInjector<'a> {
         self.remove_other_files()?;
         self.free_disks(self.nodes.ids()).await?;
         self.check_exits()?;
-        // Restart these nodes instead of waiting to see whether they refuse to start: they have space now.
+
+        // A node that was started on a full disk may be about to exit. Its disk is free again, so restart the node
+        // instead of waiting to see.
         let started_on_full_disk: Vec<u64> =
             std::mem::take(&mut self.started_on_full_disk).into_iter().collect();
         self.kill(&started_on_full_disk).await?;
         self.start(&self.nodes.ids())?;
+
         self.await_rebuilt().await?;
         self.await_repaired().await
     }
 
+    /// Schedules `step` for the time `at`.
     fn schedule(&mut self, at: Instant, step: FaultStep) {
         self.planned += 1;
         self.steps.insert((at, self.planned), step);
     }
 
-    /// Fails if a node exited unexpectedly. Only a node that started on a full disk may exit.
+    /// Fails if a node has exited by itself. The only exit that is allowed is the refusal to start on a full disk.
     fn check_exits(&mut self) -> Result<(), Problem> {
         while let Some(ended) = self.nodes.take_unexpected_exit() {
             if !(self.started_on_full_disk.contains(&ended.node) && ended.code == Some(NO_SPACE_EXIT_CODE)) {
                 self.crashed.insert(ended.node);
                 return Err(ended.message);
             }
+
             self.stats.refused_starts += 1;
             self.record_full_disk_noticed(ended.node);
         }
         Ok(())
     }
 
+    /// Executes one step that has come due.
     async fn step(&mut self, step: FaultStep) -> Result<(), Problem> {
         match step {
             FaultStep::Begin(fault) => self.begin(fault).await,
@@ -214,11 +264,13 @@ impl<'a> FaultInjector<'a> {
                 Ok(())
             }
             FaultStep::FreeDisks(nodes) => {
-                // A partitioned or paused node does not notice a full disk, so the disk stays full until the node does.
+                // A partitioned or paused node does not notice a full disk. Keep the disks full until all victims have
+                // noticed.
                 if !self.all_report_full_disk(1).await {
                     self.schedule(Instant::now() + FULL_DISK_POLL_INTERVAL, FaultStep::FreeDisks(nodes));
                     return Ok(());
                 }
+
                 self.active.remove(&FaultKind::Disk);
                 self.free_disks(nodes).await
             }
@@ -241,17 +293,20 @@ impl<'a> FaultInjector<'a> {
         }
     }
 
+    /// Begins `fault`, or postpones it if an active fault is in the way or the cluster is not ready for it.
     async fn begin(&mut self, fault: PlannedFault) -> Result<(), Problem> {
         if self.active.iter().any(|kind| kind.must_not_overlap_with(fault.variant.kind())) {
             self.postpone(fault);
             return Ok(());
         }
+
         let leader = self.leader().await;
-        // Before a node takes its counters along.
+        // A killed node loses its table counters, so read them first.
         if self.nodes.have_memory_limits() && self.active.is_empty() {
             self.stats.tables.sample_counters(self.nodes).await;
         }
         self.check_exits()?;
+
         let may_begin = match fault.variant.kind() {
             FaultKind::Wipe | FaultKind::Replace => self.tolerates_member_loss(fault.variant, leader).await,
             FaultKind::Damage => self.prepare_for_table_damage(&fault, leader).await?,
@@ -265,19 +320,24 @@ impl<'a> FaultInjector<'a> {
             self.postpone(fault);
             return Ok(());
         }
+
+        // A periodic kill prints its own, shorter message.
         if !fault.is_periodic_kill {
             let leads = leader.map_or("no leader".into(), |leader| format!("{leader} leads"));
             self.shared.print_event(&format!("{fault} ({leads})"));
-            // A failover that overlaps another fault is not measured.
+
+            // This fault may delay an election in progress, so stop measuring the failover after earlier leader kills.
             let now = self.shared.elapsed_ns();
             for kill in self.stats.leader_kills.iter_mut() {
                 kill.until = kill.until.min(now);
             }
         }
+
         self.stats.begun += 1;
         let alone = self.active.is_empty();
         self.active.insert(fault.variant.kind());
-        // End as planned, unless finding the leader left less than half of the duration.
+
+        // End the fault at its planned time. If it begins late, give it at least half of its duration.
         let end = (self.begun + fault.at + fault.duration).max(Instant::now() + fault.duration / 2);
         match fault.variant.kind() {
             FaultKind::Kill if fault.variant == FaultVariant::KillInRecovery => {
@@ -296,7 +356,8 @@ impl<'a> FaultInjector<'a> {
         }
     }
 
-    /// Retries the fault a little later. Subsequent periodic kills are delayed equally, or they would all run back to back.
+    /// Schedules another attempt to begin `fault` a little later. If it is a periodic kill, all later kills are delayed
+    /// equally, or they would pile up and run back to back.
     fn postpone(&mut self, fault: PlannedFault) {
         if fault.is_periodic_kill {
             let later = |((at, number), step)| match step {
@@ -305,15 +366,18 @@ impl<'a> FaultInjector<'a> {
             };
             self.steps = std::mem::take(&mut self.steps).into_iter().map(later).collect();
         }
+
         self.schedule(Instant::now() + FAULT_POSTPONE_DELAY, FaultStep::Begin(fault));
     }
 
+    /// Kills the fault's victim, and starts it again for the first kill during its recovery.
     async fn begin_kills_in_recovery(&mut self, fault: PlannedFault) -> Result<(), Problem> {
         let node = fault.order.first().copied().unwrap_or_default();
         self.kill(&[node]).await?;
         self.restart_for_recovery_kill(KillsDuringRecovery { node, uptimes: fault.uptimes, cut_short: false })
     }
 
+    /// Kills the fault's victims, and schedules their restart for `end`. `alone` says that no other fault is active.
     async fn begin_kill(
         &mut self,
         fault: PlannedFault,
@@ -327,11 +391,14 @@ impl<'a> FaultInjector<'a> {
             self.count_hit(fault.variant, leader);
         }
         let after = self.shared.elapsed_ns();
+
+        // The failover time is meaningful only if the loss of the leader is the cluster's only trouble.
         let led = leader.is_some_and(|leader| victims.contains(&leader));
         self.stats.leaders_killed += u64::from(led);
         if alone && led && victims.len() == 1 {
             self.stats.leader_kills.push(LeaderKill { before, after, until: u64::MAX });
         }
+
         match (fault.is_periodic_kill, victims.first()) {
             (true, Some(node)) => self.schedule_restart(*node, led, fault.duration),
             _ => self.schedule(end, FaultStep::Start(victims)),
@@ -339,6 +406,7 @@ impl<'a> FaultInjector<'a> {
         Ok(())
     }
 
+    /// Pauses the fault's victims, and schedules their resumption for `end`.
     fn begin_sigstop(
         &mut self,
         fault: &PlannedFault,
@@ -350,18 +418,22 @@ impl<'a> FaultInjector<'a> {
         for id in &victims {
             stopped += usize::from(self.signal(*id, Signal::STOP)?);
         }
+
         if stopped == victims.len() {
             self.count_hit(fault.variant, leader);
             self.paused_since = Some(Instant::now());
         }
+
         self.schedule(end, FaultStep::Continue(victims));
         Ok(())
     }
 
+    /// Cuts or degrades the links as the fault says, and schedules their restoration for `end`.
     fn begin_network_fault(&mut self, fault: &PlannedFault, leader: Option<u64>, end: Instant) {
-        // The fault counts once it has affected a datagram.
+        // Remember the datagram counts, so that `restore_links` can tell whether the fault has affected any datagram.
         self.network_fault =
             fault.variant.is_target_available(leader).then(|| (fault.variant, self.network.counts()));
+
         match fault.conditions == LinkFaults::default() {
             true => self.network.cut_links(fault.links_to_cut(leader)),
             false => self.network.set_link_faults(fault.conditions),
@@ -369,6 +441,7 @@ impl<'a> FaultInjector<'a> {
         self.schedule(end, FaultStep::Reconnect);
     }
 
+    /// Fills the disks of the fault's victims, and schedules the first attempt to free them for `end`.
     fn begin_disk_full(
         &mut self,
         fault: &PlannedFault,
@@ -379,10 +452,13 @@ impl<'a> FaultInjector<'a> {
         for id in &victims {
             self.fill_disk(*id)?;
         }
+
         self.disk_fault = fault
             .variant
             .is_target_available(leader)
             .then(|| (fault.variant, victims.iter().copied().collect()));
+
+        // A node notices a full disk only when it needs more space, so make the log grow fast.
         self.shared.set_large_values(true);
         self.schedule(end, FaultStep::FreeDisks(victims));
         Ok(())
@@ -391,6 +467,7 @@ impl<'a> FaultInjector<'a> {
     /// Restores all links, and counts the network fault if it affected a datagram.
     fn restore_links(&mut self) {
         self.network.set_link_faults(LinkFaults::default());
+
         if let Some((variant, _)) = self
             .network_fault
             .take()
@@ -400,7 +477,7 @@ impl<'a> FaultInjector<'a> {
         }
     }
 
-    /// Sends SIGCONT to these nodes, and records the length of the pause.
+    /// Sends SIGCONT to `nodes`, and records the length of the pause if there was one.
     fn resume(&mut self, nodes: &[u64]) -> Result<(), Problem> {
         for id in nodes {
             self.signal(*id, Signal::CONT)?;
@@ -411,7 +488,7 @@ impl<'a> FaultInjector<'a> {
         Ok(())
     }
 
-    /// The leader, according to the nodes that respond.
+    /// Returns the id of the leader according to the nodes that respond, or `None` if several attempts find no leader.
     async fn leader(&self) -> Option<u64> {
         for _ in 0..LEADER_LOOKUP_ATTEMPTS_MAX {
             if let Some(leader) = leader_of(&self.nodes.statuses().await) {
@@ -421,12 +498,14 @@ impl<'a> FaultInjector<'a> {
         None
     }
 
-    /// Whether all nodes with a full disk have noticed it, by reporting it or by refusing to start.
+    /// Returns whether all victims of the disk fault have noticed their full disk, by reporting it or by refusing to
+    /// start. Asks the nodes up to `queries_max` times.
     async fn all_report_full_disk(&mut self, queries_max: usize) -> bool {
         for attempt in 0..queries_max {
             if self.disk_fault.is_none() {
                 break;
             }
+
             if attempt > 0 {
                 sleep(FULL_DISK_POLL_INTERVAL).await;
             }
@@ -437,10 +516,11 @@ impl<'a> FaultInjector<'a> {
         self.disk_fault.is_none()
     }
 
-    /// Records that a node noticed its full disk. The fault counts once all targeted nodes have.
+    /// Records that `node` has noticed its full disk. The fault counts once all of its victims have noticed.
     fn record_full_disk_noticed(&mut self, node: u64) {
         let Some((variant, unnoticed)) = &mut self.disk_fault else { return };
         unnoticed.remove(&node);
+
         if unnoticed.is_empty() {
             let variant = *variant;
             self.disk_fault = None;
@@ -448,17 +528,19 @@ impl<'a> FaultInjector<'a> {
         }
     }
 
-    /// Counts the fault if it hit its intended target.
+    /// Counts a fault that has hit its victims, unless the fault was aimed at the leader and there was no `leader`.
     fn count_hit(&mut self, variant: FaultVariant, leader: Option<u64>) {
         if variant.is_target_available(leader) {
             self.count_fault(variant);
         }
     }
 
+    /// Records that a fault of this variant has taken effect.
     fn count_fault(&mut self, variant: FaultVariant) {
         *self.stats.fired.entry(variant).or_default() += 1;
     }
 
+    /// Kills those `victims` that are running, and returns their number.
     async fn kill(&mut self, victims: &[u64]) -> Result<usize, Problem> {
         let mut killed = 0;
         for id in victims.iter().filter(|id| self.nodes.is_running(**id)).copied().collect::<Vec<_>>() {
@@ -469,7 +551,8 @@ impl<'a> FaultInjector<'a> {
         Ok(killed)
     }
 
-    /// Restarts a node that is being killed during recovery. After the last start it stays up.
+    /// Restarts a node that is being killed during recovery, and prepares its next kill. If no kills remain, the node
+    /// stays up and the fault ends.
     fn restart_for_recovery_kill(&mut self, recovering: KillsDuringRecovery) -> Result<(), Problem> {
         self.start(&[recovering.node])?;
         match recovering.uptimes.is_empty() {
@@ -479,19 +562,23 @@ impl<'a> FaultInjector<'a> {
         Ok(())
     }
 
-    /// Schedules the kill, timed from when the node locks its data directory, which can be late on a busy machine. A node that
-    /// refused a full disk has exited and is not waited for.
+    /// Schedules the next kill once the node has locked its data directory, or else schedules another check.
+    ///
+    /// The kill is timed from the lock and not from the start, because a process can be slow to start on a busy
+    /// machine. A node that has exited because of a full disk is not waited for.
     fn schedule_kill_during_recovery(&mut self, mut recovering: KillsDuringRecovery) {
         let now = Instant::now();
         if !self.nodes.holds_directory_lock(recovering.node) && self.nodes.is_running(recovering.node) {
             return self
                 .schedule(now + DIRECTORY_LOCK_ACQUIRED_POLL_INTERVAL, FaultStep::AwaitRecovery(recovering));
         }
+
         let after = recovering.uptimes.pop().unwrap_or_default();
         self.schedule(now + after, FaultStep::EndRecovery(recovering));
     }
 
-    /// Kills the node. The fault counts once a kill lands after the directory was locked and before the node listened.
+    /// Kills the recovering node and starts it again. The fault counts at the first kill that lands before the node
+    /// listens.
     async fn kill_recovering_node(&mut self, mut recovering: KillsDuringRecovery) -> Result<(), Problem> {
         let node = recovering.node;
         if self.nodes.is_running(node) {
@@ -501,9 +588,11 @@ impl<'a> FaultInjector<'a> {
                 self.count_fault(FaultVariant::KillInRecovery);
             }
         }
+
         self.restart_for_recovery_kill(recovering)
     }
 
+    /// Starts those `nodes` that are down, except for nodes that exited unexpectedly.
     fn start(&mut self, nodes: &[u64]) -> Result<(), Problem> {
         let down = |id: &u64| !self.nodes.is_running(*id) && !self.crashed.contains(id);
         for id in nodes.iter().copied().filter(down).collect::<Vec<_>>() {
@@ -511,38 +600,44 @@ impl<'a> FaultInjector<'a> {
                 true => self.started_on_full_disk.insert(id),
                 false => self.started_on_full_disk.remove(&id),
             };
+
             self.nodes.start(id).map_err(|error| format!("cannot start node {id}: {error}"))?;
             self.stats.restarts += 1;
         }
         Ok(())
     }
 
-    /// Returns `false` if the node is not running.
+    /// Sends `signal` to a node. Returns `false` if the node is not running.
     fn signal(&self, id: u64, signal: Signal) -> Result<bool, Problem> {
         let sent = self.nodes.signal(id, signal);
         sent.map_err(|error| format!("cannot pause or resume node {id}: {error}"))
     }
 
-    /// Puts a file into a node's directory that takes up all of its quota.
+    /// Fills a node's disk. The disk is simulated by a quota on the data directory, so a sparse *filler file* of the
+    /// quota's size is enough.
     fn fill_disk(&mut self, id: u64) -> Result<(), Problem> {
         let path = self.nodes.directory(id).join(DISK_FILLER_FILE_NAME);
         let quota = if self.nodes.have_memory_limits() { LARGE_MAP_DISK_QUOTA } else { DISK_QUOTA };
         let disk_fault = File::create(&path).and_then(|file| file.set_len(quota));
         disk_fault.map_err(|error| format!("cannot create {}: {error}", path.display()))?;
+
         self.full.insert(id);
         Ok(())
     }
 
-    /// Removes the ballast files, after a bounded wait for all nodes to notice their full disks.
+    /// Removes the filler files of `nodes`, after a bounded wait for these nodes to notice their full disks.
     async fn free_disks(&mut self, nodes: Vec<u64>) -> Result<(), Problem> {
         let full: Vec<u64> = nodes.into_iter().filter(|id| self.full.contains(id)).collect();
         if full.is_empty() {
             return Ok(());
         }
-        // With all other faults healed the nodes will notice, unless no client writes.
+
+        // During healing the other faults are undone by now, so the nodes will notice unless no client writes. If they
+        // do not notice, the fault does not count.
         if !self.all_report_full_disk(FULL_DISK_QUERIES_MAX).await {
             self.disk_fault = None;
         }
+
         self.shared.set_large_values(false);
         for id in full {
             let path = self.nodes.directory(id).join(DISK_FILLER_FILE_NAME);

@@ -1,4 +1,8 @@
-//! Kills one node at a time and reports the next leader. The next kill waits until the last victim has restarted and caught up.
+//! The aftermath of a *periodic kill*, the only fault of `raftmap demo`.
+//!
+//! The demo kills one node at a fixed interval. After each kill, the fault injector polls the cluster through this
+//! module, which prints the new leader, restarts the victim when it is due, and waits until the victim has caught up.
+//! Only then may the next kill begin, so at most one node is down or behind at any time.
 
 use std::time::Duration;
 
@@ -10,21 +14,26 @@ use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
 use crate::cli::torture::stats::Problem;
 use raftmap::status::find_leader;
 
+/// The victim of a periodic kill, until it has caught up again.
 #[derive(Debug)]
 pub(super) struct KilledNode {
     node: u64,
+    /// The time of the kill.
     at: Instant,
-    /// How long it stays down.
+    /// How long the node stays down.
     down: Duration,
-    /// The node was the leader, and no new leader has been seen yet.
+    /// Whether the node was the leader, and no new leader has been seen yet.
     leaderless: bool,
+    /// The time of the restart, or `None` while the node is down.
     started: Option<Instant>,
-    /// The commit index when the node restarted, which it must apply to count as caught up.
+    /// The index that the node must apply to count as caught up: the first commit index that a leader reported after
+    /// the restart.
     wanted: Option<u64>,
 }
 
 impl FaultInjector<'_> {
-    /// Reports a kill, and schedules the restart for after `down`.
+    /// Prints that `node` was killed, and starts the polling that restarts it after `down`. `led` says whether the node
+    /// was the leader.
     pub(super) fn schedule_restart(&mut self, node: u64, led: bool, down: Duration) {
         self.shared.print_event(&format!("killed node {node}{}", if led { " (leader)" } else { "" }));
         let at = Instant::now();
@@ -32,7 +41,8 @@ impl FaultInjector<'_> {
         self.schedule(at + NODE_POLL_INTERVAL, FaultStep::RestartKilled(killed));
     }
 
-    /// Restarts the node when due, and allows the next kill once the node has caught up.
+    /// Polls once after a kill. Restarts the node if that is due, and allows the next kill if the node has caught up.
+    /// Otherwise schedules another poll.
     ///
     /// # Errors
     /// The node could not be started, or does not catch up.
@@ -42,11 +52,13 @@ impl FaultInjector<'_> {
             self.start(&[node])?;
             killed.started = Some(Instant::now());
         }
+
         let statuses = self
             .nodes
             .statuses_with_growing_timeout(killed.started.map_or(Duration::ZERO, |at| at.elapsed()))
             .await;
         let leader = find_leader(statuses.values());
+
         if let Some(leader) = leader
             && killed.leaderless
         {
@@ -54,6 +66,7 @@ impl FaultInjector<'_> {
             self.shared.print_event(&format!("node {} leads after {after} ms", leader.id));
             killed.leaderless = false;
         }
+
         if let Some(started) = killed.started {
             killed.wanted = killed.wanted.or(leader.map(|leader| leader.committed.0));
             let applied = statuses.get(&node).map(|status| status.applied.0);
@@ -66,12 +79,14 @@ impl FaultInjector<'_> {
                 self.active.remove(&FaultKind::Kill);
                 return Ok(());
             }
+
             if started.elapsed() > CLUSTER_SETTLE_TIMEOUT {
                 return Err(format!(
                     "node {node} did not catch up within {CLUSTER_SETTLE_TIMEOUT:?} of its restart"
                 ));
             }
         }
+
         self.schedule(Instant::now() + NODE_POLL_INTERVAL, FaultStep::RestartKilled(killed));
         Ok(())
     }

@@ -1,5 +1,11 @@
-//! The `wipe` and `replace` faults: a member loses its data directory or its machine, restarts empty, is rebuilt from the others,
-//! and becomes a voter again. No other member loses data until then.
+//! The `wipe` and `replace` faults, in which a member loses all its data and the cluster must rebuild it without help.
+//!
+//! Both faults kill a member, delete its data directory and start it again. `replace` simulates a new machine, so the
+//! member also gets a new address.
+//!
+//! Every data directory has a random *disk id*, which the membership lists next to the node id. The fault ends, and
+//! counts as having taken effect, once the member is a voter again with a new disk id. No other member loses data until
+//! then.
 
 use std::fs;
 use std::io;
@@ -13,25 +19,28 @@ use crate::cli::torture::catalogue::{FaultKind, FaultVariant};
 use crate::cli::torture::plan::PlannedFault;
 use crate::cli::torture::stats::Problem;
 
-/// The interval of checks whether the member is a voter again.
+/// The interval between two checks whether the member is a voter again.
 const REBUILD_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The deadline of a `members` request.
 const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout of a rebuild. It includes the ten seconds that the cluster waits for the lost data directory to return.
+/// The time that a rebuild may take after all other faults are healed. It includes the ten seconds for which the
+/// cluster waits for the lost data directory to return.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A member that restarted with an empty data directory.
+/// A member that has restarted with an empty data directory, and is being rebuilt.
 #[derive(Clone, Debug)]
 pub(super) struct MemberRebuild {
     pub(super) node: u64,
     variant: FaultVariant,
+    /// The time of the restart.
     since: Instant,
     /// The membership before the loss.
     before: Members,
 }
 
 impl MemberRebuild {
-    /// Whether a new incarnation of this node is a voter, and no membership change is in progress.
+    /// Returns whether the membership `now` has the same voters as before the loss, no other members, and a new disk id
+    /// for the rebuilt node.
     fn is_done(&self, now: &Members) -> bool {
         let disk = |members: &Members| members.get(self.node).and_then(|member| member.disk);
         let are_all_voters = now.members.iter().all(|member| member.role == MemberRole::Voter);
@@ -42,18 +51,22 @@ impl MemberRebuild {
     }
 }
 
+/// Returns whether every member is a voter with a known disk id, so that no member is joining, leaving or being
+/// replaced.
 pub(super) fn are_all_voters(members: &Members) -> bool {
     members.members.iter().all(|member| member.role == MemberRole::Voter && member.disk.is_some())
 }
 
 impl FaultInjector<'_> {
-    /// Whether the cluster can lose a member: all members are voters, and none is joining or leaving.
+    /// Returns whether a fault of this `variant` may take a member's data now. All members must be voters, and a fault
+    /// that is aimed at the leader needs a `leader`.
     pub(super) async fn tolerates_member_loss(&self, variant: FaultVariant, leader: Option<u64>) -> bool {
         variant.is_target_available(leader)
             && self.members().await.is_some_and(|members| are_all_voters(&members))
     }
 
-    /// Deletes a member's data directory, moves it to a new address for `replace`, and restarts it empty.
+    /// Kills a member, deletes its data directory, and restarts it: at a new address if the fault is a `replace`. Ends
+    /// the fault without effect if the membership cannot be read.
     ///
     /// # Errors
     /// The node could not be killed, emptied or started.
@@ -68,6 +81,7 @@ impl FaultInjector<'_> {
             self.active.remove(&variant.kind());
             return Ok(());
         };
+
         self.kill(&[node]).await?;
         let dir = self.nodes.directory(node);
         match fs::remove_dir_all(&dir) {
@@ -76,6 +90,9 @@ impl FaultInjector<'_> {
             }
             Ok(()) | Err(_) => {}
         }
+
+        // The node comes back like a newly installed machine, with a new amount of memory and the current addresses of
+        // the others.
         self.nodes.pick_new_memory_limit(node);
         if variant.kind() == FaultKind::Replace {
             self.nodes
@@ -84,19 +101,21 @@ impl FaultInjector<'_> {
         }
         let told = self.network.readdress_wiped_node(self.nodes, node).await;
         told.map_err(|error| format!("cannot tell node {node} where the others are: {error}"))?;
+
         self.start(&[node])?;
         self.rebuild = Some(MemberRebuild { node, variant, since: Instant::now(), before });
         self.schedule(Instant::now() + REBUILD_POLL_INTERVAL, FaultStep::CheckRebuilt);
         Ok(())
     }
 
-    /// Counts the fault if the rebuilt member is a voter again, or else schedules another check.
+    /// Ends and counts the fault if the rebuilt member is a voter again, or else schedules another check.
     ///
     /// # Errors
     /// Never fails: `await_rebuilt` enforces the timeout.
     pub(super) async fn poll_rebuilt_member_votes(&mut self) -> Result<(), Problem> {
         let Some(rebuild) = self.rebuild.clone() else { return Ok(()) };
         let MemberRebuild { node, variant, since, .. } = rebuild;
+
         if self.members().await.is_some_and(|members| rebuild.is_done(&members)) {
             self.shared
                 .print_event(&format!("node {node} votes again after {} ms", since.elapsed().as_millis()));
@@ -121,6 +140,7 @@ impl FaultInjector<'_> {
                     "node {node} lost its data directory, and is still not a voter {REBUILD_TIMEOUT:?} after healing"
                 ));
             }
+
             sleep(REBUILD_POLL_INTERVAL).await;
             self.check_exits()?;
             self.poll_rebuilt_member_votes().await?;
@@ -128,7 +148,7 @@ impl FaultInjector<'_> {
         Ok(())
     }
 
-    /// The membership according to the leader.
+    /// Returns the membership according to the leader, or `None` if no leader responds in time.
     pub(super) async fn members(&self) -> Option<Members> {
         let clerk = Clerk::connect(&self.nodes.addresses(), &ConnectOptions::default()).ok()?;
         clerk.with_deadline(MEMBER_LIST_TIMEOUT).members().await.ok()

@@ -1,8 +1,21 @@
-//! Operator mistakes, each played as a short script on real processes while the clients keep working.
+//! Operator mistakes: short scripts that mishandle the real processes and their files while the clients keep working.
 //!
-//! A mistake starts and ends with a healthy cluster and overlaps no other fault: during a partition, or with `--peers` on a
-//! majority of empty data directories, raftmap does not promise that no write is lost. Each script waits for evidence that its
-//! mistake took effect, so it either counts or fails the run. The clients' history is checked with the rest of the cycle.
+//! The cluster must survive each mistake without losing a write and without splitting in two. This file has the
+//! scripts, and `runner` has their building blocks and undoes the mistake afterwards. The clients' history is checked
+//! later, with the rest of the cycle.
+//!
+//! A mistake starts and ends with a healthy cluster, and overlaps no other fault. The reason is that raftmap does not
+//! promise to keep every write if the mistake happens during a partition, or with `--peers` on a majority of empty data
+//! directories. Each script waits for evidence that its mistake took effect, so a mistake either counts or fails the
+//! run.
+//!
+//! The scripts use these terms:
+//!
+//! - A *volume* is a member's data directory. *Unmounting* moves the directory away, so that the node starts empty.
+//! - The *cluster id* is drawn at random by each bootstrap or restore, and tells clusters apart.
+//! - The *peer flags* decide what an empty node does. With `--peers` a majority bootstraps a cluster by itself, with
+//!   `--join` the node waits for `raftmap init`, and with neither flag it forms a cluster alone.
+//! - A *marker key* is written to one cluster only, to show where the write ends up.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,19 +33,22 @@ mod runner;
 
 /// How long a mistake stays in place after taking effect. A rejected node dials several times in this period.
 const MISTAKE_HOLD_TIME: Duration = Duration::from_secs(2);
-/// Longer than a node's 5 s wait before a majority bootstraps, or before it stops because its peers are of another cluster.
+/// The time for mistakes that must outlast a node's 5 s wait. A node waits that long before a majority bootstraps, and
+/// before it stops because its peers belong to another cluster.
 const MISTAKE_HOLD_TIME_LONG: Duration = Duration::from_secs(6);
-/// Written to the run's own cluster, before it is copied and after it has moved.
+/// The marker key that is written to the run's own cluster, before that cluster is copied and after it has moved.
 const OWN_CLUSTER_MARKER_KEY: &str = "operator/own";
-/// Written to copies and other clusters only.
+/// The marker key that is written only to copies and to other clusters. It must never appear in the run's own cluster.
 const FOREIGN_CLUSTER_MARKER_KEY: &str = "operator/foreign";
 
 impl OperatorMistakeRunner<'_> {
-    /// Plays one mistake. `order` lists all nodes, the affected ones first.
+    /// Runs the script of `mistake`. `order` lists all nodes in random order, and the script takes its victims from the
+    /// front.
     async fn run_mistake_scenario(&mut self, mistake: OperatorMistake, order: &[u64]) -> Result<(), Problem> {
         let minority = order.len() / 2;
         let majority = order.len() / 2 + 1;
         let first = |count: usize| order.get(..count).unwrap_or(order);
+
         match mistake {
             OperatorMistake::Unmounted => self.boot_without_volumes(first(majority), order).await,
             OperatorMistake::InitAgain => self.repeat_init().await,
@@ -47,11 +63,14 @@ impl OperatorMistakeRunner<'_> {
         }
     }
 
-    /// After a power cut a majority boots without its volumes, and the other nodes boot late. `init` runs throughout.
+    /// Simulates a power cut after which a majority boots without its volumes, and the other nodes boot late. `init`
+    /// runs throughout, and no second cluster may form.
     async fn boot_without_volumes(&mut self, majority: &[u64], all: &[u64]) -> Result<(), Problem> {
         self.kill(all).await?;
         self.unmount_volume(majority).await?;
         self.nodes.set_peer_flags(majority, PeerFlags::Join);
+
+        // First the empty majority runs alone, and then together with the other nodes.
         for (nodes, hold) in [(majority, MISTAKE_HOLD_TIME_LONG), (all, MISTAKE_HOLD_TIME)] {
             self.start(nodes)?;
             self.wait_until("the nodes listen", async |runner| {
@@ -63,7 +82,7 @@ impl OperatorMistakeRunner<'_> {
         Ok(())
     }
 
-    /// Two `init` calls run concurrently against a live cluster.
+    /// Runs `init` twice concurrently against the live cluster. Both calls must find the existing cluster.
     async fn repeat_init(&mut self) -> Result<(), Problem> {
         let (one, other) = tokio::join!(self.nodes.init(self.timeout), self.nodes.init(self.timeout));
         for found in [one, other] {
@@ -75,29 +94,36 @@ impl OperatorMistakeRunner<'_> {
         Ok(())
     }
 
-    /// A member's machine is cloned, and the clone boots with the original's `--join` at another address.
+    /// Clones the machine of the one member in `original`, and boots the clone at another address. The cluster must
+    /// refuse the clone.
     async fn run_member_copy(&mut self, original: &[u64]) -> Result<(), Problem> {
         let mut copies = self.clone_members(original).await?;
+
+        // The clone's `--join` lists the real members, as the command line of the original would.
         for id in original {
             let others = self.nodes.advertised().into_iter().filter(|(peer, _)| peer != id);
             for (peer, at) in others.filter_map(|(peer, address)| Some((peer, address.socket()?))) {
                 copies.set_peer_address(*id, peer, at);
             }
         }
+
         self.start_extra_nodes(&mut copies, original).await?;
         self.check_members_unaffected(MISTAKE_HOLD_TIME).await?;
         self.wait_until("the copy is refused", async |_| {
             original.iter().all(|id| copies.has_logged(*id, "runs twice"))
         })
         .await?;
+
         stop_copied_nodes(copies).await
     }
 
-    /// A backup of all data directories is tried out at other addresses, and written to.
+    /// Tries out a backup: starts copies of all data directories at other addresses, and writes to them. The real
+    /// members must not be affected.
     async fn run_cluster_copy(&mut self, all: &[u64]) -> Result<(), Problem> {
         let mut copies = self.clone_members(all).await?;
         copies.set_peer_flags(all, self.peer_flags);
         self.start_extra_nodes(&mut copies, all).await?;
+
         let clerk = clerk_of(&copies)?.with_deadline(MISTAKE_HOLD_TIME);
         // Copies that have contacted their originals may refuse to serve, so the put may fail.
         let (_served, held) = tokio::join!(
@@ -105,25 +131,33 @@ impl OperatorMistakeRunner<'_> {
             self.check_members_unaffected(MISTAKE_HOLD_TIME)
         );
         held?;
+
         stop_copied_nodes(copies).await
     }
 
-    /// A plain `serve` with a new data directory runs under a member's id, at that member's address.
+    /// Runs a plain `serve` with a new data directory, under the id and at the address of the one node in `member`.
+    ///
+    /// That node bootstraps a cluster of its own. It must then be *fenced*, which means that it stops for good because
+    /// its log conflicts with the cluster's, while the other members keep serving.
     async fn run_fresh_member(&mut self, member: &[u64]) -> Result<(), Problem> {
         self.unmount_volume(member).await?;
         self.nodes.set_peer_flags(member, PeerFlags::Alone);
         self.start_foreign_nodes(member)?;
+
         let is_fenced = |runner: &Self, id: &u64| runner.nodes.directory(*id).join("FENCED").exists();
         self.wait_until("the stray node is fenced", async |runner| {
             member.iter().all(|id| is_fenced(runner, id))
         })
         .await?;
+
         self.wait_while_rerunning_init(MISTAKE_HOLD_TIME).await?;
         self.wait_for_acknowledged_write().await
     }
 
-    /// A minority boots with the volumes of another cluster that has the same node ids.
+    /// Boots a minority with the volumes of another cluster that has the same node ids. These nodes must be refused,
+    /// and their data must stay unchanged.
     async fn boot_with_foreign_volumes(&mut self, minority: &[u64]) -> Result<(), Problem> {
+        // Create the other cluster, and give it some data.
         let mut other = self.extra_nodes()?;
         start_nodes(&mut other, &self.nodes.ids())?;
         other.init(self.timeout).await.map_err(error_context("bootstrap another cluster"))?;
@@ -131,12 +165,15 @@ impl OperatorMistakeRunner<'_> {
         let all_know = async |_: &mut Self| other.cluster_ids().await.len() == other.running_count();
         self.wait_until("the other cluster's members know its id", all_know).await?;
         other.kill_all().await;
+
+        // Put its volumes in place of the minority's own.
         self.unmount_volume(minority).await?;
         for id in minority {
             std::fs::rename(other.directory(*id), self.nodes.directory(*id))
                 .map_err(error_context("mount a volume"))?;
         }
         let before = self.data_directory_summaries(minority)?;
+
         self.start_foreign_nodes(minority)?;
         let is_refused = |runner: &Self, id: &u64| runner.nodes.has_logged(*id, "another cluster");
         self.wait_until("the other cluster's nodes are refused", async |runner| {
@@ -145,6 +182,7 @@ impl OperatorMistakeRunner<'_> {
         .await?;
         self.wait_while_rerunning_init(MISTAKE_HOLD_TIME_LONG).await?;
         self.wait_for_acknowledged_write().await?;
+
         self.kill(minority).await?;
         match self.data_directory_summaries(minority)? {
             after if after == before => Ok(()),
@@ -154,7 +192,8 @@ impl OperatorMistakeRunner<'_> {
         }
     }
 
-    /// The members get different command lines in a rolling restart. Later all restart at once.
+    /// Gives the members different peer flags in a rolling restart, and then restarts all members at once. After each
+    /// restart, all members must vote again.
     async fn change_peer_flags(&mut self, all: &[u64]) -> Result<(), Problem> {
         for (id, peer_flags) in
             all.iter().zip([PeerFlags::Join, PeerFlags::Alone, PeerFlags::Peers].into_iter().cycle())
@@ -162,14 +201,19 @@ impl OperatorMistakeRunner<'_> {
             self.nodes.set_peer_flags(&[*id], peer_flags);
             self.restart(&[*id]).await?;
         }
+
         self.restart(all).await
     }
 
-    /// All members move to new addresses at once and take a write there. Then they move back, to where the clients are.
+    /// Moves all members to new addresses at once, and writes a value there. Then moves them back to the addresses that
+    /// the clients know, where the value must be readable.
     async fn move_all_members(&mut self, all: &[u64]) -> Result<(), Problem> {
+        // These nodes have new addresses, but the same data directories.
         let mut moved =
             self.nodes.second_cluster(self.nodes.root()).map_err(error_context("find addresses"))?;
         self.kill(all).await?;
+
+        // Swap the nodes back even if a step fails.
         std::mem::swap(self.nodes, &mut moved);
         let written = async {
             self.restart(all).await?;
@@ -179,15 +223,19 @@ impl OperatorMistakeRunner<'_> {
         let killed = self.kill(all).await;
         std::mem::swap(self.nodes, &mut moved);
         let value = killed.and(written)?;
+
         self.restart(all).await?;
         self.check_value(&self.clerk()?, OWN_CLUSTER_MARKER_KEY, Some(&value)).await
     }
 
-    /// `restore` is tried out on copies of all data directories, and its result is started elsewhere and written to.
+    /// Tries out `restore` on copies of all data directories, starts the result elsewhere and writes to it. The
+    /// restored cluster must have the data and a new cluster id, and the real members must not be affected.
     async fn run_trial_restore(&mut self, all: &[u64]) -> Result<(), Problem> {
         let value = self.put_unique_value(&self.clerk()?, OWN_CLUSTER_MARKER_KEY).await?;
         let copies = self.clone_members(all).await?;
         let sources: Vec<PathBuf> = all.iter().map(|id| copies.directory(*id)).collect();
+
+        // Restore a cluster of one node from the copies.
         let mut trial = copies
             .second_cluster(&copies.root().join("restored"))
             .map_err(error_context("find addresses"))?;
@@ -204,23 +252,27 @@ impl OperatorMistakeRunner<'_> {
         if Some(restored.cluster_id) == self.stats.cluster_id {
             return Err("the restored cluster has the id of its source".into());
         }
+
         trial.set_peer_flags(&[id], PeerFlags::Alone);
         self.start_extra_nodes(&mut trial, &[id]).await?;
         let clerk =
             Clerk::connect(&[address], &ConnectOptions::default()).map_err(error_context("connect"))?;
         self.check_value(&clerk, OWN_CLUSTER_MARKER_KEY, Some(&value)).await?;
         self.put_unique_value(&clerk, FOREIGN_CLUSTER_MARKER_KEY).await?;
+
         self.check_members_unaffected(MISTAKE_HOLD_TIME).await?;
         stop_copied_nodes(trial).await
     }
 
-    /// A script replaces the disks of a majority, each as soon as `tolerates` is above 0.
+    /// Replaces the disks of a majority one by one, as a hasty script would: each as soon as the leader reports that
+    /// the cluster tolerates another failure.
     async fn replace_disks_in_turn(&mut self, majority: &[u64]) -> Result<(), Problem> {
         for id in majority {
             let may_fail = async |runner: &mut Self| {
                 runner.members().await.is_some_and(|members| members.tolerates > Some(0))
             };
             self.wait_until("the cluster tolerates another failure", may_fail).await?;
+
             self.kill(&[*id]).await?;
             remove_directory(&self.nodes.directory(*id))?;
             self.start(&[*id])?;
@@ -228,7 +280,8 @@ impl OperatorMistakeRunner<'_> {
         Ok(())
     }
 
-    /// The cluster id, the last index and the number of pairs in each of these nodes' data directories.
+    /// Returns the cluster id, the last log index and the number of pairs in the data directory of each of the stopped
+    /// nodes `ids`.
     fn data_directory_summaries(&self, ids: &[u64]) -> Result<Vec<(Option<ClusterUuid>, u64, u64)>, Problem> {
         let look = |id: &u64| {
             let found = restore::look(&[self.nodes.directory(*id)])
@@ -239,15 +292,17 @@ impl OperatorMistakeRunner<'_> {
     }
 }
 
-/// A client that is given only these nodes' addresses.
+/// Returns a client that knows only the addresses of `nodes`.
 fn clerk_of(nodes: &NodeProcesses) -> Result<Clerk, Problem> {
     Clerk::connect(&nodes.addresses(), &ConnectOptions::default()).map_err(error_context("connect"))
 }
 
-/// Kills the copies, and fails if contact with the originals made one of them exit or quarantine its log.
+/// Kills the copies. Fails if contact with the originals has made a copy exit, or has made it quarantine its log by
+/// moving the files to `damaged/`.
 async fn stop_copied_nodes(mut copies: NodeProcesses) -> Result<(), Problem> {
     let ended = copies.take_unexpected_exit();
     copies.kill_all().await;
+
     match (ended, copies.ids().into_iter().find(|id| copies.directory(*id).join("damaged").exists())) {
         (Some(ended), _) => Err(format!("the copy of {}", ended.message)),
         (None, Some(id)) => Err(format!("the copy of node {id} has quarantined its log")),

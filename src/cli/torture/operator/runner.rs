@@ -1,7 +1,12 @@
-//! Building blocks for mistake scripts: moving data directories, running nodes at other addresses, and waiting for conditions.
+//! Runs one operator mistake, and provides the building blocks for the scripts in the parent module.
 //!
-//! Every wait also checks that no member has exited or reports another cluster id. After a script, whether it succeeded or not,
-//! each member gets its own volume and command line back.
+//! [`OperatorMistakeRunner::inject_and_revert`] waits for a healthy cluster, runs the script, undoes its changes, and
+//! waits until the cluster is healthy again. Whether the script succeeds or not, each member gets its own data
+//! directory and command line back.
+//!
+//! The building blocks move data directories, run extra nodes at other addresses, and wait for conditions. A member's
+//! data directory is also called its *volume*, and *unmounting* the volume moves it to a scratch directory. Every wait
+//! also checks that no member has exited, and that every member still reports the cluster id from the run's bootstrap.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -21,26 +26,30 @@ use crate::cli::torture::clients::TortureSharedState;
 use crate::cli::torture::cluster::nodes::{NodeProcesses, PeerFlags};
 use crate::cli::torture::stats::{Problem, TortureStats};
 
+/// The pause between two checks of a condition that a script waits for.
 const MISTAKE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The deadline of a `members` request.
 const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for SIGSTOP to reach all threads of a process.
+/// The time that SIGSTOP is given to reach all threads of a process.
 const WAIT_AFTER_SIGSTOP: Duration = Duration::from_millis(50);
 
-/// The cluster during one mistake.
+/// The cluster during one mistake, and what must be undone afterwards.
 pub(crate) struct OperatorMistakeRunner<'a> {
     pub(super) nodes: &'a mut NodeProcesses,
     pub(super) stats: &'a mut TortureStats,
-    /// The members' usual command line.
+    /// What the members' command lines say about their peers outside of mistakes.
     pub(super) peer_flags: PeerFlags,
     /// The timeout of each wait.
     pub(super) timeout: Duration,
+    /// The run's clock, and the flags and counters of the clients.
     shared: &'a TortureSharedState,
-    /// Holds unmounted volumes, copies and other clusters. It is kept if the mistake fails.
+    /// The directory for unmounted volumes, copies and other clusters. It is kept for inspection if the mistake fails
+    /// the run.
     scratch_dir: PathBuf,
-    /// Members whose own volume is not mounted.
+    /// The members whose own volume is in the scratch directory.
     unmounted: Vec<u64>,
-    /// The unmounted members in whose place a node of another cluster runs. Such a node may exit.
+    /// The unmounted members in whose place a node of another cluster runs. Such a node is allowed to exit, and to
+    /// report another cluster id.
     foreign_nodes: Vec<u64>,
 }
 
@@ -65,7 +74,7 @@ impl<'a> OperatorMistakeRunner<'a> {
         }
     }
 
-    /// Plays a mistake against the nodes in this order, reverts it, and counts it.
+    /// Plays `mistake`, undoes it, and counts it. `order` lists all nodes, with the victims first.
     ///
     /// # Errors
     /// The mistake caused harm, or did not take effect.
@@ -74,25 +83,34 @@ impl<'a> OperatorMistakeRunner<'a> {
         mistake: OperatorMistake,
         order: &[u64],
     ) -> Result<(), Problem> {
+        // A mistake consists mostly of waiting. Slow the clients down, so that their history stays small.
         self.shared.set_slow_mode(true);
         self.wait_until_serving().await?;
         self.shared.print_event(&format!("{}, order {order:?}", FaultVariant::Operator(mistake)));
         self.stats.begun += 1;
+
+        // Undo the mistake even if its script has failed.
         fs::create_dir_all(&self.scratch_dir).map_err(error_context("make a directory"))?;
         let played = self.run_mistake_scenario(mistake, order).await;
         played.and(self.revert().await)?;
+
+        // The cluster must serve again, and must not have received a write that went to a copy or another cluster.
         self.wait_until_serving().await?;
         self.check_value(&self.clerk()?, FOREIGN_CLUSTER_MARKER_KEY, None).await?;
+
         *self.stats.fired.entry(FaultVariant::Operator(mistake)).or_default() += 1;
         self.shared.set_slow_mode(false);
         remove_directory(&self.scratch_dir)
     }
 
+    /// Gives each unmounted member its own volume back and restarts it. Resets the peer flags of all members.
     async fn revert(&mut self) -> Result<(), Problem> {
         let unmounted = std::mem::take(&mut self.unmounted);
         self.kill(&unmounted).await?;
         self.foreign_nodes.clear();
+
         for id in &unmounted {
+            // Keep the directory that took the volume's place, for inspection.
             let dir = self.nodes.directory(*id);
             if dir.exists() {
                 fs::rename(&dir, self.scratch_dir.join(format!("in-place-of-{id}")))
@@ -100,6 +118,7 @@ impl<'a> OperatorMistakeRunner<'a> {
             }
             fs::rename(self.unmounted_volume_path(*id), dir).map_err(error_context("mount a volume"))?;
         }
+
         self.nodes.set_peer_flags(&self.nodes.ids(), self.peer_flags);
         self.start(&unmounted)
     }
@@ -111,6 +130,7 @@ impl<'a> OperatorMistakeRunner<'a> {
 
 /// Operator actions.
 impl OperatorMistakeRunner<'_> {
+    /// Kills those of the members `ids` that are running.
     pub(super) async fn kill(&mut self, ids: &[u64]) -> Result<(), Problem> {
         for id in ids {
             self.stats.processes_killed += u64::from(self.nodes.is_running(*id));
@@ -119,27 +139,28 @@ impl OperatorMistakeRunner<'_> {
         Ok(())
     }
 
-    /// Starts those of `ids` that are not running.
+    /// Starts those of the members `ids` that are not running.
     pub(super) fn start(&mut self, ids: &[u64]) -> Result<(), Problem> {
         let down: Vec<u64> = ids.iter().copied().filter(|id| !self.nodes.is_running(*id)).collect();
         self.stats.restarts += down.len() as u64;
         start_nodes(self.nodes, &down)
     }
 
-    /// Starts nodes that belong to another cluster, or will, in these members' places.
+    /// Starts nodes in the places of the members `ids`, on data directories that belong to another cluster or are about
+    /// to form one.
     pub(super) fn start_foreign_nodes(&mut self, ids: &[u64]) -> Result<(), Problem> {
         self.foreign_nodes.extend(ids);
         self.start(ids)
     }
 
-    /// Kills and starts these members, and waits until all members vote and respond.
+    /// Kills and starts the members `ids`, and waits until all members vote and respond.
     pub(super) async fn restart(&mut self, ids: &[u64]) -> Result<(), Problem> {
         self.kill(ids).await?;
         self.start(ids)?;
         self.wait_for_all_voters().await
     }
 
-    /// Kills these members, and takes their data directories away until the mistake is over.
+    /// Kills the members `ids`, and takes their data directories away until the mistake is over.
     pub(super) async fn unmount_volume(&mut self, ids: &[u64]) -> Result<(), Problem> {
         self.kill(ids).await?;
         for id in ids {
@@ -150,27 +171,32 @@ impl OperatorMistakeRunner<'_> {
         Ok(())
     }
 
-    /// Nodes with other addresses and data directories. They are killed when they are dropped.
+    /// Returns a second set of nodes, with new addresses and with data directories in the scratch directory. They are
+    /// not started yet, and are killed when they are dropped.
     pub(super) fn extra_nodes(&self) -> Result<NodeProcesses, Problem> {
         self.nodes.second_cluster(&self.scratch_dir).map_err(error_context("find addresses"))
     }
 
-    /// Returns nodes [`elsewhere`](Self::elsewhere), where `ids` have a copy of their member's data directory. The members are
-    /// paused during the copy, as for a volume snapshot.
+    /// Returns [extra nodes](Self::extra_nodes) in which each of `ids` has a copy of the data directory of the member
+    /// with that id.
     pub(super) async fn clone_members(&mut self, ids: &[u64]) -> Result<NodeProcesses, Problem> {
         let copies = self.extra_nodes()?;
+
+        // Pause the members during the copy, as a volume snapshot would freeze their files. Resume them even if the
+        // copy fails.
         let nodes = &*self.nodes;
         let signal = |signal| ids.iter().try_for_each(|id| nodes.signal(*id, signal).map(drop));
         let frozen = signal(Signal::STOP);
         sleep(WAIT_AFTER_SIGSTOP).await;
         let copied = ids.iter().try_for_each(|id| copy_files(&nodes.directory(*id), &copies.directory(*id)));
         frozen.and(copied).and(signal(Signal::CONT)).map_err(error_context("copy a data directory"))?;
-        // An original keeps its membership against a copy only while it is connected.
+
+        // Let the originals reconnect. An original keeps its membership against a copy only while it is connected.
         self.wait_for_all_voters().await?;
         Ok(copies)
     }
 
-    /// Starts extra nodes alongside the members, and waits until they listen.
+    /// Starts the nodes `ids` of the extra set `others`, and waits until they listen.
     pub(super) async fn start_extra_nodes(
         &mut self,
         others: &mut NodeProcesses,
@@ -181,7 +207,7 @@ impl OperatorMistakeRunner<'_> {
             .await
     }
 
-    /// Writes a value that no earlier call wrote, and returns it.
+    /// Puts a value under `key` that no earlier call has written, and returns the value.
     pub(super) async fn put_unique_value(&self, clerk: &Clerk, key: &str) -> Result<String, Problem> {
         let value = self.shared.elapsed_ns().to_string();
         clerk
@@ -192,14 +218,15 @@ impl OperatorMistakeRunner<'_> {
         Ok(value)
     }
 
-    /// A client pinned to the run's cluster id, since other clusters may answer at the members' addresses.
+    /// Returns a client that accepts only the run's own cluster, because other clusters may answer at the members'
+    /// addresses.
     pub(super) fn clerk(&self) -> Result<Clerk, Problem> {
         let id = self.stats.cluster_id.ok_or("no node has reported a cluster id")?;
         let addresses: Vec<Address> = self.nodes.addresses().into_iter().map(Address::from).collect();
         Clerk::connect_pinned(&addresses, &ConnectOptions::default(), id).map_err(error_context("connect"))
     }
 
-    /// The membership according to the leader.
+    /// Returns the membership according to the leader, or `None` if no leader responds in time.
     pub(super) async fn members(&self) -> Option<Members> {
         self.clerk().ok()?.with_deadline(MEMBER_LIST_TIMEOUT).members().await.ok()
     }
@@ -214,6 +241,7 @@ impl OperatorMistakeRunner<'_> {
                 return Err(ended.message);
             }
         }
+
         audit::check_one_cluster_id(self.nodes, &self.foreign_nodes, self.stats).await
     }
 
@@ -229,23 +257,26 @@ impl OperatorMistakeRunner<'_> {
             if Instant::now() >= end {
                 return Err(format!("timed out after {:?} waiting until {what}", self.timeout));
             }
+
             sleep(MISTAKE_POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Keeps the current state for `time`, while a forgotten job runs `init` again. `init` may fail, but must not bootstrap a
-    /// cluster.
+    /// Leaves the cluster as it is for `time`, while `init` runs again as a forgotten job might run it. `init` may
+    /// fail, but must not bootstrap a cluster.
     pub(super) async fn wait_while_rerunning_init(&mut self, time: Duration) -> Result<(), Problem> {
         let end = Instant::now() + time;
         if let Some(second) = self.nodes.init(time).await.ok().filter(|cluster| cluster.created) {
             return Err(format!("init has bootstrapped a second cluster, {}", second.cluster_id));
         }
+
         sleep_until(end).await;
         self.check_cluster_intact().await
     }
 
-    /// Like `hold`, while copies run: the members must keep their addresses, votes, connections and clients.
+    /// Checks for `time` that running copies do not disturb the members, while `init` runs repeatedly. The members must
+    /// keep their addresses throughout, and must still vote and serve the clients at the end.
     pub(super) async fn check_members_unaffected(&mut self, time: Duration) -> Result<(), Problem> {
         let end = Instant::now() + time;
         while Instant::now() < end {
@@ -254,9 +285,11 @@ impl OperatorMistakeRunner<'_> {
             }
             self.wait_while_rerunning_init(time / 4).await?;
         }
+
         self.wait_until_serving().await
     }
 
+    /// Waits until all members vote and a client's write has been acknowledged.
     async fn wait_until_serving(&mut self) -> Result<(), Problem> {
         self.wait_for_all_voters().await?;
         self.wait_for_acknowledged_write().await
@@ -271,15 +304,17 @@ impl OperatorMistakeRunner<'_> {
                     .members
                     .iter()
                     .filter(|member| member.role == MemberRole::Voter && member.disk.is_some());
+                // The cluster tolerates the loss of a full minority only if every voter responds.
                 let all_answer = members.tolerates.is_some_and(|tolerates| tolerates as usize == count / 2);
                 voters.count() == count && all_answer && runner.node_at_wrong_address(&members).is_none()
             })
         };
+
         self.wait_until("all members vote and answer at their addresses", is_whole).await?;
         self.check_cluster_intact().await
     }
 
-    /// A node that is not listed at the address that it advertises.
+    /// Returns a node that `members` does not list at the address that the node advertises, if there is such a node.
     fn node_at_wrong_address(&self, members: &Members) -> Option<u64> {
         let listed = |id: u64| members.get(id).and_then(|member| member.address.as_ref());
         self.nodes
@@ -289,14 +324,14 @@ impl OperatorMistakeRunner<'_> {
             .map(|(id, _)| id)
     }
 
-    /// Waits for one more acknowledged write of the run's clients.
+    /// Waits until one more write of the run's clients is acknowledged.
     pub(super) async fn wait_for_acknowledged_write(&mut self) -> Result<(), Problem> {
         let acknowledged = &self.shared.acked;
         let before = acknowledged.load(Ordering::Relaxed);
         self.wait_until("clients are served", async |_| acknowledged.load(Ordering::Relaxed) > before).await
     }
 
-    /// Fails unless the key has this value, or is absent for `None`.
+    /// Checks that `key` has the given `value`, where `None` means that the key must be absent.
     pub(super) async fn check_value(
         &self,
         clerk: &Clerk,
@@ -306,6 +341,7 @@ impl OperatorMistakeRunner<'_> {
         let (_, found) =
             clerk.with_deadline(self.timeout).get_with_index(key).await.map_err(error_context("read"))?;
         let found = found.map(|found| String::from_utf8_lossy(&found.value).into_owned());
+
         match found.as_deref() == value {
             true => Ok(()),
             false => Err(format!("{key} is {found:?}, and should be {value:?}")),
@@ -318,6 +354,7 @@ pub(super) fn error_context<E: Error>(what: &str) -> impl Fn(E) -> Problem {
     move |error| format!("cannot {what}: {}", chain(&error))
 }
 
+/// Starts the nodes `ids`, without counting them as restarts.
 pub(super) fn start_nodes(nodes: &mut NodeProcesses, ids: &[u64]) -> Result<(), Problem> {
     ids.iter().try_for_each(|id| nodes.start(*id)).map_err(error_context("start a node"))
 }
@@ -326,7 +363,10 @@ pub(super) fn remove_directory(dir: &Path) -> Result<(), Problem> {
     fs::remove_dir_all(dir).map_err(|error| format!("cannot remove {}: {error}", dir.display()))
 }
 
-/// Copies a directory's files. An unlink that was in progress when their process was paused may still remove one.
+/// Copies the files in `from` to the directory `to`, without subdirectories.
+///
+/// A file that vanishes is skipped. The node that owns the files is paused, but an unlink that was already in progress
+/// may still complete.
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {

@@ -1,4 +1,18 @@
 //! Checks what the processes of `raftmap torture --shared` have seen.
+//!
+//! In that test several *workers* use one map. One of the workers is the *host*, which runs the map for the others. The
+//! test runs in *cycles*, each with new workers that are all killed at its end. The map has three types of counters:
+//!
+//! - Each worker has its own counter, which is deleted after the cycle.
+//! - The *sum* is shared. Each transaction of a worker adds 1 both to the worker's counter and to the sum.
+//! - The *command counter* is raised only by `raftmap add` commands, one at a time.
+//!
+//! A write that is lost or applied twice therefore shows as a counter that does not rise by exactly 1, and a torn
+//! transaction shows as a sum that differs from the workers' counters. The workers also compete for a lock, and no two
+//! *holds* of the lock may overlap in time.
+//!
+//! The workers report each [`Observation`] as a line of JSON. [`Checks`] checks most observations as they arrive, and
+//! the rest at the end of the cycle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,51 +20,59 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use raftmap::Clerk;
 use serde::{Deserialize, Serialize};
 
-/// The counter to which all workers add.
+/// The key of the sum, to which all workers add.
 pub(super) const SUM_KEY: &str = "sum";
-/// The counter to which only `raftmap add` adds.
+/// The key of the command counter, to which only `raftmap add` adds.
 pub(super) const COMMAND_COUNTER_KEY: &str = "commands";
-/// The beginning of each [`counter_key`].
+/// The prefix of each [`counter_key`].
 pub(super) const WORKER_PREFIX: &str = "worker/";
-/// More problems are only counted.
+/// The most problems whose messages are kept. Further problems are only counted.
 const PROBLEMS_KEPT_MAX: usize = 20;
 
-/// The counter of one worker, which each of its transactions raises together with the sum.
+/// Returns the key of the counter of the worker with this number.
 pub(super) fn counter_key(worker: u64) -> String {
     format!("{WORKER_PREFIX}{worker}")
 }
 
-/// 0 for an absent counter, and -1 for one that is no number.
+/// Reads a counter. Returns 0 if the key is absent, and -1 if its value is not a number.
 pub(super) async fn read_counter(map: &Clerk, key: &str) -> raftmap::Result<i64> {
     let parse = |value: &[u8]| str::from_utf8(value).ok()?.parse().ok();
     Ok(map.get(key).await?.map_or(0, |found| parse(&found.value).unwrap_or(-1)))
 }
 
-/// What a worker or its forked child reports. A line has its number, and one of these.
+/// What a worker or its forked child reports. Each line of output has the worker's number and one observation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Observation {
-    /// A transaction has returned `sum`. Reads after it have found the worker's counter `own`, and the sum `read`.
+    /// A transaction has raised the sum to `sum`. Reads after the transaction have found `own` in the worker's counter,
+    /// and `read` in the sum.
     Added { sum: i64, own: i64, read: i64 },
-    /// The lock was certainly held between these times.
+    /// The lock was certainly held with the fencing `token` from `since` to `until`, in microseconds of a clock that
+    /// all processes share. A later report for the same token extends the hold.
     Held { token: u64, since: u64, until: u64 },
-    /// A forked child has checked what it has inherited.
+    /// A forked child with this process id has started, and has checked whether it inherited a file of the map.
     Forked { pid: u32 },
     /// A check or a call has failed in a forked child, whose exit code the run cannot read.
     Problem(String),
 }
 
-/// What a run must have done at least once before it may pass.
+/// Something that must have happened at least once before a run may pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Event {
-    /// An idle child was still alive when another process had taken over from its killed parent.
+    /// A forked child that does not use the map was still alive after another process had taken over from its killed
+    /// parent.
     ChildOutlivedHost,
-    /// A child has opened the map, and written to it.
+    /// A forked child has opened the map and written to it.
     ChildWorked,
+    /// `raftmap add` has written to the map.
     CommandWrite,
+    /// `raftmap get` has read from the map.
     CommandRead,
+    /// `raftmap status --ready` has correctly told whether there is a host.
     CommandProbe,
+    /// `raftmap export` has completed although its output was read slowly.
     SlowExport,
-    /// All workers have started while an export without a host was waiting for its reader.
+    /// All workers have started while an export, which had opened the map without a host, was waiting for its output to
+    /// be read.
     StartBesideExport,
 }
 
@@ -65,6 +87,7 @@ impl Event {
         Self::StartBesideExport,
     ];
 
+    /// Returns the label of this event's count in the report.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::ChildOutlivedHost => "idle forks that outlived their host",
@@ -78,7 +101,7 @@ impl Event {
     }
 }
 
-/// The checks, as the tasks of a run share them.
+/// A handle through which the tasks of a run share the [`Checks`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct SharedChecks(Arc<Mutex<Checks>>);
 
@@ -88,23 +111,30 @@ impl SharedChecks {
     }
 }
 
+/// The state of all checks, and the problems that they have found.
 #[derive(Debug, Default)]
 pub(super) struct Checks {
-    /// The last counter that each worker has reported.
+    /// The latest value of its own counter that each worker of this cycle has reported, by worker number.
     pub(super) counters: BTreeMap<u64, i64>,
-    /// The sums of this cycle. Those of earlier cycles are at most `floor`.
+    /// The sums that transactions have returned in this cycle. No sum may be returned twice.
     sums: BTreeSet<i64>,
+    /// The sum at the start of this cycle. Every sum that an earlier cycle has returned is at most this value.
     floor: i64,
     /// The highest sum that a write or a command has returned. No later read may find less.
     pub(super) highest_sum: i64,
-    /// The process id of each forked child that has reported, until the run takes it.
+    /// The process id of each forked child that has reported, by worker number, until the run removes the entry.
     pub(super) forked_pids: BTreeMap<u64, u32>,
+    /// How often each event has happened.
     events: BTreeMap<Event, u64>,
-    /// The holds of this cycle, by fencing token.
+    /// The start and the end of each hold of the lock in this cycle, by fencing token.
     holds: BTreeMap<u64, (u64, u64)>,
+    /// The number of acknowledged transactions of workers, in all cycles.
     pub(super) write_count: u64,
+    /// The number of holds of the lock in all completed cycles.
     pub(super) hold_count: u64,
+    /// The messages of the first problems.
     pub(super) problems: Vec<String>,
+    /// The number of all problems. The run fails unless this is 0.
     pub(super) problem_count: u64,
 }
 
@@ -116,20 +146,24 @@ impl Checks {
         }
     }
 
+    /// Records and checks an observation of the worker with the number `worker`.
     pub(super) fn observe(&mut self, worker: u64, observation: Observation) {
         match observation {
             Observation::Added { sum, own, read } => {
                 self.write_count += 1;
                 self.highest_sum = self.highest_sum.max(sum);
+
                 let before = self.counters.insert(worker, own).unwrap_or(0);
                 if own != before + 1 {
                     self.add_problem(format!(
                         "a write was lost or applied twice: worker {worker} counted from {before} to {own}"
                     ));
                 }
+
                 if sum <= self.floor || !self.sums.insert(sum) {
                     self.add_problem(format!("the sum {sum} was returned twice"));
                 }
+
                 if read < sum {
                     self.add_problem(format!(
                         "worker {worker} read the sum {read} after it had written {sum}"
@@ -142,6 +176,7 @@ impl Checks {
         }
     }
 
+    /// Records that `event` has happened once more.
     pub(super) fn count(&mut self, event: Event) {
         *self.events.entry(event).or_default() += 1;
     }
@@ -150,13 +185,14 @@ impl Checks {
         self.events.get(&event).copied().unwrap_or(0)
     }
 
-    /// `raftmap add` has returned `counter`.
+    /// Records a `raftmap add` that has returned the value `counter`, and checks that value.
     pub(super) fn observe_command_write(&mut self, counter: i64) {
         self.count(Event::CommandWrite);
         self.check_command_counter(counter);
     }
 
-    /// Checks the commands' counter as it is while none of them writes.
+    /// Checks that the command counter equals the number of `raftmap add` commands so far. No such command may be
+    /// running.
     pub(super) fn check_command_counter(&mut self, counter: i64) {
         let writes = self.count_of(Event::CommandWrite);
         if u64::try_from(counter) != Ok(writes) {
@@ -166,13 +202,15 @@ impl Checks {
         }
     }
 
-    /// `raftmap get` has found `sum`. It started when `sum_before` had been acknowledged.
+    /// Records and checks a `raftmap get` that has found `sum`. `sum_before` is the highest sum that had been
+    /// acknowledged when the command started.
     pub(super) fn observe_command_read(&mut self, sum_before: i64, sum: i64) {
         self.count(Event::CommandRead);
         self.check_read_is_fresh(sum_before, sum);
     }
 
-    /// An export of this cycle has these counters, by their keys. It must show the map at one moment.
+    /// Records and checks an export that has the given `counters`, by key. The export must show the map at a single
+    /// moment, and must include `sum_before`, the highest sum that had been acknowledged when it started.
     pub(super) fn observe_export(&mut self, sum_before: i64, counters: &BTreeMap<String, i64>) {
         self.count(Event::SlowExport);
         let sum = counters.get(SUM_KEY).copied().unwrap_or(0);
@@ -185,6 +223,8 @@ impl Checks {
         }
     }
 
+    /// Checks that a read which found `sum` is no older than `sum_before`, and raises the sum that later reads must
+    /// find.
     fn check_read_is_fresh(&mut self, sum_before: i64, sum: i64) {
         if sum < sum_before {
             self.add_problem(format!(
@@ -194,27 +234,32 @@ impl Checks {
         self.highest_sum = self.highest_sum.max(sum);
     }
 
-    /// Ends the run. It has not tested what has never happened.
+    /// Adds a problem if an otherwise clean run has ended before every [`Event`] has happened.
     pub(super) fn end_run(&mut self) {
         let missing = Vec::from_iter(
             Event::ALL.into_iter().filter(|event| self.count_of(*event) == 0).map(Event::name),
         );
+
         if self.problem_count == 0 && !missing.is_empty() {
             self.add_problem(format!("the run has ended too early to test these: {}", missing.join(", ")));
         }
     }
 
-    /// Ends a cycle, whose workers have all ended. `stored` has their counters, and `sum` the sum, as a new open has found them.
+    /// Checks the map at the end of a cycle, and prepares for the next cycle. All workers must have ended.
+    ///
+    /// `stored` has the workers' counters by worker number, and `sum` is the sum. The caller has read both after
+    /// opening the map again.
     pub(super) fn end_cycle(&mut self, stored: &BTreeMap<u64, i64>, sum: i64) {
         for (worker, reported) in std::mem::take(&mut self.counters) {
             let found = stored.get(&worker).copied().unwrap_or(0);
-            // One write may have been in flight at its end.
+            // One write may have been in flight when the worker ended.
             if found != reported && found != reported + 1 {
                 self.add_problem(format!(
                     "worker {worker} had counted to {reported}, and the map has {found}"
                 ));
             }
         }
+
         let expected = self.floor + stored.values().sum::<i64>();
         if sum != expected {
             self.add_problem(format!("the sum is {sum}, and the workers' counters add up to {expected}"));
@@ -222,9 +267,12 @@ impl Checks {
         if sum < self.highest_sum {
             self.add_problem(format!("the sum is {sum}, and {} had been seen", self.highest_sum));
         }
+
         self.floor = sum;
         self.highest_sum = sum;
         self.sums.clear();
+
+        // In the order of their fencing tokens, each hold must end before the next begins.
         let holds = Vec::from_iter(std::mem::take(&mut self.holds));
         self.hold_count += holds.len() as u64;
         for pair in holds.windows(2) {

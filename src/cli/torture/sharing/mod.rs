@@ -1,6 +1,21 @@
-//! `raftmap torture --shared`: processes that share one private map are killed, closed, paused and forked, while commands use the
-//! map and an unshared open keeps trying to get in between them. Each cycle begins without a host, and ends with the kill of all
-//! and a check of what the map holds.
+//! `raftmap torture --shared`: a fault test for processes that share one local map, without a cluster.
+//!
+//! When several processes open the same directory as a shared map, the process that holds the directory's lock is the
+//! *host* and runs the map. The others are *guests*, and send their calls to the host. If the host ends, a guest *takes
+//! over*. No call may fail and no write may be lost or applied twice on the way.
+//!
+//! The processes under test are the *workers* (`worker`), which add to counters, take a lock, and print what they see.
+//! This process supervises them, and sends them *orders* to fork or to close the map. It runs *cycles* until the time
+//! is up:
+//!
+//! 1. While there is no host yet, it runs `raftmap` commands on the directory (`commands`).
+//! 2. It starts the workers.
+//! 3. It injects each [`Fault`] several times, and replaces the workers that end. Commands keep running meanwhile.
+//! 4. It kills all workers, opens the map itself, and compares the counters with what the workers have reported
+//!    (`checks`).
+//!
+//! Right after some hosts end, the test also tries an *unshared open*, an ordinary open that wants the map for itself.
+//! That open must be refused while guests remain.
 
 mod checks;
 mod commands;
@@ -33,31 +48,40 @@ use crate::cli::random::random_stream;
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::signals;
 
-/// How often a cycle injects each kind of fault.
+/// How often a cycle injects each fault.
 const ROUNDS_PER_CYCLE: usize = 8;
-/// How long the workers may take to write again after a fault.
+/// The timeout of every wait for another process, such as the wait for the workers to write again after a fault.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause between two checks of a condition that the run waits for.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The pause between two commands of one kind.
 const COMMAND_INTERVAL: Duration = Duration::from_millis(50);
-/// The longest time between two faults, and the longest pause of a process, in milliseconds.
+/// The longest calm before a fault, in milliseconds.
 const CALM_MS_MAX: u64 = 150;
+/// The longest time for which a worker is paused, in milliseconds.
 const PAUSE_MS_MAX: u64 = 400;
 
+/// Something that the run does to the workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
     KillHost,
+    /// The host closes the map in an orderly way, and exits.
     CloseHost,
-    /// The second kill meets the takeover.
+    /// The host is killed, and so is its successor as soon as that has locked the directory. The second kill thus
+    /// interrupts the takeover.
     KillTwoHosts,
+    /// A random worker is killed.
     KillAny,
+    /// A random worker is paused with SIGSTOP for a short time.
     PauseAny,
-    /// The host forks an idle child before it is killed.
+    /// The host forks an *idle* child, which does not use the map. Then the host is killed.
     KillForkedHost,
+    /// A random worker forks a child that opens the map and becomes a worker too.
     ForkWorker,
 }
 
 impl Fault {
+    /// All faults, in the order in which each round injects them.
     const ALL: [Self; 7] = [
         Self::CloseHost,
         Self::KillForkedHost,
@@ -68,6 +92,7 @@ impl Fault {
         Self::KillAny,
     ];
 
+    /// Returns the label of this fault's count in the report.
     fn name(self) -> &'static str {
         match self {
             Self::KillHost => "hosts killed",
@@ -81,43 +106,58 @@ impl Fault {
     }
 }
 
-/// A process that uses the map.
+/// A worker process, or a child that a worker has forked.
 struct Worker {
+    /// The number under which the process reports. No number is used twice in a run.
     number: u64,
     pid: u32,
-    /// `None` for a forked child, which is not this process's own.
+    /// The handle of a process that the run has started. `None` for a forked child, which is not a child of this
+    /// process and cannot be waited for.
     process: Option<Child>,
 }
 
+/// The state of a run.
 struct SharingRun {
+    /// The directory of the map.
     dir: PathBuf,
+    /// The number of workers to keep running, not counting forked children.
     processes: usize,
     random: SplitMix64,
+    /// The live processes that use the map. At most one of them is a forked child.
     workers: Vec<Worker>,
     /// The forked children of this cycle that do not use the map.
     idle_children: Vec<Worker>,
     /// The process ids of the forked children that were killed in this cycle, and may still be ending.
     killed_children: Vec<u32>,
-    /// The standard input of each worker that this cycle has started. It stays open after the worker's end, for its children.
+    /// The standard input of each worker that this cycle has started, by worker number. The pipe stays open after the
+    /// worker has ended, because the worker's forked children exit when it closes.
     orders: BTreeMap<u64, ChildStdin>,
+    /// The tasks that read the workers' output and pass it to `checks`.
     readers: JoinSet<()>,
-    /// The workers of this cycle have the numbers from `first_worker` to before `next_worker`.
+    /// The number of the first worker of this cycle.
     first_worker: u64,
+    /// The number that the next worker or forked child gets.
     next_worker: u64,
     checks: SharedChecks,
+    /// How often each fault was injected.
     faults: BTreeMap<Fault, u64>,
     unshared_opens_refused: u64,
+    /// The number of completed cycles.
     cycles: u64,
 }
 
-/// What `raftmap torture --shared` was asked for.
+/// The options of `raftmap torture --shared`.
 pub(super) struct SharingParameters {
+    /// The number of workers.
     pub(super) processes: usize,
+    /// The time after which no further round of faults begins.
     pub(super) length: Duration,
     pub(super) seed: u64,
+    /// Whether to keep the map's directory even if the run passes.
     pub(super) keep: bool,
 }
 
+/// Runs the test in `directory` and prints its report. The map is kept if the run does not pass.
 pub(super) async fn run(
     parameters: SharingParameters,
     directory: TortureRunDirectory,
@@ -125,6 +165,7 @@ pub(super) async fn run(
 ) -> CliCommandResult {
     let SharingParameters { processes, length, seed, keep } = parameters;
     output::print_note(&format!("raftmap: seed {seed}: {processes} processes share a map"));
+
     let mut run = SharingRun {
         dir: directory.path().join("map"),
         processes,
@@ -141,6 +182,7 @@ pub(super) async fn run(
         unshared_opens_refused: 0,
         cycles: 0,
     };
+
     let stop = tokio::spawn(signals::stop_signal_future().map_err(CliFailure::not_done)?);
     let end = Instant::now() + length;
     let is_over = || Instant::now() >= end || stop.is_finished();
@@ -149,11 +191,12 @@ pub(super) async fn run(
     }
     run.checks().end_run();
 
-    // After a problem there are processes left. The forked ones end when their standard input does.
+    // After a problem, processes may still be running. The forked children end when their standard input closes.
     run.orders.clear();
     for process in run.workers.iter_mut().filter_map(|worker| worker.process.as_mut()) {
         let _ended_already = process.kill().await;
     }
+
     let has_passed = run.checks().problem_count == 0;
     let kept = directory.keep_or_delete(has_passed && !keep);
     run.print_report(seed, kept.as_deref(), style)?;
@@ -165,8 +208,10 @@ impl SharingRun {
         self.checks.lock()
     }
 
+    /// Creates the map, and runs cycles until `is_over` returns true or a problem is found.
     async fn run_cycles(&mut self, is_over: &impl Fn() -> bool) -> Result<(), String> {
         self.create_map().await.map_err(|error| format!("cannot create the map: {}", chain(&error)))?;
+
         loop {
             self.run_cycle(is_over).await?;
             if is_over() || self.checks().problem_count > 0 {
@@ -175,6 +220,8 @@ impl SharingRun {
         }
     }
 
+    /// Creates the map with the shared sum and with filler ("ballast") keys that make exports long, and closes the map
+    /// again.
     async fn create_map(&self) -> raftmap::Result<()> {
         let map = Node::open_with(&self.dir, worker::options().shared()).await?;
         for number in 0..BALLAST_KEY_COUNT {
@@ -184,12 +231,13 @@ impl SharingRun {
         Ok(map.shutdown().await?)
     }
 
-    /// A cycle has at least one fault and one command of each kind.
+    /// Runs one cycle. However short the run is, a cycle has every fault and every kind of command at least once.
     async fn run_cycle(&mut self, is_over: &impl Fn() -> bool) -> Result<(), String> {
         self.first_worker = self.next_worker;
         let commands = Commands { dir: self.dir.as_path().into(), checks: self.checks.clone() };
 
-        // Without a host the commands open the map themselves, and must let the workers in however slowly they are read.
+        // Without a host, the commands open the map themselves. An export must then let the workers in, even while
+        // nobody reads its output.
         commands.run_short_commands(Hosting::Never).await?;
         let export = commands.begin_export().await?;
         self.start_missing_workers()?;
@@ -197,10 +245,10 @@ impl SharingRun {
         self.checks().count(Event::StartBesideExport);
         commands.finish_export(export).await?;
 
-        // One fault kills two workers, which may be all.
+        // `KillTwoHosts` leaves no worker to take over if there are only two.
         let hosting = if self.processes > 2 { Hosting::Always } else { Hosting::Sometimes };
 
-        // A command that is under way when the faults end is finished, so that its result is known.
+        // A command that is under way when the faults end is allowed to finish, so that its result is known.
         let have_faults_ended = AtomicBool::new(false);
         let faults = async {
             self.inject_faults(is_over).await?;
@@ -216,35 +264,41 @@ impl SharingRun {
         self.check_map().await.map_err(|error| format!("cannot check the map: {}", chain(&error)))
     }
 
-    /// Ends with all workers running.
+    /// Injects the faults of one cycle in rounds, and ends early after a round if `is_over` returns true. All workers
+    /// are running afterwards.
     async fn inject_faults(&mut self, is_over: &impl Fn() -> bool) -> Result<(), String> {
         for _ in 0..ROUNDS_PER_CYCLE {
             for fault in Fault::ALL {
                 self.start_missing_workers()?;
                 self.wait_until_all_write().await?;
                 tokio::time::sleep(Duration::from_millis(self.random.below(CALM_MS_MAX))).await;
+
                 self.inject(fault).await?;
                 *self.faults.entry(fault).or_default() += 1;
+
+                // Half of the time, let the guests recover first. Otherwise the next new worker races them for the
+                // directory.
                 if self.random.below(2) == 0 {
-                    // Otherwise a new process races the guests for the directory.
                     self.wait_until_all_write().await?;
                 }
             }
+
             if is_over() {
                 break;
             }
         }
+
         self.start_missing_workers()
     }
 
-    /// Forked workers come on top of those that this starts.
+    /// Starts workers until `self.processes` of them are running. Forked workers do not count towards that number.
     fn start_missing_workers(&mut self) -> Result<(), String> {
         let failed = |error| format!("cannot start a worker: {error}");
         while self.workers.iter().filter(|worker| worker.process.is_some()).count() < self.processes {
             let number = self.take_worker_number();
             let mut command = Command::new(std::env::current_exe().map_err(failed)?);
             command.args(["torture", "--shared", "--worker", &number.to_string(), "--dir"]).arg(&self.dir);
-            // In its own process group, so that Ctrl-C reaches only this process.
+            // The worker gets its own process group, so that Ctrl-C reaches only this process.
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).process_group(0);
             let mut process = command.spawn().map_err(failed)?;
 
@@ -260,6 +314,7 @@ impl SharingRun {
         Ok(())
     }
 
+    /// Allocates the number for a new worker or forked child, whose counter starts at 0.
     fn take_worker_number(&mut self) -> u64 {
         let number = self.next_worker;
         self.next_worker += 1;
@@ -267,10 +322,12 @@ impl SharingRun {
         number
     }
 
-    /// Waits until each worker has had two more writes acknowledged, of which the second began after this call.
+    /// Waits until every worker has completed a write that began after this call. That takes two more writes of each
+    /// worker, because the first may already be in flight.
     async fn wait_until_all_write(&mut self) -> Result<(), String> {
         let began = Instant::now();
         let before = self.checks().counters.clone();
+
         for at in 0..self.workers.len() {
             let number = self.workers[at].number;
             let wanted = before.get(&number).map(|counter| counter + 2);
@@ -288,7 +345,9 @@ impl SharingRun {
         Ok(())
     }
 
+    /// Injects one fault.
     async fn inject(&mut self, fault: Fault) -> Result<(), String> {
+        // The position of a random worker. Only some faults use it.
         let any = self.random.below(self.workers.len() as u64) as usize;
         match fault {
             Fault::KillHost => {
@@ -313,6 +372,7 @@ impl SharingRun {
                     signals::send_signal(pid, signal)
                         .map_err(|error| format!("cannot pause a worker: {error}"))
                 };
+
                 signal(Signal::STOP)?;
                 tokio::time::sleep(Duration::from_millis(self.random.below(PAUSE_MS_MAX))).await;
                 signal(Signal::CONT).map(drop)
@@ -320,7 +380,7 @@ impl SharingRun {
         }
     }
 
-    /// The position of the worker that has locked the directory.
+    /// Waits until a worker holds the lock on the directory, and returns the position of that host in `self.workers`.
     async fn wait_for_host(&self) -> Result<usize, String> {
         let began = Instant::now();
         while began.elapsed() < PROGRESS_TIMEOUT {
@@ -330,10 +390,12 @@ impl SharingRun {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+
         Err(format!("no worker has taken over within {PROGRESS_TIMEOUT:?}"))
     }
 
-    /// As [`Self::wait_for_host`], for a host that takes orders. A forked one does not, so it is killed.
+    /// Works like [`Self::wait_for_host`], but returns a host that takes orders. A forked child takes no orders, so it
+    /// is killed if it is the host.
     async fn wait_for_host_with_orders(&mut self) -> Result<usize, String> {
         loop {
             let at = self.wait_for_host().await?;
@@ -348,6 +410,7 @@ impl SharingRun {
     async fn orphan_idle_child(&mut self) -> Result<(), String> {
         let host = self.wait_for_host_with_orders().await?;
         let child = self.fork(host, false).await?;
+
         self.kill(host).await?;
         self.wait_until_all_write().await?;
         if has_ended(child.pid) {
@@ -355,25 +418,31 @@ impl SharingRun {
         }
         self.checks().count(Event::ChildOutlivedHost);
 
-        // It stays until the end of the cycle, through all later hosts.
+        // The child stays until the end of the cycle, so that it could also get in the way of later hosts.
         self.idle_children.push(child);
         Ok(())
     }
 
-    /// Makes any worker fork a child that opens the map, and is a worker from then on. It replaces the earlier one, if that is alive.
+    /// Makes a random worker fork a child that opens the map, and is a worker from then on. An earlier forked worker is
+    /// killed first.
     async fn add_forked_worker(&mut self) -> Result<(), String> {
         if let Some(earlier) = self.workers.iter().position(|worker| worker.process.is_none()) {
             self.kill(earlier).await?;
         }
+
         let parent = self.random.below(self.workers.len() as u64) as usize;
         let child = self.fork(parent, true).await?;
         self.workers.push(child);
+
         self.wait_until_all_write().await?;
         self.checks().count(Event::ChildWorked);
         Ok(())
     }
 
-    /// Returns the child once it has checked that it has no file of the map.
+    /// Orders the worker at the position `parent` to fork. The child opens the map if `works` is set, and stays idle
+    /// otherwise.
+    ///
+    /// Returns the child once it has checked that it inherited no file of the map.
     async fn fork(&mut self, parent: usize, works: bool) -> Result<Worker, String> {
         let number = self.take_worker_number();
         self.order(self.workers[parent].number, Order::Fork { number, works }).await?;
@@ -387,9 +456,11 @@ impl SharingRun {
             self.workers[parent].check_is_running()?;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+
         Err(format!("the forked child {number} has not reported within {PROGRESS_TIMEOUT:?}"))
     }
 
+    /// Sends `order` to the standard input of the worker with the number `worker`.
     async fn order(&mut self, worker: u64, order: Order) -> Result<(), String> {
         let line = serde_json::to_string(&order).map_err(|error| error.to_string())? + "\n";
         let orders = self.orders.get_mut(&worker).ok_or("a forked child takes no orders")?;
@@ -399,9 +470,11 @@ impl SharingRun {
             .map_err(|error| format!("worker {worker} takes no orders: {error}"))
     }
 
+    /// Removes the worker at the position `at` and kills it. Fails if the worker has already ended by itself.
     async fn kill(&mut self, at: usize) -> Result<(), String> {
         let mut worker = self.workers.remove(at);
         worker.check_is_running()?;
+
         let killed = match &mut worker.process {
             Some(process) => process.kill().await,
             None => {
@@ -412,7 +485,8 @@ impl SharingRun {
         killed.map_err(|error| format!("cannot kill a worker: {error}"))
     }
 
-    /// Returns once no process of this cycle has a file open, and all their lines are read.
+    /// Kills all workers and forked children. Returns once none of them has a file open, and all their output has been
+    /// read.
     async fn kill_all(&mut self) -> Result<(), String> {
         self.workers.append(&mut self.idle_children);
         while !self.workers.is_empty() {
@@ -432,9 +506,11 @@ impl SharingRun {
         ended.map_err(|_| format!("a killed process has not ended within {PROGRESS_TIMEOUT:?}"))
     }
 
+    /// Removes the worker at the position `at`, orders it to close the map, and waits until it has exited successfully.
     async fn close(&mut self, at: usize) -> Result<(), String> {
         let Worker { number, process, .. } = self.workers.remove(at);
         self.order(number, Order::Close).await?;
+
         let Some(mut process) = process else { return Ok(()) };
         match tokio::time::timeout(PROGRESS_TIMEOUT, process.wait()).await {
             Ok(Ok(status)) if status.success() => Ok(()),
@@ -442,7 +518,8 @@ impl SharingRun {
         }
     }
 
-    /// Such an open would clear the locks of the guests that are left.
+    /// Checks that an unshared open is refused between two hosts. Such an open would clear the locks that the remaining
+    /// guests hold.
     async fn try_unshared_open(&mut self) -> Result<(), String> {
         if Node::open_with(&self.dir, worker::options().lock_timeout(Duration::ZERO)).await.is_ok() {
             return Err("an unshared open got in between two hosts".into());
@@ -451,19 +528,22 @@ impl SharingRun {
         Ok(())
     }
 
-    /// Opens the map after all its processes were killed, and removes the counters of this cycle.
+    /// Opens the map after all workers were killed, checks its counters and locks, and removes the workers' counters.
     async fn check_map(&mut self) -> raftmap::Result<()> {
         let map = Node::open_with(&self.dir, worker::options().shared()).await?;
+
         let mut stored = BTreeMap::new();
         for worker in self.first_worker..self.next_worker {
             stored.insert(worker, read_counter(&map, &counter_key(worker)).await?);
         }
         let sum = read_counter(&map, SUM_KEY).await?;
         self.checks().end_cycle(&stored, sum);
+
         let command_counter = read_counter(&map, COMMAND_COUNTER_KEY).await?;
         self.checks().check_command_counter(command_counter);
 
-        // Besides the ballast, only the sum and the commands' counter may be left.
+        // A held lock is a key too. Once the workers' counters are gone, only the ballast, the sum and the commands'
+        // counter may be left.
         map.delete_all(Keys::prefix(WORKER_PREFIX)).await?;
         if map.len().await? != BALLAST_KEY_COUNT + 2 {
             self.checks().add_problem("a lock was still held after all processes were killed".into());
@@ -471,6 +551,7 @@ impl SharingRun {
         Ok(map.shutdown().await?)
     }
 
+    /// Prints the counts, the problems and the verdict. `kept` is the run's directory, if that was kept.
     fn print_report(&self, seed: u64, kept: Option<&Path>, style: OutputStyle) -> std::io::Result<()> {
         let checks = self.checks();
         let events = Event::ALL.map(|event| (event.name(), checks.count_of(event)));
@@ -480,6 +561,7 @@ impl SharingRun {
             ("holds of the lock", checks.hold_count),
             ("cycles", self.cycles),
         ]);
+
         let text = || {
             let verdict = match checks.problem_count {
                 0 => "PASSED: every write took effect once, the lock never had two holders, and no fork kept a file".into(),
@@ -492,18 +574,21 @@ impl SharingRun {
             Vec::from_iter(counts.chain(checks.problems.iter().cloned()).chain(kept).chain([verdict]))
                 .join("\n")
         };
+
         let object = || {
             let counts =
                 BTreeMap::from_iter(counts.clone().map(|(name, count)| (name.replace(' ', "_"), count)));
             let kept = kept.map(Path::to_string_lossy);
             json!({ "passed": checks.problem_count == 0, "seed": seed, "counts": counts, "problems": checks.problems, "kept": kept })
         };
+
         style.print(text, object)
     }
 }
 
 impl Worker {
-    /// A forked child reports its failures instead of ending.
+    /// Fails if the worker has exited by itself. A forked child always passes, because it reports its failures instead
+    /// of exiting.
     fn check_is_running(&mut self) -> Result<(), String> {
         match self.process.as_mut().map(Child::try_wait) {
             Some(Ok(Some(status))) => Err(format!("worker {} has ended by itself: {status}", self.number)),
@@ -512,14 +597,15 @@ impl Worker {
     }
 }
 
-/// Returns whether a process that is not our child has ended, with all its threads. In a container it may stay a zombie.
+/// Returns whether a process that is not a child of this process has ended, with all its threads. A zombie counts as
+/// ended, because in a container there may be no process that reaps it.
 fn has_ended(pid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let is_zombie = status.contains("State:\tZ") && status.contains("Threads:\t1\n");
     is_zombie || Pid::from_raw(pid.cast_signed()).is_none_or(|pid| test_kill_process(pid).is_err())
 }
 
-/// Runs `command` at least once, and again and again until `is_done`.
+/// Runs `command` at least once, and then repeatedly until `is_done` is set. Stops at the first error.
 async fn repeat_until<F>(is_done: &AtomicBool, command: impl Fn() -> F) -> Result<(), String>
 where
     F: Future<Output = Result<(), String>>,
@@ -532,7 +618,8 @@ where
     Ok(())
 }
 
-/// Reads the lines of a worker and of its forked children, until the last of them has ended.
+/// Passes the output lines of a worker and of its forked children to `checks`, until the last of these processes has
+/// ended.
 async fn read_observations(output: ChildStdout, checks: SharedChecks) {
     let mut lines = BufReader::new(output).lines();
     while let Ok(Some(line)) = lines.next_line().await {

@@ -1,8 +1,16 @@
-//! One process of `raftmap torture --shared`. It adds to two counters and takes a lock, and prints what it has seen. Meanwhile it
-//! follows the [orders](Order) on its standard input, and closes the map when that ends.
+//! A *worker*: one of the processes that share a map in `raftmap torture --shared`.
 //!
-//! A forked child shares both pipes with its parent. It reads no orders, and lives until it is killed or the run's end of the
-//! standard input is closed.
+//! The supervising process, here called *the run*, starts each worker with the hidden option `--worker`. The worker
+//! opens the map and does two things concurrently. It adds 1 to its own counter and to a shared sum in one transaction,
+//! and it takes and releases a lock. It prints what it sees on its standard output, for the run to check. A failed call
+//! ends the worker, and so fails the run.
+//!
+//! Meanwhile a separate thread follows the run's [orders](Order) on the standard input. The worker closes the map when
+//! it is ordered to, or when that input ends.
+//!
+//! One order is to fork. A forked child must inherit no file of the map, or it could keep another process from taking
+//! over when its parent dies. The child shares both pipes with its parent. It reads no orders, and lives until it is
+//! killed or the run closes the standard input.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead};
@@ -20,36 +28,48 @@ use tokio::sync::oneshot;
 use super::checks::{Observation, SUM_KEY, counter_key, read_counter};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 
+/// The name of the lock for which all workers compete.
 const LOCK_NAME: &str = "lock";
+/// The TTL of a worker's lease, after which its lock is released unless the worker renews the lease.
 const LEASE_TTL: Duration = Duration::from_secs(1);
-/// A lock is held for this many looks at it, so that takeovers fall within its holds.
+/// How often a worker confirms that it holds the lock before releasing it. The hold is long enough that changes of the
+/// map's host fall within it.
 const LOOKS_PER_HOLD: u32 = 10;
+/// The pause between two confirmations that the lock is held.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
-/// A short log keeps the takeovers quick, and makes them meet snapshots.
+/// The log size at which the map takes a snapshot. A short log keeps a change of host quick, and makes such changes
+/// coincide with snapshots.
 const LOG_BYTES_MAX: u64 = 1 << 20;
-/// The run's own pauses and a busy machine must not fail a call.
+/// How long an open or a call waits while the map has no host. It is long enough that neither a paused worker nor a
+/// busy machine makes a call fail.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
-/// The characters of a problem that fit a line. A longer line might be interleaved with that of another process on the same pipe.
+/// The most characters of a problem that are reported. A longer line might be interleaved with the output of another
+/// process on the same pipe.
 const PROBLEM_CHARS_MAX: usize = 400;
 
-/// A line on a worker's standard input.
+/// An order from the run, which arrives as a line of JSON on a worker's standard input.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) enum Order {
-    /// Fork a child that reports as `number`. If it `works`, it opens the map itself and does what any worker does.
+    /// Fork a child that reports as the worker `number`. If `works` is set, the child opens the map itself and does
+    /// what any worker does. Otherwise it stays idle.
     Fork { number: u64, works: bool },
     /// Close the map and exit.
     Close,
 }
 
+/// Returns the options with which every process of the test opens the map. The caller adds `shared`.
 pub(super) fn options() -> OpenOptions {
     OpenOptions::new().max_raft_state(LOG_BYTES_MAX).lock_timeout(LOCK_TIMEOUT)
 }
 
+/// Runs the worker with the number `worker` on the map in `dir`, until it is told to close the map or a call fails.
 pub(in crate::cli::torture) async fn run(dir: &Path, worker: u64) -> CliCommandResult {
+    // List the descriptors before opening the map, so that a forked child can tell which ones are new.
     let forker = Forker { dir: dir.into(), worker, own_descriptors: open_descriptors() };
     let map = open_map(dir).await?;
 
-    // A detached thread: on shutdown the runtime would wait for a blocking read that may never return.
+    // Read the orders on a detached thread. On shutdown, the runtime would wait for a blocking read that may never
+    // return.
     let (closer, is_to_close) = oneshot::channel::<()>();
     let _detached = std::thread::Builder::new().name("raftmap-stdin".into()).spawn(move || {
         forker.follow_orders();
@@ -60,6 +80,7 @@ pub(in crate::cli::torture) async fn run(dir: &Path, worker: u64) -> CliCommandR
         failure = work(&map, worker) => return Err(failure),
         _ = is_to_close => {}
     }
+
     map.shutdown().await.map_err(|error| CliFailure::not_done(chain(&error)))?;
     Ok(CliExitCode::Done)
 }
@@ -68,7 +89,7 @@ async fn open_map(dir: &Path) -> Result<Node, CliFailure> {
     Node::open_with(dir, options().shared()).await.map_err(|error| CliFailure::not_done(chain(&error)))
 }
 
-/// Works until a call fails.
+/// Counts and takes locks until a call fails, and returns that failure.
 async fn work(map: &Clerk, worker: u64) -> CliFailure {
     tokio::select! {
         Err(failure) = count(map, worker) => failure,
@@ -76,16 +97,18 @@ async fn work(map: &Clerk, worker: u64) -> CliFailure {
     }
 }
 
-/// The thread of a worker that reads its orders. It forks while the other threads use the map.
+/// The state of the thread that reads a worker's orders. This thread forks while the other threads use the map.
 struct Forker {
     dir: PathBuf,
+    /// The number of the worker.
     worker: u64,
     /// The descriptors that the worker had before it opened the map.
     own_descriptors: BTreeSet<PathBuf>,
 }
 
 impl Forker {
-    /// Returns when the map is to be closed.
+    /// Forks whenever the run orders it. Returns when the map is to be closed: on any other line, or at the end of the
+    /// input.
     fn follow_orders(&self) {
         for line in io::stdin().lock().lines().map_while(Result::ok) {
             let Ok(Order::Fork { number, works }) = serde_json::from_str(&line) else { return };
@@ -97,6 +120,8 @@ impl Forker {
         }
     }
 
+    /// Runs in a newly forked child, which reports as the worker `number`. Checks what the child has inherited, and
+    /// opens the map if `works` is set.
     fn run_child(&self, number: u64, works: bool) -> ! {
         let kept = self.kept_files();
         if !kept.is_empty() {
@@ -104,7 +129,8 @@ impl Forker {
         }
         let _run_has_ended = report(number, Observation::Forked { pid: std::process::id() });
 
-        // The parent's runtime has no threads here, and tokio's I/O driver would share a socket with the parent.
+        // The child needs a new runtime, because the threads of the parent's runtime do not exist here. The runtime has
+        // no I/O driver, because tokio's driver would share a socket with the parent.
         if works {
             let dir = self.dir.clone();
             let open_and_work = move || {
@@ -112,6 +138,7 @@ impl Forker {
                 let map = runtime.block_on(open_map(&dir))?;
                 Err::<(), _>(runtime.block_on(work(&map, number)))
             };
+
             let started = std::thread::Builder::new().spawn(move || {
                 if let Err(failure) = open_and_work() {
                     report_problem(number, failure.message());
@@ -122,42 +149,48 @@ impl Forker {
             }
         }
 
-        // The child stays even after a failure, so that its process id is still its own when the run kills it.
+        // Wait until the run closes the standard input. The child stays alive even after a failure, so that no other
+        // process has its id when the run kills it.
         let stdin = io::stdin();
         while poll(&mut [PollFd::new(&stdin, PollFlags::HUP)], None).is_err() {}
 
-        // An exit would run the parent's handlers.
+        // End by SIGKILL, because a normal exit would run the parent's exit handlers.
         let _aborts_instead = kill_process(getpid(), Signal::KILL);
         std::process::abort()
     }
 
-    /// What this process has of the map: every descriptor that was opened since the worker's start, and every mapped file of the
-    /// directory. Only Linux tells the names and the mappings.
+    /// Returns the names of the map's files that this process has inherited: every descriptor that was opened since the
+    /// worker's start, and every memory-mapped file in the map's directory. Only Linux reveals the names and the
+    /// mappings.
     fn kept_files(&self) -> Vec<String> {
         let name = |link: &PathBuf| std::fs::read_link(link).unwrap_or_else(|_| link.clone());
         let descriptors = open_descriptors();
-        // The allocator of a new thread reads the kernel's settings, at which a fork may catch it.
+        // Ignore the kernel's settings. The allocator of a new thread reads them, and a fork may happen while such a
+        // file is open.
         let new = descriptors.difference(&self.own_descriptors).map(name);
         let new = new.filter(|name| !name.starts_with("/sys") && !name.starts_with("/proc/sys"));
 
         let dir = self.dir.canonicalize().unwrap_or_else(|_| self.dir.clone());
         let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
         let mapped = maps.lines().filter_map(|line| line.get(line.find('/')?..)).map(PathBuf::from);
+
         new.chain(mapped.filter(|file| file.starts_with(&dir)))
             .map(|name| name.display().to_string())
             .collect()
     }
 }
 
-/// The descriptors of this process, as their paths in `/dev/fd`.
+/// Returns the open descriptors of this process, as their paths in `/dev/fd`.
 fn open_descriptors() -> BTreeSet<PathBuf> {
     let listed = Vec::from_iter(
         std::fs::read_dir("/dev/fd").into_iter().flatten().flatten().map(|entry| entry.path()),
     );
-    // The listing's own descriptor is closed by now.
+
+    // The listing includes the descriptor of the directory itself, which is closed by now. Leave that entry out.
     listed.into_iter().filter(|path| path.symlink_metadata().is_ok()).collect()
 }
 
+/// Raises the worker's counter and the sum, reads both back, and reports the result. Repeats until a call fails.
 async fn count(map: &Clerk, worker: u64) -> Result<(), CliFailure> {
     let own_key = counter_key(worker);
     loop {
@@ -167,18 +200,21 @@ async fn count(map: &Clerk, worker: u64) -> Result<(), CliFailure> {
                 "a transaction without conditions has ended as {added:?}"
             )));
         };
+
         let own = read_counter(map, &own_key).await?;
         let read = read_counter(map, SUM_KEY).await?;
         report(worker, Observation::Added { sum, own, read })?;
     }
 }
 
+/// Takes the lock, reports for how long it was held, and releases it. Repeats until a call fails.
 async fn take_locks(map: &Clerk, worker: u64) -> Result<(), CliFailure> {
     let lease = map.lease(LEASE_TTL).await?;
     loop {
         let lock = lease.lock(LOCK_NAME).await?;
         let since = now();
         for _ in 0..LOOKS_PER_HOLD {
+            // Read the clock before the check, so that the lock was certainly still held at that time.
             let until = now();
             if !lock.is_held() {
                 break;
@@ -186,17 +222,19 @@ async fn take_locks(map: &Clerk, worker: u64) -> Result<(), CliFailure> {
             report(worker, Observation::Held { token: lock.token(), since, until })?;
             tokio::time::sleep(LOOK_INTERVAL).await;
         }
+
         lock.release().await?;
     }
 }
 
-/// Microseconds of a clock that all processes share.
+/// Returns the time in microseconds on a monotonic clock that all processes share.
 fn now() -> u64 {
     let time = clock_gettime(ClockId::Monotonic);
     time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1_000
 }
 
-/// Prints one line in one call, and takes no lock: a thread of the parent may have held that at the fork.
+/// Prints an observation as one line, with a single system call. This avoids the lock on the standard output, which a
+/// thread of the parent may have held at the time of a fork.
 fn report(worker: u64, observation: Observation) -> Result<(), CliFailure> {
     let line = serde_json::to_string(&(worker, observation)).map_err(CliFailure::not_done)? + "\n";
     let stdout = io::stdout();
@@ -205,6 +243,7 @@ fn report(worker: u64, observation: Observation) -> Result<(), CliFailure> {
     Ok(())
 }
 
+/// Reports a problem, shortened to fit one line. An error is ignored, because it means that the run has ended.
 fn report_problem(worker: u64, problem: &str) {
     let _run_has_ended =
         report(worker, Observation::Problem(problem.chars().take(PROBLEM_CHARS_MAX).collect()));
