@@ -22,14 +22,18 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::clients::TortureSharedState;
-use super::cluster::outcomes;
 use super::large::TortureTableActivity;
 use super::settings::{BULK_KEY_COUNT, BULK_VALUE_BYTES_MAX, CLUSTER_SETTLE_TIMEOUT, ttl_key_count};
 use super::stats::Problem;
+use super::streams;
 use super::ttls::TortureTtlWriter;
 use crate::cli::random::random_stream;
 
 const TORTURE_BULK_WRITER_COUNT: u64 = 4;
+/// The number of consecutive keys whose values compress equally well.
+const KEYS_PER_COMPRESSION_RANGE: u64 = 500;
+/// The most copies of the same random bytes that make up one value.
+const VALUE_REPETITIONS_MAX: u64 = 4;
 /// The most keys that one scan reads during a cycle.
 const KEYS_PER_BULK_SCAN: u64 = 20;
 /// The number of keys that a writer overwrites at once in a *burst*. Bursts make the log grow so fast that a member
@@ -47,6 +51,14 @@ const WRITER_BACKOFF: Duration = Duration::from_millis(100);
 /// The contents of a key: the seed from which [`bulk_value`] generates the value, or `None` if the key is absent.
 type ValueSeed = Option<u64>;
 
+/// The reason why an operation of a writer has failed.
+enum OperationError {
+    /// The cluster did not serve the call, which is normal under faults.
+    Call(Error),
+    /// The result was wrong or could not be learned, which ends the run.
+    Check(Problem),
+}
+
 /// All writers while they are idle, between two cycles.
 pub(super) struct TortureBulkWriters {
     writers: Vec<TortureBulkWriter>,
@@ -55,7 +67,7 @@ pub(super) struct TortureBulkWriters {
 }
 
 /// The tasks of all writers during a cycle. Each task hands its writer back when it ends.
-pub(super) struct BulkWriters {
+pub(super) struct BulkWriterTasks {
     writers: JoinSet<Result<TortureBulkWriter, Problem>>,
     /// A single task. It is in a `JoinSet` so that it is aborted when dropped.
     ttl_writer: JoinSet<TortureTtlWriter>,
@@ -68,7 +80,7 @@ struct TortureBulkWriter {
     shared: Arc<TortureSharedState>,
     random: SplitMix64,
     /// What this writer's keys may hold.
-    model: ExpectedValues,
+    expected: ExpectedValues,
     /// The time of the latest burst.
     burst_at: Instant,
     /// The number of keys that were checked since the last audit.
@@ -82,7 +94,7 @@ struct ExpectedValues {
     /// The numbers of the writer's keys.
     numbers: Range<u64>,
     /// The result of the latest acknowledged write to each key, in the order of `numbers`.
-    stamps: Vec<ValueSeed>,
+    acknowledged: Vec<ValueSeed>,
     /// The key number and the contents of each write whose outcome stayed unknown. Such a write may take effect at any
     /// time.
     unknown_writes: Vec<(u64, ValueSeed)>,
@@ -114,27 +126,16 @@ impl TortureBulkWriters {
             sleep(WRITER_BACKOFF).await;
         }
 
-        let writer = |number: u64| TortureBulkWriter {
-            clerk: clerk.with_deadline(BULK_CALL_DEADLINE),
-            shared: shared.clone(),
-            random: random_stream(seed, u64::MAX - 4 - number),
-            model: ExpectedValues::new(
-                number * BULK_KEY_COUNT / TORTURE_BULK_WRITER_COUNT
-                    ..(number + 1) * BULK_KEY_COUNT / TORTURE_BULK_WRITER_COUNT,
-            ),
-            burst_at: Instant::now(),
-            reads: 0,
-            writes: 0,
-        };
-        let writers = (0..TORTURE_BULK_WRITER_COUNT).map(writer).collect();
-
+        let writers = (0..TORTURE_BULK_WRITER_COUNT)
+            .map(|writer_number| TortureBulkWriter::new(writer_number, clerk, seed, shared))
+            .collect();
         let ttl_writer = TortureTtlWriter::load(clerk, seed, ttl_key_count(disk_quota)).await?;
         Ok(Self { writers, ttl_writer, shared: shared.clone() })
     }
 
     /// Starts a task for each writer. The tasks run until the run's clients are told to stop.
-    pub(super) fn spawn_all(self) -> BulkWriters {
-        BulkWriters {
+    pub(super) fn spawn_all(self) -> BulkWriterTasks {
+        BulkWriterTasks {
             writers: self.writers.into_iter().map(TortureBulkWriter::work).collect(),
             ttl_writer: JoinSet::from_iter([self.ttl_writer.work(self.shared.clone())]),
             shared: self.shared,
@@ -148,9 +149,11 @@ impl TortureBulkWriters {
     pub(super) async fn audit(&mut self, usage: &mut TortureTableActivity) -> Result<(), Problem> {
         for writer in &mut self.writers {
             let clerk = writer.clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT);
-            let all = writer.model.numbers.clone();
-            let read = writer.scan(&clerk, all).await?;
-            read.map_err(|error| format!("cannot read the bulk keys after healing: {error}"))?;
+            let all = writer.expected.numbers.clone();
+            writer.scan(&clerk, all).await.map_err(|failure| match failure {
+                OperationError::Call(error) => format!("cannot read the bulk keys after healing: {error}"),
+                OperationError::Check(problem) => problem,
+            })?;
 
             usage.bulk_reads += std::mem::take(&mut writer.reads);
             usage.bulk_writes += std::mem::take(&mut writer.writes);
@@ -161,7 +164,7 @@ impl TortureBulkWriters {
     }
 }
 
-impl BulkWriters {
+impl BulkWriterTasks {
     /// Waits for all tasks, which must have been told to stop, and returns their writers for the next cycle.
     ///
     /// # Errors
@@ -179,120 +182,145 @@ impl BulkWriters {
 }
 
 impl TortureBulkWriter {
-    /// Runs operations until the clients are told to stop, and then returns this writer. Fails on the first wrong read.
+    /// Creates the writer with this number, counted from 0. Each writer owns an equal share of the keys.
+    fn new(writer_number: u64, clerk: &Clerk, seed: u64, shared: &Arc<TortureSharedState>) -> Self {
+        let start = writer_number * BULK_KEY_COUNT / TORTURE_BULK_WRITER_COUNT;
+        let end = (writer_number + 1) * BULK_KEY_COUNT / TORTURE_BULK_WRITER_COUNT;
+        Self {
+            clerk: clerk.with_deadline(BULK_CALL_DEADLINE),
+            shared: shared.clone(),
+            random: random_stream(seed, streams::FIRST_BULK_WRITER - writer_number),
+            expected: ExpectedValues::new(start..end),
+            burst_at: Instant::now(),
+            reads: 0,
+            writes: 0,
+        }
+    }
+
+    /// Runs operations until the clients are told to stop, and then returns this writer. Fails on the first failed
+    /// check.
     async fn work(mut self) -> Result<Self, Problem> {
         while !self.shared.is_stopped() {
-            let is_served = self.run_one_operation().await?.is_ok();
+            let is_served = match self.run_one_operation().await {
+                Ok(()) => true,
+                Err(OperationError::Call(_)) => false,
+                Err(OperationError::Check(problem)) => return Err(problem),
+            };
+
             sleep(if is_served && !self.shared.is_slow() { WRITER_PAUSE } else { WRITER_BACKOFF }).await;
         }
         Ok(self)
     }
 
     /// Runs a burst if one is due, or else a random put, delete, scan or get.
-    ///
-    /// The outer error is a failed check, which ends the run. The inner error is a failed call, which is normal under
-    /// faults.
-    async fn run_one_operation(&mut self) -> Result<raftmap::Result<()>, Problem> {
-        let Range { start, end } = self.model.numbers;
+    async fn run_one_operation(&mut self) -> Result<(), OperationError> {
+        let Range { start, end } = self.expected.numbers;
         let number = start + self.random.scaled_below(end - start);
 
         // Half of the reads use `Reads::Own`, so that any member may answer them from its own tables.
         let reader = self.clerk.with_reads([Reads::Newest, Reads::Own][self.random.scaled_below(2) as usize]);
+        let percentile = self.random.scaled_below(100);
 
-        match self.random.scaled_below(100) {
-            _ if self.burst_at.elapsed() > BURST_INTERVAL && !self.shared.is_slow() => {
-                self.burst_at = Instant::now();
-                self.put_or_delete_keys(number..end.min(number + BURST_OVERWRITES), true).await
-            }
-            0..30 => self.put_or_delete_keys(number..number + 1, true).await,
-            30..40 => self.put_or_delete_keys(number..number + 1, false).await,
+        if self.burst_at.elapsed() > BURST_INTERVAL && !self.shared.is_slow() {
+            self.burst_at = Instant::now();
+            return self.put_keys(number..end.min(number + BURST_OVERWRITES)).await;
+        }
+
+        match percentile {
+            0..30 => self.put_keys(number..number + 1).await,
+            30..40 => self.write_keys(number..number + 1, None).await,
             40..50 => self.scan(&reader, number..end.min(number + KEYS_PER_BULK_SCAN)).await,
-            _ => match reader.get(bulk_key(number)).await {
-                Ok(found) => self.check(number, found.as_ref().map(|found| &found.value[..])).map(Ok),
-                Err(error) => Ok(Err(error)),
-            },
+            _ => self.get(&reader, number).await,
         }
     }
 
-    /// Puts new values under the keys with these `numbers`, or deletes the keys if `puts` is false. All writes are sent
-    /// concurrently. The inner error is the first failed call.
-    async fn put_or_delete_keys(
-        &mut self,
-        numbers: Range<u64>,
-        puts: bool,
-    ) -> Result<raftmap::Result<()>, Problem> {
-        let stamp = puts.then(|| self.random.draw());
-        let send = |number| {
+    /// Puts new random values under the keys with these `numbers`.
+    async fn put_keys(&mut self, numbers: Range<u64>) -> Result<(), OperationError> {
+        let value_seed = self.random.draw();
+        self.write_keys(numbers, Some(value_seed)).await
+    }
+
+    /// Puts the values for `value_seed` under the keys with these `numbers`, or deletes the keys if there is no seed.
+    /// All writes are sent concurrently. If several calls fail, the first error is returned.
+    async fn write_keys(&mut self, numbers: Range<u64>, value_seed: ValueSeed) -> Result<(), OperationError> {
+        let mut tasks = JoinSet::new();
+        for number in numbers {
             let clerk = self.clerk.clone();
             let shared = self.shared.clone();
-            async move { (number, send_bulk_write(&clerk, &shared, number, stamp).await) }
-        };
+            tasks.spawn(async move { (number, send_bulk_write(&clerk, &shared, number, value_seed).await) });
+        }
 
-        let mut all = Ok(());
-        for (number, written) in numbers.map(send).collect::<JoinSet<_>>().join_all().await {
+        let mut result: raftmap::Result<()> = Ok(());
+        for (number, written) in tasks.join_all().await {
             match written {
                 Ok(_) => {
                     self.writes += 1;
-                    self.model.record_write(number, stamp);
+                    self.expected.record_write(number, value_seed);
                 }
                 Err(Error::Unknown(_)) => {
-                    return Err(format!("a write of {} stayed unresolved", bulk_key(number)));
+                    let problem = format!("a write of {} stayed unresolved", bulk_key(number));
+                    return Err(OperationError::Check(problem));
                 }
                 // The write may or may not take effect, so later reads may find either value.
-                Err(Error::SessionExpired) => self.model.unknown_writes.push((number, stamp)),
+                Err(Error::SessionExpired) => self.expected.unknown_writes.push((number, value_seed)),
                 // Any other error guarantees that the write was not applied.
                 Err(_) => {}
             }
-            all = all.and(written.map(drop));
+            result = result.and(written.map(drop));
         }
-        Ok(all)
+        result.map_err(OperationError::Call)
     }
 
-    /// Scans the keys with these `numbers`, and checks that exactly the expected pairs come back in order. The outer
-    /// error is a failed check, and the inner error is a failed call.
-    async fn scan(&mut self, clerk: &Clerk, numbers: Range<u64>) -> Result<raftmap::Result<()>, Problem> {
-        let mut pairs =
-            match clerk.pairs(Keys::range(bulk_key(numbers.start)..bulk_key(numbers.end))).into_vec().await {
-                Ok(pairs) => pairs.into_iter().peekable(),
-                Err(error) => return Ok(Err(error)),
-            };
+    /// Reads the key `number`, and checks its value.
+    async fn get(&mut self, clerk: &Clerk, number: u64) -> Result<(), OperationError> {
+        let found = clerk.get(bulk_key(number)).await.map_err(OperationError::Call)?;
+        self.check(number, found.as_ref().map(|found| &found.value[..])).map_err(OperationError::Check)
+    }
 
+    /// Scans the keys with these `numbers`, and checks that exactly the expected pairs come back in order.
+    async fn scan(&mut self, clerk: &Clerk, numbers: Range<u64>) -> Result<(), OperationError> {
+        let keys = Keys::range(bulk_key(numbers.start)..bulk_key(numbers.end));
+        let pairs = clerk.pairs(keys).into_vec().await.map_err(OperationError::Call)?;
+
+        let mut pairs = pairs.into_iter().peekable();
         for number in numbers {
             let found = pairs.next_if(|pair| pair.key == bulk_key(number));
-            self.check(number, found.as_ref().map(|pair| &pair.value[..]))?;
+            self.check(number, found.as_ref().map(|pair| &pair.value[..])).map_err(OperationError::Check)?;
         }
 
         match pairs.next() {
-            Some(pair) => Err(format!("a scan has found {:?} out of its place", pair.key)),
-            None => Ok(Ok(())),
+            Some(pair) => {
+                Err(OperationError::Check(format!("a scan has found {:?} out of its place", pair.key)))
+            }
+            None => Ok(()),
         }
     }
 
     /// Counts a read of the key `number`, and checks the value that the read has `found`.
     fn check(&mut self, number: u64, found: Option<&[u8]>) -> Result<(), Problem> {
         self.reads += 1;
-        self.model.check(number, found)
+        self.expected.check(number, found)
     }
 }
 
 impl ExpectedValues {
     /// Creates the expectation for newly loaded keys, whose values all have the seed 0.
     fn new(numbers: Range<u64>) -> Self {
-        Self { stamps: numbers.clone().map(|_| Some(0)).collect(), numbers, unknown_writes: Vec::new() }
+        Self { acknowledged: numbers.clone().map(|_| Some(0)).collect(), numbers, unknown_writes: Vec::new() }
     }
 
-    fn record_write(&mut self, number: u64, stamp: ValueSeed) {
-        self.stamps[(number - self.numbers.start) as usize] = stamp;
+    fn record_write(&mut self, number: u64, value_seed: ValueSeed) {
+        self.acknowledged[(number - self.numbers.start) as usize] = value_seed;
     }
 
     /// Checks that `found` matches the latest acknowledged write to the key `number`, or one of the key's writes with
     /// an unknown outcome. `None` means that the key was absent.
     fn check(&self, number: u64, found: Option<&[u8]>) -> Result<(), Problem> {
-        let written = self.stamps[(number - self.numbers.start) as usize];
+        let written = self.acknowledged[(number - self.numbers.start) as usize];
         let unknown_writes =
-            self.unknown_writes.iter().filter(|(key, _)| *key == number).map(|(_, stamp)| *stamp);
-        let content = |stamp: ValueSeed| stamp.map(|stamp| bulk_value(number, stamp));
-        if unknown_writes.chain([written]).any(|stamp| content(stamp).as_deref() == found) {
+            self.unknown_writes.iter().filter(|(key, _)| *key == number).map(|(_, value_seed)| *value_seed);
+        let content = |value_seed: ValueSeed| value_seed.map(|value_seed| bulk_value(number, value_seed));
+        if unknown_writes.chain([written]).any(|value_seed| content(value_seed).as_deref() == found) {
             return Ok(());
         }
 
@@ -306,7 +334,7 @@ impl ExpectedValues {
     }
 }
 
-/// Puts the value with the seed `stamp` under the key `number`, or deletes the key if there is no seed.
+/// Puts the value for `value_seed` under the key `number`, or deletes the key if there is no seed.
 ///
 /// If the outcome is unknown, the write is retried until [`CLUSTER_SETTLE_TIMEOUT`] after the clients were told to
 /// stop.
@@ -314,24 +342,17 @@ async fn send_bulk_write(
     clerk: &Clerk,
     shared: &TortureSharedState,
     number: u64,
-    stamp: ValueSeed,
+    value_seed: ValueSeed,
 ) -> raftmap::Result<Written> {
-    let command = match stamp {
-        Some(stamp) => Command::Put { key: bulk_key(number).into(), value: bulk_value(number, stamp).into() },
+    let command = match value_seed {
+        Some(value_seed) => {
+            Command::Put { key: bulk_key(number).into(), value: bulk_value(number, value_seed).into() }
+        }
         None => Command::Delete { key: bulk_key(number).into() },
     };
 
-    let mut stopped = None;
-    let more = || {
-        let is_over = shared.is_stopped()
-            && stopped.get_or_insert_with(Instant::now).elapsed() > CLUSTER_SETTLE_TIMEOUT;
-        (!is_over).then_some(BULK_CALL_DEADLINE)
-    };
-
-    match clerk.write(command).await {
-        Err(Error::Unknown(pending)) => outcomes::resolve_unknown_outcome(pending, more).await,
-        known => known,
-    }
+    let result = clerk.write(command).await;
+    shared.resolve_if_unknown(result, BULK_CALL_DEADLINE, CLUSTER_SETTLE_TIMEOUT).await
 }
 
 /// Returns the key with this number. Keys sort in the order of their numbers.
@@ -343,11 +364,12 @@ fn bulk_key(number: u64) -> String {
 ///
 /// The length is random, so that half of the values are stored within a table's blocks, and the larger half apart from
 /// the blocks. In some ranges of keys the value repeats itself, and compresses to a half, a third or a quarter.
-fn bulk_value(number: u64, stamp: u64) -> Vec<u8> {
-    let mut random = random_stream(stamp, number);
+fn bulk_value(number: u64, value_seed: u64) -> Vec<u8> {
+    let mut random = random_stream(value_seed, number);
     let word_count = 1 + random.scaled_below(BULK_VALUE_BYTES_MAX / 8);
 
-    let words = Vec::from_iter((0..word_count.div_ceil(1 + number / 500 % 4)).map(|_| random.draw()));
+    let repetitions = 1 + number / KEYS_PER_COMPRESSION_RANGE % VALUE_REPETITIONS_MAX;
+    let words = Vec::from_iter((0..word_count.div_ceil(repetitions)).map(|_| random.draw()));
     words.iter().cycle().take(word_count as usize).flat_map(|word| word.to_le_bytes()).collect()
 }
 

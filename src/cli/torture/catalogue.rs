@@ -58,8 +58,12 @@ impl FaultKind {
     /// Returns whether a fault of the kind `other` must wait until a fault of this kind has ended. Faults of the same
     /// kind never overlap, and no member loses its data while another member's disk is lost or full.
     pub(crate) fn must_not_overlap_with(self, other: Self) -> bool {
-        let is_of_disks = |kind: Self| kind == Self::Disk || kind.may_lose_data_directory();
-        self == other || is_of_disks(self) && is_of_disks(other)
+        self == other || (self.affects_disk() && other.affects_disk())
+    }
+
+    /// Returns whether this kind of fault fills a member's disk or may take its data.
+    fn affects_disk(self) -> bool {
+        self == Self::Disk || self.may_lose_data_directory()
     }
 }
 
@@ -275,14 +279,14 @@ impl FaultVariant {
     /// Returns all variants of `kinds` that apply to a cluster of `nodes` nodes. A ring of three nodes is fully
     /// connected, so the ring needs a larger cluster.
     pub(crate) fn applicable_variants(kinds: &BTreeSet<FaultKind>, nodes: u64) -> Vec<Self> {
-        let can_be =
-            |variant: &Self| kinds.contains(&variant.kind()) && (*variant != Self::Ring || nodes > 3);
+        let mut variants = Vec::from(Self::ALL_EXCEPT_OPERATOR_MISTAKES);
+        variants.extend(OperatorMistake::ALL.map(Self::Operator));
 
-        Self::ALL_EXCEPT_OPERATOR_MISTAKES
-            .into_iter()
-            .chain(OperatorMistake::ALL.map(Self::Operator))
-            .filter(can_be)
-            .collect()
+        variants.retain(|variant| kinds.contains(&variant.kind()));
+        if nodes <= 3 {
+            variants.retain(|variant| *variant != Self::Ring);
+        }
+        variants
     }
 
     /// Returns whether this variant is aimed at the leader.

@@ -68,7 +68,7 @@ pub(crate) struct TortureSharedState {
     slow: AtomicBool,
     /// The bytes that were appended in this cycle to each series of append keys. The count selects the current key of
     /// the series.
-    logs: [AtomicU64; APPEND_KEY_COUNT as usize],
+    appended_bytes: [AtomicU64; APPEND_KEY_COUNT as usize],
     /// The number of writes that were acknowledged to the plain clients so far.
     pub(crate) acked: AtomicU64,
     /// The number of their reads that were answered so far.
@@ -88,7 +88,7 @@ impl TortureSharedState {
             stop: AtomicBool::new(true),
             large: AtomicBool::new(false),
             slow: AtomicBool::new(false),
-            logs: Default::default(),
+            appended_bytes: Default::default(),
             acked: AtomicU64::new(0),
             reads: AtomicU64::new(0),
             unresolved: AtomicU64::new(0),
@@ -109,22 +109,25 @@ impl TortureSharedState {
 
     /// Shows the progress and the throughput in the status line, for as long as the future is polled. Never returns.
     ///
-    /// `load` is the planned length of the run, and `over` is the part of that length that had passed before this call.
-    pub(crate) async fn show_throughput<T>(&self, over: Duration, load: Duration) -> T {
-        let done = || (self.acked.load(Ordering::Relaxed), self.reads.load(Ordering::Relaxed));
+    /// `load` is the planned length of the run, and `elapsed_before` is the part of that length that had passed before
+    /// this call.
+    pub(crate) async fn show_throughput<T>(&self, elapsed_before: Duration, load: Duration) -> T {
         let begun = Instant::now();
-        let mut last = Instant::now();
-        let mut before = done();
+        let mut refreshed_at = Instant::now();
+        let mut operations_before = self.acked.load(Ordering::Relaxed) + self.reads.load(Ordering::Relaxed);
 
         loop {
             tokio::time::sleep(THROUGHPUT_REFRESH_INTERVAL).await;
 
-            let (acked, reads) = done();
-            let rate = (acked + reads - before.0 - before.1) as f64 / last.elapsed().as_secs_f64().max(0.001);
-            before = (acked, reads);
-            last = Instant::now();
+            // The rate covers only the time since the previous refresh.
+            let acked = self.acked.load(Ordering::Relaxed);
+            let reads = self.reads.load(Ordering::Relaxed);
+            let seconds = refreshed_at.elapsed().as_secs_f64().max(0.001);
+            let rate = (acked + reads - operations_before) as f64 / seconds;
+            operations_before = acked + reads;
+            refreshed_at = Instant::now();
 
-            let at = (over + begun.elapsed()).as_secs();
+            let at = (elapsed_before + begun.elapsed()).as_secs();
             let of = load.as_secs();
             self.status_line
                 .show(&format!("{at:3}/{of} s  {acked} writes acknowledged, {reads} reads, {rate:.0}/s"));
@@ -138,8 +141,8 @@ impl TortureSharedState {
 
     /// Lets the clients work again, and resets the byte counts for the append keys of the new cycle.
     pub(crate) fn begin_cycle(&self) {
-        for log in &self.logs {
-            log.store(0, Ordering::Relaxed);
+        for bytes in &self.appended_bytes {
+            bytes.store(0, Ordering::Relaxed);
         }
         self.stop.store(false, Ordering::Relaxed);
     }
@@ -163,13 +166,39 @@ impl TortureSharedState {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// Adds `bytes` to the count of the series of append keys with the number `log`, and returns the previous count.
-    fn add_appended_bytes(&self, log: u64, bytes: u64) -> u64 {
-        self.logs.get(log as usize).map_or(0, |sent| sent.fetch_add(bytes, Ordering::Relaxed))
+    /// Returns the `result` of a write, after retrying the write if its outcome is unknown.
+    ///
+    /// Each attempt has the given `deadline`. The attempts go on for as long as the clients work, and for `timeout`
+    /// after they were told to stop.
+    pub(super) async fn resolve_if_unknown(
+        &self,
+        result: raftmap::Result<Written>,
+        deadline: Duration,
+        timeout: Duration,
+    ) -> raftmap::Result<Written> {
+        let pending = match result {
+            Err(Error::Unknown(pending)) => pending,
+            known => return known,
+        };
+
+        let mut stopped_at: Option<Instant> = None;
+        let next_deadline = || {
+            if !self.is_stopped() {
+                return Some(deadline);
+            }
+            let since_stop = stopped_at.get_or_insert_with(Instant::now).elapsed();
+            if since_stop > timeout { None } else { Some(deadline) }
+        };
+        outcomes::resolve_unknown_outcome(pending, next_deadline).await
     }
 
-    fn appended_bytes(&self, log: u64) -> u64 {
-        self.logs.get(log as usize).map_or(0, |sent| sent.load(Ordering::Relaxed))
+    /// Adds `bytes` to the count of a `series` of append keys, and returns the previous count.
+    fn add_appended_bytes(&self, series: u64, bytes: u64) -> u64 {
+        self.appended_bytes.get(series as usize).map_or(0, |sent| sent.fetch_add(bytes, Ordering::Relaxed))
+    }
+
+    fn appended_bytes(&self, series: u64) -> u64 {
+        self.appended_bytes.get(series as usize).map_or(0, |sent| sent.load(Ordering::Relaxed))
     }
 }
 
@@ -192,6 +221,46 @@ pub(crate) struct ClientCycleResult {
     pub(crate) history: OperationHistory,
     /// An error if an operation could not be recorded in the ledger.
     pub(crate) written: Result<(), LedgerError>,
+}
+
+/// An operation that a client has drawn and not yet sent.
+enum ChosenOperation {
+    Get {
+        key: String,
+    },
+    /// A write, both as the `command` to send and as the `call` that the history records.
+    Write {
+        key: String,
+        command: Command,
+        call: Call,
+    },
+}
+
+impl ChosenOperation {
+    fn put(key: String, value: String) -> Self {
+        let call = Call::Put(ValueFingerprint::of(value.as_bytes()));
+        let command = Command::Put { key: key.clone().into(), value: value.into() };
+        Self::Write { key, command, call }
+    }
+
+    fn append(key: String, value: String) -> Self {
+        let call = Call::Append(ValueFingerprint::of(value.as_bytes()));
+        let command = Command::Append { key: key.clone().into(), value: value.into() };
+        Self::Write { key, command, call }
+    }
+
+    fn delete(key: String) -> Self {
+        let command = Command::Delete { key: key.clone().into() };
+        Self::Write { key, command, call: Call::Delete }
+    }
+
+    /// Returns a put that expects version 0, which stands for an absent key. The reply shows whether another client was
+    /// first.
+    fn put_if_absent(key: String, value: String) -> Self {
+        let call = Call::Compare { version: 0, value: ValueFingerprint::of(value.as_bytes()) };
+        let command = Command::CompareAndPut { key: key.clone().into(), version: 0, value: value.into() };
+        Self::Write { key, command, call }
+    }
 }
 
 impl TortureClient {
@@ -217,10 +286,11 @@ impl TortureClient {
                 tokio::time::sleep(THROTTLED_TORTURE_CLIENT_PAUSE).await;
             }
 
-            let (key, command, call) = self.choose_operation(cycle);
-            written = match command {
-                Some(command) => self.write(&mut history, key, command, call, timeout).await,
-                None => self.read(&mut history, key).await,
+            written = match self.choose_operation(cycle) {
+                ChosenOperation::Get { key } => self.read(&mut history, key).await,
+                ChosenOperation::Write { key, command, call } => {
+                    self.write(&mut history, key, command, call, timeout).await
+                }
             };
         }
 
@@ -233,24 +303,22 @@ impl TortureClient {
         let _expires = self.clerk.with_deadline(Duration::from_millis(500)).close_session().await;
     }
 
-    /// Draws the next operation. Returns its key, the command to send (`None` for a get), and the call as the history
-    /// records it.
-    fn choose_operation(&mut self, cycle: u64) -> (String, Option<Command>, Call) {
+    /// Draws the next operation on the keys of `cycle`.
+    fn choose_operation(&mut self, cycle: u64) -> ChosenOperation {
         self.number += 1;
         let token = format!("c{}-{:06};", self.id, self.number);
 
         // In percent: 40 appends, 15 reads of an append key, 30 operations on a register and 15 on a deletable key.
         match self.random.scaled_below(100) {
             0..40 => {
-                let log = self.random.scaled_below(APPEND_KEY_COUNT);
+                let series = self.random.scaled_below(APPEND_KEY_COUNT);
                 let bytes = token.len() as u64;
-                let key = append_key_at(cycle, log, self.shared.add_appended_bytes(log, bytes));
-                let call = Call::Append(ValueFingerprint::of(token.as_bytes()));
-                (key.clone(), Some(Command::Append { key: key.into(), value: token.into() }), call)
+                let key = append_key_at(cycle, series, self.shared.add_appended_bytes(series, bytes));
+                ChosenOperation::append(key, token)
             }
             40..55 => {
-                let log = self.random.scaled_below(APPEND_KEY_COUNT);
-                (append_key_at(cycle, log, self.shared.appended_bytes(log)), None, Call::Get)
+                let series = self.random.scaled_below(APPEND_KEY_COUNT);
+                ChosenOperation::Get { key: append_key_at(cycle, series, self.shared.appended_bytes(series)) }
             }
             55..85 => {
                 let key = register_workload_key(cycle, self.random.scaled_below(REGISTER_KEY_COUNT));
@@ -264,35 +332,25 @@ impl TortureClient {
     }
 
     /// Draws a put or a get for the register `key`. While values are to be large, puts are also more frequent.
-    fn choose_register_operation(&mut self, key: String, token: String) -> (String, Option<Command>, Call) {
+    fn choose_register_operation(&mut self, key: String, token: String) -> ChosenOperation {
         let large = self.shared.large.load(Ordering::Relaxed);
         let value_bytes = if large { LARGE_VALUE_BYTES } else { VALUE_BYTES };
         let puts_in_ten = if large { 8 } else { 5 };
         if self.random.scaled_below(10) >= puts_in_ten {
-            return (key, None, Call::Get);
+            return ChosenOperation::Get { key };
         }
 
         let padded_token = format!("{token:.<value_bytes$}");
-        put_operation(key, padded_token)
+        ChosenOperation::put(key, padded_token)
     }
 
     /// Draws a put, a delete, a put-if-absent or a get for the deletable `key`.
-    fn choose_deletable_key_operation(
-        &mut self,
-        key: String,
-        token: String,
-    ) -> (String, Option<Command>, Call) {
+    fn choose_deletable_key_operation(&mut self, key: String, token: String) -> ChosenOperation {
         match self.random.scaled_below(10) {
-            0..3 => put_operation(key, token),
-            3..5 => (key.clone(), Some(Command::Delete { key: key.into() }), Call::Delete),
-            5..7 => {
-                // Put if absent: the reply shows whether another client was first.
-                let call = Call::Compare { version: 0, value: ValueFingerprint::of(token.as_bytes()) };
-                let command =
-                    Command::CompareAndPut { key: key.clone().into(), version: 0, value: token.into() };
-                (key, Some(command), call)
-            }
-            _ => (key, None, Call::Get),
+            0..3 => ChosenOperation::put(key, token),
+            3..5 => ChosenOperation::delete(key),
+            5..7 => ChosenOperation::put_if_absent(key, token),
+            _ => ChosenOperation::Get { key },
         }
     }
 
@@ -371,29 +429,12 @@ impl TortureClient {
     /// Converts the `result` of a write into its outcome for the history. If the outcome is unknown, the write is
     /// retried until `timeout` after the clients were told to stop.
     async fn resolve_write_outcome(&self, result: raftmap::Result<Written>, timeout: Duration) -> Outcome {
-        let mut stopped = None;
-        let more = || {
-            let over =
-                self.shared.is_stopped() && stopped.get_or_insert_with(Instant::now).elapsed() > timeout;
-            (!over).then_some(CLIENT_CALL_DEADLINE)
-        };
-
-        let known = match result {
-            Err(Error::Unknown(pending)) => outcomes::resolve_unknown_outcome(pending, more).await,
-            known => known,
-        };
-
+        let known = self.shared.resolve_if_unknown(result, CLIENT_CALL_DEADLINE, timeout).await;
         if matches!(known, Err(Error::Unknown(_))) {
             self.shared.unresolved.fetch_add(1, Ordering::Relaxed);
         }
         outcomes::history_outcome_of_write(&known, self.shared.elapsed_ns())
     }
-}
-
-/// Returns a put of `value` under `key`, in the form that `choose_operation` returns.
-fn put_operation(key: String, value: String) -> (String, Option<Command>, Call) {
-    let call = Call::Put(ValueFingerprint::of(value.as_bytes()));
-    (key.clone(), Some(Command::Put { key: key.into(), value: value.into() }), call)
 }
 
 /// Returns the prefix of all keys that the plain clients use in `cycle`.

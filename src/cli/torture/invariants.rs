@@ -16,7 +16,7 @@
 //! A second workload increments a counter under a lock. The counter must rise in steps of one, and the lock's fencing
 //! token must rise with it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::stats::Problem;
@@ -72,39 +72,43 @@ pub(super) struct WorkloadObservations {
     /// watch claims that nothing changed in between.
     pub(super) events: Vec<Range<u64>>,
     /// The increments of the counter under the lock.
-    pub(super) counts: Vec<IncrementUnderLock>,
+    pub(super) locked_increments: Vec<IncrementUnderLock>,
     /// The number of keys that were seen to expire on time. The client has already checked these.
     pub(super) expiries: u64,
     /// The values to which transactions have incremented a contended key. The clients have already checked that no
     /// value occurs twice.
-    pub(super) increments: std::collections::BTreeSet<i64>,
+    pub(super) hot_key_sums: BTreeSet<i64>,
 }
 
 impl WorkloadObservations {
     /// Returns the number of observations of each type, under the names that the report uses.
     pub(super) fn counts_by_name(&self) -> [(&'static str, u64); 6] {
-        let [transfers, views, events, counts] =
-            [self.transfers.len(), self.views.len(), self.events.len(), self.counts.len()]
-                .map(|size| size as u64);
         [
-            ("transactions", transfers),
-            ("views", views),
-            ("events", events),
-            ("locks", counts),
+            ("transactions", self.transfers.len() as u64),
+            ("views", self.views.len() as u64),
+            ("events", self.events.len() as u64),
+            ("locks", self.locked_increments.len() as u64),
             ("lives", self.expiries),
-            ("increments", self.increments.len() as u64),
+            ("increments", self.hot_key_sums.len() as u64),
         ]
     }
 
     /// Checks all observations, and returns the first violation as an error.
     pub(super) fn check(mut self) -> Result<(), Problem> {
         self.transfers.sort_by_key(|transfer| transfer.version);
-        self.counts.sort();
+        self.locked_increments.sort();
 
         let states = self.replay_transfers()?;
-        self.views.iter().try_for_each(|view| self.check_observed_balances(&states, view))?;
+        for view in &self.views {
+            self.check_observed_balances(&states, view)?;
+        }
+        self.check_watch_events(&states)?;
+        self.check_locked_increments()
+    }
 
-        // Each watch event must report the first transfer after the watch's previous position.
+    /// Checks that each watch event reports the first transfer after the watch's previous position. `states` holds the
+    /// replayed balances after each version.
+    fn check_watch_events(&self, states: &BTreeMap<u64, Balances>) -> Result<(), Problem> {
         for Range { start: after, end: reported } in &self.events {
             let next = states.range(after + 1..).next().map(|(version, _)| version);
             if next != Some(reported) {
@@ -113,10 +117,14 @@ impl WorkloadObservations {
                 ));
             }
         }
+        Ok(())
+    }
 
-        // If two clients had held the lock at once, one of their increments would be lost.
+    /// Checks the increments under the lock, which must be sorted by version. If two clients had held the lock at once,
+    /// one of their increments would be lost.
+    fn check_locked_increments(&self) -> Result<(), Problem> {
         let mut before = IncrementUnderLock { version: 0, token: 0, written: 0 };
-        for count in self.counts {
+        for &count in &self.locked_increments {
             if count.written != before.written + 1 || count.token <= before.token {
                 return Err(format!(
                     "two clients held a lock at once, or its fencing token did not increase: {before:?}, then {count:?}"
@@ -166,13 +174,13 @@ impl WorkloadObservations {
             ));
         }
 
-        let answered = self.transfers.iter().rev().find(|transfer| transfer.time.end < *as_of);
-        match answered.map_or(0, |transfer| transfer.version).max(*at_least) {
-            due if due > *index => {
-                Err(format!("{by} is stale: it read at index {index}, but had to include index {due}"))
-            }
-            _ => Ok(()),
+        // The view must include the last transfer that was acknowledged in time, and all that its reader had seen.
+        let last_acknowledged = self.transfers.iter().rev().find(|transfer| transfer.time.end < *as_of);
+        let due = last_acknowledged.map_or(0, |transfer| transfer.version).max(*at_least);
+        if due > *index {
+            return Err(format!("{by} is stale: it read at index {index}, but had to include index {due}"));
         }
+        Ok(())
     }
 }
 
@@ -192,7 +200,7 @@ mod tests {
                 at_least: 6,
             }],
             events: vec![2..5, 5..8],
-            counts: vec![
+            locked_increments: vec![
                 IncrementUnderLock { version: 7, token: 3, written: 1 },
                 IncrementUnderLock { version: 9, token: 4, written: 2 },
             ],
@@ -218,7 +226,7 @@ mod tests {
         check("after its end", |observations| observations.transfers[1].time = 1..9);
         check("a watch", |observations| observations.events[0] = 2..8);
         check("a watch", |observations| observations.events[1] = 5..5);
-        check("two clients held", |observations| observations.counts[1].written = 1);
-        check("token did not increase", |observations| observations.counts[1].token = 2);
+        check("two clients held", |observations| observations.locked_increments[1].written = 1);
+        check("token did not increase", |observations| observations.locked_increments[1].token = 2);
     }
 }

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 use super::cluster::nodes::NodeProcesses;
 use super::settings::{AMPLE_NODE_MEMORY, SMALL_NODE_MEMORY_LIMITS};
+use super::streams;
 use crate::cli::random::random_stream;
 
 /// The `--memory` of each node. The limits are drawn from their own random stream, so that they do not change the
@@ -31,7 +32,8 @@ pub(crate) struct MemoryLimits {
 impl MemoryLimits {
     /// Draws a limit for each of the nodes `ids`.
     pub(crate) fn new(seed: u64, ids: &[u64]) -> Self {
-        let mut drawn = Self { random: random_stream(seed, u64::MAX - 3), memories: BTreeMap::new() };
+        let mut drawn =
+            Self { random: random_stream(seed, streams::MEMORY_LIMITS), memories: BTreeMap::new() };
         for id in ids.iter() {
             drawn.pick_new_limit(*id);
         }
@@ -42,17 +44,24 @@ impl MemoryLimits {
     /// for the whole map, and the limits of the others differ if possible.
     pub(crate) fn pick_new_limit(&mut self, id: u64) {
         self.memories.remove(&id);
+        let unused: Vec<u64> =
+            SMALL_NODE_MEMORY_LIMITS.into_iter().filter(|limit| self.is_unused(*limit)).collect();
 
-        let is_free = |memory: &u64| !self.memories.values().any(|other| other == memory);
-        let small: Vec<u64> = SMALL_NODE_MEMORY_LIMITS.into_iter().filter(is_free).collect();
+        // One draw in six asks for ample memory. A small limit is drawn in either case.
+        let wants_ample = self.random.scaled_below(6) == 0;
+        let position = self.random.scaled_below(unused.len() as u64) as usize;
 
-        let is_roomy = self.random.scaled_below(6) == 0 && is_free(&AMPLE_NODE_MEMORY);
-        let small = small.get(self.random.scaled_below(small.len() as u64) as usize).copied();
+        let limit = if wants_ample && self.is_unused(AMPLE_NODE_MEMORY) {
+            AMPLE_NODE_MEMORY
+        } else {
+            unused.get(position).copied().unwrap_or(SMALL_NODE_MEMORY_LIMITS[0])
+        };
+        self.memories.insert(id, limit);
+    }
 
-        self.memories.insert(
-            id,
-            if is_roomy { AMPLE_NODE_MEMORY } else { small.unwrap_or(SMALL_NODE_MEMORY_LIMITS[0]) },
-        );
+    /// Returns whether no node has this `limit`.
+    fn is_unused(&self, limit: u64) -> bool {
+        self.memories.values().all(|other| *other != limit)
     }
 
     /// Returns a node's limit in bytes, or `None` for an unknown id.
@@ -67,13 +76,13 @@ impl MemoryLimits {
 /// If the node exceeds the bound, returns the bytes that it holds and the bound. Returns `None` otherwise, or if the
 /// node reports no memory limit.
 pub(crate) fn excess_memory_use(counters: &BTreeMap<String, u64>) -> Option<(u64, u64)> {
-    let of = |name: &str| counters.get(name).copied().unwrap_or(0);
+    let metric = |name: &str| counters.get(name).copied().unwrap_or(0);
 
     // Without tables the whole map is in memory. With tables, only the latest changes, the block cache and the TTLs
     // are.
-    let held = match of("map_tables_now") {
-        0 => of("map_used_bytes_now"),
-        _ => of("map_tree_bytes_now") + of("map_cache_bytes_now") + of("map_ttl_bytes_now"),
+    let held = match metric("map_tables_now") {
+        0 => metric("map_used_bytes_now"),
+        _ => metric("map_tree_bytes_now") + metric("map_cache_bytes_now") + metric("map_ttl_bytes_now"),
     };
 
     let bound = counters.get("node_memory_bytes_now")? / 2;
@@ -139,8 +148,11 @@ impl TortureTableActivity {
         process: Option<u32>,
         counts: [u64; REPORTED_TABLE_COUNTERS.len()],
     ) {
-        let latest = self.latest.insert(id, (process, counts)).filter(|(earlier, _)| *earlier == process);
-        let before = latest.map(|(_, counts)| counts).unwrap_or_default();
+        let previous_sample = self.latest.insert(id, (process, counts));
+        let before = match previous_sample {
+            Some((previous_process, previous_counts)) if previous_process == process => previous_counts,
+            Some(_) | None => [0; REPORTED_TABLE_COUNTERS.len()],
+        };
 
         for ((sum, now), before) in self.counts.iter_mut().zip(counts).zip(before) {
             *sum += now.saturating_sub(before);

@@ -57,29 +57,26 @@ impl HistoryLedger {
     /// Starts a writer thread on an open file, device or pipe.
     pub(crate) fn in_file(file: File) -> io::Result<(Self, HistoryLedgerThread)> {
         let (sender, receiver) = mpsc::channel(LEDGER_QUEUED_LINES_MAX);
-        let syncs = file.metadata()?.is_file();
+        let can_sync = file.metadata()?.is_file();
 
         let thread = std::thread::Builder::new().name("raftmap-ledger".into());
-        let thread = thread.spawn(move || run_ledger_writer(file, syncs, receiver))?;
+        let thread = thread.spawn(move || run_ledger_writer(file, can_sync, receiver))?;
         Ok((Self(Some(sender)), HistoryLedgerThread(Some(thread))))
     }
 
     /// Appends the line that `line` returns, and waits until it is synced.
     pub(crate) async fn append_and_sync(&self, line: impl FnOnce() -> String) -> Result<(), LedgerError> {
-        let Some(thread) = &self.0 else { return Ok(()) };
+        let Some(queue) = &self.0 else { return Ok(()) };
 
         let (sender, done) = oneshot::channel();
-        thread
-            .send(QueuedLedgerLine { line: line(), synced: Some(sender) })
-            .await
-            .map_err(|_| LedgerError)?;
+        queue.send(QueuedLedgerLine { line: line(), synced: Some(sender) }).await.map_err(|_| LedgerError)?;
         done.await.map_err(|_| LedgerError)
     }
 
     /// Queues the line that `line` returns, without waiting until it is written or synced.
     pub(crate) async fn append(&self, line: impl FnOnce() -> String) -> Result<(), LedgerError> {
-        let Some(thread) = &self.0 else { return Ok(()) };
-        thread.send(QueuedLedgerLine { line: line(), synced: None }).await.map_err(|_| LedgerError)
+        let Some(queue) = &self.0 else { return Ok(()) };
+        queue.send(QueuedLedgerLine { line: line(), synced: None }).await.map_err(|_| LedgerError)
     }
 }
 
@@ -91,12 +88,17 @@ impl HistoryLedgerThread {
     }
 }
 
-/// Runs the writer thread, until all senders are dropped or an error occurs. `syncs` says whether `file` can be synced.
+/// Runs the writer thread, until all senders are dropped or an error occurs. `can_sync` says whether `file` can be
+/// synced.
 ///
 /// After an error no more lines are accepted, because a later sync would not cover the failed bytes.
-fn run_ledger_writer(file: File, syncs: bool, mut lines: mpsc::Receiver<QueuedLedgerLine>) -> io::Result<()> {
+fn run_ledger_writer(
+    file: File,
+    can_sync: bool,
+    mut lines: mpsc::Receiver<QueuedLedgerLine>,
+) -> io::Result<()> {
     let mut waiting = Vec::new();
-    let written = write_queued_ledger_lines(file, syncs, &mut lines, &mut waiting);
+    let written = write_queued_ledger_lines(file, can_sync, &mut lines, &mut waiting);
 
     // The waiters learn of an error when `waiting` is dropped. Close the channel first, so that they cannot queue
     // another line.
@@ -107,7 +109,7 @@ fn run_ledger_writer(file: File, syncs: bool, mut lines: mpsc::Receiver<QueuedLe
 /// Writes and syncs the queued lines in batches. After an error, `waiting` holds the waiters of the failed batch.
 fn write_queued_ledger_lines(
     mut file: File,
-    syncs: bool,
+    can_sync: bool,
     lines: &mut mpsc::Receiver<QueuedLedgerLine>,
     waiting: &mut Vec<oneshot::Sender<()>>,
 ) -> io::Result<()> {
@@ -122,7 +124,7 @@ fn write_queued_ledger_lines(
         }
 
         file.write_all(text.as_bytes())?;
-        if syncs {
+        if can_sync {
             file.sync_data()?;
         }
         text.clear();

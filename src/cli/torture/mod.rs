@@ -33,6 +33,7 @@ pub(crate) mod run;
 mod settings;
 mod sharing;
 pub(crate) mod stats;
+mod streams;
 mod totals;
 mod ttls;
 mod workloads;
@@ -154,10 +155,10 @@ fn parse_disk_quota(text: &str) -> Result<u64, String> {
     let most = settings::LARGE_MAP_DISK_QUOTA;
     let bytes = crate::cli::args::size::parse_byte_size(text)?;
 
-    let is_in_range = (least..=most).contains(&bytes);
-    is_in_range
-        .then_some(bytes)
-        .ok_or_else(|| format!("`{text}` is not from {}MiB to {}MiB", least >> 20, most >> 20))
+    if !(least..=most).contains(&bytes) {
+        return Err(format!("`{text}` is not from {}MiB to {}MiB", least >> 20, most >> 20));
+    }
+    Ok(bytes)
 }
 
 fn parse_node_count(text: &str) -> Result<u64, String> {
@@ -175,10 +176,10 @@ fn parse_minutes(text: &str) -> Result<Duration, String> {
     let least = RUN_MINUTES_RANGE.start();
     let most = RUN_MINUTES_RANGE.end();
 
-    let minutes = text.parse::<f64>().ok().filter(|minutes| RUN_MINUTES_RANGE.contains(minutes));
-    minutes
-        .map(|minutes| Duration::from_secs_f64(minutes * 60.0))
-        .ok_or_else(|| format!("`{text}` is not a number from {least} to {most}"))
+    match text.parse::<f64>() {
+        Ok(minutes) if RUN_MINUTES_RANGE.contains(&minutes) => Ok(Duration::from_secs_f64(minutes * 60.0)),
+        Ok(_) | Err(_) => Err(format!("`{text}` is not a number from {least} to {most}")),
+    }
 }
 
 /// Returns the parser for one item of `--faults`. An empty item, as after a trailing comma, is parsed as `None`.
@@ -194,9 +195,7 @@ impl TortureArgs {
     /// Returns the fault kinds that `--faults` names, or the default kinds if the option is absent.
     fn fault_kinds(&self) -> Result<BTreeSet<FaultKind>, CliFailure> {
         if self.faults.is_empty() {
-            let mistake = (self.minutes >= RUN_LENGTH_FOR_OPERATOR_FAULTS).then_some(FaultKind::Operator);
-            let damage = self.large.then_some(FaultKind::Damage);
-            return Ok(DEFAULT_FAULT_KINDS.into_iter().chain(mistake).chain(damage).collect());
+            return Ok(self.default_fault_kinds());
         }
 
         // A trailing comma is allowed, but no other empty item.
@@ -210,6 +209,18 @@ impl TortureArgs {
             return Err(CliFailure::usage("--faults names a kind twice: name each once"));
         }
         Ok(fault_kinds)
+    }
+
+    /// Returns the fault kinds for a run without `--faults`.
+    fn default_fault_kinds(&self) -> BTreeSet<FaultKind> {
+        let mut kinds = BTreeSet::from(DEFAULT_FAULT_KINDS);
+        if self.minutes >= RUN_LENGTH_FOR_OPERATOR_FAULTS {
+            kinds.insert(FaultKind::Operator);
+        }
+        if self.large {
+            kinds.insert(FaultKind::Damage);
+        }
+        kinds
     }
 
     /// Returns the path for the ledger: the new file that `--history` names, or else a file in the run's directory.
@@ -276,7 +287,8 @@ pub(crate) async fn run(args: TortureArgs, style: OutputStyle) -> CliCommandResu
 
     // The default ledger is inside the run's directory, and is deleted with that directory.
     report.kept = directory.keep_or_delete(report.passed() && !args.keep);
-    report.history = (args.history.is_some() || report.kept.is_some()).then_some(history);
+    let is_ledger_kept = args.history.is_some() || report.kept.is_some();
+    report.history = is_ledger_kept.then_some(history);
 
     signals::exit_on_stop_signal();
     style.print(|| report.to_string(), || report.json())?;
@@ -285,7 +297,7 @@ pub(crate) async fn run(args: TortureArgs, style: OutputStyle) -> CliCommandResu
 
 /// Runs `raftmap torture --shared`, or one of the worker processes that this command starts.
 async fn run_shared(args: TortureArgs, style: OutputStyle) -> CliCommandResult {
-    if let Some((worker, dir)) = args.worker.zip(args.dir.as_deref()) {
+    if let (Some(worker), Some(dir)) = (args.worker, args.dir.as_deref()) {
         return sharing::worker::run(dir, worker).await;
     }
 
@@ -331,7 +343,7 @@ async fn run_torture_until_done(
     let mut torture = TortureRun::new(report, parameters, ledger, stopped);
 
     // The first signal asks the run to heal, check and end. This future completes only on a second signal.
-    let signals = async {
+    let second_signal = async {
         let name = signal.await;
         let again = signals::stop_signal_future();
         output::print_note(&format!(
@@ -346,7 +358,7 @@ async fn run_torture_until_done(
 
     let cut_off = tokio::select! {
         () = torture.run() => None,
-        name = signals => Some(format!("stopped by a second {name}: the remaining checks were skipped")),
+        name = second_signal => Some(format!("stopped by a second {name}: the remaining checks were skipped")),
     };
 
     let mut report = torture.kill_nodes_and_report().await;

@@ -20,6 +20,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::catalogue::FaultVariant;
 use super::cluster::nodes::NodeProcesses;
+use super::streams;
 use crate::cli::random::random_stream;
 
 /// The address to which a relay binds. Port 0 lets the system choose a free port.
@@ -30,7 +31,7 @@ pub(crate) struct FaultyNetwork {
     /// The relay of each node, by node id.
     relays: BTreeMap<u64, Relay>,
     /// The final datagram counts of the relays that were replaced when their node moved.
-    gone: DatagramCounts,
+    replaced_counts: DatagramCounts,
     /// The directed links that are cut, as `(from, to)`.
     cuts: BTreeSet<(u64, u64)>,
     /// The delay, loss, duplication and reordering on all links that are not cut, including the links of clients.
@@ -46,7 +47,7 @@ impl FaultyNetwork {
     pub(crate) fn direct() -> Self {
         Self {
             relays: BTreeMap::new(),
-            gone: DatagramCounts::default(),
+            replaced_counts: DatagramCounts::default(),
             cuts: BTreeSet::new(),
             conditions: LinkFaults::default(),
             runtime: None,
@@ -56,7 +57,7 @@ impl FaultyNetwork {
 
     /// Puts a relay in front of each node, and configures the nodes to use the relays from their next start on.
     pub(crate) async fn with_relays(nodes: &mut NodeProcesses, seed: u64) -> io::Result<Self> {
-        let random = random_stream(seed, u64::MAX - 1);
+        let random = random_stream(seed, streams::RELAYS);
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("raftmap-relays")
@@ -85,7 +86,8 @@ impl FaultyNetwork {
         nodes: &mut NodeProcesses,
         id: u64,
     ) -> io::Result<()> {
-        if self.runtime.is_some() && self.relays.get(&id).map(Relay::target) != nodes.address(id) {
+        let has_relays = self.runtime.is_some();
+        if has_relays && self.relays.get(&id).map(Relay::target) != nodes.address(id) {
             self.add_relay(nodes, id).await?;
         }
         self.set_addresses_of(nodes, id);
@@ -100,10 +102,10 @@ impl FaultyNetwork {
         let bound = runtime.handle().spawn(Relay::bind(ANY_LOOPBACK_PORT, target, self.random.draw())).await;
         let relay = bound.unwrap_or_else(|error| Err(io::Error::other(error)))?;
 
-        if let Some(gone) = self.relays.insert(id, relay) {
-            let (there, back) = gone.counts();
-            self.gone += there;
-            self.gone += back;
+        if let Some(replaced) = self.relays.insert(id, relay) {
+            let (to_node, from_node) = replaced.counts();
+            self.replaced_counts += to_node;
+            self.replaced_counts += from_node;
         }
 
         self.update_relays();
@@ -123,10 +125,10 @@ impl FaultyNetwork {
 
     /// Returns the addresses at which clients reach the nodes.
     pub(crate) fn addresses(&self, nodes: &NodeProcesses) -> Vec<SocketAddr> {
-        match self.relays.is_empty() {
-            true => nodes.addresses(),
-            false => self.relays.values().map(Relay::address).collect(),
+        if self.relays.is_empty() {
+            return nodes.addresses();
         }
+        self.relays.values().map(Relay::address).collect()
     }
 
     /// Cuts the directed links `cuts`, given as `(from, to)`, and removes all other network faults.
@@ -145,7 +147,6 @@ impl FaultyNetwork {
 
     /// Configures every relay according to `self.cuts` and `self.conditions`.
     fn update_relays(&self) {
-        let way = |from, to| if self.cuts.contains(&(from, to)) { LinkFaults::CUT } else { self.conditions };
         for (to, relay) in &self.relays {
             // The defaults apply to senders that are not nodes, which are the clients.
             relay.set_faults_to_target(self.conditions);
@@ -154,9 +155,18 @@ impl FaultyNetwork {
             // A connection carries data in both directions, whichever node opened it. So each relay needs the faults of
             // both directions.
             for (from, other) in self.relays.iter().filter(|(from, _)| *from != to) {
-                relay.set_faults_for_source(other.target(), way(*from, *to), way(*to, *from));
+                relay.set_faults_for_source(
+                    other.target(),
+                    self.faults_of_link(*from, *to),
+                    self.faults_of_link(*to, *from),
+                );
             }
         }
+    }
+
+    /// Returns the faults on the link from the node `from` to the node `to`.
+    fn faults_of_link(&self, from: u64, to: u64) -> LinkFaults {
+        if self.cuts.contains(&(from, to)) { LinkFaults::CUT } else { self.conditions }
     }
 
     /// Returns whether a fault of this `variant` has affected any datagram since the counts were `before`.
@@ -179,11 +189,11 @@ impl FaultyNetwork {
 
     /// Returns the datagram counts since the start of the run, summed over all relays and both directions.
     pub(crate) fn counts(&self) -> DatagramCounts {
-        let mut sum = self.gone;
+        let mut sum = self.replaced_counts;
         for relay in self.relays.values() {
-            let (there, back) = relay.counts();
-            sum += there;
-            sum += back;
+            let (to_node, from_node) = relay.counts();
+            sum += to_node;
+            sum += from_node;
         }
         sum
     }

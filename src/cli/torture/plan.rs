@@ -22,7 +22,27 @@ use raftmap::net::relay::LinkFaults;
 use raftmap::storage::random::SplitMix64;
 
 use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
+use super::streams;
 use crate::cli::random::random_stream;
+
+/// The longest duration of any fault.
+const FAULT_DURATION_MAX: Duration = Duration::from_secs(10);
+/// The longest downtime after a periodic kill, whatever the interval.
+const KILLED_NODE_DOWNTIME_MAX: Duration = Duration::from_secs(3);
+/// The shortest interval between periodic kills. No node restarts faster, so a shorter interval would only make the
+/// plan long.
+const KILL_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// The lower end of the range from which a cycle's length is drawn. The length covers only the faults, and not the
+/// healing and the checks.
+const CYCLE_LENGTH_MIN: Duration = Duration::from_secs(20);
+/// The upper end of the range of cycle lengths. The last cycle of a run may be shorter or longer than the range allows.
+const CYCLE_LENGTH_MAX: Duration = Duration::from_secs(40);
+/// The longest time between locking the data directory and a kill during recovery.
+const UPTIME_BEFORE_RECOVERY_KILL_MAX: Duration = Duration::from_millis(25);
+/// The fewest kills during recovery in one fault.
+const RECOVERY_KILLS_MIN: u64 = 3;
+/// The most kills during recovery in one fault.
+const RECOVERY_KILLS_MAX: u64 = 8;
 
 /// One fault of a cycle, with all of its random choices already made.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,15 +76,15 @@ impl PlannedFault {
     /// Returns the nodes that this fault hits, given the current leader. If there is no leader, the first node of
     /// `self.order` stands in for the leader.
     pub(crate) fn victims(&self, leader: Option<u64>) -> Vec<u64> {
-        let leads = leader.or(self.order.first().copied());
+        let leader = leader.or(self.order.first().copied());
         let order = self.order.iter().copied();
         let majority = self.order.len() / 2 + 1;
 
         match self.variant {
-            variant if variant.targets_leader() => leads.into_iter().collect(),
+            variant if variant.targets_leader() => leader.into_iter().collect(),
             FaultVariant::KillMajority | FaultVariant::StopMajority => order.take(majority).collect(),
             // A leader with a full disk accepts no more writes, so the other disks would never fill.
-            FaultVariant::FullMajority => order.filter(|node| Some(*node) != leads).take(majority).collect(),
+            FaultVariant::FullMajority => order.filter(|node| Some(*node) != leader).take(majority).collect(),
             FaultVariant::KillAll => order.collect(),
             _ => order.take(1).collect(),
         }
@@ -73,32 +93,49 @@ impl PlannedFault {
     /// Returns the directed links that this fault cuts, as `(from, to)`, given the current leader. The set is empty for
     /// a fault that cuts no links.
     pub(crate) fn links_to_cut(&self, leader: Option<u64>) -> BTreeSet<(u64, u64)> {
-        let order = &self.order;
         let victims = self.victims(leader);
-        let victim = |node: &u64| victims.contains(node);
 
-        let place = |node: &u64| order.iter().position(|other| other == node).unwrap_or(0);
-        let half = order.len() / 2;
+        let mut links = BTreeSet::new();
+        for &from in &self.order {
+            for &to in &self.order {
+                if from != to && self.cuts_link(from, to, &victims) {
+                    links.insert((from, to));
+                }
+            }
+        }
+        links
+    }
 
-        // The first node is the bridge; the others form two sides.
-        let side = |node: &u64| (place(node) > 0).then(|| place(node) > half);
+    /// Returns whether this fault, which hits `victims`, cuts the link from the node `from` to the node `to`.
+    fn cuts_link(&self, from: u64, to: u64, victims: &[u64]) -> bool {
+        let from_position = self.position_of(from);
+        let to_position = self.position_of(to);
+        let half = self.order.len() / 2;
 
-        let cut = |from: &u64, to: &u64| match self.variant {
-            FaultVariant::Isolate | FaultVariant::IsolateLeader => victim(from) || victim(to),
-            FaultVariant::MuteLeader => victim(from),
-            FaultVariant::DeafLeader => victim(to),
-            FaultVariant::Halves => (place(from) < half) != (place(to) < half),
-            FaultVariant::Bridge => side(from).zip(side(to)).is_some_and(|(one, other)| one != other),
+        match self.variant {
+            FaultVariant::Isolate | FaultVariant::IsolateLeader => {
+                victims.contains(&from) || victims.contains(&to)
+            }
+            FaultVariant::MuteLeader => victims.contains(&from),
+            FaultVariant::DeafLeader => victims.contains(&to),
+            FaultVariant::Halves => (from_position < half) != (to_position < half),
+            FaultVariant::Bridge => {
+                // The first node is the bridge, and keeps all its links. The others form two sides.
+                let avoids_bridge = from_position > 0 && to_position > 0;
+                avoids_bridge && (from_position > half) != (to_position > half)
+            }
             FaultVariant::Ring => {
                 // Only neighbours stay connected. The last node is a neighbour of the first.
-                let apart = place(from).abs_diff(place(to));
-                apart != 1 && apart != order.len() - 1
+                let distance = from_position.abs_diff(to_position);
+                distance != 1 && distance != self.order.len() - 1
             }
             _ => false,
-        };
+        }
+    }
 
-        let pairs = order.iter().flat_map(|from| order.iter().map(move |to| (from, to)));
-        pairs.filter(|(from, to)| from != to && cut(from, to)).map(|(from, to)| (*from, *to)).collect()
+    /// Returns the position of `node` in the random order.
+    fn position_of(&self, node: u64) -> usize {
+        self.order.iter().position(|other| *other == node).unwrap_or(0)
     }
 }
 
@@ -147,41 +184,35 @@ struct PeriodicKillTiming {
     next: Duration,
 }
 
-/// The longest duration of any fault.
-const FAULT_DURATION_MAX: Duration = Duration::from_secs(10);
-/// The longest downtime after a periodic kill, whatever the interval.
-const KILLED_NODE_DOWNTIME_MAX: Duration = Duration::from_secs(3);
-/// The shortest interval between periodic kills. No node restarts faster, so a shorter interval would only make the
-/// plan long.
-const KILL_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// The lower end of the range from which a cycle's length is drawn. The length covers only the faults, and not the
-/// healing and the checks.
-const CYCLE_LENGTH_MIN: Duration = Duration::from_secs(20);
-/// The upper end of the range of cycle lengths. The last cycle of a run may be shorter or longer than the range allows.
-const CYCLE_LENGTH_MAX: Duration = Duration::from_secs(40);
-
 impl FaultPlan {
     /// Creates a plan that injects faults of the given `kinds` into the nodes with the ids `nodes`.
     pub(crate) fn new(seed: u64, nodes: Vec<u64>, kinds: &BTreeSet<FaultKind>) -> Self {
         let mut variants = FaultVariant::applicable_variants(kinds, nodes.len() as u64);
         variants.retain(|variant| variant.kind() != FaultKind::Operator);
 
-        let mistakes = OperatorMistakePicker { random: random_stream(seed, u64::MAX - 2), bag: Vec::new() };
-        let mistakes = kinds.contains(&FaultKind::Operator).then_some(mistakes);
+        let picker = OperatorMistakePicker {
+            random: random_stream(seed, streams::OPERATOR_MISTAKES),
+            bag: Vec::new(),
+        };
+        let mistakes = kinds.contains(&FaultKind::Operator).then_some(picker);
 
-        let random = random_stream(seed, u64::MAX);
+        let random = random_stream(seed, streams::FAULT_PLAN);
         let mut plan = Self { random, nodes, variants, bag: Vec::new(), schedule: None, mistakes };
-        plan.refill_variant_pool();
-
-        // Move one variant of each kind to the end of the bag, where it is drawn first. Even a short run then covers
-        // all kinds.
-        let mut first = BTreeMap::new();
-        plan.bag.retain(|variant| match first.contains_key(&variant.kind()) {
-            true => true,
-            false => first.insert(variant.kind(), *variant).is_some(),
-        });
-        plan.bag.extend(first.into_values());
+        plan.refill_bag();
+        plan.start_with_each_kind();
         plan
+    }
+
+    /// Moves one variant of each kind to the end of the bag, where it is drawn first. Even a short run then covers all
+    /// kinds.
+    fn start_with_each_kind(&mut self) {
+        let mut first_of_kind = BTreeMap::new();
+        for variant in &self.bag {
+            first_of_kind.entry(variant.kind()).or_insert(*variant);
+        }
+
+        self.bag.retain(|variant| first_of_kind.get(&variant.kind()) != Some(variant));
+        self.bag.extend(first_of_kind.into_values());
     }
 
     /// Creates a plan with only kills, at the interval `every`. At least every other kill hits the leader.
@@ -204,7 +235,8 @@ impl FaultPlan {
     /// requested.
     pub(crate) fn next_mistakes(&mut self) -> Vec<(OperatorMistake, Vec<u64>)> {
         let count = if self.has_only_mistakes() { OperatorMistake::ALL.len() } else { 1 };
-        (0..count).filter_map(|_| self.mistakes.as_mut()?.next(&self.nodes)).collect()
+        let Some(picker) = &mut self.mistakes else { return Vec::new() };
+        (0..count).filter_map(|_| picker.next(&self.nodes)).collect()
     }
 
     /// Draws the next cycle, and returns its faults and its length. `left` is the time that remains of the run.
@@ -257,30 +289,33 @@ impl FaultPlan {
 
     /// Draws faults of all requested kinds, one after another, until a cycle of the given `length` is filled.
     fn draw_mixed_faults(&mut self, length: Duration) -> Vec<PlannedFault> {
-        let mut planned_faults = Vec::new();
-        // The time at which the latest fault of each kind ends.
-        let mut free = BTreeMap::new();
-        let mut clock = self.draw_between(Duration::ZERO, length / 40);
+        // All times are fractions of the cycle, so that a short cycle has about as many faults as a long one.
+        let first_start_max = length / 40;
+        let last_start = length - length / 20;
+        let (calm_min, calm_max) = (length / 100, length / 30);
 
-        while clock + length / 20 < length {
+        let mut planned_faults = Vec::new();
+        let mut latest_end_by_kind = BTreeMap::new();
+        let mut next_start = self.draw_between(Duration::ZERO, first_start_max);
+        while next_start < last_start {
             let Some(variant) = self.draw_variant() else { break };
 
             // Faults of the same kind must not overlap. If waiting makes this fault too late, keep it for the next
             // cycle.
-            let at = clock.max(free.get(&variant.kind()).copied().unwrap_or_default());
-            if at + length / 20 >= length {
+            let at = next_start.max(latest_end_by_kind.get(&variant.kind()).copied().unwrap_or_default());
+            if at >= last_start {
                 self.bag.push(variant);
                 break;
             }
 
             let duration = self.draw_duration(variant, length).min(length - at);
-            free.insert(variant.kind(), at + duration);
+            latest_end_by_kind.insert(variant.kind(), at + duration);
             planned_faults.push(self.draw_fault(variant, at, duration));
 
             // One fault in three overlaps with the next fault. The others are followed by a short calm.
-            clock = match self.random.scaled_below(3) {
+            next_start = match self.random.scaled_below(3) {
                 0 => at + duration / 2,
-                _ => at + duration + self.draw_between(length / 100, length / 30),
+                _ => at + duration + self.draw_between(calm_min, calm_max),
             };
         }
         planned_faults
@@ -290,20 +325,25 @@ impl FaultPlan {
     fn draw_fault(&mut self, variant: FaultVariant, at: Duration, duration: Duration) -> PlannedFault {
         let order = shuffled(&mut self.random, &self.nodes);
         let conditions = self.draw_link_conditions(variant);
-        let uptimes = match variant {
-            FaultVariant::KillInRecovery => (0..3 + self.random.scaled_below(6))
-                .map(|_| self.draw_between(Duration::ZERO, UPTIME_BEFORE_RECOVERY_KILL_MAX))
-                .collect(),
-            _ => Vec::new(),
-        };
+        let uptimes = if variant == FaultVariant::KillInRecovery { self.draw_uptimes() } else { Vec::new() };
         PlannedFault { variant, order, at, duration, conditions, uptimes, is_periodic_kill: false }
+    }
+
+    /// Draws the number of kills during recovery, and how long the node runs before each kill.
+    fn draw_uptimes(&mut self) -> Vec<Duration> {
+        let kills =
+            RECOVERY_KILLS_MIN + self.random.scaled_below(RECOVERY_KILLS_MAX - RECOVERY_KILLS_MIN + 1);
+        (0..kills).map(|_| self.draw_between(Duration::ZERO, UPTIME_BEFORE_RECOVERY_KILL_MAX)).collect()
     }
 
     /// Draws the duration of a fault: between 1/200 and 1/3 of the cycle's `length`, depending on the fault's kind.
     fn draw_duration(&mut self, variant: FaultVariant, length: Duration) -> Duration {
+        // One pause in four is long.
+        let is_long_pause = variant.kind() == FaultKind::Stop && self.random.scaled_below(4) == 0;
+
         let (least, most) = match variant.kind() {
             FaultKind::Kill => (length / 200, length / 10),
-            FaultKind::Stop if self.random.scaled_below(4) == 0 => (length / 5, length / 3),
+            FaultKind::Stop if is_long_pause => (length / 5, length / 3),
             FaultKind::Stop => (length / 100, length / 6),
             FaultKind::Partition => (length / 20, length / 5),
             FaultKind::Damage => (length / 10, length / 6),
@@ -316,18 +356,16 @@ impl FaultPlan {
     /// Draws the conditions that `variant` applies to all links. The same values are drawn for every variant, even for
     /// a variant that uses none of them.
     fn draw_link_conditions(&mut self, variant: FaultVariant) -> LinkFaults {
-        let millis = |random: &mut SplitMix64, most| Duration::from_millis(1 + random.scaled_below(most));
-        let mut per_mille = |least: u64, most: u64| (least + self.random.scaled_below(most - least)) as u16;
-        let lost = per_mille(20, 300);
-        let doubled = per_mille(50, 500);
-        let held = per_mille(50, 500);
-        let delay = millis(&mut self.random, 60);
-        let jitter = millis(&mut self.random, 30);
+        let lost = self.draw_per_mille(20, 300);
+        let doubled = self.draw_per_mille(50, 500);
+        let held = self.draw_per_mille(50, 500);
+        let delay = self.draw_millis(60);
+        let jitter = self.draw_millis(30);
 
         // A slow link has from almost no delay to more than an election timeout. Each order of magnitude is equally
         // likely as the limit.
         let most = [10, 100, 1_000][self.random.scaled_below(3) as usize];
-        let slow = millis(&mut self.random, most);
+        let slow = self.draw_millis(most);
 
         let calm = LinkFaults::default();
         match variant {
@@ -335,6 +373,7 @@ impl FaultPlan {
             FaultVariant::Lossy => LinkFaults { lost_per_mille: lost, ..calm },
             FaultVariant::Duplicating => LinkFaults { doubled_per_mille: doubled, ..calm },
             FaultVariant::Reordering => LinkFaults { held_per_mille: held, jitter, ..calm },
+            // A storm combines all conditions, each in a milder form.
             FaultVariant::Storm => LinkFaults {
                 delay: delay / 4,
                 jitter,
@@ -347,15 +386,25 @@ impl FaultPlan {
         }
     }
 
+    /// Draws a share of datagrams, in thousandths, from `least` to just below `most`.
+    fn draw_per_mille(&mut self, least: u64, most: u64) -> u16 {
+        (least + self.random.scaled_below(most - least)) as u16
+    }
+
+    /// Draws a time from 1 to `most` whole milliseconds.
+    fn draw_millis(&mut self, most: u64) -> Duration {
+        Duration::from_millis(1 + self.random.scaled_below(most))
+    }
+
     /// Takes the next variant from the bag. Returns `None` if the plan has no variants at all.
     fn draw_variant(&mut self) -> Option<FaultVariant> {
         if self.bag.is_empty() {
-            self.refill_variant_pool();
+            self.refill_bag();
         }
         self.bag.pop()
     }
 
-    fn refill_variant_pool(&mut self) {
+    fn refill_bag(&mut self) {
         self.bag = shuffled(&mut self.random, &self.variants);
     }
 
@@ -374,9 +423,6 @@ fn shuffled<T: Clone>(random: &mut SplitMix64, items: &[T]) -> Vec<T> {
     }
     items
 }
-
-/// The longest time between locking the data directory and a kill during recovery.
-const UPTIME_BEFORE_RECOVERY_KILL_MAX: Duration = Duration::from_millis(25);
 
 #[cfg(test)]
 mod tests {

@@ -27,6 +27,8 @@ use super::totals::TortureTotals;
 /// The number of acknowledged operations below which a cycle is *idle*. A run is inconclusive if more than one in ten
 /// of its cycles are idle.
 pub(crate) const ACKED_OPERATIONS_PER_CYCLE_MIN: u64 = 50;
+/// The fewest cycles that a run must have for each idle cycle.
+const CYCLES_PER_IDLE_CYCLE_MIN: u64 = 10;
 /// The average number of started faults per variant from which every variant must have taken effect.
 pub(crate) const FAULTS_PER_VARIANT_MIN: u64 = 6;
 
@@ -70,7 +72,7 @@ impl TortureReport {
         let stats = &self.stats;
         self.complete
             && stats.failure_messages().is_empty()
-            && stats.found.is_empty()
+            && stats.findings.is_empty()
             && stats.unresolved == 0
             && stats.changed_later == 0
     }
@@ -81,62 +83,87 @@ impl TortureReport {
             return None;
         }
 
-        let problem = self.stats.failure_messages().first().map(|message| (*message).to_owned());
-        Some(problem.or_else(|| self.why_inconclusive()).unwrap_or_else(|| "see its report".into()))
+        if let Some(message) = self.stats.failure_messages().first() {
+            return Some((*message).to_owned());
+        }
+        Some(self.why_inconclusive().unwrap_or_else(|| "see its report".into()))
     }
 
     /// Returns the reason why the run proves too little even if it is clean, or `None` if the run is conclusive.
     pub(crate) fn why_inconclusive(&self) -> Option<String> {
-        let stats = &self.stats;
+        self.why_tables_are_untested()
+            .or_else(|| self.why_faults_are_too_few())
+            .or_else(|| self.why_load_is_too_low())
+            .or_else(|| self.too_many_inconclusive_checks())
+    }
 
-        // A run with a large map must have used tables, and the filler ("bulk") keys in them.
-        if self.is_large && stats.tables.tables_written() == 0 {
+    /// Returns a message if a run with a large map has not used tables, or the filler ("bulk") keys in them.
+    fn why_tables_are_untested(&self) -> Option<String> {
+        if !self.is_large {
+            return None;
+        }
+
+        let tables = &self.stats.tables;
+        if tables.tables_written() == 0 {
             return Some("no node wrote a table".into());
         }
-        if self.is_large && (stats.tables.bulk_writes == 0 || stats.tables.bulk_reads == 0) {
+        if tables.bulk_writes == 0 || tables.bulk_reads == 0 {
             return Some("the bulk keys were not both written and read".into());
         }
+        None
+    }
 
-        // The requested faults must have taken effect. Damage to tables has a message of its own.
+    /// Returns a message if a requested kind of fault never took effect, or in a long run one of its variants.
+    fn why_faults_are_too_few(&self) -> Option<String> {
+        let stats = &self.stats;
+
+        // Damage to tables has a message of its own.
         if self.fault_kinds.contains(&FaultKind::Damage)
             && stats.effective_faults_of_kind(FaultKind::Damage) == 0
         {
             let damaged = stats.tables.damaged;
             return Some(format!("none of {damaged} damaged tables was found and repaired"));
         }
-        if let Some(kind) = self.fault_kinds.iter().find(|kind| stats.effective_faults_of_kind(**kind) == 0) {
-            return Some(format!("no fault of the kind `{}` took effect", kind));
-        }
-        if let Some(variant) = self
-            .variants_without_effect()
-            .into_iter()
-            .find(|variant| self.expects_every_variant(variant.kind()))
-        {
-            return Some(format!("`{variant}` never took effect in {} faults", stats.begun));
+
+        for kind in &self.fault_kinds {
+            if stats.effective_faults_of_kind(*kind) == 0 {
+                return Some(format!("no fault of the kind `{}` took effect", kind));
+            }
         }
 
-        // The clients must have been served, and their history checked.
-        if stats.cycles == 0 {
+        for variant in self.variants_without_effect() {
+            if self.expects_every_variant(variant.kind()) {
+                return Some(format!("`{variant}` never took effect in {} faults", stats.faults_begun));
+            }
+        }
+        None
+    }
+
+    /// Returns a message if no cycle was completed, or if too many cycles were idle.
+    fn why_load_is_too_low(&self) -> Option<String> {
+        let cycles = self.stats.cycles;
+        if cycles == 0 {
             return Some("no cycle was checked".into());
         }
-        if stats.idle_cycles * 10 > stats.cycles {
-            let idle = stats.idle_cycles;
-            let cycles = stats.cycles;
+
+        let idle = self.stats.idle_cycles;
+        if idle * CYCLES_PER_IDLE_CYCLE_MIN > cycles {
             return Some(format!(
                 "{idle} of {cycles} cycles acknowledged fewer than {ACKED_OPERATIONS_PER_CYCLE_MIN} operations"
             ));
         }
-        self.too_many_inconclusive_checks()
+        None
     }
 
     /// Returns a message if too many linearizability checks ran out of their budget without a result.
     pub(crate) fn too_many_inconclusive_checks(&self) -> Option<String> {
-        let checks = &self.stats.checks;
-        checks.has_too_many_undecided().then(|| {
-            let unknown = checks.undecided_count();
-            let checks = checks.total();
-            format!("{unknown} of {checks} checks were inconclusive, more than one in a thousand of a kind")
-        })
+        if !self.stats.checks.has_too_many_undecided() {
+            return None;
+        }
+
+        let unknown = self.stats.checks.undecided_count();
+        let checks = self.stats.checks.total();
+        Some(format!("{unknown} of {checks} checks were inconclusive, more than one in a thousand of a kind"))
     }
 
     /// Returns the variants of the requested kinds that never took effect.
@@ -157,7 +184,7 @@ impl TortureReport {
         let variants = FaultVariant::applicable_variants(&self.fault_kinds, self.nodes)
             .into_iter()
             .filter(|variant| variant.kind() != FaultKind::Operator);
-        self.stats.begun >= mistakes + FAULTS_PER_VARIANT_MIN * variants.count() as u64
+        self.stats.faults_begun >= mistakes + FAULTS_PER_VARIANT_MIN * variants.count() as u64
     }
 
     /// Returns the name of each variant of `kind`, and how often the variant took effect. The list is empty if the kind
@@ -224,7 +251,7 @@ impl TortureReport {
         };
 
         json!({
-            "faults_begun": stats.begun,
+            "faults_begun": stats.faults_begun,
             "never_fired": self.variants_without_effect().into_iter().map(FaultVariant::json_name).collect::<Vec<_>>(),
             "kills": by_variant(FaultKind::Kill),
             "processes_killed": stats.processes_killed,
@@ -282,7 +309,7 @@ impl TortureReport {
             "lost": stats.findings_of_kind("lost"),
             "doubled": stats.findings_of_kind("doubled"),
             "stale": stats.findings_of_kind("stale read"),
-            "findings": stats.found,
+            "findings": stats.findings,
             "recipes": stats.recipes,
             "checks": stats.checks.total(),
             "checks_unknown": stats.checks.undecided_count(),
@@ -355,32 +382,28 @@ impl TortureReport {
              {unanswered} more without an answer"
         )?;
 
-        let most = |times: &[Duration]| {
-            longest_ms(times).map_or("none was seen".into(), |millis| format!("at most {millis} ms"))
-        };
         let count = stats.failovers.len();
-        writeln!(text, "failovers   {count}, {} to the next acknowledged write", most(&stats.failovers))?;
-        writeln!(text, "pauses      {}", most(&stats.pauses))?;
-        writeln!(text, "healed      {} to equal replicas", most(&stats.converged))?;
+        writeln!(
+            text,
+            "failovers   {count}, {} to the next acknowledged write",
+            longest_text(&stats.failovers)
+        )?;
+        writeln!(text, "pauses      {}", longest_text(&stats.pauses))?;
+        writeln!(text, "healed      {} to equal replicas", longest_text(&stats.converged))?;
 
-        let taken = |most: PeakUsage| {
-            let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
-            format!("{:.1} of {:.1} MiB", mib(most.bytes), mib(most.bound))
-        };
-        let log = taken(stats.log);
-        let disk = taken(stats.disk);
-        let memory = taken(stats.memory);
+        let log = usage_text(stats.log);
+        let disk = usage_text(stats.disk);
+        let memory = usage_text(stats.memory);
         writeln!(text, "a node      at most {log} of log, {disk} of disk, {memory} of memory")
     }
 
     /// Writes the lines about what was checked and what was found.
     fn write_findings(&self, text: &mut String) -> fmt::Result {
         let stats = &self.stats;
-        let of = |kind| stats.findings_of_kind(kind);
-        let lost = of("lost");
-        let doubled = of("doubled");
-        let stale = of("stale read");
-        let others = stats.found.values().sum::<u64>() - lost - doubled - stale;
+        let lost = stats.findings_of_kind("lost");
+        let doubled = stats.findings_of_kind("doubled");
+        let stale = stats.findings_of_kind("stale read");
+        let others = stats.findings.values().sum::<u64>() - lost - doubled - stale;
         writeln!(text, "checked     {lost} lost, {doubled} doubled, {stale} stale, {others} other findings")?;
 
         let checks = stats.checks.total();
@@ -418,7 +441,8 @@ impl fmt::Display for TortureReport {
         }
 
         // If there are failure messages, they already explain the verdict.
-        match (self.passed(), self.why_inconclusive().filter(|_| self.stats.failure_messages().is_empty())) {
+        let reason = if self.stats.failure_messages().is_empty() { self.why_inconclusive() } else { None };
+        match (self.passed(), reason) {
             (true, _) => writeln!(text, "all is well (seed {})", self.seed),
             (false, Some(why)) => writeln!(text, "NOT PASSED: {why} (seed {})", self.seed),
             (false, None) => writeln!(text, "NOT PASSED (seed {})", self.seed),
@@ -432,6 +456,20 @@ impl fmt::Display for TortureReport {
         }
         f.write_str(text.trim_end())
     }
+}
+
+/// Describes the longest of `times` for the text report.
+fn longest_text(times: &[Duration]) -> String {
+    match longest_ms(times) {
+        Some(millis) => format!("at most {millis} ms"),
+        None => "none was seen".into(),
+    }
+}
+
+/// Describes a peak usage and its bound for the text report.
+fn usage_text(peak: PeakUsage) -> String {
+    const MIB: f64 = 1_024.0 * 1_024.0;
+    format!("{:.1} of {:.1} MiB", peak.bytes as f64 / MIB, peak.bound as f64 / MIB)
 }
 
 /// Returns the longest of `times` in milliseconds, or `None` for an empty list.
@@ -449,13 +487,13 @@ mod tests {
 
     /// A run that passes.
     fn passing_report() -> TortureReport {
-        let fired =
+        let faults_with_effect =
             [FaultVariant::KillLeader, FaultVariant::StopOne, FaultVariant::Storm, FaultVariant::FullOne]
                 .map(|variant| (variant, 1))
                 .into();
         let stats = TortureStats {
             cycles: 20,
-            fired,
+            faults_with_effect,
             acknowledged_writes: 1_000,
             audited: 10,
             checks: LinearizabilityCheckCounts {
@@ -491,8 +529,8 @@ mod tests {
 
     #[test]
     fn a_run_with_any_finding_or_problem_fails() {
-        assert_fails(|report| _ = report.stats.found.insert("lost", 1), "1 lost");
-        assert_fails(|report| _ = report.stats.found.insert("torn read", 2), "2 other findings");
+        assert_fails(|report| _ = report.stats.findings.insert("lost", 1), "1 lost");
+        assert_fails(|report| _ = report.stats.findings.insert("torn read", 2), "2 other findings");
         assert_fails(|report| report.stats.add_problem("replicas differ".into()), "replicas differ");
         assert_fails(|report| report.stats.unresolved = 1, "1 calls unresolved");
         assert_fails(|report| report.stats.changed_later = 1, "1 changed");
@@ -508,7 +546,7 @@ mod tests {
             (FaultVariant::FullOne, "disk"),
         ] {
             let message = format!("no fault of the kind `{kind}` took effect");
-            assert_fails(|report| _ = report.stats.fired.remove(&variant), &message);
+            assert_fails(|report| _ = report.stats.faults_with_effect.remove(&variant), &message);
         }
         assert_fails(|report| report.stats.cycles = 0, "no cycle was checked");
         assert_fails(|report| report.stats.idle_cycles = 3, "3 of 20 cycles acknowledged fewer than 50");
@@ -528,7 +566,7 @@ mod tests {
         large.stats.tables.damaged = 2;
         large.stats.tables.damage_found = 1;
         assert_fails(|report| *report = large.clone(), "none of 2 damaged tables was found and repaired");
-        large.stats.fired.insert(FaultVariant::DamageStopped, 1);
+        large.stats.faults_with_effect.insert(FaultVariant::DamageStopped, 1);
         assert!(large.passed() && large.to_string().contains("2 damaged, 1 found"), "{large}");
     }
 
@@ -536,14 +574,16 @@ mod tests {
     fn a_long_run_fails_if_a_fault_variant_never_took_effect() {
         let all = FaultVariant::applicable_variants(&passing_report().fault_kinds, 3);
         for missing in &all {
-            let fired =
+            let faults_with_effect =
                 all.iter().filter(|variant| *variant != missing).map(|variant| (*variant, 1)).collect();
             let enough = FAULTS_PER_VARIANT_MIN * all.len() as u64;
-            let stats = TortureStats { begun: enough, fired, ..passing_report().stats };
+            let stats = TortureStats { faults_begun: enough, faults_with_effect, ..passing_report().stats };
             let message = format!("`{missing}` never took effect in {enough} faults");
             assert_fails(|report| report.stats = stats.clone(), &message);
-            let short =
-                TortureReport { stats: TortureStats { begun: enough - 1, ..stats }, ..passing_report() };
+            let short = TortureReport {
+                stats: TortureStats { faults_begun: enough - 1, ..stats },
+                ..passing_report()
+            };
             assert!(short.passed(), "{missing} was not to be expected yet");
             assert_eq!(short.json()["never_fired"], json!([missing.to_string()]));
         }
@@ -559,7 +599,7 @@ mod tests {
     fn a_run_fails_if_a_due_operator_mistake_never_took_effect() {
         let with = |report: &mut TortureReport, count| {
             report.fault_kinds.insert(FaultKind::Operator);
-            report.stats.fired.insert(FaultVariant::Operator(OperatorMistake::Unmounted), count);
+            report.stats.faults_with_effect.insert(FaultVariant::Operator(OperatorMistake::Unmounted), count);
         };
         assert_fails(|report| with(report, 0), "no fault of the kind `operator` took effect");
         assert_fails(|report| with(report, 10), "`operator init again` never took effect");

@@ -30,7 +30,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::audit::{self, AuditClient, KEPT_CYCLES};
-use super::bulk::{BulkWriters, TortureBulkWriters};
+use super::bulk::{BulkWriterTasks, TortureBulkWriters};
 use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
 use super::clients::{ClientCycleResult, TortureClient, TortureSharedState, torture_cycle_of_key};
 use super::cluster::nodes::{NodeProcesses, PeerFlags};
@@ -70,6 +70,13 @@ pub(crate) struct TortureParameters {
     pub(crate) ledger: Option<PathBuf>,
     /// The size of each node's disk in bytes, for a run with `--large`. `None` selects the default size.
     pub(crate) disk_quota: Option<u64>,
+}
+
+impl TortureParameters {
+    /// Returns the size of each node's disk in a run with `--large`.
+    fn large_disk_bytes(&self) -> u64 {
+        self.disk_quota.unwrap_or(LARGE_MAP_DISK_QUOTA)
+    }
 }
 
 /// A run in progress.
@@ -140,57 +147,75 @@ impl TortureRun {
 
     /// Sets up the cluster and the clients, runs all cycles, and makes the final checks.
     async fn run_phases(&mut self) -> Result<(), Problem> {
-        let cannot = |error: &dyn std::error::Error| format!("cannot start: {}", chain(error));
-        let seed = self.report.seed;
-        let status_line = self.shared.status_line;
         let (ledger, ledger_thread) = self.ledger.take().unwrap_or_default();
+        self.start_cluster().await?;
+        let workload = self.prepare_workload(ledger).await?;
+        let cycles_result = self.run_cycles(workload).await;
 
-        status_line.show(&format!("starting {} nodes", self.report.nodes));
-        let nodes =
-            NodeProcesses::new(&self.parameters.dir, self.report.nodes).map_err(|error| cannot(&error))?;
-        let disk_quota = self.parameters.disk_quota.unwrap_or(LARGE_MAP_DISK_QUOTA).to_string();
-        let nodes = self.nodes.insert(match self.report.is_large {
-            true => nodes.with_extra_serve_args(&large_map_serve_args(&disk_quota)).with_memory_limits(seed),
-            false => nodes.with_extra_serve_args(&TORTURE_SERVE_ARGS),
-        });
+        // The final checks run even after a failed cycle. The ledger's thread can end now, because the clients have
+        // been dropped.
+        self.shared.status_line.show("checking");
+        let ledger_result = join_ledger_writer_thread(ledger_thread).await;
+        self.report.stats.audited = self.shared.audited.load(Ordering::Relaxed);
+        self.verify_directories().await;
+        self.recheck_ledger().await;
+        cycles_result.and(ledger_result)
+    }
 
-        let network = match self.report.fault_kinds.contains(&FaultKind::Partition) {
-            true => FaultyNetwork::with_relays(nodes, seed).await.map_err(|error| cannot(&error))?,
-            false => FaultyNetwork::direct(),
+    /// Sets up the nodes and the network between them, and bootstraps the cluster.
+    async fn start_cluster(&mut self) -> Result<(), Problem> {
+        let seed = self.report.seed;
+        self.shared.status_line.show(&format!("starting {} nodes", self.report.nodes));
+
+        let nodes = NodeProcesses::new(&self.parameters.dir, self.report.nodes)
+            .map_err(|error| cannot_start(&error))?;
+        let nodes = if self.report.is_large {
+            let disk_quota = self.parameters.large_disk_bytes().to_string();
+            nodes.with_extra_serve_args(&large_map_serve_args(&disk_quota)).with_memory_limits(seed)
+        } else {
+            nodes.with_extra_serve_args(&TORTURE_SERVE_ARGS)
+        };
+        let nodes = self.nodes.insert(nodes);
+
+        // Only network faults need relays between the nodes.
+        let network = if self.report.fault_kinds.contains(&FaultKind::Partition) {
+            FaultyNetwork::with_relays(nodes, seed).await.map_err(|error| cannot_start(&error))?
+        } else {
+            FaultyNetwork::direct()
         };
 
         let leader = bootstrap_cluster(nodes, &mut self.report, CLUSTER_SETTLE_TIMEOUT).await?;
         self.shared
             .print_event(&format!("node {leader} leads; seed {seed}, in {}", self.parameters.dir.display()));
+        self.network = Some(network);
+        Ok(())
+    }
 
+    /// Creates the fault plan, connects the clients to the running cluster, and loads the bulk if the run has one.
+    async fn prepare_workload(&mut self, ledger: HistoryLedger) -> Result<TortureWorkload, Problem> {
+        let (Some(nodes), Some(network)) = (&self.nodes, &self.network) else {
+            return Err("the nodes are not running".into());
+        };
+
+        let seed = self.report.seed;
         let plan = match self.parameters.kill_every {
             Some(every) => FaultPlan::periodic_kills(seed, nodes.ids(), every),
             None => FaultPlan::new(seed, nodes.ids(), &self.report.fault_kinds),
         };
-        let shared = self.shared.clone();
+
         let addresses = network.addresses(nodes);
-        self.network = Some(network);
-        let mut workload =
-            build_workload(&self.report, plan, shared, &addresses, ledger).map_err(|error| cannot(&error))?;
+        let mut workload = build_workload(&self.report, plan, self.shared.clone(), &addresses, ledger)
+            .map_err(|error| cannot_start(&error))?;
 
         if self.report.is_large {
-            status_line.show("making the map outgrow the nodes' memory");
-            let clerk =
-                Clerk::connect(&addresses, &ConnectOptions::default()).map_err(|error| cannot(&error))?;
-            let disk_quota = self.parameters.disk_quota.unwrap_or(LARGE_MAP_DISK_QUOTA);
+            self.shared.status_line.show("making the map outgrow the nodes' memory");
+            let clerk = Clerk::connect(&addresses, &ConnectOptions::default())
+                .map_err(|error| cannot_start(&error))?;
+            let disk_quota = self.parameters.large_disk_bytes();
             workload.bulk = Some(TortureBulkWriters::load(&clerk, seed, disk_quota, &self.shared).await?);
             self.report.stats.tables.sample_counters(nodes).await;
         }
-
-        // The final checks run even after a failed cycle. The ledger's thread can only end once the workload has been
-        // dropped.
-        let ended = self.run_cycles(workload).await;
-        status_line.show("checking");
-        let written = join_ledger_writer_thread(ledger_thread).await;
-        self.report.stats.audited = self.shared.audited.load(Ordering::Relaxed);
-        self.verify_directories().await;
-        self.recheck_ledger().await;
-        ended.and(written)
+        Ok(workload)
     }
 
     /// Runs cycles until the time is up, a cycle fails, or a stop is requested.
@@ -203,9 +228,10 @@ impl TortureRun {
 
             // Usually only the time under faults is deducted. Periodic kills and plans with only operator mistakes go
             // by the clock instead.
-            left = match self.parameters.kill_every.is_some() || workload.plan.has_only_mistakes() {
-                true => self.parameters.load.saturating_sub(begun.elapsed()),
-                false => left.saturating_sub(length),
+            left = if self.parameters.kill_every.is_some() || workload.plan.has_only_mistakes() {
+                self.parameters.load.saturating_sub(begun.elapsed())
+            } else {
+                left.saturating_sub(length)
             };
 
             if let Some(why) = *self.stop.borrow() {
@@ -243,24 +269,28 @@ impl TortureRun {
         let load = self.parameters.load;
 
         // Start the clients. A run with periodic kills has no recipes.
-        let working = workload.start_clients(cycle, CLUSTER_SETTLE_TIMEOUT);
+        let client_tasks = workload.start_clients(cycle, CLUSTER_SETTLE_TIMEOUT);
         let bulk = workload.bulk.take().map(TortureBulkWriters::spawn_all);
         let begun = Instant::now();
-        let ends = self.parameters.kill_every.is_some();
+        let has_periodic_kills = self.parameters.kill_every.is_some();
         let recipes = CoordinationWorkloads::new(
             &workload.recipe_clerks,
             cycle,
             shared.clone(),
             CLUSTER_SETTLE_TIMEOUT,
         );
-        let recipes = (!ends).then(|| tokio::spawn(recipes.work(self.report.seed ^ cycle)));
+        let recipes = if has_periodic_kills {
+            None
+        } else {
+            Some(tokio::spawn(recipes.work(self.report.seed ^ cycle)))
+        };
 
         // Inject and heal the faults. The other two futures run alongside, and never complete.
         let stopping = async {
             tokio::time::sleep(length).await;
             // With periodic kills the clients can stop on time. Other runs need writes during healing, or a node would
             // never notice a full disk.
-            if ends {
+            if has_periodic_kills {
                 shared.stop_clients();
             }
             std::future::pending().await
@@ -273,26 +303,27 @@ impl TortureRun {
 
         // Stop the clients, and check what they have seen.
         shared.stop_clients();
-        let since = Instant::now();
+        let healed_at = Instant::now();
         status_line.show("healed; resolving unknown outcomes and checking");
-        let stats = &mut self.report.stats;
-        stats.load += begun.elapsed().min(length);
-        let healed = stats.record_result(healed);
-        let history = workload.join_clients(working).await?;
-        let observations = self.check_observations(recipes).await;
-        let built = self.report.stats.record_result(observations);
-        let bulk = self.check_bulk_writers(bulk).await.map(|bulk| workload.bulk = bulk);
-        let built = self.report.stats.record_result(bulk) && built;
+        self.report.stats.load += begun.elapsed().min(length);
+        let is_healed = self.report.stats.record_result(healed);
+        let history = workload.join_clients(client_tasks).await?;
+
+        let recipes_result = self.check_observations(recipes).await;
+        let recipes_passed = self.report.stats.record_result(recipes_result);
+        let bulk_result = self.check_bulk_writers(bulk, workload).await;
+        let bulk_passed = self.report.stats.record_result(bulk_result);
 
         // Check the cluster and the history.
         let acknowledged = self.count_cycle_operations(&history);
-        let (settled, verdict) = self.audit_cycle(&mut workload.auditor, history, since).await?;
+        let (is_settled, verdict) = self.audit_cycle(&mut workload.auditor, history, healed_at).await?;
         self.shared
             .print_event(&format!("cycle {cycle}: {acknowledged} operations, {}", verdict_text(&verdict)));
 
-        match healed && built && settled && verdict.is_clean() {
-            true => Ok(()),
-            false => Err(format!("cycle {cycle} failed its checks")),
+        if is_healed && recipes_passed && bulk_passed && is_settled && verdict.is_clean() {
+            Ok(())
+        } else {
+            Err(format!("cycle {cycle} failed its checks"))
         }
     }
 
@@ -307,11 +338,15 @@ impl TortureRun {
     ) -> Result<(), Problem> {
         let peer_flags = self.report.peer_flags;
         let crowds_disks = self.report.is_large && self.report.fault_kinds.contains(&FaultKind::Disk);
-        let disk_bytes = self.parameters.disk_quota.unwrap_or(LARGE_MAP_DISK_QUOTA);
+        let disk_bytes = self.parameters.large_disk_bytes();
         let crowding = Crowding::new(self.report.seed, cycle, disk_bytes);
         let (nodes, network, stats) = split_borrows(&mut self.nodes, &mut self.network, &mut self.report)?;
 
-        for (mistake, order) in mistakes.into_iter().take_while(|_| self.stop.borrow().is_none()) {
+        for (mistake, order) in mistakes {
+            if self.stop.borrow().is_some() {
+                break;
+            }
+
             // A machine may have been replaced since the command lines were written.
             for id in nodes.ids() {
                 network.set_addresses_of(nodes, id);
@@ -329,8 +364,8 @@ impl TortureRun {
         }
 
         // Heal even after an error, so that the checks that follow find a running cluster.
-        let struck = faults.run(planned_faults, length, &mut self.stop).await;
-        struck.and(faults.heal().await)
+        let injected = faults.run(planned_faults, length, &mut self.stop).await;
+        injected.and(faults.heal().await)
     }
 
     /// Waits for the task of the recipes, if the run has one, and checks what the recipes have observed.
@@ -347,16 +382,18 @@ impl TortureRun {
         observations.check()
     }
 
-    /// Waits for the bulk writers, if the run has any, and checks all of their keys. Returns the writers for the next
-    /// cycle.
+    /// Waits for the bulk writers, if the run has any, and checks all of their keys. Then hands the writers back to
+    /// `workload` for the next cycle.
     async fn check_bulk_writers(
         &mut self,
-        working: Option<BulkWriters>,
-    ) -> Result<Option<TortureBulkWriters>, Problem> {
-        let Some(working) = working else { return Ok(None) };
-        let mut bulk = working.join_all().await?;
+        tasks: Option<BulkWriterTasks>,
+        workload: &mut TortureWorkload,
+    ) -> Result<(), Problem> {
+        let Some(tasks) = tasks else { return Ok(()) };
+        let mut bulk = tasks.join_all().await?;
         bulk.audit(&mut self.report.stats.tables).await?;
-        Ok(Some(bulk))
+        workload.bulk = Some(bulk);
+        Ok(())
     }
 
     /// Adds a cycle's operations to the statistics, and returns how many of them were acknowledged.
@@ -371,7 +408,7 @@ impl TortureRun {
         acknowledged
     }
 
-    /// Checks the healed cluster, the cycle's history and the nodes' resource bounds. `since` is the time at which
+    /// Checks the healed cluster, the cycle's history and the nodes' resource bounds. `healed_at` is the time at which
     /// healing ended.
     ///
     /// Returns whether the cluster settled on one leader and equal replicas, and the verdict on the history.
@@ -379,14 +416,14 @@ impl TortureRun {
         &mut self,
         auditor: &mut AuditClient,
         history: OperationHistory,
-        since: Instant,
+        healed_at: Instant,
     ) -> Result<(bool, LinearizabilityVerdict), Problem> {
         let (nodes, _, stats) = split_borrows(&mut self.nodes, &mut self.network, &mut self.report)?;
 
         let settled = audit::wait_until_cluster_converges(nodes, CLUSTER_SETTLE_TIMEOUT, stats).await;
         let settled = stats.record_result(settled);
         if settled {
-            stats.converged.push(since.elapsed());
+            stats.converged.push(healed_at.elapsed());
         }
 
         let verdict = auditor.audit(history, stats).await?;
@@ -401,8 +438,10 @@ impl TortureRun {
         stats.turn_commits = stats.turn_commits.max(nodes.counter_sum("node_turn_commits").await);
         if nodes.have_memory_limits() {
             let with_tables = stats.tables.sample_counters(nodes).await;
-            stats.tables.mixed_cycles +=
-                u64::from(settled && (1..nodes.running_count()).contains(&with_tables));
+            let only_some_have_tables = (1..nodes.running_count()).contains(&with_tables);
+            if settled && only_some_have_tables {
+                stats.tables.mixed_cycles += 1;
+            }
         }
 
         stats.cycles += 1;
@@ -430,14 +469,19 @@ impl TortureRun {
 
         for id in nodes.ids() {
             let dir = nodes.directory(id);
-            let looked = tokio::task::spawn_blocking(move || raftmap::storage::verify(OsFs, &dir, |_| {}));
-            match looked.await.map_err(|error| error.to_string()) {
+            let verifying = tokio::task::spawn_blocking(move || raftmap::storage::verify(OsFs, &dir, |_| {}));
+            match verifying.await.map_err(|error| error.to_string()) {
                 Ok(Ok(_)) => self.report.stats.verified += 1,
                 Ok(Err(error)) => self.report.stats.add_problem(format!("node {id}: {}", chain(&error))),
                 Err(error) => self.report.stats.add_problem(format!("node {id}: cannot verify: {error}")),
             }
         }
     }
+}
+
+/// Describes an error that keeps the run from starting.
+fn cannot_start(error: &dyn std::error::Error) -> Problem {
+    format!("cannot start: {}", chain(error))
 }
 
 /// Starts all nodes, bootstraps the cluster as `report.peer_flags` says, and returns the id of the first leader.
@@ -456,9 +500,10 @@ async fn bootstrap_cluster(
     if report.peer_flags == PeerFlags::Join
         && let Err(error) = nodes.init(limit).await
     {
-        return Err(nodes
-            .take_unexpected_exit()
-            .map_or_else(|| format!("init: {}", chain(&error)), |ended| ended.message));
+        return Err(match nodes.take_unexpected_exit() {
+            Some(exit) => exit.message,
+            None => format!("init: {}", chain(&error)),
+        });
     }
 
     let leader = audit::wait_for_leader(nodes, limit).await?;

@@ -51,11 +51,11 @@ pub(crate) struct TortureStats {
     /// The total time under load.
     pub(crate) load: Duration,
     /// The number of faults that were started, whether or not they took effect.
-    pub(crate) begun: u64,
+    pub(crate) faults_begun: u64,
     /// How often each variant of a fault took effect. Depending on the variant, this means that all intended nodes were
     /// hit, the leader was hit, the nodes noticed their full disks, datagrams were affected, or a node died during
     /// recovery.
-    pub(crate) fired: BTreeMap<FaultVariant, u64>,
+    pub(crate) faults_with_effect: BTreeMap<FaultVariant, u64>,
     pub(crate) processes_killed: u64,
     pub(crate) leaders_killed: u64,
     pub(crate) restarts: u64,
@@ -97,7 +97,7 @@ pub(crate) struct TortureStats {
     /// The number of linearizability checks, summed over the histories of all cycles.
     pub(crate) checks: LinearizabilityCheckCounts,
     /// The number of findings, by the name of their kind.
-    pub(crate) found: BTreeMap<&'static str, u64>,
+    pub(crate) findings: BTreeMap<&'static str, u64>,
     /// The number of reads of keys from earlier cycles, which nothing writes any more.
     pub(crate) read_again: u64,
     /// The number of reads that found a key from an earlier cycle changed. Any such read fails the run.
@@ -115,7 +115,7 @@ pub(crate) struct TortureStats {
     /// The peak resident memory of a node.
     pub(crate) memory: PeakUsage,
     /// The messages of the first findings.
-    pub(crate) examples: Vec<String>,
+    pub(crate) finding_messages: Vec<String>,
     /// The messages of the first problems.
     pub(crate) problems: Vec<Problem>,
 }
@@ -144,25 +144,29 @@ impl TortureStats {
     }
 
     /// Records the error of a check as a problem, if there is an error. Returns whether the check has succeeded.
-    pub(crate) fn record_result(&mut self, ended: Result<(), Problem>) -> bool {
-        ended.map_err(|problem| self.add_problem(problem)).is_ok()
+    pub(crate) fn record_result(&mut self, result: Result<(), Problem>) -> bool {
+        let Err(problem) = result else { return true };
+        self.add_problem(problem);
+        false
     }
 
     /// Returns the messages of all findings, followed by the messages of all problems.
     pub(crate) fn failure_messages(&self) -> Vec<&str> {
-        self.examples.iter().chain(&self.problems).map(String::as_str).collect()
+        self.finding_messages.iter().chain(&self.problems).map(String::as_str).collect()
     }
 
-    fn add_violation_description(&mut self, message: String) {
-        if self.examples.len() < REPORTED_PROBLEMS_MAX {
-            self.examples.push(message);
+    fn add_finding_message(&mut self, message: String) {
+        if self.finding_messages.len() < REPORTED_PROBLEMS_MAX {
+            self.finding_messages.push(message);
         }
     }
 
     /// Counts the operations in a cycle's history by outcome, and measures the failovers after the cycle's leader
     /// kills.
     pub(crate) fn count_operations(&mut self, history: &OperationHistory) {
-        self.failovers.extend(failover_durations(&std::mem::take(&mut self.leader_kills), history));
+        for kill in std::mem::take(&mut self.leader_kills) {
+            self.failovers.extend(failover_duration(&kill, history));
+        }
 
         for operation in history.operations() {
             match operation.outcome {
@@ -179,12 +183,12 @@ impl TortureStats {
     pub(crate) fn record_verdict(&mut self, verdict: &LinearizabilityVerdict) {
         self.checks += verdict.checks;
         for (kind, count) in findings_by_kind(verdict) {
-            *self.found.entry(kind).or_default() += count;
+            *self.findings.entry(kind).or_default() += count;
         }
 
         for (checker, findings) in verdict.violations_by_checker() {
             for example in &findings.examples {
-                self.add_violation_description(format!("{example} (by {checker})"));
+                self.add_finding_message(format!("{example} (by {checker})"));
             }
         }
     }
@@ -195,11 +199,11 @@ impl TortureStats {
         self.ledger_operations = Some(verdict.operations);
 
         for (kind, count) in findings_by_kind(verdict) {
-            let found = self.found.entry(kind).or_default();
+            let found = self.findings.entry(kind).or_default();
             *found = count.max(*found);
         }
         for example in verdict.violation_descriptions() {
-            self.add_violation_description(format!("the ledger: {example}"));
+            self.add_finding_message(format!("the ledger: {example}"));
         }
 
         let checks = verdict.checks;
@@ -229,17 +233,21 @@ impl TortureStats {
 
     /// Returns how often `variant` took effect.
     pub(crate) fn effective_faults_of_variant(&self, variant: FaultVariant) -> u64 {
-        self.fired.get(&variant).copied().unwrap_or(0)
+        self.faults_with_effect.get(&variant).copied().unwrap_or(0)
     }
 
     /// Returns how often any variant of `kind` took effect.
     pub(crate) fn effective_faults_of_kind(&self, kind: FaultKind) -> u64 {
-        self.fired.iter().filter(|(variant, _)| variant.kind() == kind).map(|(_, count)| count).sum()
+        self.faults_with_effect
+            .iter()
+            .filter(|(variant, _)| variant.kind() == kind)
+            .map(|(_, count)| count)
+            .sum()
     }
 
     /// Returns the number of findings of the kind `name`, such as "lost".
     pub(crate) fn findings_of_kind(&self, name: &str) -> u64 {
-        self.found.get(name).copied().unwrap_or(0)
+        self.findings.get(name).copied().unwrap_or(0)
     }
 }
 
@@ -247,26 +255,30 @@ impl TortureStats {
 /// of any checker and not their sum.
 fn findings_by_kind(verdict: &LinearizabilityVerdict) -> BTreeMap<&'static str, u64> {
     let mut found = BTreeMap::new();
-    for (kind, count) in
-        verdict.violations_by_checker().into_iter().flat_map(|(_, findings)| findings.counts_by_kind_name())
-    {
-        let most = found.entry(kind).or_default();
-        *most = count.max(*most);
+    for (_, findings) in verdict.violations_by_checker() {
+        for (kind, count) in findings.counts_by_kind_name() {
+            let most = found.entry(kind).or_default();
+            *most = count.max(*most);
+        }
     }
     found
 }
 
-/// Returns the time from each leader kill to the first acknowledgement of a write that was sent after the leader had
-/// exited. A kill is left out if no such write was acknowledged before the next fault began.
-fn failover_durations(leader_kills: &[LeaderKill], history: &OperationHistory) -> Vec<Duration> {
-    let acked = |write: &&Operation| write.is_write() && write.reply().is_some();
-    let next = |kill: &LeaderKill| {
-        let writes = history.operations().iter().filter(acked).filter(|write| write.invoked_ns >= kill.after);
-        writes.filter_map(Operation::returned_ns).min().filter(|returned| *returned < kill.until)
-    };
+/// Returns the time from `kill` to the first acknowledgement of a write that was sent after the leader had exited.
+/// Returns `None` if no such write was acknowledged before the next fault began.
+fn failover_duration(kill: &LeaderKill, history: &OperationHistory) -> Option<Duration> {
+    let first_acknowledged = history
+        .operations()
+        .iter()
+        .filter(|operation| operation.is_write() && operation.reply().is_some())
+        .filter(|write| write.invoked_ns >= kill.after)
+        .filter_map(Operation::returned_ns)
+        .min()?;
 
-    let took = |kill: &LeaderKill| next(kill).map(|at| Duration::from_nanos(at.saturating_sub(kill.before)));
-    leader_kills.iter().filter_map(took).collect()
+    if first_acknowledged >= kill.until {
+        return None;
+    }
+    Some(Duration::from_nanos(first_acknowledged.saturating_sub(kill.before)))
 }
 
 #[cfg(test)]
@@ -352,7 +364,7 @@ mod tests {
         verdict.witness.note(Found::Lost, || "1".into());
         let mut stats = TortureStats::default();
         stats.record_verdict(&verdict);
-        assert_eq!((stats.findings_of_kind("lost"), stats.examples.len()), (2, 3));
+        assert_eq!((stats.findings_of_kind("lost"), stats.finding_messages.len()), (2, 3));
     }
 
     #[test]

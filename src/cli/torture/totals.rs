@@ -114,7 +114,7 @@ impl TortureTotals {
 
         self.cycles += stats.cycles;
         self.processes_killed += stats.processes_killed;
-        for (variant, count) in &stats.fired {
+        for (variant, count) in &stats.faults_with_effect {
             let (kind, name) = variant.name();
             *self.faults.entry(kind.json_name()).or_default().entry(name.to_owned()).or_default() += count;
         }
@@ -127,21 +127,20 @@ impl TortureTotals {
 
         self.checks += stats.checks.total();
         self.checks_unknown += stats.checks.undecided_count();
-        let of = |kind| stats.findings_of_kind(kind);
-        let lost = of("lost");
-        let doubled = of("doubled");
-        let stale = of("stale read");
+        let lost = stats.findings_of_kind("lost");
+        let doubled = stats.findings_of_kind("doubled");
+        let stale = stats.findings_of_kind("stale read");
         self.lost += lost;
         self.doubled += doubled;
         self.stale += stale;
-        self.others += stats.found.values().sum::<u64>() - lost - doubled - stale;
+        self.others += stats.findings.values().sum::<u64>() - lost - doubled - stale;
         self.changed_later += stats.changed_later;
         self.problems += stats.failure_messages().len() as u64;
 
         match report.why_not_passed() {
             None => self.passed += 1,
             Some(why) if self.not_passed.len() < FAILED_RUNS_LISTED_MAX => {
-                drop(self.not_passed.insert(report.seed, why))
+                self.not_passed.insert(report.seed, why);
             }
             Some(_) => {}
         }
@@ -201,12 +200,12 @@ mod tests {
     use crate::cli::torture::stats::TortureStats;
 
     fn report(seed: u64) -> TortureReport {
-        let fired =
+        let faults_with_effect =
             [(FaultVariant::KillLeader, 2), (FaultVariant::Lossy, 1), (FaultVariant::FullOne, 1)].into();
         let stats = TortureStats {
             cycles: 3,
             processes_killed: 2,
-            fired,
+            faults_with_effect,
             acknowledged_writes: 500,
             answered_reads: 100,
             ..TortureStats::default()
@@ -230,8 +229,8 @@ mod tests {
         assert_eq!(TortureTotals::load(&path).expect("none yet").next_seed(), None);
         TortureTotals::add_run_to_file(&path, &report(7)).expect("added");
         let mut lossy = report(5);
-        lossy.stats.found.insert("lost", 4);
-        lossy.stats.found.insert("torn read", 1);
+        lossy.stats.findings.insert("lost", 4);
+        lossy.stats.findings.insert("torn read", 1);
         lossy.stats.add_problem("lost: x".into());
         let totals = TortureTotals::add_run_to_file(&path, &lossy).expect("added");
         assert_eq!(TortureTotals::load(&path), Ok(totals.clone()));

@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use super::clients::TortureSharedState;
 use super::settings::CLUSTER_SETTLE_TIMEOUT;
 use super::stats::Problem;
+use super::streams;
 use crate::cli::random::random_stream;
 
 const KEYS_PER_BATCH: u64 = 200;
@@ -61,7 +62,7 @@ impl TortureTtlWriter {
         loaded.map_err(|error| format!("cannot store the keys with a TTL: {error}"))?;
 
         let batches = vec![BatchState::Lasting; batch_count as usize];
-        Ok(Self { clerk, random: random_stream(seed, u64::MAX - 16), batches })
+        Ok(Self { clerk, random: random_stream(seed, streams::TTL_WRITER), batches })
     }
 
     /// Changes random batches until the run's clients are told to stop, and then returns this writer. The writer rests
@@ -84,7 +85,7 @@ impl TortureTtlWriter {
 
         let keys = batch_keys(batch);
         let touch = |ttl| batch_keys(batch).fold(Transaction::new(), |all, key| all.touch(key, ttl));
-        let (transaction, after) = match *state {
+        let (transaction, new_state) = match *state {
             BatchState::InDoubt => return,
             BatchState::Lasting if self.random.one_in(4) => (touch(BRIEF_TTL), BatchState::Expiring),
             BatchState::Lasting => (touch(LASTING_TTL), BatchState::Lasting),
@@ -95,7 +96,7 @@ impl TortureTtlWriter {
         };
 
         match self.clerk.apply(transaction).await {
-            Ok(_) => *state = after,
+            Ok(_) => *state = new_state,
             Err(Error::Unknown(_) | Error::SessionExpired) => *state = BatchState::InDoubt,
             // Any other error guarantees that the transaction was not applied.
             Err(_) => {}
@@ -108,38 +109,50 @@ impl TortureTtlWriter {
     /// # Errors
     /// A key is wrong, or cannot be read.
     pub(super) async fn audit(&self) -> Result<u64, Problem> {
-        let unreadable = |error: Error| format!("cannot read the keys with a TTL after healing: {error}");
         let begun = Instant::now();
         let mut checked = 0;
 
         for (batch, state) in (0..).zip(&self.batches) {
             match state {
                 BatchState::InDoubt => continue,
-                BatchState::Lasting => {
-                    let found = self.clerk.get_with_ttl(batch_keys(batch)).await.map_err(unreadable)?;
-                    let left = found.into_iter().map(|found| found?.left);
-                    let mut keys = batch_keys(batch).zip(left);
-                    // `left` is `None` for a key that is missing or has no TTL, and `None` compares as less than any
-                    // time.
-                    if let Some((key, left)) = keys.find(|(_, left)| *left < Some(LASTING_TTL / 2)) {
-                        return Err(format!("{key} was given a TTL of a year, and has {left:?}"));
-                    }
-                }
-                BatchState::Expiring => {
-                    let prefix = batch_prefix(batch);
-                    while self.clerk.count(Keys::prefix(&prefix)).await.map_err(unreadable)? > 0 {
-                        if begun.elapsed() > CLUSTER_SETTLE_TIMEOUT {
-                            return Err(format!("keys under {prefix} have outlived their TTL"));
-                        }
-                        sleep(PAUSE).await;
-                    }
-                }
+                BatchState::Lasting => self.check_lasting_batch(batch).await?,
+                BatchState::Expiring => self.wait_until_batch_expires(batch, begun).await?,
             }
             checked += KEYS_PER_BATCH;
         }
-
         Ok(checked)
     }
+
+    /// Checks that every key of `batch` exists, and has at least half of [`LASTING_TTL`] left.
+    async fn check_lasting_batch(&self, batch: u64) -> Result<(), Problem> {
+        let results = self.clerk.get_with_ttl(batch_keys(batch)).await.map_err(unreadable)?;
+
+        for (key, found) in batch_keys(batch).zip(results) {
+            // `left` is `None` for a key that is missing or has no TTL, and `None` compares as less than any time.
+            let left = found.and_then(|found| found.left);
+            if left < Some(LASTING_TTL / 2) {
+                return Err(format!("{key} was given a TTL of a year, and has {left:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until no key of `batch` is left. All batches share one timeout, which runs from `audit_begun`.
+    async fn wait_until_batch_expires(&self, batch: u64, audit_begun: Instant) -> Result<(), Problem> {
+        let prefix = batch_prefix(batch);
+        while self.clerk.count(Keys::prefix(&prefix)).await.map_err(unreadable)? > 0 {
+            if audit_begun.elapsed() > CLUSTER_SETTLE_TIMEOUT {
+                return Err(format!("keys under {prefix} have outlived their TTL"));
+            }
+            sleep(PAUSE).await;
+        }
+        Ok(())
+    }
+}
+
+/// Describes a read that has failed during the audit.
+fn unreadable(error: Error) -> Problem {
+    format!("cannot read the keys with a TTL after healing: {error}")
 }
 
 fn batch_prefix(batch: u64) -> String {

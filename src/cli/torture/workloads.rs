@@ -38,6 +38,14 @@ const WORKLOAD_STEP_PAUSE: Duration = Duration::from_millis(25);
 /// The deadline of a call, and the TTL of a lease or a key.
 const WORKLOAD_DEADLINE_AND_TTL: Duration = Duration::from_secs(1);
 
+/// The bound on the amount that one transfer adds to an account.
+const TRANSFER_AMOUNT_BOUND: u64 = 1_000;
+/// The consistency levels at which balances are read: linearizable, read-your-writes and bounded staleness.
+const READ_LEVELS: [Reads; 3] =
+    [Reads::Newest, Reads::Own, Reads::Within(WORKLOAD_STEP_PAUSE.saturating_mul(4))];
+/// The number of transactions that a task runs on the hot key between two pauses.
+const HOT_KEY_BURST: usize = 4;
+
 /// The application workloads of one cycle.
 pub(super) struct CoordinationWorkloads {
     /// Two separate clients, between which the workloads are divided. Both are confined to the cycle's key prefix.
@@ -68,7 +76,7 @@ impl CoordinationWorkloads {
     /// in time.
     pub(super) async fn work(self, seed: u64) -> Result<WorkloadObservations, Problem> {
         let [one, other] = &self.clerks;
-        let all = async {
+        let workloads = async {
             let [first, second] =
                 [0, 1].map(|at| self.run_transfers(&self.clerks[at], random_stream(seed, at as u64)));
             tokio::try_join!(
@@ -100,7 +108,7 @@ impl CoordinationWorkloads {
         };
 
         tokio::select! {
-            ended = all => ended?,
+            ended = workloads => ended?,
             () = late => return Err("a transaction, mirror, watch, registration or key expiry did not complete after healing".into()),
         }
         Ok(std::mem::take(&mut *self.observations()))
@@ -110,7 +118,8 @@ impl CoordinationWorkloads {
     async fn run_transfers(&self, clerk: &Clerk, mut random: SplitMix64) -> Result<(), Problem> {
         while self.pause_and_is_running().await {
             // The first account pays for the others, so that the amounts sum to 0.
-            let mut moved: Balances = std::array::from_fn(|_| random.scaled_below(1_000) as i64);
+            let mut moved: Balances =
+                std::array::from_fn(|_| random.scaled_below(TRANSFER_AMOUNT_BOUND) as i64);
             moved[0] -= moved.iter().sum::<i64>();
             let transfer = BANK_ACCOUNT_KEYS
                 .iter()
@@ -126,12 +135,8 @@ impl CoordinationWorkloads {
                 });
             }
 
-            self.read_balances(
-                clerk,
-                [Reads::Newest, Reads::Own, Reads::Within(WORKLOAD_STEP_PAUSE * 4)]
-                    [random.scaled_below(3) as usize],
-            )
-            .await;
+            let reads = READ_LEVELS[random.scaled_below(READ_LEVELS.len() as u64) as usize];
+            self.read_balances(clerk, reads).await;
         }
         Ok(())
     }
@@ -161,14 +166,14 @@ impl CoordinationWorkloads {
     /// told to stop, the mirror must still reach the last transfer.
     async fn run_mirror(&self, clerk: &Clerk) -> Result<(), Problem> {
         let nearby = clerk.with_reads(Reads::Own);
-        let Some(follower) = self.retry_until_ok(|| nearby.mirror(Keys::prefix("account/"))).await else {
+        let Some(mirror) = self.retry_until_ok(|| nearby.mirror(Keys::prefix("account/"))).await else {
             return Ok(());
         };
 
         // The index of the previous view. A mirror must never go backwards.
         let mut at_least = 0;
         while self.pause_and_is_running().await || at_least < self.last_transfer_version() {
-            let view = follower.view();
+            let view = mirror.view();
             if view.index() != at_least {
                 let index = view.index();
                 let balances = BANK_ACCOUNT_KEYS.map(|key| parse_number(view.get(key)));
@@ -236,7 +241,11 @@ impl CoordinationWorkloads {
             let written = parse_number(found.as_ref()) + 1;
             let store = Transaction::new().when(lock.held()).put("counter", written.to_string());
             if let Some(version) = self.commit(clerk, store).await? {
-                self.observations().counts.push(IncrementUnderLock { version, token: lock.token(), written });
+                self.observations().locked_increments.push(IncrementUnderLock {
+                    version,
+                    token: lock.token(),
+                    written,
+                });
             }
 
             // A lock that cannot be released expires by its TTL.
@@ -249,7 +258,7 @@ impl CoordinationWorkloads {
     /// transactions conflict.
     async fn increment_hot_key(&self, clerk: &Clerk) -> Result<(), Problem> {
         while self.pause_and_is_running().await {
-            for _ in 0..4 {
+            for _ in 0..HOT_KEY_BURST {
                 let increment = |t: Attempt| async move {
                     let sum = parse_number(t.get("hot").await?.as_ref()) + 1;
                     t.put("hot", sum.to_string());
@@ -257,7 +266,8 @@ impl CoordinationWorkloads {
                 };
                 let Ok(sum) = clerk.transact(increment).await else { break };
 
-                if !self.observations().increments.insert(sum) {
+                let is_new_sum = self.observations().hot_key_sums.insert(sum);
+                if !is_new_sum {
                     return Err(format!("two transactions have incremented a hot key to {sum}"));
                 }
             }
@@ -276,8 +286,8 @@ impl CoordinationWorkloads {
 
             // Each contender has a key in the semaphore's queue, and a permit's token is the version of its key. If two
             // keys are ahead of this permit, it is a third.
-            let Ok(line) = clerk.scan(Scan::prefix("permits/")).await else { continue };
-            if line.pairs.get(1).is_some_and(|second| second.version < permit.token()) {
+            let Ok(queue) = clerk.scan(Scan::prefix("permits/")).await else { continue };
+            if queue.pairs.get(1).is_some_and(|second| second.version < permit.token()) {
                 return Err(format!(
                     "a semaphore with two permits granted a third, with token {}",
                     permit.token()
@@ -292,7 +302,8 @@ impl CoordinationWorkloads {
 
     /// Repeatedly deletes the key of a registration, and waits until the registration has created the key again.
     async fn check_deleted_registration_returns(&self, clerk: &Clerk) -> Result<(), Problem> {
-        let Some(here) = self.retry_until_ok(|| clerk.register("here", "", WORKLOAD_DEADLINE_AND_TTL)).await
+        let Some(registration) =
+            self.retry_until_ok(|| clerk.register("here", "", WORKLOAD_DEADLINE_AND_TTL)).await
         else {
             return Ok(());
         };
@@ -304,7 +315,7 @@ impl CoordinationWorkloads {
             }
         }
 
-        let _expires = here.end().await;
+        let _expires = registration.end().await;
         Ok(())
     }
 
@@ -312,11 +323,9 @@ impl CoordinationWorkloads {
     async fn check_key_expiry(&self, clerk: &Clerk) -> Result<(), Problem> {
         while self.pause_and_is_running().await {
             let called = Instant::now();
-            if self
-                .commit(clerk, Transaction::new().put_for("brief", "", WORKLOAD_DEADLINE_AND_TTL))
-                .await?
-                .is_none()
-            {
+            let put = Transaction::new().put_for("brief", "", WORKLOAD_DEADLINE_AND_TTL);
+            let version = self.commit(clerk, put).await?;
+            if version.is_none() {
                 continue;
             }
 

@@ -30,12 +30,15 @@ pub(crate) async fn check_resource_bounds(
     stats: &mut TortureStats,
 ) -> Result<(), Problem> {
     // Only a run with `--large` limits the nodes' memory. Its filler data needs additional disk space.
-    let disk_bound = disk_bytes_max(map_bytes)
-        + if nodes.have_memory_limits() { BULK_DATA_EXTRA_DISK_BYTES_MAX } else { 0 };
+    let mut disk_bound = disk_bytes_max(map_bytes);
+    if nodes.have_memory_limits() {
+        disk_bound += BULK_DATA_EXTRA_DISK_BYTES_MAX;
+    }
 
     for (id, status) in wait_for_all_statuses(nodes, timeout).await? {
         let log = status.raft_state_bytes;
-        if !stats.log.record_and_is_within(log, OBSERVED_LOG_BYTES_ALLOWED) {
+        let log_fits = stats.log.record_and_is_within(log, OBSERVED_LOG_BYTES_ALLOWED);
+        if !log_fits {
             stats.add_problem(format!(
                 "node {id} keeps {log} bytes of log, above the bound of {OBSERVED_LOG_BYTES_ALLOWED}"
             ));
@@ -46,14 +49,16 @@ pub(crate) async fn check_resource_bounds(
         let disk =
             directory_bytes(&dir).map_err(|error| format!("cannot measure {}: {error}", dir.display()))?;
         let disk = disk.max(status.disk_bytes);
-        if !stats.disk.record_and_is_within(disk, disk_bound) {
+        let disk_fits = stats.disk.record_and_is_within(disk, disk_bound);
+        if !disk_fits {
             stats.add_problem(format!(
                 "node {id} takes {disk} bytes of disk, above the bound of {disk_bound}"
             ));
         }
 
         let Some(memory) = nodes.pid(id).and_then(peak_resident_bytes) else { continue };
-        if !stats.memory.record_and_is_within(memory, NODE_PEAK_MEMORY_BYTES_MAX) {
+        let memory_fits = stats.memory.record_and_is_within(memory, NODE_PEAK_MEMORY_BYTES_MAX);
+        if !memory_fits {
             stats.add_problem(format!(
                 "node {id} took {memory} bytes of memory, above the bound of {NODE_PEAK_MEMORY_BYTES_MAX}"
             ));
@@ -106,7 +111,8 @@ pub(crate) fn directory_bytes(dir: &Path) -> std::io::Result<u64> {
 fn peak_resident_bytes(process: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-    Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? * 1_024)
+    let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
+    Some(kibibytes * 1_024)
 }
 
 #[cfg(test)]

@@ -49,8 +49,8 @@ pub(crate) struct AuditClient {
     shared: Arc<TortureSharedState>,
     ledger: HistoryLedger,
     /// The outcome of each key's final read, for each cycle whose keys still exist. The oldest cycle comes first.
-    older: VecDeque<BTreeMap<String, Outcome>>,
-    /// The largest total size that the keys and values in `older` have had.
+    final_reads: VecDeque<BTreeMap<String, Outcome>>,
+    /// The largest total size that the keys and values in `final_reads` have had.
     map_bytes: u64,
 }
 
@@ -58,8 +58,8 @@ impl AuditClient {
     /// Creates the client. `id` must differ from the ids of the clients that make the load.
     pub(crate) fn new(id: u32, clerk: Clerk, shared: Arc<TortureSharedState>, ledger: HistoryLedger) -> Self {
         let clerk = clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT);
-        let older = VecDeque::new();
-        Self { id, number: 0, clerk, shared, ledger, older, map_bytes: 0 }
+        let final_reads = VecDeque::new();
+        Self { id, number: 0, clerk, shared, ledger, final_reads, map_bytes: 0 }
     }
 
     /// Returns the largest size in bytes that the audited keys and values have had between two cycles.
@@ -79,19 +79,19 @@ impl AuditClient {
     ) -> Result<LinearizabilityVerdict, Problem> {
         // A final read of each key shows whether an acknowledged write was lost.
         let names: Vec<Vec<u8>> = history.keys().map(|key| history.key_name(key).to_vec()).collect();
-        let mut seen = BTreeMap::new();
+        let mut reads_of_cycle = BTreeMap::new();
         for name in names {
             let name = String::from_utf8_lossy(&name).into_owned();
             let (mut operation, value) = self.read(&name).await?;
             operation.key = history.intern_key(name.as_bytes());
             let place = history.push(operation);
             history.set_final_read(place, value);
-            seen.insert(name, operation.outcome);
+            reads_of_cycle.insert(name, operation.outcome);
         }
 
         self.recheck_earlier_cycles(stats).await?;
-        self.older.push_back(seen);
-        self.map_bytes = self.map_bytes.max(self.older.iter().flatten().map(pair_bytes).sum());
+        self.final_reads.push_back(reads_of_cycle);
+        self.map_bytes = self.map_bytes.max(self.final_reads.iter().flatten().map(pair_bytes).sum());
 
         let checked =
             tokio::task::spawn_blocking(move || check::run_linearizability_checkers(&history)).await;
@@ -100,8 +100,8 @@ impl AuditClient {
 
     /// Checks that the keys of earlier cycles, which are no longer written, kept their values and versions.
     async fn recheck_earlier_cycles(&mut self, stats: &mut TortureStats) -> Result<(), Problem> {
-        let older = std::mem::take(&mut self.older);
-        for (name, before) in older.iter().flatten() {
+        let final_reads = std::mem::take(&mut self.final_reads);
+        for (name, before) in final_reads.iter().flatten() {
             let (now, _) = self.read(name).await?;
             stats.read_again += 1;
             if reply_of(now.outcome) != reply_of(*before) {
@@ -110,7 +110,7 @@ impl AuditClient {
             }
         }
 
-        self.older = older;
+        self.final_reads = final_reads;
         Ok(())
     }
 
@@ -119,8 +119,8 @@ impl AuditClient {
     /// # Errors
     /// A key could not be deleted.
     pub(crate) async fn delete_old_cycles(&mut self) -> Result<(), Problem> {
-        while self.older.len() > RECHECKED_CYCLES {
-            for name in self.older.pop_front().unwrap_or_default().into_keys() {
+        while self.final_reads.len() > RECHECKED_CYCLES {
+            for name in self.final_reads.pop_front().unwrap_or_default().into_keys() {
                 self.remove(&name).await?;
             }
         }
@@ -139,7 +139,10 @@ impl AuditClient {
         }
 
         // A failed read is recorded too, because the ledger must hold every operation that was counted.
-        let value = read.as_ref().ok().and_then(|(_, found)| Some(found.as_ref()?.value.to_vec()));
+        let value = match &read {
+            Ok((_, Some(found))) => Some(found.value.to_vec()),
+            Ok((_, None)) | Err(_) => None,
+        };
         let written = self
             .ledger
             .append(|| lines::operation_to_json_line(&operation, name.as_bytes(), value.as_deref()))

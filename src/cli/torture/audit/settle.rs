@@ -41,8 +41,11 @@ pub(crate) async fn check_one_cluster_id(
     foreign_nodes: &[u64],
     stats: &mut TortureStats,
 ) -> Result<(), Problem> {
-    for (node, id) in nodes.cluster_ids().await.into_iter().filter(|(node, _)| !foreign_nodes.contains(node))
-    {
+    for (node, id) in nodes.cluster_ids().await {
+        if foreign_nodes.contains(&node) {
+            continue;
+        }
+
         let first = *stats.cluster_id.get_or_insert(id);
         if id != first {
             return Err(format!(
@@ -60,7 +63,7 @@ pub(crate) async fn check_one_cluster_id(
 pub(crate) async fn wait_for_leader(nodes: &mut NodeProcesses, limit: Duration) -> Result<u64, Problem> {
     let begun = Instant::now();
     while begun.elapsed() < limit {
-        nodes.take_unexpected_exit().map_or(Ok(()), |ended| Err(ended.message))?;
+        check_no_exit(nodes)?;
 
         let statuses = nodes.statuses_with_growing_timeout(begun.elapsed()).await;
         if let Some(leader) = leader_of(&statuses)
@@ -73,6 +76,14 @@ pub(crate) async fn wait_for_leader(nodes: &mut NodeProcesses, limit: Duration) 
     }
 
     Err(format!("the nodes did not all agree on a leader within {limit:?}"))
+}
+
+/// Fails if a node has exited by itself.
+fn check_no_exit(nodes: &mut NodeProcesses) -> Result<(), Problem> {
+    match nodes.take_unexpected_exit() {
+        Some(exit) => Err(exit.message),
+        None => Ok(()),
+    }
 }
 
 /// Waits until every running node responds and none reports a full disk.
@@ -112,7 +123,7 @@ async fn wait_for_equal_replicas(
     let begun = Instant::now();
     let mut digests = BTreeMap::new();
     while begun.elapsed() < timeout {
-        nodes.take_unexpected_exit().map_or(Ok(()), |ended| Err(ended.message))?;
+        check_no_exit(nodes)?;
 
         digests = nodes.digests().await;
         if let Some(equal) = are_digests_equal(&digests)
@@ -135,8 +146,10 @@ async fn wait_for_equal_replicas(
 /// Returns `None` if it is empty, or if the indexes differ so that the digests cannot be compared.
 fn are_digests_equal(digests: &BTreeMap<u64, (u64, [u8; 32])>) -> Option<bool> {
     let (applied, digest) = digests.values().next()?;
-    let at_one = digests.values().all(|(index, _)| index == applied);
-    at_one.then(|| digests.values().all(|(_, other)| other == digest))
+    if digests.values().any(|(index, _)| index != applied) {
+        return None;
+    }
+    Some(digests.values().all(|(_, other)| other == digest))
 }
 
 /// Formats each node's applied index and the first four bytes of its digest.

@@ -63,9 +63,9 @@ pub(crate) struct NodeProcesses {
     /// The directory that holds the nodes' data directories and log files.
     dir: PathBuf,
     /// Extra `serve` arguments for all nodes.
-    settings: Vec<String>,
+    extra_args: Vec<String>,
     /// The `--memory` of each node. Only a run with `--large` limits the memory.
-    memories: Option<MemoryLimits>,
+    memory_limits: Option<MemoryLimits>,
     /// The nodes, by id.
     members: BTreeMap<u64, NodeProcess>,
     /// A TCP listener on the number of each UDP port that a node has used. The listeners keep other runs from choosing
@@ -115,28 +115,28 @@ impl NodeProcesses {
             log_bytes_before: 0,
         };
         let members = addresses.iter().map(|(id, address)| (*id, member(address))).collect();
-        Ok(Self { dir: dir.to_owned(), settings: Vec::new(), memories: None, members, reserved })
+        Ok(Self { dir: dir.to_owned(), extra_args: Vec::new(), memory_limits: None, members, reserved })
     }
 
     /// Sets extra `serve` arguments for all nodes.
     pub(crate) fn with_extra_serve_args(self, settings: &[&str]) -> Self {
-        Self { settings: settings.iter().map(|setting| (*setting).to_owned()).collect(), ..self }
+        Self { extra_args: settings.iter().map(|setting| (*setting).to_owned()).collect(), ..self }
     }
 
     /// Gives each node a `--memory` that is drawn from `seed`.
     pub(crate) fn with_memory_limits(self, seed: u64) -> Self {
-        Self { memories: Some(MemoryLimits::new(seed, &self.ids())), ..self }
+        Self { memory_limits: Some(MemoryLimits::new(seed, &self.ids())), ..self }
     }
 
     /// Returns whether the nodes have a `--memory`, which is the case in a run with `--large`.
     pub(crate) fn have_memory_limits(&self) -> bool {
-        self.memories.is_some()
+        self.memory_limits.is_some()
     }
 
     /// Draws a new `--memory` for a node, from its next start on. Does nothing if the nodes have no memory limits.
     pub(crate) fn pick_new_memory_limit(&mut self, id: u64) {
-        if let Some(memories) = &mut self.memories {
-            memories.pick_new_limit(id);
+        if let Some(memory_limits) = &mut self.memory_limits {
+            memory_limits.pick_new_limit(id);
         }
     }
 
@@ -144,8 +144,8 @@ impl NodeProcesses {
     /// The new nodes know only each other, and none of them is started.
     pub(crate) fn second_cluster(&self, dir: &Path) -> io::Result<Self> {
         let mut nodes = Self {
-            settings: self.settings.clone(),
-            memories: self.memories.clone(),
+            extra_args: self.extra_args.clone(),
+            memory_limits: self.memory_limits.clone(),
             ..Self::new(dir, self.members.len() as u64)?
         };
         nodes.set_peer_flags(&self.ids(), PeerFlags::Join);
@@ -227,6 +227,8 @@ impl NodeProcesses {
         let Some(member) = self.members.get_mut(&id) else { return Err(io::ErrorKind::NotFound.into()) };
         member.log_bytes_before = log.metadata()?.len();
 
+        let memory_limit = self.memory_limits.as_ref().and_then(|limits| limits.memory(id));
+        let memory_argument = memory_limit.map(|bytes| format!("--memory={bytes}B"));
         let mut command = Command::new(std::env::current_exe()?);
         // The user's environment may describe a real node, whose identity and cluster this node must not take.
         for variable in crate::cli::commands::serve::serve_environment_variables() {
@@ -240,8 +242,8 @@ impl NodeProcesses {
             .arg(dir)
             .args(["--listen", &member.address.to_string()])
             .args(member.arguments(id))
-            .args(&self.settings)
-            .args(self.memories.iter().filter_map(|all| Some(format!("--memory={}B", all.memory(id)?))))
+            .args(&self.extra_args)
+            .args(memory_argument)
             .arg("--exit-with-stdin")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -305,18 +307,16 @@ impl NodeProcesses {
 
     /// Sends a node a signal. Returns `false` if the node is not running.
     pub(crate) fn signal(&self, id: u64, signal: Signal) -> io::Result<bool> {
-        self.pid(id).map_or(Ok(false), |process| signals::send_signal(process, signal))
+        let Some(process) = self.pid(id) else { return Ok(false) };
+        signals::send_signal(process, signal)
     }
 
     /// Returns a node that has exited by itself, if there is one, and marks that node as not running. Each exit is
     /// returned once.
     pub(crate) fn take_unexpected_exit(&mut self) -> Option<UnexpectedNodeExit> {
-        let ended = self.members.iter_mut().find_map(|(id, member)| {
-            let status = member.child.as_mut()?.try_wait().ok()??;
-            member.child = None;
-            Some((*id, status))
-        });
-        ended.map(|(id, status)| self.describe_exit(id, status))
+        let (id, status) =
+            self.members.iter_mut().find_map(|(id, member)| Some((*id, member.take_exit_status()?)))?;
+        Some(self.describe_exit(id, status))
     }
 
     /// Describes a node's exit, and quotes the last lines of its log file.
@@ -405,6 +405,14 @@ impl NodeProcesses {
 }
 
 impl NodeProcess {
+    /// Returns the exit status if the process has exited by itself, and marks the node as not running.
+    fn take_exit_status(&mut self) -> Option<ExitStatus> {
+        let child = self.child.as_mut()?;
+        let Ok(Some(status)) = child.try_wait() else { return None };
+        self.child = None;
+        Some(status)
+    }
+
     /// Returns the address at which other nodes reach this node. `id` is this node's own id.
     fn advertised(&self, id: u64) -> SocketAddr {
         self.peers.get(&id).copied().unwrap_or(self.address)
@@ -412,17 +420,17 @@ impl NodeProcess {
 
     /// Returns the `serve` arguments that express this node's [`PeerFlags`]. `id` is this node's own id.
     fn arguments(&self, id: u64) -> Vec<String> {
-        let list = |item: fn((&u64, &SocketAddr)) -> String| {
-            self.peers.iter().map(item).collect::<Vec<_>>().join(",")
-        };
         let advertise = format!("--advertise={}", self.advertised(id));
 
         match self.peer_flags {
             PeerFlags::Peers => {
-                vec!["--peers".into(), list(|(peer, address)| format!("{peer}={address}"))]
+                let peers: Vec<String> =
+                    self.peers.iter().map(|(peer, address)| format!("{peer}={address}")).collect();
+                vec!["--peers".into(), peers.join(",")]
             }
             PeerFlags::Join => {
-                vec![advertise, "--join".into(), list(|(_, address)| address.to_string())]
+                let addresses: Vec<String> = self.peers.values().map(SocketAddr::to_string).collect();
+                vec![advertise, "--join".into(), addresses.join(",")]
             }
             PeerFlags::Alone => vec![advertise],
         }

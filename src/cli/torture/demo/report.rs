@@ -27,7 +27,7 @@ impl DemoSummary {
     /// conclusive.
     fn why_inconclusive(&self) -> Option<String> {
         let stats = &self.0.stats;
-        let nothing = if stats.leaders_killed == 0 {
+        let reason = if stats.leaders_killed == 0 {
             "no leader was killed"
         } else if stats.acknowledged_writes == 0 {
             "no write was acknowledged"
@@ -40,7 +40,7 @@ impl DemoSummary {
         } else {
             return self.0.too_many_inconclusive_checks();
         };
-        Some(nothing.to_owned())
+        Some(reason.to_owned())
     }
 
     /// Returns the rate of all writes and of answered reads, over the time under load.
@@ -52,7 +52,11 @@ impl DemoSummary {
 
     /// Returns the number of findings of the kind `name`, or `None` if the run ended before anything was checked.
     fn findings_of_kind(&self, name: &str) -> Option<u64> {
-        (self.0.stats.checks.total() > 0).then(|| self.0.stats.findings_of_kind(name))
+        let stats = &self.0.stats;
+        if stats.checks.total() == 0 {
+            return None;
+        }
+        Some(stats.findings_of_kind(name))
     }
 
     /// Returns the report as JSON. Values that were not measured are `null`.
@@ -84,7 +88,7 @@ impl DemoSummary {
             "failover_p50_ms": median(&stats.failovers).map(milliseconds),
             "failover_max_ms": stats.failovers.iter().max().copied().map(milliseconds),
             "problems": stats.problems,
-            "examples": stats.examples,
+            "examples": stats.finding_messages,
             "dir": kept,
         })
     }
@@ -226,7 +230,7 @@ mod tests {
             |report| report.stats.unresolved = 1,
             |report| report.stats.changed_later = 1,
             |report| report.stats.add_problem("node 2 exited unexpectedly".into()),
-            |report| _ = report.stats.found.insert("lost", 1),
+            |report| _ = report.stats.findings.insert("lost", 1),
             |report| report.stats.checks.answers.unknown = 2,
         ];
         for (number, break_it) in failing.into_iter().enumerate() {

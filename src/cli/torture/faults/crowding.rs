@@ -7,18 +7,20 @@
 //!
 //! A node's disk is simulated by a quota on its data directory, so a sparse file in that directory takes up disk space.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use raftmap::storage::random::SplitMix64;
 use tokio::time::Instant;
 
-use super::{FaultInjector, FaultStep};
+use super::{FaultInjector, FaultStep, remove_file_if_present};
 use crate::cli::random::random_stream;
 use crate::cli::torture::audit::bounds::directory_bytes;
 use crate::cli::torture::settings::bulk_bytes;
 use crate::cli::torture::stats::Problem;
+use crate::cli::torture::streams;
 
 /// The name of the other program's file in each data directory.
 const OTHER_FILE_NAME: &str = "other-program";
@@ -40,14 +42,23 @@ pub(crate) struct Crowding {
 impl Crowding {
     /// Creates the other program for the given `cycle` of the run with this `seed`.
     pub(crate) fn new(seed: u64, cycle: u64, disk_bytes: u64) -> Self {
-        Self { random: random_stream(seed ^ cycle, u64::MAX - 17), disk_bytes }
+        Self { random: random_stream(seed ^ cycle, streams::CROWDING), disk_bytes }
     }
 
     /// Draws the bytes to leave free on one disk. One time in three returns `None`, which means that the program takes
     /// no space at all.
     fn draw_free_bytes(&mut self) -> Option<u64> {
         let percent = FREE_PERCENT_MIN + self.random.scaled_below(FREE_PERCENT_MAX - FREE_PERCENT_MIN);
-        (!self.random.one_in(3)).then(|| bulk_bytes(self.disk_bytes) * percent / 100)
+        let takes_no_space = self.random.one_in(3);
+        if takes_no_space { None } else { Some(bulk_bytes(self.disk_bytes) * percent / 100) }
+    }
+
+    /// Creates a file in the data directory `dir` that leaves `free` bytes of the disk, and returns the file's size.
+    /// The size is 0 if no more than that is free already.
+    fn take_space(&self, dir: &Path, free: u64) -> io::Result<u64> {
+        let bytes = self.disk_bytes.saturating_sub(directory_bytes(dir)? + free);
+        File::create(dir.join(OTHER_FILE_NAME))?.set_len(bytes)?;
+        Ok(bytes)
     }
 }
 
@@ -62,20 +73,19 @@ impl FaultInjector<'_> {
         self.remove_other_files()?;
 
         for id in self.nodes.ids() {
+            let Some(free) = crowding.draw_free_bytes() else { continue };
+
             // Skip a disk that is already full, and the new directory of a node that lost its data: a foreign file
             // would keep that directory from counting as empty.
             let is_new = self.rebuild.as_ref().is_some_and(|rebuild| rebuild.node == id);
-            let Some(free) = crowding.draw_free_bytes() else { continue };
-            if is_new || self.full.contains(&id) {
+            if is_new || self.full_disks.contains(&id) {
                 continue;
             }
 
             let dir = self.nodes.directory(id);
-            let take = || {
-                let bytes = crowding.disk_bytes.saturating_sub(directory_bytes(&dir)? + free);
-                File::create(dir.join(OTHER_FILE_NAME))?.set_len(bytes).map(|()| bytes)
-            };
-            let taken = take().map_err(|error| format!("cannot take space in {}: {error}", dir.display()))?;
+            let taken = crowding
+                .take_space(&dir, free)
+                .map_err(|error| format!("cannot take space in {}: {error}", dir.display()))?;
             self.stats.tables.disks_crowded += u64::from(taken > 0);
         }
 
@@ -86,13 +96,7 @@ impl FaultInjector<'_> {
     /// Removes the other program's file from every data directory that has one.
     pub(super) fn remove_other_files(&self) -> Result<(), Problem> {
         for id in self.nodes.ids() {
-            let path = self.nodes.directory(id).join(OTHER_FILE_NAME);
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(format!("cannot remove {}: {error}", path.display()));
-                }
-                Ok(()) | Err(_) => {}
-            }
+            remove_file_if_present(&self.nodes.directory(id).join(OTHER_FILE_NAME))?;
         }
         Ok(())
     }

@@ -51,7 +51,7 @@ pub(super) struct UnrepairedDamage {
     is_found: bool,
     /// The index that the node must apply to count as caught up: the leader's commit index when the table was first
     /// seen to be gone.
-    wanted: Option<u64>,
+    catch_up_index: Option<u64>,
 }
 
 /// A table file in which bytes were flipped.
@@ -78,7 +78,9 @@ impl DamagedTable {
         let tables = current_tables(dir);
         // At least half of the time, choose the oldest table. It has most of the bytes, and the others are soon merged
         // away.
-        let chosen = random.scaled_below(2) * random.scaled_below(tables.len() as u64);
+        let chooses_oldest = random.scaled_below(2) == 0;
+        let any_position = random.scaled_below(tables.len() as u64);
+        let chosen = if chooses_oldest { 0 } else { any_position };
         let Some(name) = tables.get(chosen as usize).copied() else { return Ok(None) };
         let path = dir.join(name.to_string());
         let file = match File::options().read(true).write(true).open(&path) {
@@ -88,15 +90,13 @@ impl DamagedTable {
 
         // The damage begins somewhere in the last `reach` bytes of the file.
         let length = file.metadata()?.len();
-        let reach = if may_hit_footer && random.scaled_below(3) == 0 {
-            TABLE_FOOTER_BYTES.min(length)
-        } else {
-            length
-        };
+        let aims_at_footer = may_hit_footer && random.scaled_below(3) == 0;
+        let reach = if aims_at_footer { TABLE_FOOTER_BYTES.min(length) } else { length };
         let offset = length - reach + random.scaled_below(reach);
 
         // XOR each byte with a value other than 0, so that every byte changes.
-        let mut bytes = vec![0; (1 + random.scaled_below(FLIPPED_BYTES_MAX)).min(length - offset) as usize];
+        let count = (1 + random.scaled_below(FLIPPED_BYTES_MAX)).min(length - offset);
+        let mut bytes = vec![0; count as usize];
         file.read_exact_at(&mut bytes, offset)?;
         for byte in bytes.iter_mut() {
             *byte ^= 1 + random.scaled_below(255) as u8;
@@ -120,8 +120,10 @@ fn current_tables(dir: &Path) -> Vec<TableName> {
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     let names: Vec<TableName> =
         files.filter_map(|file| TableName::parse(file.file_name().to_str()?)).collect();
-    tables_covering_index(&names, names.iter().map(|name| name.through).max().unwrap_or(0))
-        .unwrap_or_default()
+
+    // A table's name has the range of log indexes whose changes the table holds.
+    let newest_index = names.iter().map(|name| name.through).max().unwrap_or(0);
+    tables_covering_index(&names, newest_index).unwrap_or_default()
 }
 
 impl FaultInjector<'_> {
@@ -149,7 +151,8 @@ impl FaultInjector<'_> {
         let has_victim = self.victim_with_tables(fault, leader).is_some();
         let may_lose_member = self.tolerates_member_loss(fault.variant, leader).await;
 
-        if may_lose_member && !has_victim && fault.variant.targets_leader() && self.active.is_empty() {
+        let needs_other_leader = fault.variant.targets_leader() && !has_victim;
+        if needs_other_leader && may_lose_member && self.active.is_empty() {
             let leader = Vec::from_iter(leader);
             self.kill(&leader).await?;
             self.active.insert(FaultKind::Kill);
@@ -202,7 +205,7 @@ impl FaultInjector<'_> {
             log_bytes_before,
             since,
             is_found: false,
-            wanted: None,
+            catch_up_index: None,
         });
         self.schedule(since + REPAIR_POLL_INTERVAL, FaultStep::CheckRepaired);
         Ok(())
@@ -224,7 +227,8 @@ impl FaultInjector<'_> {
 
         if !is_over {
             self.damage = Some(damage);
-            return self.schedule(Instant::now() + REPAIR_POLL_INTERVAL, FaultStep::CheckRepaired);
+            self.schedule(Instant::now() + REPAIR_POLL_INTERVAL, FaultStep::CheckRepaired);
+            return;
         }
 
         self.active.remove(&FaultKind::Damage);
@@ -243,16 +247,17 @@ impl FaultInjector<'_> {
     async fn has_caught_up(&self, damage: &mut UnrepairedDamage) -> bool {
         let statuses = self.nodes.statuses().await;
         let committed = raftmap::status::find_leader(statuses.values()).map(|leader| leader.committed.0);
-        damage.wanted = damage.wanted.or(committed);
+        damage.catch_up_index = damage.catch_up_index.or(committed);
         let applied = statuses.get(&damage.node).map(|status| status.applied.0);
 
         // The membership lists each member with the random id of its data directory, which a repair may change.
         let disk = raftmap::storage::disk_of(&OsFs, &self.nodes.directory(damage.node));
-        let is_member = |members: raftmap::Members| {
-            super::rebuild::are_all_voters(&members)
-                && members.get(damage.node).is_some_and(|it| it.disk == disk)
-        };
-        damage.wanted.is_some() && applied >= damage.wanted && self.members().await.is_some_and(is_member)
+        if damage.catch_up_index.is_none() || applied < damage.catch_up_index {
+            return false;
+        }
+        let Some(members) = self.members().await else { return false };
+        let lists_present_disk = members.get(damage.node).is_some_and(|member| member.disk == disk);
+        super::rebuild::are_all_voters(&members) && lists_present_disk
     }
 
     /// Waits until the damage is repaired, which must happen once all other faults are healed.
@@ -261,12 +266,11 @@ impl FaultInjector<'_> {
     /// It is not repaired in time, or a node exited unexpectedly.
     pub(super) async fn await_repaired(&mut self) -> Result<(), Problem> {
         let until = Instant::now() + CLUSTER_SETTLE_TIMEOUT;
-        while let Some(UnrepairedDamage {
-            node, table: DamagedTable { name, offset, .. }, is_found, ..
-        }) = &self.damage
-        {
+        while let Some(damage) = &self.damage {
             if Instant::now() > until {
-                let what = if *is_found { "repaired" } else { "found" };
+                let node = damage.node;
+                let DamagedTable { name, offset, .. } = &damage.table;
+                let what = if damage.is_found { "repaired" } else { "found" };
                 return Err(format!(
                     "node {node} has not {what} the damage at byte {offset} of {name}, {CLUSTER_SETTLE_TIMEOUT:?} after healing"
                 ));

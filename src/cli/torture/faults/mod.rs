@@ -19,9 +19,17 @@
 //! lost data directories (`rebuild`), damaged tables (`damage`), another program on the disks (`crowding`), and the
 //! kills of `raftmap demo` (`periodic_kills`).
 
+mod crowding;
+mod damage;
+mod periodic_kills;
+mod rebuild;
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use raftmap::net::relay::{DatagramCounts, LinkFaults};
@@ -71,19 +79,18 @@ pub(crate) struct FaultInjector<'a> {
     /// The scheduled steps, by due time and sequence number. The number keeps steps with the same time in order.
     steps: BTreeMap<(Instant, u64), FaultStep>,
     /// The sequence number of the step that was scheduled last.
-    planned: u64,
+    last_step_number: u64,
     /// The nodes whose disk is full.
-    full: BTreeSet<u64>,
+    full_disks: BTreeSet<u64>,
     /// The nodes that exited unexpectedly. They are not restarted, so that the cause can be investigated.
     crashed: BTreeSet<u64>,
     /// The nodes that were last started on a full disk. They may refuse to start and exit, possibly after a short
     /// delay.
     started_on_full_disk: BTreeSet<u64>,
-    /// The disk fault that does not count yet, and its victims that have yet to notice their full disk.
-    disk_fault: Option<(FaultVariant, BTreeSet<u64>)>,
-    /// The active network fault, and the datagram counts from before the fault. `None` also if the fault was aimed at a
-    /// leader and found none.
-    network_fault: Option<(FaultVariant, DatagramCounts)>,
+    /// The active disk fault, until it counts. `None` also if the fault was aimed at a leader and found none.
+    disk_fault: Option<UnnoticedDiskFault>,
+    /// The active network fault. `None` also if the fault was aimed at a leader and found none.
+    network_fault: Option<ActiveNetworkFault>,
     /// When the current pause (SIGSTOP) began.
     paused_since: Option<Instant>,
     /// The member that has lost its data directory and is not yet a voter again.
@@ -93,6 +100,20 @@ pub(crate) struct FaultInjector<'a> {
     /// The kinds of the active faults. Only one fault of a kind is active at a time, because healing one fault would
     /// also heal the other.
     active: BTreeSet<FaultKind>,
+}
+
+/// A disk fault that does not count yet, because not all of its victims have noticed their full disk.
+struct UnnoticedDiskFault {
+    variant: FaultVariant,
+    /// The victims that have yet to notice.
+    unaware_nodes: BTreeSet<u64>,
+}
+
+/// A network fault that has begun. It counts when it ends, if it has affected a datagram.
+struct ActiveNetworkFault {
+    variant: FaultVariant,
+    /// The datagram counts from just before the fault.
+    counts_before: DatagramCounts,
 }
 
 /// An action that the injector has scheduled for a certain time.
@@ -147,18 +168,15 @@ impl<'a> FaultInjector<'a> {
         shared: &'a TortureSharedState,
         stats: &'a mut TortureStats,
     ) -> Self {
-        let steps = BTreeMap::new();
-        let full = BTreeSet::new();
-        let begun = Instant::now();
         Self {
             nodes,
             network,
             shared,
             stats,
-            begun,
-            steps,
-            planned: 0,
-            full,
+            begun: Instant::now(),
+            steps: BTreeMap::new(),
+            last_step_number: 0,
+            full_disks: BTreeSet::new(),
             crashed: BTreeSet::new(),
             started_on_full_disk: BTreeSet::new(),
             disk_fault: None,
@@ -190,7 +208,10 @@ impl<'a> FaultInjector<'a> {
         self.schedule(self.begun, FaultStep::CheckExits);
 
         let end = self.begun + length;
-        while let Some(((at, _), step)) = self.steps.pop_first().filter(|((at, _), _)| *at < end) {
+        while let Some(((at, _), step)) = self.steps.pop_first() {
+            if at >= end {
+                break;
+            }
             if sleep_unless_stopped(stop, at).await {
                 return Ok(());
             }
@@ -228,14 +249,16 @@ impl<'a> FaultInjector<'a> {
 
     /// Schedules `step` for the time `at`.
     fn schedule(&mut self, at: Instant, step: FaultStep) {
-        self.planned += 1;
-        self.steps.insert((at, self.planned), step);
+        self.last_step_number += 1;
+        self.steps.insert((at, self.last_step_number), step);
     }
 
     /// Fails if a node has exited by itself. The only exit that is allowed is the refusal to start on a full disk.
     fn check_exits(&mut self) -> Result<(), Problem> {
         while let Some(ended) = self.nodes.take_unexpected_exit() {
-            if !(self.started_on_full_disk.contains(&ended.node) && ended.code == Some(NO_SPACE_EXIT_CODE)) {
+            let is_refused_start =
+                self.started_on_full_disk.contains(&ended.node) && ended.code == Some(NO_SPACE_EXIT_CODE);
+            if !is_refused_start {
                 self.crashed.insert(ended.node);
                 return Err(ended.message);
             }
@@ -307,15 +330,7 @@ impl<'a> FaultInjector<'a> {
         }
         self.check_exits()?;
 
-        let may_begin = match fault.variant.kind() {
-            FaultKind::Wipe | FaultKind::Replace => self.tolerates_member_loss(fault.variant, leader).await,
-            FaultKind::Damage => self.prepare_for_table_damage(&fault, leader).await?,
-            FaultKind::Kill
-            | FaultKind::Stop
-            | FaultKind::Partition
-            | FaultKind::Disk
-            | FaultKind::Operator => !fault.is_periodic_kill || leader.is_some(),
-        };
+        let may_begin = self.prepare_for(&fault, leader).await?;
         if !may_begin {
             self.postpone(fault);
             return Ok(());
@@ -325,16 +340,42 @@ impl<'a> FaultInjector<'a> {
         if !fault.is_periodic_kill {
             let leads = leader.map_or("no leader".into(), |leader| format!("{leader} leads"));
             self.shared.print_event(&format!("{fault} ({leads})"));
-
-            // This fault may delay an election in progress, so stop measuring the failover after earlier leader kills.
-            let now = self.shared.elapsed_ns();
-            for kill in self.stats.leader_kills.iter_mut() {
-                kill.until = kill.until.min(now);
-            }
+            self.end_failover_measurements();
         }
 
-        self.stats.begun += 1;
-        let alone = self.active.is_empty();
+        self.inject(fault, leader).await
+    }
+
+    /// Returns whether the cluster is ready for `fault`. For a `damage` fault, this may restart a leader that has no
+    /// tables.
+    async fn prepare_for(&mut self, fault: &PlannedFault, leader: Option<u64>) -> Result<bool, Problem> {
+        match fault.variant.kind() {
+            FaultKind::Wipe | FaultKind::Replace => {
+                Ok(self.tolerates_member_loss(fault.variant, leader).await)
+            }
+            FaultKind::Damage => self.prepare_for_table_damage(fault, leader).await,
+            FaultKind::Kill if fault.is_periodic_kill => Ok(leader.is_some()),
+            FaultKind::Kill
+            | FaultKind::Stop
+            | FaultKind::Partition
+            | FaultKind::Disk
+            | FaultKind::Operator => Ok(true),
+        }
+    }
+
+    /// Stops measuring the time from earlier leader kills to the next write, because a new fault may delay the
+    /// election.
+    fn end_failover_measurements(&mut self) {
+        let now = self.shared.elapsed_ns();
+        for kill in &mut self.stats.leader_kills {
+            kill.until = kill.until.min(now);
+        }
+    }
+
+    /// Marks `fault` as active, carries it out, and schedules its end.
+    async fn inject(&mut self, fault: PlannedFault, leader: Option<u64>) -> Result<(), Problem> {
+        self.stats.faults_begun += 1;
+        let is_only_fault = self.active.is_empty();
         self.active.insert(fault.variant.kind());
 
         // End the fault at its planned time. If it begins late, give it at least half of its duration.
@@ -343,7 +384,7 @@ impl<'a> FaultInjector<'a> {
             FaultKind::Kill if fault.variant == FaultVariant::KillInRecovery => {
                 self.begin_kills_in_recovery(fault).await
             }
-            FaultKind::Kill => self.begin_kill(fault, leader, alone, end).await,
+            FaultKind::Kill => self.begin_kill(fault, leader, is_only_fault, end).await,
             FaultKind::Stop => self.begin_sigstop(&fault, leader, end),
             FaultKind::Partition => {
                 self.begin_network_fault(&fault, leader, end);
@@ -377,30 +418,32 @@ impl<'a> FaultInjector<'a> {
         self.restart_for_recovery_kill(KillsDuringRecovery { node, uptimes: fault.uptimes, cut_short: false })
     }
 
-    /// Kills the fault's victims, and schedules their restart for `end`. `alone` says that no other fault is active.
+    /// Kills the fault's victims, and schedules their restart for `end`. `is_only_fault` says that no other fault is
+    /// active.
     async fn begin_kill(
         &mut self,
         fault: PlannedFault,
         leader: Option<u64>,
-        alone: bool,
+        is_only_fault: bool,
         end: Instant,
     ) -> Result<(), Problem> {
         let victims = fault.victims(leader);
         let before = self.shared.elapsed_ns();
-        if self.kill(&victims).await? == victims.len() {
+        let killed = self.kill(&victims).await?;
+        if killed == victims.len() {
             self.count_hit(fault.variant, leader);
         }
         let after = self.shared.elapsed_ns();
 
         // The failover time is meaningful only if the loss of the leader is the cluster's only trouble.
-        let led = leader.is_some_and(|leader| victims.contains(&leader));
-        self.stats.leaders_killed += u64::from(led);
-        if alone && led && victims.len() == 1 {
+        let hits_leader = leader.is_some_and(|leader| victims.contains(&leader));
+        self.stats.leaders_killed += u64::from(hits_leader);
+        if is_only_fault && hits_leader && victims.len() == 1 {
             self.stats.leader_kills.push(LeaderKill { before, after, until: u64::MAX });
         }
 
         match (fault.is_periodic_kill, victims.first()) {
-            (true, Some(node)) => self.schedule_restart(*node, led, fault.duration),
+            (true, Some(node)) => self.schedule_restart(*node, hits_leader, fault.duration),
             _ => self.schedule(end, FaultStep::Start(victims)),
         }
         Ok(())
@@ -431,12 +474,17 @@ impl<'a> FaultInjector<'a> {
     /// Cuts or degrades the links as the fault says, and schedules their restoration for `end`.
     fn begin_network_fault(&mut self, fault: &PlannedFault, leader: Option<u64>, end: Instant) {
         // Remember the datagram counts, so that `restore_links` can tell whether the fault has affected any datagram.
-        self.network_fault =
-            fault.variant.is_target_available(leader).then(|| (fault.variant, self.network.counts()));
+        self.network_fault = if fault.variant.is_target_available(leader) {
+            Some(ActiveNetworkFault { variant: fault.variant, counts_before: self.network.counts() })
+        } else {
+            None
+        };
 
-        match fault.conditions == LinkFaults::default() {
-            true => self.network.cut_links(fault.links_to_cut(leader)),
-            false => self.network.set_link_faults(fault.conditions),
+        // A fault either cuts some links, or degrades all of them.
+        if fault.conditions == LinkFaults::default() {
+            self.network.cut_links(fault.links_to_cut(leader));
+        } else {
+            self.network.set_link_faults(fault.conditions);
         }
         self.schedule(end, FaultStep::Reconnect);
     }
@@ -453,10 +501,14 @@ impl<'a> FaultInjector<'a> {
             self.fill_disk(*id)?;
         }
 
-        self.disk_fault = fault
-            .variant
-            .is_target_available(leader)
-            .then(|| (fault.variant, victims.iter().copied().collect()));
+        self.disk_fault = if fault.variant.is_target_available(leader) {
+            Some(UnnoticedDiskFault {
+                variant: fault.variant,
+                unaware_nodes: victims.iter().copied().collect(),
+            })
+        } else {
+            None
+        };
 
         // A node notices a full disk only when it needs more space, so make the log grow fast.
         self.shared.set_large_values(true);
@@ -468,12 +520,9 @@ impl<'a> FaultInjector<'a> {
     fn restore_links(&mut self) {
         self.network.set_link_faults(LinkFaults::default());
 
-        if let Some((variant, _)) = self
-            .network_fault
-            .take()
-            .filter(|(variant, before)| self.network.has_affected_datagrams(*variant, before))
-        {
-            self.count_fault(variant);
+        let Some(fault) = self.network_fault.take() else { return };
+        if self.network.has_affected_datagrams(fault.variant, &fault.counts_before) {
+            self.count_fault(fault.variant);
         }
     }
 
@@ -518,11 +567,11 @@ impl<'a> FaultInjector<'a> {
 
     /// Records that `node` has noticed its full disk. The fault counts once all of its victims have noticed.
     fn record_full_disk_noticed(&mut self, node: u64) {
-        let Some((variant, unnoticed)) = &mut self.disk_fault else { return };
-        unnoticed.remove(&node);
+        let Some(fault) = &mut self.disk_fault else { return };
+        fault.unaware_nodes.remove(&node);
 
-        if unnoticed.is_empty() {
-            let variant = *variant;
+        if fault.unaware_nodes.is_empty() {
+            let variant = fault.variant;
             self.disk_fault = None;
             self.count_fault(variant);
         }
@@ -537,13 +586,16 @@ impl<'a> FaultInjector<'a> {
 
     /// Records that a fault of this variant has taken effect.
     fn count_fault(&mut self, variant: FaultVariant) {
-        *self.stats.fired.entry(variant).or_default() += 1;
+        *self.stats.faults_with_effect.entry(variant).or_default() += 1;
     }
 
     /// Kills those `victims` that are running, and returns their number.
     async fn kill(&mut self, victims: &[u64]) -> Result<usize, Problem> {
         let mut killed = 0;
-        for id in victims.iter().filter(|id| self.nodes.is_running(**id)).copied().collect::<Vec<_>>() {
+        for &id in victims {
+            if !self.nodes.is_running(id) {
+                continue;
+            }
             self.nodes.kill(id).await.map_err(|error| format!("cannot kill node {id}: {error}"))?;
             killed += 1;
             self.stats.processes_killed += 1;
@@ -555,9 +607,10 @@ impl<'a> FaultInjector<'a> {
     /// stays up and the fault ends.
     fn restart_for_recovery_kill(&mut self, recovering: KillsDuringRecovery) -> Result<(), Problem> {
         self.start(&[recovering.node])?;
-        match recovering.uptimes.is_empty() {
-            true => drop(self.active.remove(&FaultKind::Kill)),
-            false => self.schedule(Instant::now(), FaultStep::AwaitRecovery(recovering)),
+        if recovering.uptimes.is_empty() {
+            self.active.remove(&FaultKind::Kill);
+        } else {
+            self.schedule(Instant::now(), FaultStep::AwaitRecovery(recovering));
         }
         Ok(())
     }
@@ -569,8 +622,8 @@ impl<'a> FaultInjector<'a> {
     fn schedule_kill_during_recovery(&mut self, mut recovering: KillsDuringRecovery) {
         let now = Instant::now();
         if !self.nodes.holds_directory_lock(recovering.node) && self.nodes.is_running(recovering.node) {
-            return self
-                .schedule(now + DIRECTORY_LOCK_ACQUIRED_POLL_INTERVAL, FaultStep::AwaitRecovery(recovering));
+            self.schedule(now + DIRECTORY_LOCK_ACQUIRED_POLL_INTERVAL, FaultStep::AwaitRecovery(recovering));
+            return;
         }
 
         let after = recovering.uptimes.pop().unwrap_or_default();
@@ -594,12 +647,16 @@ impl<'a> FaultInjector<'a> {
 
     /// Starts those `nodes` that are down, except for nodes that exited unexpectedly.
     fn start(&mut self, nodes: &[u64]) -> Result<(), Problem> {
-        let down = |id: &u64| !self.nodes.is_running(*id) && !self.crashed.contains(id);
-        for id in nodes.iter().copied().filter(down).collect::<Vec<_>>() {
-            match self.full.contains(&id) {
-                true => self.started_on_full_disk.insert(id),
-                false => self.started_on_full_disk.remove(&id),
-            };
+        for &id in nodes {
+            if self.nodes.is_running(id) || self.crashed.contains(&id) {
+                continue;
+            }
+
+            if self.full_disks.contains(&id) {
+                self.started_on_full_disk.insert(id);
+            } else {
+                self.started_on_full_disk.remove(&id);
+            }
 
             self.nodes.start(id).map_err(|error| format!("cannot start node {id}: {error}"))?;
             self.stats.restarts += 1;
@@ -618,16 +675,16 @@ impl<'a> FaultInjector<'a> {
     fn fill_disk(&mut self, id: u64) -> Result<(), Problem> {
         let path = self.nodes.directory(id).join(DISK_FILLER_FILE_NAME);
         let quota = if self.nodes.have_memory_limits() { LARGE_MAP_DISK_QUOTA } else { DISK_QUOTA };
-        let disk_fault = File::create(&path).and_then(|file| file.set_len(quota));
-        disk_fault.map_err(|error| format!("cannot create {}: {error}", path.display()))?;
+        let created = File::create(&path).and_then(|file| file.set_len(quota));
+        created.map_err(|error| format!("cannot create {}: {error}", path.display()))?;
 
-        self.full.insert(id);
+        self.full_disks.insert(id);
         Ok(())
     }
 
     /// Removes the filler files of `nodes`, after a bounded wait for these nodes to notice their full disks.
     async fn free_disks(&mut self, nodes: Vec<u64>) -> Result<(), Problem> {
-        let full: Vec<u64> = nodes.into_iter().filter(|id| self.full.contains(id)).collect();
+        let full: Vec<u64> = nodes.into_iter().filter(|id| self.full_disks.contains(id)).collect();
         if full.is_empty() {
             return Ok(());
         }
@@ -640,22 +697,19 @@ impl<'a> FaultInjector<'a> {
 
         self.shared.set_large_values(false);
         for id in full {
-            let path = self.nodes.directory(id).join(DISK_FILLER_FILE_NAME);
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(format!("cannot remove {}: {error}", path.display()));
-                }
-                Ok(()) | Err(_) => {}
-            }
-            self.full.remove(&id);
+            remove_file_if_present(&self.nodes.directory(id).join(DISK_FILLER_FILE_NAME))?;
+            self.full_disks.remove(&id);
         }
         Ok(())
     }
 }
 
-mod crowding;
-mod damage;
-mod periodic_kills;
-mod rebuild;
-#[cfg(test)]
-mod tests;
+/// Removes the file at `path`, unless there is no such file.
+fn remove_file_if_present(path: &Path) -> Result<(), Problem> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(format!("cannot remove {}: {error}", path.display()))
+        }
+        Ok(()) | Err(_) => Ok(()),
+    }
+}

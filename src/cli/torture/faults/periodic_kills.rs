@@ -28,16 +28,17 @@ pub(super) struct KilledNode {
     started: Option<Instant>,
     /// The index that the node must apply to count as caught up: the first commit index that a leader reported after
     /// the restart.
-    wanted: Option<u64>,
+    catch_up_index: Option<u64>,
 }
 
 impl FaultInjector<'_> {
-    /// Prints that `node` was killed, and starts the polling that restarts it after `down`. `led` says whether the node
-    /// was the leader.
-    pub(super) fn schedule_restart(&mut self, node: u64, led: bool, down: Duration) {
-        self.shared.print_event(&format!("killed node {node}{}", if led { " (leader)" } else { "" }));
+    /// Prints that `node` was killed, and starts the polling that restarts it after `down`. `was_leader` says whether
+    /// the node was the leader.
+    pub(super) fn schedule_restart(&mut self, node: u64, was_leader: bool, down: Duration) {
+        self.shared.print_event(&format!("killed node {node}{}", if was_leader { " (leader)" } else { "" }));
         let at = Instant::now();
-        let killed = KilledNode { node, at, down, leaderless: led, started: None, wanted: None };
+        let killed =
+            KilledNode { node, at, down, leaderless: was_leader, started: None, catch_up_index: None };
         self.schedule(at + NODE_POLL_INTERVAL, FaultStep::RestartKilled(killed));
     }
 
@@ -53,10 +54,8 @@ impl FaultInjector<'_> {
             killed.started = Some(Instant::now());
         }
 
-        let statuses = self
-            .nodes
-            .statuses_with_growing_timeout(killed.started.map_or(Duration::ZERO, |at| at.elapsed()))
-            .await;
+        let waited = killed.started.map_or(Duration::ZERO, |started| started.elapsed());
+        let statuses = self.nodes.statuses_with_growing_timeout(waited).await;
         let leader = find_leader(statuses.values());
 
         if let Some(leader) = leader
@@ -68,9 +67,10 @@ impl FaultInjector<'_> {
         }
 
         if let Some(started) = killed.started {
-            killed.wanted = killed.wanted.or(leader.map(|leader| leader.committed.0));
+            killed.catch_up_index = killed.catch_up_index.or(leader.map(|leader| leader.committed.0));
             let applied = statuses.get(&node).map(|status| status.applied.0);
-            if killed.wanted.is_some() && applied >= killed.wanted {
+            let has_caught_up = killed.catch_up_index.is_some() && applied >= killed.catch_up_index;
+            if has_caught_up {
                 let down = (started - at).as_millis();
                 let back = started.elapsed().as_millis();
                 let message =

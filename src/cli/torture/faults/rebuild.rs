@@ -42,12 +42,12 @@ impl MemberRebuild {
     /// Returns whether the membership `now` has the same voters as before the loss, no other members, and a new disk id
     /// for the rebuilt node.
     fn is_done(&self, now: &Members) -> bool {
-        let disk = |members: &Members| members.get(self.node).and_then(|member| member.disk);
-        let are_all_voters = now.members.iter().all(|member| member.role == MemberRole::Voter);
-        are_all_voters
-            && now.voters() == self.before.voters()
-            && disk(now).is_some()
-            && disk(now) != disk(&self.before)
+        let old_disk = self.before.get(self.node).and_then(|member| member.disk);
+        let disk = now.get(self.node).and_then(|member| member.disk);
+        let has_new_disk = disk.is_some() && disk != old_disk;
+
+        let has_only_voters = now.members.iter().all(|member| member.role == MemberRole::Voter);
+        has_only_voters && now.voters() == self.before.voters() && has_new_disk
     }
 }
 
@@ -84,11 +84,10 @@ impl FaultInjector<'_> {
 
         self.kill(&[node]).await?;
         let dir = self.nodes.directory(node);
-        match fs::remove_dir_all(&dir) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(format!("cannot empty {}: {error}", dir.display()));
-            }
-            Ok(()) | Err(_) => {}
+        if let Err(error) = fs::remove_dir_all(&dir)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(format!("cannot empty {}: {error}", dir.display()));
         }
 
         // The node comes back like a newly installed machine, with a new amount of memory and the current addresses of

@@ -73,7 +73,8 @@ async fn a_fault_on_several_nodes_counts_only_if_all_its_victims_were_running() 
 async fn a_full_disk_fault_counts_once_all_its_victims_have_noticed() {
     let mut fixture = Fixture::new().await;
     let mut faults = fixture.faults();
-    faults.disk_fault = Some((FaultVariant::FullMajority, [1, 2].into()));
+    faults.disk_fault =
+        Some(UnnoticedDiskFault { variant: FaultVariant::FullMajority, unaware_nodes: [1, 2].into() });
     for (node, counted) in [(1, 0), (3, 0), (1, 0), (2, 1), (2, 1)] {
         faults.record_full_disk_noticed(node);
         assert_eq!(

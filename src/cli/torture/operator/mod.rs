@@ -101,9 +101,12 @@ impl OperatorMistakeRunner<'_> {
 
         // The clone's `--join` lists the real members, as the command line of the original would.
         for id in original {
-            let others = self.nodes.advertised().into_iter().filter(|(peer, _)| peer != id);
-            for (peer, at) in others.filter_map(|(peer, address)| Some((peer, address.socket()?))) {
-                copies.set_peer_address(*id, peer, at);
+            for (peer, address) in self.nodes.advertised() {
+                if peer != *id
+                    && let Some(socket) = address.socket()
+                {
+                    copies.set_peer_address(*id, peer, socket);
+                }
             }
         }
 
@@ -126,11 +129,11 @@ impl OperatorMistakeRunner<'_> {
 
         let clerk = clerk_of(&copies)?.with_deadline(MISTAKE_HOLD_TIME);
         // Copies that have contacted their originals may refuse to serve, so the put may fail.
-        let (_served, held) = tokio::join!(
+        let (_may_fail, unaffected) = tokio::join!(
             clerk.put(FOREIGN_CLUSTER_MARKER_KEY, "copy"),
             self.check_members_unaffected(MISTAKE_HOLD_TIME)
         );
-        held?;
+        unaffected?;
 
         stop_copied_nodes(copies).await
     }
@@ -184,20 +187,20 @@ impl OperatorMistakeRunner<'_> {
         self.wait_for_acknowledged_write().await?;
 
         self.kill(minority).await?;
-        match self.data_directory_summaries(minority)? {
-            after if after == before => Ok(()),
-            after => Err(format!(
+        let after = self.data_directory_summaries(minority)?;
+        if after != before {
+            return Err(format!(
                 "the other cluster's id, last index and pairs were {before:?}, and are {after:?}"
-            )),
+            ));
         }
+        Ok(())
     }
 
     /// Gives the members different peer flags in a rolling restart, and then restarts all members at once. After each
     /// restart, all members must vote again.
     async fn change_peer_flags(&mut self, all: &[u64]) -> Result<(), Problem> {
-        for (id, peer_flags) in
-            all.iter().zip([PeerFlags::Join, PeerFlags::Alone, PeerFlags::Peers].into_iter().cycle())
-        {
+        let choices = [PeerFlags::Join, PeerFlags::Alone, PeerFlags::Peers].into_iter().cycle();
+        for (id, peer_flags) in all.iter().zip(choices) {
             self.nodes.set_peer_flags(&[*id], peer_flags);
             self.restart(&[*id]).await?;
         }
@@ -239,9 +242,9 @@ impl OperatorMistakeRunner<'_> {
         let mut trial = copies
             .second_cluster(&copies.root().join("restored"))
             .map_err(error_context("find addresses"))?;
-        let Some((id, address)) = all.first().and_then(|id| Some((*id, trial.address(*id)?))) else {
-            return Ok(());
-        };
+        let Some(&id) = all.first() else { return Ok(()) };
+        let Some(address) = trial.address(id) else { return Ok(()) };
+
         let config = NodeConfig::new(id, trial.directory(id), address);
         let options =
             NodeOptions::of(NodeConfig { max_raft_state: Some(super::settings::MAX_RAFT_STATE), ..config });
@@ -300,12 +303,16 @@ fn clerk_of(nodes: &NodeProcesses) -> Result<Clerk, Problem> {
 /// Kills the copies. Fails if contact with the originals has made a copy exit, or has made it quarantine its log by
 /// moving the files to `damaged/`.
 async fn stop_copied_nodes(mut copies: NodeProcesses) -> Result<(), Problem> {
-    let ended = copies.take_unexpected_exit();
+    let exit = copies.take_unexpected_exit();
     copies.kill_all().await;
-
-    match (ended, copies.ids().into_iter().find(|id| copies.directory(*id).join("damaged").exists())) {
-        (Some(ended), _) => Err(format!("the copy of {}", ended.message)),
-        (None, Some(id)) => Err(format!("the copy of node {id} has quarantined its log")),
-        (None, None) => Ok(()),
+    if let Some(exit) = exit {
+        return Err(format!("the copy of {}", exit.message));
     }
+
+    for id in copies.ids() {
+        if copies.directory(id).join("damaged").exists() {
+            return Err(format!("the copy of node {id} has quarantined its log"));
+        }
+    }
+    Ok(())
 }

@@ -87,7 +87,7 @@ impl<'a> OperatorMistakeRunner<'a> {
         self.shared.set_slow_mode(true);
         self.wait_until_serving().await?;
         self.shared.print_event(&format!("{}, order {order:?}", FaultVariant::Operator(mistake)));
-        self.stats.begun += 1;
+        self.stats.faults_begun += 1;
 
         // Undo the mistake even if its script has failed.
         fs::create_dir_all(&self.scratch_dir).map_err(error_context("make a directory"))?;
@@ -98,7 +98,7 @@ impl<'a> OperatorMistakeRunner<'a> {
         self.wait_until_serving().await?;
         self.check_value(&self.clerk()?, FOREIGN_CLUSTER_MARKER_KEY, None).await?;
 
-        *self.stats.fired.entry(FaultVariant::Operator(mistake)).or_default() += 1;
+        *self.stats.faults_with_effect.entry(FaultVariant::Operator(mistake)).or_default() += 1;
         self.shared.set_slow_mode(false);
         remove_directory(&self.scratch_dir)
     }
@@ -186,10 +186,11 @@ impl OperatorMistakeRunner<'_> {
         // copy fails.
         let nodes = &*self.nodes;
         let signal = |signal| ids.iter().try_for_each(|id| nodes.signal(*id, signal).map(drop));
-        let frozen = signal(Signal::STOP);
+        let paused = signal(Signal::STOP);
         sleep(WAIT_AFTER_SIGSTOP).await;
         let copied = ids.iter().try_for_each(|id| copy_files(&nodes.directory(*id), &copies.directory(*id)));
-        frozen.and(copied).and(signal(Signal::CONT)).map_err(error_context("copy a data directory"))?;
+        let resumed = signal(Signal::CONT);
+        paused.and(copied).and(resumed).map_err(error_context("copy a data directory"))?;
 
         // Let the originals reconnect. An original keeps its membership against a copy only while it is connected.
         self.wait_for_all_voters().await?;
@@ -267,7 +268,9 @@ impl OperatorMistakeRunner<'_> {
     /// fail, but must not bootstrap a cluster.
     pub(super) async fn wait_while_rerunning_init(&mut self, time: Duration) -> Result<(), Problem> {
         let end = Instant::now() + time;
-        if let Some(second) = self.nodes.init(time).await.ok().filter(|cluster| cluster.created) {
+        if let Ok(second) = self.nodes.init(time).await
+            && second.created
+        {
             return Err(format!("init has bootstrapped a second cluster, {}", second.cluster_id));
         }
 
@@ -297,21 +300,22 @@ impl OperatorMistakeRunner<'_> {
 
     /// Waits until every member is a voter and responds to the leader from its own address.
     async fn wait_for_all_voters(&mut self) -> Result<(), Problem> {
-        let count = self.nodes.ids().len();
-        let is_whole = async |runner: &mut Self| {
-            runner.members().await.is_some_and(|members| {
-                let voters = members
-                    .members
-                    .iter()
-                    .filter(|member| member.role == MemberRole::Voter && member.disk.is_some());
-                // The cluster tolerates the loss of a full minority only if every voter responds.
-                let all_answer = members.tolerates.is_some_and(|tolerates| tolerates as usize == count / 2);
-                voters.count() == count && all_answer && runner.node_at_wrong_address(&members).is_none()
-            })
-        };
-
+        let is_whole =
+            async |runner: &mut Self| runner.members().await.is_some_and(|members| runner.is_whole(&members));
         self.wait_until("all members vote and answer at their addresses", is_whole).await?;
         self.check_cluster_intact().await
+    }
+
+    /// Returns whether `members` lists every node as a voter that responds from its own address.
+    fn is_whole(&self, members: &Members) -> bool {
+        let count = self.nodes.ids().len();
+        let voters =
+            members.members.iter().filter(|member| member.role == MemberRole::Voter && member.disk.is_some());
+
+        // The cluster tolerates the loss of a full minority only if every voter responds.
+        let all_respond = members.tolerates.is_some_and(|tolerates| tolerates as usize == count / 2);
+
+        voters.count() == count && all_respond && self.node_at_wrong_address(members).is_none()
     }
 
     /// Returns a node that `members` does not list at the address that the node advertises, if there is such a node.
@@ -342,10 +346,10 @@ impl OperatorMistakeRunner<'_> {
             clerk.with_deadline(self.timeout).get_with_index(key).await.map_err(error_context("read"))?;
         let found = found.map(|found| String::from_utf8_lossy(&found.value).into_owned());
 
-        match found.as_deref() == value {
-            true => Ok(()),
-            false => Err(format!("{key} is {found:?}, and should be {value:?}")),
+        if found.as_deref() != value {
+            return Err(format!("{key} is {found:?}, and should be {value:?}"));
         }
+        Ok(())
     }
 }
 
@@ -371,9 +375,14 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        match entry.path().is_file().then(|| fs::copy(entry.path(), to.join(entry.file_name()))) {
-            Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            Some(_) | None => {}
+        if !entry.path().is_file() {
+            continue;
+        }
+
+        if let Err(error) = fs::copy(entry.path(), to.join(entry.file_name()))
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(error);
         }
     }
     Ok(())

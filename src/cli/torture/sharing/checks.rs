@@ -111,6 +111,13 @@ impl SharedChecks {
     }
 }
 
+/// The time for which a worker certainly held the lock, in microseconds of a clock that all processes share.
+#[derive(Debug)]
+struct Hold {
+    since: u64,
+    until: u64,
+}
+
 /// The state of all checks, and the problems that they have found.
 #[derive(Debug, Default)]
 pub(super) struct Checks {
@@ -119,15 +126,15 @@ pub(super) struct Checks {
     /// The sums that transactions have returned in this cycle. No sum may be returned twice.
     sums: BTreeSet<i64>,
     /// The sum at the start of this cycle. Every sum that an earlier cycle has returned is at most this value.
-    floor: i64,
+    sum_before_cycle: i64,
     /// The highest sum that a write or a command has returned. No later read may find less.
     pub(super) highest_sum: i64,
     /// The process id of each forked child that has reported, by worker number, until the run removes the entry.
     pub(super) forked_pids: BTreeMap<u64, u32>,
     /// How often each event has happened.
     events: BTreeMap<Event, u64>,
-    /// The start and the end of each hold of the lock in this cycle, by fencing token.
-    holds: BTreeMap<u64, (u64, u64)>,
+    /// The holds of the lock in this cycle, by fencing token.
+    holds: BTreeMap<u64, Hold>,
     /// The number of acknowledged transactions of workers, in all cycles.
     pub(super) write_count: u64,
     /// The number of holds of the lock in all completed cycles.
@@ -149,30 +156,34 @@ impl Checks {
     /// Records and checks an observation of the worker with the number `worker`.
     pub(super) fn observe(&mut self, worker: u64, observation: Observation) {
         match observation {
-            Observation::Added { sum, own, read } => {
-                self.write_count += 1;
-                self.highest_sum = self.highest_sum.max(sum);
-
-                let before = self.counters.insert(worker, own).unwrap_or(0);
-                if own != before + 1 {
-                    self.add_problem(format!(
-                        "a write was lost or applied twice: worker {worker} counted from {before} to {own}"
-                    ));
-                }
-
-                if sum <= self.floor || !self.sums.insert(sum) {
-                    self.add_problem(format!("the sum {sum} was returned twice"));
-                }
-
-                if read < sum {
-                    self.add_problem(format!(
-                        "worker {worker} read the sum {read} after it had written {sum}"
-                    ));
-                }
-            }
-            Observation::Held { token, since, until } => _ = self.holds.insert(token, (since, until)),
+            Observation::Added { sum, own, read } => self.observe_transaction(worker, sum, own, read),
+            Observation::Held { token, since, until } => _ = self.holds.insert(token, Hold { since, until }),
             Observation::Forked { pid } => _ = self.forked_pids.insert(worker, pid),
             Observation::Problem(problem) => self.add_problem(format!("worker {worker}: {problem}")),
+        }
+    }
+
+    /// Checks a transaction of `worker` that has returned `sum`. Afterwards the worker has read `own` from its counter,
+    /// and `read` from the sum.
+    fn observe_transaction(&mut self, worker: u64, sum: i64, own: i64, read: i64) {
+        self.write_count += 1;
+        self.highest_sum = self.highest_sum.max(sum);
+
+        let before = self.counters.insert(worker, own).unwrap_or(0);
+        if own != before + 1 {
+            self.add_problem(format!(
+                "a write was lost or applied twice: worker {worker} counted from {before} to {own}"
+            ));
+        }
+
+        if sum <= self.sum_before_cycle || self.sums.contains(&sum) {
+            self.add_problem(format!("the sum {sum} was returned twice"));
+        } else {
+            self.sums.insert(sum);
+        }
+
+        if read < sum {
+            self.add_problem(format!("worker {worker} read the sum {read} after it had written {sum}"));
         }
     }
 
@@ -217,7 +228,7 @@ impl Checks {
         self.check_read_is_fresh(sum_before, sum);
 
         let of_workers = counters.iter().filter(|(key, _)| key.starts_with(WORKER_PREFIX));
-        let expected = self.floor + of_workers.map(|(_, counter)| counter).sum::<i64>();
+        let expected = self.sum_before_cycle + of_workers.map(|(_, counter)| counter).sum::<i64>();
         if sum != expected {
             self.add_problem(format!("an export has the sum {sum}, and counters that add up to {expected}"));
         }
@@ -260,7 +271,7 @@ impl Checks {
             }
         }
 
-        let expected = self.floor + stored.values().sum::<i64>();
+        let expected = self.sum_before_cycle + stored.values().sum::<i64>();
         if sum != expected {
             self.add_problem(format!("the sum is {sum}, and the workers' counters add up to {expected}"));
         }
@@ -268,16 +279,21 @@ impl Checks {
             self.add_problem(format!("the sum is {sum}, and {} had been seen", self.highest_sum));
         }
 
-        self.floor = sum;
+        self.sum_before_cycle = sum;
         self.highest_sum = sum;
         self.sums.clear();
+        self.check_holds();
+    }
 
-        // In the order of their fencing tokens, each hold must end before the next begins.
+    /// Counts and checks this cycle's holds of the lock, and forgets them. In the order of their fencing tokens, each
+    /// hold must end before the next begins.
+    fn check_holds(&mut self) {
         let holds = Vec::from_iter(std::mem::take(&mut self.holds));
         self.hold_count += holds.len() as u64;
+
         for pair in holds.windows(2) {
-            if let [(earlier, (_, until)), (later, (since, _))] = pair
-                && since < until
+            if let [(earlier, earlier_hold), (later, later_hold)] = pair
+                && later_hold.since < earlier_hold.until
             {
                 self.add_problem(format!("the lock had two holders, with the tokens {earlier} and {later}"));
             }

@@ -112,16 +112,13 @@ impl Commands {
         // Each line is a pair, except for the last line, which has the number of pairs.
         let lines = export.output.split(|byte| *byte == b'\n');
         let lines = Vec::from_iter(lines.filter_map(|line| serde_json::from_slice::<Value>(line).ok()));
-        let Some((_, pairs)) = lines.split_last().filter(|(last, pairs)| last["pairs"] == pairs.len()) else {
-            return Err("an export has ended without the line that counts its pairs".into());
+        let pairs = match lines.split_last() {
+            Some((last, pairs)) if last["pairs"] == pairs.len() => pairs,
+            Some(_) | None => return Err("an export has ended without the line that counts its pairs".into()),
         };
 
-        // The counters are the pairs whose value is a number.
-        let counter =
-            |pair: &Value| Some((pair["key"].as_str()?.into(), pair["value"].as_str()?.parse().ok()?));
-        self.checks
-            .lock()
-            .observe_export(export.sum_before, &BTreeMap::from_iter(pairs.iter().filter_map(counter)));
+        let counters = BTreeMap::from_iter(pairs.iter().filter_map(parse_counter));
+        self.checks.lock().observe_export(export.sum_before, &counters);
         Ok(())
     }
 
@@ -158,6 +155,13 @@ impl OpenExport {
             Err(_) => Err(format!("an export has printed nothing for {PROGRESS_TIMEOUT:?}")),
         }
     }
+}
+
+/// Returns the key and the number in an exported pair, or `None` if the pair's value is not a number.
+fn parse_counter(pair: &Value) -> Option<(String, i64)> {
+    let key = pair["key"].as_str()?;
+    let number: i64 = pair["value"].as_str()?.parse().ok()?;
+    Some((key.to_owned(), number))
 }
 
 /// Waits until `command` has exited successfully, and returns its standard output. `name` describes the command in

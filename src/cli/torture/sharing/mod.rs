@@ -166,22 +166,7 @@ pub(super) async fn run(
     let SharingParameters { processes, length, seed, keep } = parameters;
     output::print_note(&format!("raftmap: seed {seed}: {processes} processes share a map"));
 
-    let mut run = SharingRun {
-        dir: directory.path().join("map"),
-        processes,
-        random: random_stream(seed, 0),
-        workers: Vec::new(),
-        idle_children: Vec::new(),
-        killed_children: Vec::new(),
-        orders: BTreeMap::new(),
-        readers: JoinSet::new(),
-        first_worker: 0,
-        next_worker: 0,
-        checks: SharedChecks::default(),
-        faults: BTreeMap::new(),
-        unshared_opens_refused: 0,
-        cycles: 0,
-    };
+    let mut run = SharingRun::new(directory.path().join("map"), processes, seed);
 
     let stop = tokio::spawn(signals::stop_signal_future().map_err(CliFailure::not_done)?);
     let end = Instant::now() + length;
@@ -204,6 +189,26 @@ pub(super) async fn run(
 }
 
 impl SharingRun {
+    /// Prepares a run in which `processes` workers share the map in `dir`. Starts no process.
+    fn new(dir: PathBuf, processes: usize, seed: u64) -> Self {
+        Self {
+            dir,
+            processes,
+            random: random_stream(seed, 0),
+            workers: Vec::new(),
+            idle_children: Vec::new(),
+            killed_children: Vec::new(),
+            orders: BTreeMap::new(),
+            readers: JoinSet::new(),
+            first_worker: 0,
+            next_worker: 0,
+            checks: SharedChecks::default(),
+            faults: BTreeMap::new(),
+            unshared_opens_refused: 0,
+            cycles: 0,
+        }
+    }
+
     fn checks(&self) -> MutexGuard<'_, Checks> {
         self.checks.lock()
     }
@@ -294,7 +299,7 @@ impl SharingRun {
     /// Starts workers until `self.processes` of them are running. Forked workers do not count towards that number.
     fn start_missing_workers(&mut self) -> Result<(), String> {
         let failed = |error| format!("cannot start a worker: {error}");
-        while self.workers.iter().filter(|worker| worker.process.is_some()).count() < self.processes {
+        while self.workers.iter().filter(|worker| !worker.is_forked()).count() < self.processes {
             let number = self.take_worker_number();
             let mut command = Command::new(std::env::current_exe().map_err(failed)?);
             command.args(["torture", "--shared", "--worker", &number.to_string(), "--dir"]).arg(&self.dir);
@@ -366,18 +371,19 @@ impl SharingRun {
             Fault::KillAny => self.kill(any).await,
             Fault::KillForkedHost => self.orphan_idle_child().await,
             Fault::ForkWorker => self.add_forked_worker().await,
-            Fault::PauseAny => {
-                let pid = self.workers[any].pid;
-                let signal = |signal| {
-                    signals::send_signal(pid, signal)
-                        .map_err(|error| format!("cannot pause a worker: {error}"))
-                };
-
-                signal(Signal::STOP)?;
-                tokio::time::sleep(Duration::from_millis(self.random.below(PAUSE_MS_MAX))).await;
-                signal(Signal::CONT).map(drop)
-            }
+            Fault::PauseAny => self.pause(any).await,
         }
+    }
+
+    /// Pauses the worker at the position `at` for a random time.
+    async fn pause(&mut self, at: usize) -> Result<(), String> {
+        let pid = self.workers[at].pid;
+        let failed = |error: std::io::Error| format!("cannot pause a worker: {error}");
+
+        signals::send_signal(pid, Signal::STOP).map_err(failed)?;
+        tokio::time::sleep(Duration::from_millis(self.random.below(PAUSE_MS_MAX))).await;
+        signals::send_signal(pid, Signal::CONT).map_err(failed)?;
+        Ok(())
     }
 
     /// Waits until a worker holds the lock on the directory, and returns the position of that host in `self.workers`.
@@ -399,7 +405,7 @@ impl SharingRun {
     async fn wait_for_host_with_orders(&mut self) -> Result<usize, String> {
         loop {
             let at = self.wait_for_host().await?;
-            if self.workers[at].process.is_some() {
+            if !self.workers[at].is_forked() {
                 return Ok(at);
             }
             self.kill(at).await?;
@@ -426,7 +432,7 @@ impl SharingRun {
     /// Makes a random worker fork a child that opens the map, and is a worker from then on. An earlier forked worker is
     /// killed first.
     async fn add_forked_worker(&mut self) -> Result<(), String> {
-        if let Some(earlier) = self.workers.iter().position(|worker| worker.process.is_none()) {
+        if let Some(earlier) = self.workers.iter().position(Worker::is_forked) {
             self.kill(earlier).await?;
         }
 
@@ -563,16 +569,21 @@ impl SharingRun {
         ]);
 
         let text = || {
-            let verdict = match checks.problem_count {
+            let verdict: String = match checks.problem_count {
                 0 => "PASSED: every write took effect once, the lock never had two holders, and no fork kept a file".into(),
                 count => format!(
                     "FAILED with {count} problems; the same faults again: raftmap torture --shared --seed {seed}"
                 ),
             };
-            let counts = counts.clone().map(|(name, count)| format!("{count:>10}  {name}"));
-            let kept = kept.map(|dir| format!("the map is kept in {}", dir.display()));
-            Vec::from_iter(counts.chain(checks.problems.iter().cloned()).chain(kept).chain([verdict]))
-                .join("\n")
+
+            let mut lines =
+                Vec::from_iter(counts.clone().map(|(name, count)| format!("{count:>10}  {name}")));
+            lines.extend(checks.problems.iter().cloned());
+            if let Some(dir) = kept {
+                lines.push(format!("the map is kept in {}", dir.display()));
+            }
+            lines.push(verdict);
+            lines.join("\n")
         };
 
         let object = || {
@@ -587,12 +598,18 @@ impl SharingRun {
 }
 
 impl Worker {
+    /// Returns whether this is a forked child, and not a process that the run has started.
+    fn is_forked(&self) -> bool {
+        self.process.is_none()
+    }
+
     /// Fails if the worker has exited by itself. A forked child always passes, because it reports its failures instead
     /// of exiting.
     fn check_is_running(&mut self) -> Result<(), String> {
-        match self.process.as_mut().map(Child::try_wait) {
-            Some(Ok(Some(status))) => Err(format!("worker {} has ended by itself: {status}", self.number)),
-            Some(_) | None => Ok(()),
+        let Some(process) = &mut self.process else { return Ok(()) };
+        match process.try_wait() {
+            Ok(Some(status)) => Err(format!("worker {} has ended by itself: {status}", self.number)),
+            Ok(None) | Err(_) => Ok(()),
         }
     }
 }
@@ -602,7 +619,13 @@ impl Worker {
 fn has_ended(pid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let is_zombie = status.contains("State:\tZ") && status.contains("Threads:\t1\n");
-    is_zombie || Pid::from_raw(pid.cast_signed()).is_none_or(|pid| test_kill_process(pid).is_err())
+    if is_zombie {
+        return true;
+    }
+
+    // The null signal fails if there is no such process.
+    let Some(pid) = Pid::from_raw(pid.cast_signed()) else { return true };
+    test_kill_process(pid).is_err()
 }
 
 /// Runs `command` at least once, and then repeatedly until `is_done` is set. Stops at the first error.

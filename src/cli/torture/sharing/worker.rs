@@ -97,6 +97,16 @@ async fn work(map: &Clerk, worker: u64) -> CliFailure {
     }
 }
 
+/// Opens the map in a forked child, and works until a call fails. Never returns `Ok`.
+fn open_and_work(dir: &Path, worker: u64) -> Result<(), CliFailure> {
+    // The child needs a new runtime, because the threads of the parent's runtime do not exist here. The runtime has no
+    // I/O driver, because tokio's driver would share a socket with the parent.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+    let map = runtime.block_on(open_map(dir))?;
+    let failure = runtime.block_on(work(&map, worker));
+    Err(failure)
+}
+
 /// The state of the thread that reads a worker's orders. This thread forks while the other threads use the map.
 struct Forker {
     dir: PathBuf,
@@ -129,24 +139,8 @@ impl Forker {
         }
         let _run_has_ended = report(number, Observation::Forked { pid: std::process::id() });
 
-        // The child needs a new runtime, because the threads of the parent's runtime do not exist here. The runtime has
-        // no I/O driver, because tokio's driver would share a socket with the parent.
         if works {
-            let dir = self.dir.clone();
-            let open_and_work = move || {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-                let map = runtime.block_on(open_map(&dir))?;
-                Err::<(), _>(runtime.block_on(work(&map, number)))
-            };
-
-            let started = std::thread::Builder::new().spawn(move || {
-                if let Err(failure) = open_and_work() {
-                    report_problem(number, failure.message());
-                }
-            });
-            if let Err(error) = started {
-                report_problem(number, &format!("cannot start a thread: {error}"));
-            }
+            self.start_working(number);
         }
 
         // Wait until the run closes the standard input. The child stays alive even after a failure, so that no other
@@ -157,6 +151,20 @@ impl Forker {
         // End by SIGKILL, because a normal exit would run the parent's exit handlers.
         let _aborts_instead = kill_process(getpid(), Signal::KILL);
         std::process::abort()
+    }
+
+    /// Starts a thread in a forked child, which opens the map and works as the worker `number`. Failures are reported.
+    fn start_working(&self, number: u64) {
+        let dir = self.dir.clone();
+        let started = std::thread::Builder::new().spawn(move || {
+            if let Err(failure) = open_and_work(&dir, number) {
+                report_problem(number, failure.message());
+            }
+        });
+
+        if let Err(error) = started {
+            report_problem(number, &format!("cannot start a thread: {error}"));
+        }
     }
 
     /// Returns the names of the map's files that this process has inherited: every descriptor that was opened since the
