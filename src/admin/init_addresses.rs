@@ -13,6 +13,9 @@
 //! For example, suppose that nodes 1 to 3 name each other as join addresses. The list `[2, 3]` is refused, because a
 //! concurrent call with the list `[1]` would create a second cluster. The list `[1, 2]` is accepted.
 //!
+//! Each check has three outcomes: `Ok(None)` if it passes, `Ok(Some(reason))` if `init` should wait and poll again, and
+//! `Err` if the operator must correct something.
+//!
 //! The module does no I/O, so the simulator runs it too.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,7 +85,7 @@ fn check_advertised_address(
         return Err(refusal(AddressFault::Loopback));
     }
 
-    // Find the node id and the data directory's id of whoever answers at the address.
+    // Find out who answers at the address: its node id, and `disk`, the random id of its data directory.
     let (id, disk) = if let Some(listed) = member_listed_at(init, advertised) {
         (listed.incarnation.id.0, listed.incarnation.disk)
     } else if let Some(info) = found.get(advertised) {
@@ -123,6 +126,7 @@ fn check_unlisted_node(
         return Ok(None);
     }
 
+    // Apply rule 2. A learner never bootstraps, so the list may omit it.
     let is_lowest = init.members.iter().all(|member| id < member.incarnation.id.0);
     match other.state {
         BootstrapState::AwaitsInit if is_lowest && !other.is_learner => Err(InitError::Refused(format!(

@@ -13,9 +13,17 @@
 //! 2. It ranks the servers, with followers before the leader.
 //! 3. It asks one server after another for an image, and accepts the first image that belongs to the cluster.
 //!
-//! Old clusters make the last step harder. Only from *cluster version* 2 on does the Raft configuration, and with it
-//! the image, contain the cluster id. At cluster version 1, a node of release 0.3.0 or later can report the id on
-//! request. With older nodes only a server's address shows that it is a member.
+//! How a server proves in step 3 that it belongs to the cluster depends on the *cluster version*, the format of the
+//! cluster's log, and on the server's release:
+//!
+//! | cluster version | release        | proof                                                     |
+//! |-----------------|----------------|-----------------------------------------------------------|
+//! | 2 or later      | any            | the Raft configuration in the image has the cluster id    |
+//! | 1               | 0.3.0 or later | the server reports the cluster id on request              |
+//! | 1               | earlier        | the leader lists the server's address among the members   |
+//!
+//! A [`Clerk`] is the ordinary client, which sends its requests to the leader. An [`AdminConnection`] talks to one
+//! particular server.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -68,13 +76,15 @@ impl SourceCluster {
             members => members?,
         };
 
-        // From cluster version 2 on, the id is part of the configuration. Before that, the leader may report it.
+        // From cluster version 2 on, the id is part of the configuration, as the start of its `origin`. Before that,
+        // the leader may report it.
         let id = if members.cluster_version().has_dynamic_membership() {
             Some(ClusterUuid::from_origin(&members.origin))
         } else {
             clerk.reported_cluster_id().await?
         };
 
+        // The leader has answered, so `members.node` is its id.
         let address = |id| members.get(id)?.address.as_ref()?.socket();
         let addresses = members.members.iter().filter_map(|member| address(member.id)).collect();
         Ok(Self { id, configured_at: members.index, members: addresses, leader: address(members.node) })
@@ -183,6 +193,7 @@ pub(super) async fn hold_backup_image_remotely(clerk: &Clerk) -> Result<BackupIm
     // errors.
     clerk.read_index().await?;
 
+    // Resolve the names of the servers. A client without an endpoint has no network.
     let (names, endpoint) = clerk.remote_servers();
     let mut servers = Vec::new();
     let endpoint = endpoint.ok_or(Error::Stopped)?;
@@ -297,6 +308,7 @@ async fn hold_image_on_server(
 ) -> Result<BackupImageHandle, Error> {
     let mut member = AdminConnection::connect(server, endpoints(server)?, timeout).await?;
 
+    // Ask for the server's cluster id, which an image at cluster version 1 lacks.
     let answer = member.request(RequestBody::ClusterInfo).await;
     let reported = match answer {
         Ok(ResponseBody::ClusterInfo(info)) => info.cluster_id,

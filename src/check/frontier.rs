@@ -22,6 +22,9 @@
 //! For example, suppose that the key holds `a`, and that a put of `b` and a get are pending. If the get returns `a`,
 //! the frontier stays at "`a`, nothing applied". If the get returns `b`, the frontier becomes "`b`, the put applied",
 //! and the put's own response will later only clear its bit. If the get returns `c`, no configuration is left.
+//!
+//! A *configuration* here has nothing to do with Raft's. A key's state is its value and what is known about its
+//! *version*, the log index of its last change. A *step* tries one operation on one state.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -70,7 +73,9 @@ struct Configuration {
 }
 
 /// A set of configurations, grouped so that redundant ones are easy to find. It maps `(determinate, state)` to the
-/// `indeterminate` masks of the configurations that have those two fields. No mask in a list is a subset of another.
+/// `indeterminate` masks of the configurations that have those two fields.
+///
+/// No mask in a list is a subset of another. For example, a list may hold `0b01` and `0b10`, but then never `0b11`.
 type ConfigurationSet = BTreeMap<(u64, ModelKeyState), Vec<u64>>;
 
 /// The configurations of one key that explain all responses so far.
@@ -132,8 +137,8 @@ impl<'a> LinearizationFrontier<'a> {
             result: BTreeMap::new(),
         };
 
-        // A configuration that has already applied the target has matched its response then. The search continues from
-        // all other configurations.
+        // A configuration that has already applied the target has matched its response then, and only needs the bit
+        // cleared. The search continues from all other configurations.
         for (&(determinate, state), masks) in &self.configurations {
             for &indeterminate in masks {
                 let mut configuration = Configuration { state, determinate, indeterminate };
@@ -250,7 +255,7 @@ impl LinearizationSearch<'_> {
                 version == ModelKeyVersion::Known(reported)
             }
             // The put would overwrite any write before it. That write matters only if another response depends on it,
-            // and no other pending operation has a response.
+            // and no other pending operation has a response. Version 0 means that the put reported none.
             (Call::Put(_), Some(Reply::Stored { version })) => self.are_others_indeterminate && version != 0,
             (Call::Get | Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Delete, _) => false,
         }
@@ -270,8 +275,9 @@ fn value_length_bound(target: &Operation) -> u32 {
 fn insert_unless_redundant(configurations: &mut ConfigurationSet, new: Configuration) -> bool {
     let key = (new.determinate, new.state);
 
-    // The configuration is redundant if the same state, or a state that allows at least the same responses, is already
-    // reached with a subset of its indeterminate operations.
+    // The configuration is redundant if the same state, or a more permissive state, is already reached with a subset of
+    // its indeterminate operations. For example, "a version above 3" allows every response that "a version above 5"
+    // allows. States sort so that the more permissive ones come directly before `key`.
     let most_permissive = (new.determinate, new.state.with_version_bound_zeroed());
     let mut rivals = configurations.range(most_permissive..=key).flat_map(|(_, masks)| masks);
     if rivals.any(|mask| is_subset(*mask, new.indeterminate)) {

@@ -22,7 +22,7 @@ pub(super) enum ModelKeyState {
     /// Nothing is known until a response reveals the state. A checker resumes from here after it has lost track of the
     /// key.
     Any,
-    /// The key is absent, and its last change had at least this version.
+    /// The key is absent. The number is a lower bound on the version of its last change.
     Absent(u64),
     /// The key exists.
     Present {
@@ -80,12 +80,14 @@ impl ModelKeyState {
         match operation.reply() {
             None => self.step_without_response(operation.call),
             Some(Reply::Stored { version }) => self.step_acknowledged_store(operation.call, version),
+            // A failed compare reports the key's version, which must differ from the version that it expected.
             Some(Reply::Mismatch { current }) => match operation.call {
                 Call::Compare { version, .. } if version != current => self.narrowed_to_version(current),
                 Call::Compare { .. } | Call::Put(_) | Call::Append(_) | Call::Delete | Call::Get => None,
             },
             Some(Reply::Deleted { existed }) => match (operation.call, existed) {
                 (Call::Delete, true) => self.after_delete(),
+                // To `narrowed_to_version`, 0 means that the key is absent.
                 (Call::Delete, false) => self.narrowed_to_version(0),
                 (Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Get, _) => None,
             },
@@ -93,6 +95,7 @@ impl ModelKeyState {
             Some(Reply::Found { version, value }) if operation.call == Call::Get => {
                 self.narrowed_to_read(version, value)
             }
+            // Only a get can have these responses.
             Some(Reply::Absent | Reply::Found { .. }) => None,
         }
     }
@@ -109,7 +112,7 @@ impl ModelKeyState {
     /// Returns this state with the lower bound of its version relaxed to 0.
     ///
     /// Every state that sorts between the result and `self` has the same content, and allows every response that `self`
-    /// allows. The search uses this range to skip redundant states.
+    /// allows. For `Above(5)`, those are `Above(0)` to `Above(4)`. The search uses this range to skip redundant states.
     pub(super) fn with_version_bound_zeroed(self) -> Self {
         match self {
             Self::Present { value, version: ModelKeyVersion::Above(_) } => {

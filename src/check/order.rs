@@ -10,7 +10,11 @@
 //! - A *register* is a key that is never appended to. The position of an operation is the version that it stored or
 //!   saw.
 //!
-//! An operation that was invoked after another had returned must not have an earlier position: see [`RealTimeFloor`].
+//! A key's *version* is the Raft index of its last change, and 0 in a response means that none was reported. Values are
+//! compared by their fingerprints, a length and a hash.
+//!
+//! An operation's *floor* is the highest position among the operations that had returned before it was invoked. Real
+//! time forbids a position below the floor: see [`RealTimeFloor`].
 //!
 //! For example, suppose that the final value of a log is `a;b;c;`. A read of `a;b;` has position 2. That read is stale
 //! if the append of `c;` had returned before the read began. A read of `a;c;` is torn, because the log never had that
@@ -74,7 +78,8 @@ struct AppendChecker<'a> {
     token_positions: BTreeMap<ValueFingerprint, u64>,
     /// The append at each position, from position 1 on.
     appends: Vec<&'a Operation>,
-    /// The position at which the log had each of its values. The empty value has position 0.
+    /// The position at which the log had each of its values. For the final value `a;b;`, the empty value has position
+    /// 0, `a;` has position 1, and `a;b;` has position 2.
     prefix_positions: BTreeMap<ValueFingerprint, u64>,
     /// For each position from 0 on: the time by which all tokens up to that position had been sent. No read can have
     /// seen that many tokens earlier.
@@ -196,6 +201,7 @@ impl<'a> AppendChecker<'a> {
     /// Checks the order of the tokens in the final value. A token that was acknowledged before another token was sent
     /// must come first, and versions must rise with positions.
     fn check_append_order(&self, findings: &mut Violations) {
+        // The latest invocation and the highest version among the appends at earlier positions.
         let mut latest_invoked = 0;
         let mut highest_version = 0;
 
@@ -350,6 +356,7 @@ fn check_register_key(key_history: &KeyHistory<'_>, tokens: &WritesByToken<'_>, 
     for operation in &key_history.operations {
         let Outcome::Done { returned_ns, reply, .. } = operation.outcome else { continue };
         let least = floor.for_invocation_at(operation.invoked_ns);
+        // Find the version that the operation has seen. Writes are checked on the spot.
         let version = match reply {
             Reply::Stored { version: 0 } | Reply::Deleted { .. } => continue,
             Reply::Stored { version } => {
@@ -375,6 +382,7 @@ fn check_register_key(key_history: &KeyHistory<'_>, tokens: &WritesByToken<'_>, 
             }
         };
 
+        // A read below the floor is stale. If it is the key's last read, the missing write counts as lost.
         if version < least {
             let is_final_read = key_history.final_read.is_some_and(|(get, _)| get == *operation);
             let kind = if is_final_read { ViolationKind::Lost } else { ViolationKind::StaleRead };

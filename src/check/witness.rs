@@ -11,6 +11,9 @@
 //! An *indeterminate* write is a write that was not refused but has no known index, usually because its response never
 //! came. It may have taken effect at any time after its invocation, or never. The replay therefore keeps a
 //! [`LinearizationFrontier`], the set of all states that the key can be in, instead of a single state.
+//!
+//! For example, a put of `a` is acknowledged at index 5, and a put of `b` times out. A get at index 9 may return `a` or
+//! `b`. If it returns `b`, the second put has taken effect, and a get at index 12 must not return `a`.
 
 use super::budget::CheckTally;
 use super::by_key::{AppendedValues, KeyHistory};
@@ -27,8 +30,8 @@ const INDETERMINATE_WRITES_MAX: u32 = 63;
 /// Checks that the log indexes of all responses agree with real time, with each other, and with the reported versions.
 pub(super) fn check_index_order(history: &OperationHistory, findings: &mut Violations) {
     let operations = history.operations();
-    // A write must have a higher index than every operation that returned before it was invoked. A read may have the
-    // same index.
+    // An operation's floor is the highest index that had been returned before its invocation. A write must have a
+    // higher index than its floor. A read may have the same index.
     let steps = operations.iter().filter_map(|done| Some((done.returned_ns()?, done.log_index()?))).collect();
     let floor = RealTimeFloor::new(steps);
 
@@ -119,7 +122,8 @@ struct LogOrderReplay<'a> {
     /// The indeterminate writes whose invocation the replay has not reached yet. The earliest is last, to be popped
     /// first.
     not_yet_invoked: Vec<Operation>,
-    /// The indeterminate writes that may have taken effect by now.
+    /// The indeterminate writes that may have taken effect by now. The frontier knows each of them by one bit of a
+    /// mask.
     indeterminate: Vec<PendingOperation>,
     /// The mask of the bits that no write in `indeterminate` uses.
     free_bits: u64,
@@ -141,6 +145,7 @@ impl<'a> LogOrderReplay<'a> {
         not_yet_invoked.sort_by_key(|operation| std::cmp::Reverse(operation.invoked_ns));
 
         let frontier = LinearizationFrontier::new(ModelKeyState::INITIAL, possible_values);
+        // All bits but the highest are free.
         let free_bits = u64::MAX >> (u64::BITS - INDETERMINATE_WRITES_MAX);
         Self {
             key_history,
@@ -161,6 +166,7 @@ impl<'a> LogOrderReplay<'a> {
             return false;
         }
 
+        // Each response has a budget of its own, and uses the highest bit.
         self.frontier.reset_budget();
         let target = PendingOperation { bit: 1 << INDETERMINATE_WRITES_MAX, operation: *operation };
         match self.frontier.check_response(target, &self.indeterminate) {
@@ -235,6 +241,7 @@ fn classify_violation(state: ModelKeyState, operation: &Operation) -> ViolationK
     match (operation.call, operation.reply(), state) {
         (Call::Put(_) | Call::Append(_), _, _) => ViolationKind::Reordered,
         (Call::Compare { .. } | Call::Delete, _, _) => ViolationKind::Miscompared,
+        // A get is stale if it saw an older version, or missed a key that certainly exists.
         (Call::Get, Some(Reply::Found { version, .. }), _) if version < state.least_version() => {
             ViolationKind::StaleRead
         }

@@ -8,6 +8,9 @@
 //!    node that has `CLUSTER` never bootstraps, so the marker can then be removed.
 //! 3. Write the map as a snapshot, with a configuration in which this node is the only voter.
 //! 4. Record the snapshot in the log, and sync. Only this step makes the directory valid.
+//!
+//! For example, if the sources end at index 500 and have seen term 7, the new log starts at index 500 + 2^32 in term 8.
+//! The pairs keep their versions.
 
 use std::io;
 use std::path::Path;
@@ -49,7 +52,7 @@ impl<F: Fs> Found<F> {
         let log_options = WalOptions::new(config.max_raft_state, payload_max);
         let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
 
-        // Create an empty log, and refuse a directory that already has a log.
+        // Step 1: create an empty log, and refuse a directory that already has a log.
         target::check_target_directory(&fs, &state, dir)?;
         let failed = |source| OpenError::Io { op: "begin the restore in", path: dir.clone(), source };
         mark_unless_used(&fs, dir).map_err(failed)?;
@@ -62,7 +65,8 @@ impl<F: Fs> Found<F> {
             return Err(not_empty());
         }
 
-        // The new log starts far beyond the old log, in a higher term than any source has seen.
+        // The new log starts far beyond the old log, in a higher term than any source has seen. `base` keeps the old
+        // term, so that two restores can tell which of them had the newer sources.
         let RecoveredState { mut map, in_file, configuration, term, progress, .. } = state;
         let index = Index(map.applied().index.0.saturating_add(RESTORE_INDEX_GAP));
         let term = term.next();
@@ -77,12 +81,13 @@ impl<F: Fs> Found<F> {
         let configuration =
             Configuration { origin: cluster_id.concat_with_parent_id(source_cluster_id), ..configuration };
 
-        // Once `CLUSTER` exists, no node bootstraps in this directory, and the marker can go.
+        // Step 2: once `CLUSTER` exists, no node bootstraps in this directory, and the marker can go.
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
         record_cluster_id(&files, cluster_id, RestoreLineage::for_restore(&configuration, base), dir)?;
         remove_marker(&fs, dir).map_err(failed)?;
 
-        // Write the map as a snapshot.
+        // Step 3: write the map as a snapshot. The pairs of a large backup were never loaded, and are streamed from its
+        // file.
         let target = save::SnapshotWriteDestination {
             fs: &fs,
             dir,
@@ -108,7 +113,7 @@ impl<F: Fs> Found<F> {
             ),
         };
 
-        // Recording the snapshot in the log completes the restore.
+        // Step 4: recording the snapshot in the log completes the restore. It is the first batch that this log writes.
         let snapshot = Some(SnapshotMark { snapshot: written.map_err(RestoreError::Snapshot)?, reset: true });
         let hard_state = Some(HardState { term, vote: None });
         wal.push(1, Batch { hard_state, snapshot, ..Batch::default() })?;
@@ -181,9 +186,8 @@ pub(super) fn advertised_address(options: &NodeOptions) -> Result<Address, Start
     Ok(address)
 }
 
-/// Builds the first configuration of the new cluster from the old configuration `before`. It has a new cluster id, the
-/// next restore epoch, and `node` as its only member. Removed node ids and revoked keys stay banned, except for `node`
-/// itself.
+/// Builds the first configuration of the new cluster from the old configuration `before`. It has a new cluster id, and
+/// `node` as its only member. Removed node ids and revoked keys stay banned, except for `node` itself.
 fn restored_cluster_configuration(
     fs: &impl Fs,
     before: Configuration,
@@ -195,6 +199,7 @@ fn restored_cluster_configuration(
     let origin = ClusterUuid::from_bytes(fs.entropy().map_err(failed)?).concat_with_parent_id(None);
 
     let mut configuration = Configuration {
+        // Version 2 is the first at which members can be added. `era` counts the restores.
         cluster_version: before.cluster_version.max(Version::V2),
         era: before.era.saturating_add(1),
         origin,
@@ -202,6 +207,7 @@ fn restored_cluster_configuration(
         outgoing: [].into(),
         ..before
     };
+    // `closed` holds the ids that an operator has removed.
     configuration.closed.remove(&node);
     Ok(configuration)
 }

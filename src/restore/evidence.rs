@@ -3,15 +3,21 @@
 //! A *source* is a backup or a data directory. Before sources are combined, [`lineage`](super::lineage) compares the
 //! facts collected here to make sure that they hold one history. Damage may have destroyed any of these facts.
 //!
-//! The main fact is the *cluster id*, which is random for each cluster. It is taken from the first of these places that
-//! the source has:
+//! The main fact is the *cluster id*, which is drawn at random for each cluster. The id that a source shows is its
+//! *claim*. From *cluster version* 2 on, the id is part of every Raft configuration. At version 1 it is in the log's
+//! first command, the *id entry*. A node also copies a committed id to the small file `CLUSTER` beside its log.
+//!
+//! The claim is taken from the first of these places that the source has:
 //!
 //! | place                                            | is the id known to be committed?                         |
 //! |--------------------------------------------------|----------------------------------------------------------|
 //! | a snapshot's header, even that of a corrupt file | always                                                   |
 //! | the newest configuration in the log              | if `CLUSTER` or an earlier configuration has the same id |
 //! | the state file `CLUSTER`                         | always                                                   |
-//! | the *id entry*, the first command at version 1   | never                                                    |
+//! | the id entry                                     | never                                                    |
+//!
+//! That distinction matters because an uncommitted id may have been replaced by a later leader. Two sources with
+//! different ids can then still belong to one cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -41,13 +47,14 @@ pub(super) struct RestoreSourceFacts {
     pub(super) authority: Option<ClusterId>,
     /// The cluster id that the source shows, if any.
     pub(super) claim: Option<SourceClusterId>,
-    /// The id that the cluster had at cluster version 1, if it differs from that of `claim`.
+    /// The id that the cluster had at cluster version 1, if a new id has replaced it since.
     pub(super) earlier_id: Option<ClusterUuid>,
     /// Whether any configuration can be read, of any cluster version.
     pub(super) has_configuration: bool,
     /// Whether a snapshot or a client's write can be read.
     pub(super) has_data: bool,
-    /// The id of the source's own data directory, and the ids of all data directories in its configurations.
+    /// The random id of the source's own data directory, and the ids of all data directories in its configurations. Two
+    /// sources that have an id in common belong to one cluster.
     pub(super) disks: BTreeSet<DiskId>,
     /// The entries that can be read. An entry with several writes spans several indexes, and is listed under each of
     /// them.
@@ -60,7 +67,8 @@ pub(super) struct RestoreSourceFacts {
 #[derive(Clone, Copy)]
 pub(super) struct SourceClusterId {
     pub(super) id: ClusterUuid,
-    /// The term of the entry that carries the id, or `None` if that entry is known to be committed.
+    /// The term of the entry that carries the id, if that entry may be uncommitted. `None` if it is known to be
+    /// committed.
     pub(super) pending: Option<Term>,
     /// Whether the id comes from a configuration, as it does from cluster version 2 on.
     pub(super) configured: bool,
@@ -99,6 +107,7 @@ impl RestoreSourceFacts {
     /// # Errors
     /// Returns [`RestoreError::OtherCluster`] if a snapshot file of another cluster was put into the data directory.
     pub(super) fn of<F: Fs>(fs: &F, source: &mut OpenedSource<F>) -> Result<Self, RestoreError> {
+        // The cluster name can be in three places, any of which may be damaged.
         let bootstrap_name = source.initial_state().map(|(bootstrap, _)| bootstrap.cluster);
         let log_name = source.log.as_ref().and_then(SalvagedLog::identity).map(|identity| identity.cluster);
         let snapshot_name = source.headers.first().map(|header| header.authority);
@@ -156,8 +165,8 @@ impl RestoreSourceFacts {
         }
     }
 
-    /// Returns the position of the committed entry that the file `COMMIT` names, provided that the log has exactly
-    /// that entry.
+    /// Returns the position of the committed entry that the file `COMMIT` names, provided that the log has exactly that
+    /// entry. A running node regularly writes a recent committed entry to that file.
     fn read_commit_mark(&self, fs: &impl Fs, dir: &Path) -> Option<Position> {
         let file = fs.open(&dir.join(COMMIT), false).ok()?;
         let mut bytes = vec![0; file.len().ok()?.min(STATE_FILE_BYTES_MAX as u64) as usize];
@@ -214,7 +223,8 @@ impl RestoreSourceFacts {
     ) -> Option<SourceClusterId> {
         let ((position, newest), earlier) = logged.split_last()?;
 
-        // A leader appends a configuration only after the previous configuration is committed.
+        // A leader appends a configuration only after the previous configuration is committed. So an earlier
+        // configuration with the same origin, which holds the cluster id, proves that the id is committed.
         let committed_at =
             match earlier.iter().find(|(_, configuration)| configuration.origin == newest.origin) {
                 Some((first, _)) => Some(*first),
@@ -235,6 +245,7 @@ impl RestoreSourceFacts {
 
 /// Returns the readable configurations in a source's log with their positions, oldest first.
 fn logged_configurations<F: Fs>(source: &OpenedSource<F>) -> Vec<(Position, Configuration)> {
+    // The log was opened so that it keeps its configuration entries in memory.
     let entries = source.log.iter().flat_map(SalvagedLog::kept);
     entries.filter_map(|entry| Some((entry.position, Configuration::decode(&entry.payload).ok()?))).collect()
 }
@@ -283,6 +294,7 @@ fn check_snapshot_cluster_ids<F: Fs>(
 /// Returns the position of the log's id entry, and the id in it. An id entry counts only as the log's first command, so
 /// all entries before it must be readable.
 fn cluster_id_in_log<F: Fs>(log: &mut SalvagedLog<F>) -> Option<(Position, ClusterUuid)> {
+    // Find the first command, skipping Raft's own entries.
     let mut readable = (1..).map_while(|index| log.entry(Index(index)));
     let (position, body) =
         readable.find_map(|entry| Some((entry.position, entry::command_body(&entry.payload)?)))?;
@@ -292,7 +304,7 @@ fn cluster_id_in_log<F: Fs>(log: &mut SalvagedLog<F>) -> Option<(Position, Clust
     Some((position, id))
 }
 
-/// Returns whether an entry holds a client's write, or a span of several writes. A write has a random sequence number,
+/// Returns whether an entry holds a client's write, or several writes (a *span*). A write has a random sequence number,
 /// which makes the entry unique.
 fn is_write(entry: &Entry) -> bool {
     if entry::entry_kind(&entry.payload) == Ok(EntryKind::Span) {

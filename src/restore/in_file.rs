@@ -1,9 +1,16 @@
 //! Restores a large snapshot without loading it.
 //!
 //! If no log entry follows a snapshot, nothing has to be replayed, and its pairs can be streamed from its file straight
-//! to the restored directory. They need neither memory nor a temporary table. Only the snapshot's *outline* is loaded:
-//! the map without its pairs. The restore moves that map to a new log position, which changes only the *head*, the
-//! first bytes of the snapshot's content.
+//! to the restored directory. They need neither memory nor a temporary copy. Only the snapshot's *outline* is loaded:
+//! the map without its pairs.
+//!
+//! The restore moves the map to a new log position. The position is stored in the *head*, the first bytes of the
+//! snapshot's content, so the new snapshot is a new head followed by the old bytes:
+//!
+//! ```text
+//! backup    | old head | pairs and all other records |
+//! restored  | new head | the same bytes              |
+//! ```
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -22,8 +29,8 @@ pub(super) struct FileBackedSnapshot {
     reader: SnapshotFileReader,
     /// The snapshot's map without its pairs.
     outline: SnapshotWithoutPairs,
-    /// The same snapshot, for callers that need lookups. It is locked because the first lookup copies the pairs to a
-    /// table.
+    /// The same snapshot, for callers that need lookups. The first lookup copies the pairs to a temporary *table*, a
+    /// sorted file with an index, which is why this needs a lock.
     snapshot: Mutex<SourceSnapshot>,
 }
 
@@ -74,6 +81,7 @@ impl FileBackedSnapshot {
     ) -> Result<Result<(), E>, RestoreError> {
         let content_from =
             |offset| self.reader.content_from(offset).map(|chunk| chunk.map_err(RestoreError::Snapshot));
+        // Content that cannot be decoded leaves no snapshot to begin with. No progress is reported.
         self.outline.for_each_pair(content_from, |_| RestoreError::NoBeginning, drop, visit)
     }
 }

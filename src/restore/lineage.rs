@@ -4,10 +4,20 @@
 //! Combining sources of different clusters would produce a map that never existed. So every pair of sources is
 //! compared, using the facts that [`evidence`](super::evidence) has collected.
 //!
-//! Two sources are *linked* if they share something random, which two clusters cannot have in common by chance: a
-//! cluster id, the id of a data directory, a client's write, or a map that was written to. Links are transitive, so
-//! they divide the sources into *groups*. The newest source with a cluster id is the *anchor*, and only its group is
-//! restored.
+//! # Terms
+//!
+//! - The *cluster id* is drawn at random at each bootstrap and restore. A source's *claim* is the id that it shows.
+//! - Two sources are *linked* if they share something random, which two clusters cannot have in common by chance: a
+//!   cluster id, the id of a data directory, a client's write, or a map that was written to.
+//! - Links are transitive, so they divide the sources into *groups*.
+//! - The *anchor* is the newest source with a cluster id. Only its group is restored. "Newest" compares the last
+//!   entries as an election does: by term, and then by index.
+//!
+//! For example, directory A has the cluster id X, and directory B has lost its id to damage. If both have the same
+//! client's write at index 40, they are linked, and B can supply the entries that A has lost. If they share nothing, B
+//! is ignored, or the restore is refused if B goes further than A.
+//!
+//! # Rules
 //!
 //! | finding                                                                          | result         |
 //! |----------------------------------------------------------------------------------|----------------|
@@ -17,10 +27,14 @@
 //! | a source has no id and no link to the others, and goes beyond what they restore  | `Unidentified` |
 //! | a source has no id and no link to the others, and stays within what they restore | it is ignored  |
 //!
-//! One cluster can show two ids. A leader may have died before its id was committed, and a leader of release 0.2.0
-//! generates a new id when it raises the cluster version to 2. A log that an earlier release bootstrapped at cluster
-//! version 1 has no id at all. If no source has an id, a damaged source counts as linked to every source with a
-//! configuration.
+//! # Missing and replaced ids
+//!
+//! From *cluster version* 2 on, the id is part of the Raft configuration. At version 1 it is in the log's first
+//! command, and a log that an old release bootstrapped has no id at all. If no source has an id, a damaged source
+//! counts as linked to every source with a configuration.
+//!
+//! One cluster can also show two ids. A leader may have died before its id was committed. And a leader of release 0.2.0
+//! draws a new id when it raises the version to 2.
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Index, Position};
@@ -72,11 +86,13 @@ impl<'a> RestoreSourceComparison<'a> {
             }
         }
 
+        // Look for contradictions between any two sources.
         comparison.drop_superseded_cluster_ids();
         comparison.check_cluster_ids_match()?;
         comparison.check_log_matching()?;
         comparison.check_snapshot_states(opened)?;
 
+        // Choose the group to restore, and check that its newest log has all that was committed.
         comparison.choose_anchor(opened);
         comparison.check_newest_log(opened)?;
         Ok(comparison)
@@ -113,6 +129,7 @@ impl<'a> RestoreSourceComparison<'a> {
                 continue;
             }
 
+            // The source goes further if its log would win an election against the result, or if it has data beyond it.
             let outranks = !source.entries.is_empty() && up_to_date_rank(source.last) > up_to_date_rank(end);
             let has_more = source.has_data && (source.last.index > end.index || source.last.term > end.term);
             if outranks || has_more {
@@ -143,11 +160,7 @@ impl<'a> RestoreSourceComparison<'a> {
         }
     }
 
-    /// Discards each cluster id that was never committed, which shows in a log of a later term that has continued
-    /// without the id.
-    ///
-    /// The two logs must be linked, unless the first log holds nothing but its id: at cluster version 1, logs have no
-    /// link before their first write.
+    /// Discards each claim whose id was never committed, so that the id does not count as a second cluster.
     fn drop_superseded_cluster_ids(&mut self) {
         for at in self.source_indexes() {
             if self.source_indexes().any(|other| self.supersedes_cluster_id(other, at)) {
@@ -157,6 +170,10 @@ impl<'a> RestoreSourceComparison<'a> {
     }
 
     /// Returns whether the log of source `later_at` shows that the cluster id of source `earlier_at` never committed.
+    /// That is so if the later log has continued in a later term without the id.
+    ///
+    /// The two logs must be linked, unless the earlier log holds nothing but its id: at cluster version 1, logs have no
+    /// link before their first write.
     fn supersedes_cluster_id(&self, later_at: usize, earlier_at: usize) -> bool {
         let later = &self.sources[later_at];
         let earlier = &self.sources[earlier_at];
@@ -202,8 +219,9 @@ impl<'a> RestoreSourceComparison<'a> {
             && !self.has_replaced_cluster_id(other, one)
     }
 
-    /// Returns whether the id of source `raised` has replaced the id that source `behind` still has at cluster
-    /// version 1.
+    /// Returns whether source `raised` has reached cluster version 2 with a new id, in place of the id that source
+    /// `behind` still has at version 1. Either `raised` remembers the old id, or its id is marked as a replacement and
+    /// the two are linked.
     fn has_replaced_cluster_id(&self, raised: usize, behind: usize) -> bool {
         let (Some(new), Some(old)) = (self.claims[raised], self.claims[behind]) else { return false };
         let is_linked = self.groups[raised] == self.groups[behind];
@@ -232,7 +250,8 @@ impl<'a> RestoreSourceComparison<'a> {
                 continue;
             };
 
-            // The snapshot's own map is loaded at most once, and only if another source can be compared with it.
+            // The snapshot's own map is loaded at most once, and only if another source can be compared with it. The
+            // outer `None` means "not loaded yet", and the inner `None` means "cannot be loaded".
             let mut own_summary = None;
             for other in self.source_indexes().filter(|other| *other != one) {
                 // Loading a map is slow, and a later entry in common settles the question.

@@ -11,6 +11,17 @@
 //!    becomes uncertain.
 //! 2. All layers are merged in key order. A damaged block yields a lost range of keys, which makes the records of older
 //!    layers in that range uncertain.
+//!
+//! For example, with three layers:
+//!
+//! ```text
+//! memory     c=3
+//! new table  (a damaged block that may hold b, c or d)
+//! old table  a=1  b=1  c=1  e=1
+//! ```
+//!
+//! The export has `a=1`, the lost range from `b` to `d`, `c=3` and `e=1`. It omits `b=1`, which the damaged block may
+//! have overwritten or deleted. `c=3` is certain, because it is newer than the damage.
 
 use std::collections::BTreeSet;
 
@@ -59,6 +70,7 @@ impl DamageTolerantReplay {
             }
         }
 
+        // Skip the entry, and remember what it could have changed.
         for (position, Proposal { at, request }) in source::decode_proposals(map, entry)? {
             self.log_time = self.log_time.max(at);
             let keys = keys_written_by(&request, position.index.0);
@@ -80,6 +92,7 @@ impl DamageTolerantReplay {
         map: &StateMachine,
         mut visit: impl FnMut(ExportedItem<'_>) -> Result<(), E>,
     ) -> Result<Result<(), E>, RestoreError> {
+        // First report the keys of the skipped entries.
         if let Err(error) = self.uncertain.iter().try_for_each(|key| visit(ExportedItem::LostKey(key))) {
             return Ok(Err(error));
         }
@@ -90,6 +103,7 @@ impl DamageTolerantReplay {
         let map = map.clone_allowing_blocking_reads();
         let mut cursors = layer_cursors(&map).map_err(table_read_error)?;
 
+        // Merge the layers. Each round takes the lowest item among all cursors.
         let mut previous_key: Option<Bytes> = None;
         while let Some(at) = next_cursor(&cursors) {
             let part = cursors[at].part;
@@ -103,7 +117,8 @@ impl DamageTolerantReplay {
                     visited
                 }
                 SalvagedTableItem::Record { key, value, version } => {
-                    // The first record of a key comes from the newest layer, and decides the key's state.
+                    // The first record of a key comes from the newest layer, and decides the key's state. It is
+                    // exported only if it is a pair, and certain.
                     let is_shadowed = previous_key.as_ref() == Some(&key);
                     previous_key = Some(key.clone());
                     if is_shadowed || part != TablePart::Pairs || self.is_in_doubt(&key, age, &cursors) {
@@ -143,6 +158,7 @@ impl DamageTolerantReplay {
             ttl => ttl.map_err(table_read_error)?,
         };
 
+        // The skipped entries would have advanced the map's clock by this many milliseconds.
         let time_passed = self.log_time.0.saturating_sub(map.log_time().0);
         let has_expired =
             self.damage.is_some() && ttl.is_some_and(|ttl| ttl.as_millis() <= time_passed.into());
@@ -168,6 +184,7 @@ fn keys_written_by(request: &Request, index: u64) -> Option<Vec<Bytes>> {
             Some(vec![key.clone()])
         }
         Request::Transact { transact, .. } => {
+            // Some steps of a transaction generate their keys from the log index. The others name their keys.
             let mut keys = transact.transaction.pushed_keys(index);
             for step in transact.transaction.parts().1 {
                 match step {
@@ -205,8 +222,9 @@ struct LayerSalvageCursor<'a> {
 }
 
 impl LayerSalvageCursor<'_> {
-    /// Returns the sort key of the cursor's next item, or `None` at the end. The lowest key comes first. Among equal
-    /// keys a lost range comes first, and then the records from newest to oldest.
+    /// Returns the sort key of the cursor's next item, or `None` at the end. It consists of the item's key, whether the
+    /// item is a record, and the layer's depth. Among equal keys a lost range thus comes first, and then the records
+    /// from newest to oldest.
     fn merge_order_key(&self) -> Option<(&Bytes, bool, usize)> {
         Some(match self.first.as_ref()? {
             SalvagedTableItem::Lost { from, .. } => (from, false, self.age),
@@ -233,6 +251,7 @@ fn next_cursor(cursors: &[LayerSalvageCursor<'_>]) -> Option<usize> {
 fn layer_cursors(map: &StateMachine) -> Result<Vec<LayerSalvageCursor<'_>>, TableError> {
     let mut cursors = Vec::new();
     for part in [TablePart::Pairs, TablePart::Tombstones] {
+        // The changes in memory are the newest layer, and cannot be damaged.
         let frozen = map.frozen().into_iter().flat_map(|frozen| frozen.records());
         let frozen = frozen.filter(move |record| record.part == part).map(
             |TableRecord { key, value, version, .. }| {
@@ -244,6 +263,7 @@ fn layer_cursors(map: &StateMachine) -> Result<Vec<LayerSalvageCursor<'_>>, Tabl
             },
         );
 
+        // The map lists its tables from the oldest to the newest.
         let tables =
             map.tables().iter().rev().map(|table| Box::new(table.salvage_cursor(part)) as SalvagedItems<'_>);
 

@@ -12,7 +12,11 @@
 //! pieces have the right entries.
 //!
 //! For example, log A has entries 1 to 4 and 7 to 9, and has lost 5 and 6. Log B has entries 1 to 8. If B has the same
-//! term as A at index 8, then B belongs to the history up to that index, and supplies entries 5 and 6.
+//! term as A at index 8, then B belongs to the history up to that index, and supplies entries 5 and 6. Without B,
+//! nothing connects A's two pieces, and the restore ends at entry 4.
+//!
+//! A [`SalvagedLog`] is what is left of one log. It often knows the *place* of an entry, its term and its piece, even
+//! if the entry itself cannot be read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -45,7 +49,8 @@ pub(super) struct RecoveredState<F: Fs> {
     pub(super) map: StateMachine,
     /// The snapshot file that holds the pairs, if the snapshot is large and no entry follows it.
     pub(super) in_file: Option<FileBackedSnapshot>,
-    /// The record of uncertain keys. Set only for an export from tables that may be damaged.
+    /// The keys that damage has made uncertain. Set only for an export from tables (the files of a map that is larger
+    /// than memory) that may be damaged.
     pub(super) past_damage: Option<DamageTolerantReplay>,
     /// Receives the progress of writing the restored directory.
     pub(super) progress: ProgressReporter,
@@ -100,6 +105,7 @@ fn merge_restore_sources<F: Fs>(
     opened: &mut [OpenedSource<F>],
     reading: &SourceReadOptions,
 ) -> Result<RecoveredState<F>, RestoreError> {
+    // Step 1: compare the sources.
     let facts =
         opened.iter_mut().map(|source| RestoreSourceFacts::of(fs, source)).collect::<Result<Vec<_>, _>>()?;
     let comparison = RestoreSourceComparison::of(&facts, opened)?;
@@ -107,6 +113,7 @@ fn merge_restore_sources<F: Fs>(
         opened.iter().enumerate().map(|(at, source)| comparison.summarize_source(at, source)).collect();
     let term = opened.iter().map(OpenedSource::highest_term_seen).max().unwrap_or_default();
 
+    // Step 2: load the starting state from the sources that belong to the history.
     let used = opened.iter_mut().enumerate().filter(|(at, _)| comparison.is_source_used(*at));
     let mut used: Vec<&mut OpenedSource<F>> = used.map(|(_, source)| source).collect();
     let Some(StartingState { cluster, configuration, map, in_file }) = starting_state_for_replay(&mut used)?
@@ -129,6 +136,7 @@ fn merge_restore_sources<F: Fs>(
         _held: Vec::new(),
     };
 
+    // Steps 3 and 4: replay the logs.
     state.replay(&mut used)?;
     comparison.check_ignored_sources(state.map.applied())?;
     state.cluster_id = state.configuration.cluster_id().or(comparison.cluster_id());
@@ -159,14 +167,17 @@ struct StartingState {
 fn starting_state_for_replay<F: Fs>(
     opened: &mut [&mut OpenedSource<F>],
 ) -> Result<Option<StartingState>, RestoreError> {
+    // Find the highest index in any log.
     let logs = opened.iter().filter_map(|source| source.log.as_ref());
     let log_end = logs.map(|log| log.last(Index(u64::MAX)).index).max().unwrap_or_default();
 
+    // Try the snapshots from the newest to the oldest.
     let mut snapshots: Vec<&mut SourceSnapshot> =
         opened.iter_mut().filter_map(|source| source.snapshot.as_mut()).collect();
     snapshots.sort_by_key(|snapshot| std::cmp::Reverse(up_to_date_rank(snapshot.position())));
     for snapshot in snapshots {
-        // A large snapshot need not be loaded if no entry has to be applied to it.
+        // A large snapshot need not be loaded if no entry has to be applied to it. Its outline, the map without the
+        // pairs, is then enough.
         let stays_in_file = snapshot.needs_copy_to_table() && log_end <= snapshot.position().index;
         let outline = if stays_in_file { snapshot.outline()? } else { None };
         let map = if stays_in_file {
@@ -183,6 +194,7 @@ fn starting_state_for_replay<F: Fs>(
         }
     }
 
+    // Without a snapshot, start from the log's first entry, which has the initial voters and the map's limits.
     let Some((bootstrap, map)) = opened.iter_mut().find_map(|source| source.initial_state()) else {
         return Ok(None);
     };
@@ -214,6 +226,7 @@ impl<F: Fs> RecoveredState<F> {
             }
         };
 
+        // Apply the entries. Terms never decrease, so an entry of an earlier term does not continue this history.
         while self.map.applied().index < last {
             let index = self.map.applied().index.next();
             match read_entry_of_history(&mut logs, &belongs, index, last) {
@@ -273,7 +286,7 @@ fn read_entry_of_history<F: Fs>(
 }
 
 /// Finds the log pieces that belong to the history, walking from the most up-to-date entry at or below `limit` down to
-/// `base`. Returns the index of that entry, and the pieces.
+/// `base`, the position of the starting state. Returns the index of that entry, and the pieces.
 ///
 /// # Errors
 /// Returns the highest index at which the sources do not determine the right entry.
@@ -286,6 +299,7 @@ fn select_log_pieces<F: Fs>(
     let mut belongs = PieceLimits::new();
 
     for index in (base.index.0 + 1..=best.index.0).rev().map(Index) {
+        // The number of each log that has this index, with the term and the piece that it has there.
         let places = || logs.iter().enumerate().filter_map(|(at, log)| Some((at, log.place(index)?)));
 
         // A piece that belongs to the history at a higher index has the right term here too.

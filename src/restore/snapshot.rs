@@ -8,6 +8,9 @@
 //!   verified, and then read where they lie.
 //!
 //! Unlike the map of a running node, the resulting map blocks on disk reads.
+//!
+//! A snapshot that turns out to be damaged gives `Ok(None)`, so that the restore can go on with another snapshot. An
+//! `Err`, such as an I/O error, ends the restore.
 
 use std::path::{Path, PathBuf};
 
@@ -124,6 +127,8 @@ impl SourceSnapshot {
             return Self::from_backup(reader, dir, reading);
         }
 
+        // Open the tables that hold the map up to the snapshot's index. An export of damaged tables accepts missing
+        // files.
         let table_dir = table_dir(fs, dir, disk);
         let index = reader.id().position.index.0;
         let tables = if reading.passes_damage {
@@ -189,6 +194,7 @@ impl SourceSnapshot {
                     self.pairs = SnapshotPairStorage::Small;
                     load::read_map_from_snapshot(&self.reader)
                 }
+                // Keep the copy, so that later calls need not copy again.
                 copied => copied?.inspect(|map| self.pairs = SnapshotPairStorage::Copied(map.clone().into())),
             },
             SnapshotPairStorage::InTables(tables) => {
@@ -210,6 +216,7 @@ impl SourceSnapshot {
     /// Copies the pairs to a temporary table, and returns a map that reads it. The outer error concerns the temporary
     /// file, and says nothing about the snapshot. The inner error means that the snapshot could not be loaded.
     fn copy_to_table(&self) -> Result<Result<StateMachine, SnapshotLoadError>, RestoreError> {
+        // The table has no file name, so it disappears with the process.
         let dir = std::env::temp_dir();
         let tables =
             TableDir::new(UnnamedFileFs, &dir, UNKNOWN_DISK_ID, BlockCache::new(RESTORE_BLOCK_CACHE_BYTES));
@@ -219,6 +226,7 @@ impl SourceSnapshot {
             return Ok(Err(error.into()));
         }
 
+        // `read` has just read the snapshot, so a failure of the disk here concerns the temporary file.
         match converter.finish(&self.reader) {
             Err(SnapshotLoadError::File(
                 SnapshotError::NoSpace { source, .. } | SnapshotError::Io { source, .. },

@@ -5,9 +5,14 @@
 //! is still readable, and a description of the damage.
 //!
 //! Damage can split a log into several *pieces*, each without gaps. An earlier piece may hold entries that the node has
-//! since overwritten, so entries of different pieces cannot simply be combined.
+//! since overwritten, so entries of different pieces cannot simply be combined. `SalvagedLog::place` returns the term
+//! and the piece of an index, even if the entry there cannot be read.
 //!
-//! The module also applies log entries to a map, as a running node would.
+//! A snapshot of a map that is larger than memory keeps its pairs in separate files, the *tables*. It is intact only if
+//! its tables are.
+//!
+//! The module also applies log entries to a map, as a running node would. An entry holds *proposals*, the commands for
+//! the map: none if it is one of Raft's own entries, and several if it is a *span*.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -71,6 +76,7 @@ impl<F: Fs> OpenedSource<F> {
         backup: SnapshotFileReader,
         reading: &SourceReadOptions,
     ) -> Result<Self, RestoreError> {
+        // A snapshot's roster is its encoded configuration.
         let headers =
             SnapshotHeader::new(path.into(), backup.header(), backup.roster()).into_iter().collect();
         reject_later_format(&backup, path)?;
@@ -98,6 +104,7 @@ impl<F: Fs> OpenedSource<F> {
         let (log, files) = if is_file {
             (None, vec![path.to_path_buf()])
         } else {
+            // Read what is left of the log, and keep its configuration entries in memory.
             let log = salvage(fs.clone(), path, CONFIGURATION).map_err(unreadable)?;
             let files = log.snapshots().map_err(unreadable)?;
             (Some(log), files)
@@ -120,6 +127,7 @@ impl<F: Fs> OpenedSource<F> {
                     has_damaged_table |= TableDamage::from_error(&error).is_some();
                     damage.get_or_insert_with(|| chain(&error));
                 }
+                // The snapshot file is there, so the missing file is one of its tables.
                 Err(RestoreError::Snapshot(SnapshotError::Missing { path: table })) if table != *file => {
                     has_damaged_table = true;
                     damage.get_or_insert_with(|| {
@@ -131,6 +139,7 @@ impl<F: Fs> OpenedSource<F> {
         }
 
         let headers = files.into_iter().filter_map(|file| SnapshotHeader::read(fs, file)).collect();
+        // A node leaves a marker in its directory once its peers have shown that the directory was rolled back.
         let outdated = raftmap_storage::forgot::read_stale_marker_reason(fs, path).ok().flatten();
         Ok(Self { path: path.into(), snapshot, headers, log, damage, has_damaged_table, outdated })
     }
@@ -156,6 +165,9 @@ impl<F: Fs> OpenedSource<F> {
 
     /// Returns whether the source's own history rules out an entry at position `entry`: the history has another term at
     /// that index, or ends before that index in a later term.
+    ///
+    /// For example, a log that ends at index 8 in term 3 rules out an entry at index 9 in term 2, because terms never
+    /// decrease.
     pub(super) fn contradicts(&self, entry: Position) -> bool {
         let last = self.last_entry_position();
         if last.index < entry.index {
@@ -304,10 +316,12 @@ pub(super) fn decode_proposals(
     Ok(match entry::entry_kind(&entry.payload).map_err(|error| unsupported_entry(entry, error))? {
         EntryKind::NoOp | EntryKind::Bootstrap | EntryKind::Configuration => Vec::new(),
         EntryKind::Command => {
+            // The first byte of the payload is the entry's kind.
             let proposal = Proposal::decode(entry.payload.get(1..).unwrap_or_default(), map.limits());
             vec![(entry.position, proposal.map_err(|error| unsupported_entry(entry, error))?)]
         }
         EntryKind::Span => {
+            // A span has one log index for each of its writes.
             let (count, body) = entry::split_span_payload(&entry.payload);
             let span =
                 MultiWriteSpan::decode(count, body).map_err(|error| unsupported_entry(entry, error))?;

@@ -7,8 +7,9 @@
 //!
 //! - A *disk id* is the random id of a data directory.
 //! - A node supports a range of *protocol versions*. The *cluster version* is the one that all members have agreed on,
-//!   and is recorded in the log. Version 1 (release 0.1.0) has a fixed membership, version 2 adds membership changes,
-//!   and version 4 lets transactions share a log entry and maps outgrow memory.
+//!   and is recorded in the log. Version 1 (release 0.1.0) has a fixed, or *static*, membership. Version 2 makes it
+//!   *dynamic*, so that members can change. Version 4 lets transactions share a log entry and maps outgrow memory.
+//! - A *run* lasts from one start of a node to its stop.
 //! - The *cluster id* is drawn at random at each bootstrap and restore. A configuration stores it from cluster version
 //!   2 on.
 //!
@@ -23,6 +24,9 @@
 //! | 1 to 19 | a fingerprint of the cluster id, or 0 for none |
 //! | 20 to 31 | a nonce, drawn at random for each run of the sender |
 //! | 32 to 63 | the [`DiskIdPrefix`] that the sender knows for the receiver, or 0 for none |
+//!
+//! For example, `0xAABBCCDD_123_45679` comes from a run with the nonce `0x123`. The sender has a log and the
+//! fingerprint `0x45678`, and knows the receiver by a disk id that begins with `aabbccdd`.
 //!
 //! With all bits taken, further flags are suffixes of [`MemberHello::settings_text`], which older releases only print.
 //! The methods of [`MemberHello`] hide both encodings.
@@ -134,6 +138,7 @@ impl MemberHello {
         let protocol_min = self.protocol_min.max(settled.cluster_version);
         let protocol_max = self.protocol_max.max(settled.cluster_version);
 
+        // Replace the suffix for version 4, which must come last.
         let suffix = if protocol_max >= Version::V4 { READS_VERSION_4_SUFFIX } else { "" };
         let settings_text = [self.readable_settings(), suffix].concat();
 

@@ -11,6 +11,9 @@
 //!
 //! Keeping the payloads outside the head avoids copies. The sender passes a large payload to the network as it is, and
 //! the receiver slices each payload from the received buffer.
+//!
+//! Besides the messages of the Raft paper there is the *greeting*. A starting member asks each voter for one, and
+//! learns from it whether its own data directory was rolled back.
 
 use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
@@ -72,6 +75,7 @@ enum WireBody {
     VoteReply {
         granted: bool,
     },
+    /// `number` counts the leader's appends to this follower.
     Append {
         number: u64,
         prev: Position,
@@ -79,25 +83,30 @@ enum WireBody {
         #[serde(deserialize_with = "codec::deserialize_at_most::<ENTRIES_PER_MESSAGE_MAX, _, _>")]
         entries: Vec<EntryHead>,
     },
+    /// The reply to an append that has succeeded.
     Accepted {
         matched: Index,
         full: bool,
     },
+    /// The reply to an append that has failed, with the `number` of that append.
     Rejected {
         number: u64,
         prev: Index,
         last: Index,
         conflict: Option<Position>,
     },
+    /// The reply echoes `round`, which lets the leader confirm reads.
     Heartbeat {
         commit: Index,
         round: u64,
     },
+    /// `stuck` says that the follower's disk has not finished a sync for longer than an election timeout.
     HeartbeatReply {
         round: u64,
         stuck: bool,
     },
     TimeoutNow,
+    /// `start` identifies the sender's current run, and comes back as the greeting's `to`.
     GreetingRequest {
         start: NodeRunId,
     },

@@ -2,9 +2,9 @@
 //! configuration.
 //!
 //! Each node *advertises* an address in its handshake. That address may be mistyped, or copied from another machine's
-//! command line, so it is only a *claim* until this node has found the member there. Members dial from their listening
-//! sockets, so a connection from an address already shows who is there. Any other address is *probed*: this node dials
-//! it to see who answers. A probe is repeated until the member answers.
+//! command line, so it is only a *claim* ([`ExpectedNode`]) until this node has found the member there. Members dial
+//! from their listening sockets, so a connection from an address already shows who is there. Any other address is
+//! *probed*: this node dials it to see who answers. A probe is repeated until the member answers.
 //!
 //! | who answers   | do clients get the address?       | does the configuration get it?          |
 //! |---------------|-----------------------------------|-----------------------------------------|
@@ -13,9 +13,17 @@
 //! | no node       | if listed, and the member is down | only the leader's own, as a last resort |
 //! | another node  | no                                | no                                      |
 //!
-//! In place of a wrong address, clients get the address from which the member is connected.
+//! For example, node 3 was started with a copy of node 2's command line, and advertises `b:7000`. Node 2 answers there,
+//! so the claim is wrong. Clients that look for node 3 get the address from which node 3 is connected instead.
 //!
-//! An *incarnation* is a node id together with the random id of one data directory, its *disk id*.
+//! # Terms
+//!
+//! - A member can have three addresses: the *advertised* address in its handshake, the *listed* address in the
+//!   cluster's configuration, and the *configured* address on this node's command line.
+//! - A node has *moved* if its advertised address differs from its listed address.
+//! - An *incarnation* is a node id together with the random id of one data directory, its *disk id*.
+//! - A `contact` is a connected peer's handshake, and `admission.local` is this node's own identity and command line.
+//! - A *tick* is 10 ms.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -83,7 +91,7 @@ struct AddressProbeState {
     due_tick: u64,
 }
 
-/// The claim that a node is at an address.
+/// A claim: the expectation that node `id` answers at `address`.
 #[derive(Clone, Copy, Debug)]
 struct ExpectedNode<'a> {
     id: NodeId,
@@ -148,6 +156,7 @@ impl Membership {
             return;
         }
 
+        // Judge all claims, and find the addresses to probe. The claims borrow `self`, so the addresses are copied.
         let now = self.now_tick;
         let claims = self.addresses_to_verify();
         let mut wrong: Vec<WrongAddress> =
@@ -159,6 +168,7 @@ impl Membership {
         let due: Vec<Address> = due.collect();
         let claimed: Vec<Address> = claims.iter().map(|claim| claim.address.clone()).collect();
 
+        // Log each wrong address once.
         let tracker = &mut self.addresses;
         for new in wrong.iter().filter(|new| !tracker.wrong.contains(new)) {
             tracing::warn!("{new}");
@@ -219,8 +229,8 @@ impl Membership {
         self.check_addresses(effects);
     }
 
-    /// Returns whether the address of a claim should be probed. The address of an absent member is probed regularly,
-    /// and any other address until it is confirmed.
+    /// Returns whether the address of a claim should be probed. The address of a member that is not connected is probed
+    /// regularly, and any other address until it is confirmed.
     fn needs_probe(&self, claim: ExpectedNode<'_>) -> bool {
         let is_absent = matches!(claim.liveness, MemberLivenessEvidence::Unknown);
         let is_in_doubt = if is_absent {
@@ -229,6 +239,7 @@ impl Membership {
             self.judge_probed_address(claim) != AddressVerdict::Confirmed
         };
 
+        // A node that is limited to protocol 1 never probes, and an address with a connection needs no probe.
         is_in_doubt && self.admission.uses_handshake_extension() && self.node_connected_at(claim).is_none()
     }
 
@@ -416,8 +427,8 @@ impl Membership {
             !matches!(verdict, AddressVerdict::Wrong(_))
         };
 
-        // A node that has moved may be a copy. Its configuration then lists the originals, which its clients must
-        // not find.
+        // A node that has moved may run from a copy of its data directory. Its configuration then lists the addresses
+        // of the original cluster, to which its clients must not be sent.
         let has_moved = self.admission.advertises_new_address();
 
         match liveness {
@@ -427,13 +438,15 @@ impl Membership {
                 Some(_) | None => self.own_socket_address(),
             },
             MemberLivenessEvidence::Connected(contact) => {
-                // At cluster version 1 no address is listed, and clients get the addresses of the command line.
+                // Prefer the advertised address once it is confirmed. The exception is an old cluster with fixed
+                // members (cluster version 1), which lists no addresses and gives clients the configured addresses.
                 if listed.is_some()
                     && let Some(advertised) = self.confirmed_address(member)
                 {
                     return Some(advertised.clone());
                 }
 
+                // Otherwise take the listed or the configured address, and as a last resort that of the connection.
                 let is_listed_trusted = !has_moved || self.admission.advertised_address_of(member) == listed;
                 let listed = if is_listed_trusted { listed } else { None };
                 let mut candidates = listed.into_iter().chain(configured);
@@ -487,7 +500,8 @@ impl Membership {
             AddressVerdict::Confirmed => return Ok(()),
             AddressVerdict::Pending => return Err(probe_pending_error(own.address)),
             AddressVerdict::Wrong(fault) => fault,
-            // Silence may be due to NAT. It counts against the address only if the listed address does work.
+            // A node behind NAT may be unable to reach itself. Silence therefore counts against the advertised address
+            // only if this node does reach itself at its listed address.
             AddressVerdict::Inconclusive => {
                 let has_other_members = self.admission.log.newest.members.len() > 1;
                 let listed = if has_other_members { self.own_listed_address() } else { None };
@@ -516,7 +530,8 @@ impl Membership {
         let JoinRequest { incarnation, address, .. } = joiner;
         let configuration = &self.admission.log.newest;
 
-        // Only an address that would be written needs a check. A non-member that has a log is refused wherever it is.
+        // Only an address that would be written needs a check: the new address of a member, or the address of a new
+        // node. A non-member that has a log, and thus an `origin`, is refused wherever it is.
         let is_member = configuration.contains_incarnation(*incarnation);
         let is_written = match configuration.member(incarnation.id) {
             Some(member) if is_member => member.address.as_ref() != Some(address),
@@ -587,7 +602,8 @@ impl Membership {
     }
 }
 
-/// Judges a claim after `failures` consecutive probes of its address have gone unanswered.
+/// Judges a claim after `failures` consecutive probes of its address have gone unanswered. A node that asks to join is
+/// certainly running, and will ask again, so one failure suffices for it.
 fn judge_silence(liveness: MemberLivenessEvidence<'_>, failures: u32) -> AddressVerdict {
     let is_wrong = match liveness {
         MemberLivenessEvidence::Joining(_) => true,

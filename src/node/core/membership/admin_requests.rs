@@ -27,8 +27,9 @@ impl Membership {
             return raft.admin_request(admin_request);
         }
 
-        // The members do not change while `init` is still adding the initial members, or while several restored
-        // clusters decide which of them goes on.
+        // The members must not change in two situations. The command `init` may still be adding the initial members of
+        // a new cluster. Or a backup was restored on several machines, and the resulting clusters, the siblings, are
+        // still deciding which of them goes on.
         if self.awaits_initial_promotions(raft) {
             return Err(AdminError::UnderWay { waits_for: "the initial members to catch up".into() });
         }
@@ -37,6 +38,7 @@ impl Membership {
             return Err(AdminError::UnderWay { waits_for });
         }
 
+        // Older releases cannot read a configuration with a quota, so the first quota needs a check.
         if matches!(admin_request, AdminRequest::Quota(Some(_))) && raft.configuration().quota.is_none() {
             self.check_members_support_quota(raft)?;
         }
@@ -53,6 +55,8 @@ impl Membership {
     /// Refuses a join request while another process of the same data directory is running at another address.
     /// Otherwise a copy of the directory could take over the member's address.
     fn check_not_running_twice(&self, joiner: &JoinRequest, raft: &Raft) -> Result<(), AdminError> {
+        // Find the address at which the joiner's data directory already runs, as a connected member or as this node. An
+        // incarnation is a node id together with one data directory.
         let mut running_at = None;
         if raft.configuration().contains_incarnation(joiner.incarnation) {
             running_at = self.admission.advertised_address_of(joiner.incarnation);
@@ -70,8 +74,10 @@ impl Membership {
     }
 
     /// Writes this leader's current address into the configuration, which must happen before it adds a member.
-    /// Otherwise the new members of a copied cluster would dial the original node, which would then stop as a stale
-    /// copy.
+    ///
+    /// This node may run from a copy of a one-member cluster, whose configuration still has the original's address. A
+    /// new member would dial the original. The original would then see a later configuration of its own cluster, take
+    /// itself for a stale copy, and stop.
     ///
     /// Returns `Ok` if the configuration needs no change, or no further step.
     pub(super) fn record_own_address(&self, raft: &mut Raft) -> Result<(), AdminError> {
@@ -82,8 +88,8 @@ impl Membership {
             return Ok(());
         }
 
-        // If the advertised address is wrong, fall back on the address at which `init` reached this node, or keep a
-        // recorded address that still works.
+        // If the advertised address is wrong, fall back on the address at which `init` reached this node, which is the
+        // first in its list. Or else keep a recorded address that still works.
         let listed_by_init = self.pending_init().and_then(|init| init.members.first());
         let address = match (self.check_own_address(), listed_by_init) {
             (Ok(()), _) => self.admission.local.process.address.clone(),
@@ -92,6 +98,7 @@ impl Membership {
             (Err(error), _) => return Err(error),
         };
 
+        // A member updates its address by a join request for itself.
         raft.admin_request(&AdminRequest::Join(JoinRequest { address, ..self.own_join_request(raft) }))
     }
 }

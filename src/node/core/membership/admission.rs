@@ -1,9 +1,22 @@
 //! Builds the handshake that this node sends, and decides which peers' handshakes it admits.
 //!
-//! Two members exchange handshakes before any Raft message. A handshake consists of a *hello*, which every release
-//! reads, and an *extension*, which release 0.3.0 added. It names the sender's cluster and its *incarnation*: its node
-//! id together with the random id of its data directory, the *disk id*. It also says what the sender knows about the
-//! receiver.
+//! Two members exchange handshakes before any Raft message. Raft trusts every peer, so this is where a node keeps out
+//! peers of other clusters, and finds out that it was itself started on a wrong or copied data directory.
+//!
+//! # Terms
+//!
+//! - A handshake consists of a *hello*, which every release reads, and an *extension*, which release 0.3.0 added. The
+//!   extension's `receiver` field holds what the sender knows about the receiver.
+//! - A `contact` is the handshake that a peer has sent, together with its connection.
+//! - An *incarnation* is a node id together with a *disk id*, the random id of one data directory. A copy of a
+//!   directory has the same disk id, so only a random *process id* tells a copy from the original.
+//! - The *cluster name* comes from the certificate authority. The *cluster id* is drawn at random at each bootstrap and
+//!   restore, and so identifies one log.
+//! - Each node supports a range of *protocol* versions, and the *cluster version* is the version that the log uses. At
+//!   version 1 the members are fixed, and a configuration has neither disk ids nor the cluster id.
+//! - A node is *empty* while it has no log.
+//!
+//! # Checks
 //!
 //! A handshake must pass these checks, in this order:
 //!
@@ -203,7 +216,7 @@ impl PeerAdmission {
         peers: PeerTable,
         lineage: Option<RestoreLineage>,
     ) -> Self {
-        // A restored node also dials its listed peers, which may have been restored too.
+        // A restored node also dials its listed peers, which may have been restored too. `era` counts the restores.
         let mut seed_addresses = local.join.clone();
         let is_restored = log.newest.era > 0;
         for (id, address) in &local.peers {
@@ -238,7 +251,8 @@ impl PeerAdmission {
     pub fn hello_for(&self, peer: NodeId) -> MemberHello {
         let mut hello = self.local.hello.clone().with_log_state(&self.log.newest, &self.log.committed);
         if self.log.awaits_leader {
-            // No peer may count this node among those that bootstrap with it.
+            // The peer must not count this node among those that bootstrap with it. A node that refuses protocol 1
+            // thereby announces that it only joins.
             hello.protocol_min = hello.protocol_min.max(Version::V2);
         }
 
@@ -295,8 +309,9 @@ impl PeerAdmission {
 
     /// Builds the handshake with which this node opens a connection.
     ///
-    /// The only voter of a restored cluster may be a mere test of a backup. It leaves out the fields that would fence a
-    /// member of release 0.3.0, because that release trusts any caller.
+    /// The only voter of a restored cluster may be a mere test of a backup, which must not stop the original cluster. A
+    /// member of release 0.3.0 fences itself on the word of any caller, so this node leaves out the id of the original
+    /// cluster, and that it has writes.
     pub fn outbound_handshake_for(&self, peer: NodeId, socket: SocketAddr) -> Handshake {
         let mut handshake = self.handshake_for(peer, socket);
         if let Some(extension) = handshake.extension.as_mut()
@@ -343,6 +358,8 @@ impl PeerAdmission {
     /// Returns the reason for the refusal, and its consequence for this node.
     pub fn check_new_connection(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         self.recheck_peer(contact)?;
+
+        // An empty node applies a further check to a peer that has dialled it.
         if contact.dialled_address.is_some() { Ok(()) } else { self.check_listed_by_caller(contact) }
     }
 
@@ -360,6 +377,7 @@ impl PeerAdmission {
             .map_err(|message| HandshakeRefusalCause::Incompatible.with_message(message))?;
         self.check_peer_can_read_log(contact)?;
 
+        // Compare the cluster ids. If one is missing, fall back on the evidence in the hellos.
         match self.is_same_cluster(contact) {
             Some(true) => {}
             Some(false) => self.refuse_other_cluster(contact)?,
@@ -370,7 +388,8 @@ impl PeerAdmission {
         self.check_not_duplicate_process(contact)
     }
 
-    /// Refuses a peer whose release is too old for this cluster's log, whatever protocol version it claims.
+    /// Refuses a peer whose release is too old for this cluster's log, whatever protocol version it claims. A peer that
+    /// sends no extension counts as release 0.2.0 or earlier.
     fn check_peer_can_read_log(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let lacks_extension = contact.extension().is_none();
         if self.log.newest.quota.is_some() && lacks_extension {
@@ -381,6 +400,8 @@ impl PeerAdmission {
         }
 
         // Releases 0.2.0 and 0.3.0 claim any cluster version that they find in their logs, so look for other signs.
+        // Entries with several writes (version 3) need release 0.3.0. Entries with several transactions (version 4)
+        // need a release that announces its support.
         let version = self.log.committed.cluster_version;
         let is_too_old = (version.has_multi_write_spans() && lacks_extension)
             || (version.has_transaction_spans() && !contact.hello().supports_version_4());
@@ -426,8 +447,9 @@ impl PeerAdmission {
 
         Some(match (our_source, their_source) {
             _ if ours == theirs => true,
-            // A leader of release 0.2.0 replaces the id of cluster version 1 with a new id. The two ids then mean the
-            // same cluster, if the new configuration lists the data directory that still has the old id.
+            // At cluster version 1 the id is in a log entry. A leader of release 0.2.0 does not know that entry, and
+            // draws a replacement id when it raises the version. The two ids then mean the same cluster, if the
+            // configuration with the new id lists the data directory that still has the old id.
             (ClusterIdLocation::Entry, ClusterIdLocation::Replacement) => {
                 extension.receiver.disk == Some(self.local.hello.disk)
             }
@@ -441,11 +463,11 @@ impl PeerAdmission {
         })
     }
 
-    /// Refuses the peer if another process runs from a copy of this node's data directory, and that process takes
-    /// precedence.
+    /// Refuses the peer if this process must stand back for a *rival*: another process that runs with the same node id
+    /// and disk id, from a copy of this node's data directory or from the original.
     ///
-    /// Once one voter is connected to the other process, this process gives up its connections to all voters. The other
-    /// process may be cut off from one of them for a moment, and then both processes could have a quorum.
+    /// Once one voter is connected to the rival, this process gives up its connections to all voters. Otherwise the
+    /// rival could be cut off from one of them for a moment, and both processes could then have a quorum.
     fn check_not_duplicate_process(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let id = self.local.hello.node;
         let log = &self.log;
@@ -458,11 +480,13 @@ impl PeerAdmission {
             )));
         }
 
+        // Another peer may already have reported the rival.
         let is_refused_elsewhere = self.peers.iter().any(|(other, peer)| {
             other != contact.id && peer.is_refused_for(HandshakeRefusalCause::SecondProcess)
         });
 
-        // A peer that has moved is a copy too, or will be once the first process is gone, so it may stay connected.
+        // A peer that is not at its listed address is a copy too, or will be once the first process is gone, so it may
+        // stay connected.
         let listed = log.newest.member(contact.id).and_then(|member| member.address.as_ref());
         let has_peer_moved = match (listed, contact.extension()) {
             (Some(listed), Some(extension)) => *listed != extension.process.address,
@@ -476,10 +500,13 @@ impl PeerAdmission {
         Ok(())
     }
 
-    /// Returns the address of another process of this node's data directory, if the peer is a voter that is connected
-    /// to that process, and that process takes precedence. It does if this process has only just started, or is not at
-    /// the address in the voter's configuration.
+    /// Returns the address of a rival that takes precedence over this process, or `None` if the handshake shows no such
+    /// rival.
+    ///
+    /// The peer must be a voter that is connected to the rival. The rival then takes precedence if this process has
+    /// only just started, or is not at the address in the voter's configuration.
     fn prevailing_rival<'a>(&self, contact: &'a PeerHandshake) -> Option<&'a Address> {
+        // `receiver.connected` is the process that the peer already has a connection to under this node's id.
         let own = &self.local.process;
         let receiver = &contact.extension()?.receiver;
         let (rival, rival_disk) = receiver.connected.as_ref()?;

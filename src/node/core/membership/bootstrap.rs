@@ -19,6 +19,15 @@
 //! | a majority has answered, and [`MISSING_MEMBER_WAIT_TIMEOUTS`] have passed     | bootstraps              |
 //! | no peer is listed, and none has called within [`SOLE_MEMBER_BOOTSTRAP_WAIT`]  | bootstraps              |
 //!
+//! For example, nodes 1 to 3 list each other, and node 3 is down. After about 5 s, nodes 1 and 2 bootstrap without it.
+//! If node 1 is later wiped, node 2 still knows it by its old disk id, so node 1 joins instead of bootstrapping again.
+//!
+//! # Older releases
+//!
+//! A handshake gives the range of protocol versions that its sender accepts. Protocol 1 has fixed members
+//! (`has_static_membership`), and every new log begins with it. So a peer whose *lowest* protocol is 1 can still take
+//! part in a bootstrap, and a peer whose *highest* protocol is 1 behaves like release 0.1.0.
+//!
 //! Release 0.1.0 remembers no disk ids. If the majority depends on peers of that release, the node does not bootstrap,
 //! and joins once they are upgraded.
 
@@ -77,7 +86,7 @@ pub(super) fn decide_bootstrap(
 ) -> BootstrapDecision {
     let own = admission.incarnation();
 
-    // A node that can only join does not count as the initial member with its id.
+    // Collect the initial members that have answered. A peer that refuses protocol 1 can only join, and does not count.
     let initial_members: Vec<&PeerHandshake> = met_peers(admission)
         .filter(|peer| {
             bootstrap.voters.contains(&peer.id) && peer.hello().protocol_min.has_static_membership()
@@ -118,7 +127,7 @@ fn met_peers(admission: &PeerAdmission) -> impl Iterator<Item = &PeerHandshake> 
     admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref())
 }
 
-/// Returns whether the peer has a log whose configuration records disk ids.
+/// Returns whether the peer has a log whose configuration records disk ids. Such a peer no longer accepts protocol 1.
 fn has_log_with_disk_ids(peer: &PeerHandshake) -> bool {
     peer.hello().has_log() && peer.hello().protocol_min.has_dynamic_membership()
 }
@@ -155,15 +164,15 @@ impl Membership {
             return;
         }
 
-        // `init` has chosen this node as the first voter. This also covers a crash between writing `CLUSTER` and
-        // writing the log.
+        // The command `init` has chosen this node as the first voter. Its request is stored in the file `CLUSTER`, so
+        // this also finishes a bootstrap that a crash has interrupted.
         if self.pending_init().is_some() {
             return self.bootstrap_log([self.admission.incarnation().id].into(), raft, effects);
         }
 
         let Some(deadline) = self.bootstrap_deadline_tick else {
-            // This node only joins, but it still records that a cluster exists. A peer of release 0.1.0 is no evidence:
-            // it has a log from its first start on, whether or not a cluster has formed.
+            // Without a deadline, this node can only join. It still records that a cluster exists. A peer of release
+            // 0.1.0 is no evidence of that: it has a log from its first start on, whether or not a cluster has formed.
             let has_found_cluster = self
                 .admission
                 .peers

@@ -1,14 +1,16 @@
 //! How this node learns its cluster's id from the log or from a snapshot, and records it in the file `CLUSTER`.
 //!
 //! The *cluster id* is a random number that tells the logs of separately bootstrapped clusters apart. Every new node
-//! draws an id in case it becomes the first leader, and the id that commits first counts. A node can learn that id in
-//! three ways:
+//! draws an id in case it becomes the first leader (`proposed_cluster_id`), and the id that commits first counts.
 //!
-//! - From cluster version 2 on, every configuration holds the id.
-//! - At cluster version 1, the log's first command holds the id (see [`id_entry`]).
-//! - If a snapshot has replaced that command, the node takes the id from the leader's handshake.
+//! Where the log keeps the id depends on its format, the *cluster version*:
 //!
-//! `CLUSTER` keeps the id across restarts and log compaction.
+//! - From version 2 on, every configuration holds the id.
+//! - At version 1, a configuration has no field for it. The log's first command holds the id instead, and is called the
+//!   *id entry* (see [`id_entry`]).
+//! - If a snapshot at version 1 has replaced the id entry, the node takes the id from the leader's handshake.
+//!
+//! This module handles the last two cases. `CLUSTER` keeps the id across restarts and log compaction.
 
 use raftmap_storage::types::{Entry, NodeId};
 
@@ -43,15 +45,18 @@ impl Membership {
         raft: &mut Raft,
         effects: &mut impl MembershipEffects,
     ) {
+        // A restored log needs to know when it gets its first write.
         if self.admission.has_no_writes_since_restore() {
             self.note_client_write(entry, map);
         }
 
-        // The usual case: the log's first command lies in the past, so there is nothing more to learn.
+        // The usual case: the log's first command lies in the past and a client has written, so there is nothing more
+        // to learn.
         if self.has_writes && self.proposed_cluster_id.is_none() && !id_entry::has_applied_nothing(map) {
             return;
         }
 
+        // A command is either the id entry or a client's command.
         let body = command_body(&entry.payload);
         match body.and_then(|body| id_entry::cluster_id_in_command(map, &body)) {
             Some(id) if self.cluster_id().is_none() => {
@@ -94,6 +99,7 @@ impl Membership {
         }
 
         self.refresh_from_raft(raft, effects);
+        // Tell Raft which id a new configuration should get.
         raft.set_cluster_id(self.cluster_id().or(self.proposed_cluster_id));
     }
 

@@ -1,12 +1,12 @@
 //! How an empty node takes the name of the cluster that it finds at its addresses.
 //!
-//! Members admit each other only if they have the same *cluster name*, which is compared before the cluster id.
-//! Normally the name comes from the certificate, so all nodes that can connect have the same name.
+//! Members admit each other only if they have the same *cluster name*. The name is not the random cluster id, although
+//! its type is `ClusterId`. Normally it comes from the certificate, so all nodes that can connect have the same name.
 //!
-//! The exception is the development identity, which all of a user's nodes share. Their logs can have names of their
-//! own: the name of a private map, of a restored backup, or of an earlier identity. An *empty* node, which has no log
-//! yet, cannot know that name if it starts before its cluster. It therefore refuses the first handshake, adopts the
-//! name in that handshake, and is admitted on the next attempt.
+//! The exception is the development identity, a default certificate that all of a user's nodes share. Their logs can
+//! have names of their own: the name of a map that began without a network, of a restored backup, or of an earlier
+//! identity. An *empty* node, which has no log yet, cannot know that name if it starts before its cluster. It therefore
+//! refuses the first handshake, adopts the name in that handshake, and is admitted on the next attempt.
 
 use std::sync::Arc;
 
@@ -51,6 +51,7 @@ impl Membership {
         }
         let Some(name) = self.admission.name_to_adopt(contact) else { return };
 
+        // Store the name in the data directory before any handshake reports it.
         match effects.rename_cluster(name) {
             Ok(true) => {
                 tracing::info!(peer = %contact.id, %name, "this empty node takes the name of its peer's cluster")
@@ -72,6 +73,7 @@ impl Membership {
             hello.bootstrap = hash;
         }
 
+        // Remember the cluster, so that no other name is adopted, and drop the peers that have the old name.
         self.record_dialled_cluster(contact, effects);
         self.recheck_connections(effects);
     }

@@ -11,8 +11,12 @@
 //! 4. If the leader lacks the entry, this node may hold the last copy. It is then *fenced*: it stops, keeps its files,
 //!    and refuses to start again.
 //!
-//! The mark has two limits. A leader that has compacted the entry can compare only its term. And once the node has applied the
-//! entry again, later leaders are compared by terms alone, as in any run.
+//! For example, nodes 1 and 2 commit entry 90, and node 1 stops with that entry as its mark. Node 2 is rolled back to
+//! entry 80, and wins an election with the vote of node 3, which lags. When node 1 returns, the new leader lacks entry
+//! 90, so node 1 is fenced instead of truncating its log.
+//!
+//! The mark has two limits. A leader that has compacted the entry can compare only its term. And once the node has
+//! applied the entry again, later leaders are compared by terms alone, as in any run.
 
 use raftmap_storage::types::{Entry, Index, NodeId, Term};
 
@@ -28,6 +32,8 @@ use crate::wire::handshake::PeerNote;
 const COMMIT_FILE_WRITE_INTERVAL_TICKS: u64 = 10;
 
 /// The commit marks of one run of a node: the mark that it started with, and the marks on their way to `COMMIT`.
+///
+/// A new mark passes through `applied`, then `awaiting_sync` if its entry is not durable here yet, and then `written`.
 #[derive(Debug, Default)]
 pub(super) struct CommitMarkTracker {
     /// The mark that this run started with, until this node knows again that the entry is committed.
@@ -100,7 +106,7 @@ impl Membership {
         let durable =
             candidates.into_iter().flatten().find(|mark| mark.position.index <= raft.durable_index());
 
-        // Keep waiting for the same candidate until it is durable.
+        // Replace the waiting candidate only once a candidate is durable. A candidate that kept moving might never be.
         if durable.is_some() || marks.awaiting_sync.is_none() {
             marks.awaiting_sync = marks.applied;
         }
@@ -114,6 +120,7 @@ impl Membership {
             durable
         };
 
+        // A node that is limited to protocol 1 cannot ask a leader about its mark, and so keeps none.
         if let Some(mark) = due
             && self.admission.uses_handshake_extension()
         {
@@ -152,6 +159,7 @@ impl Membership {
     ) -> Option<Message> {
         let Some(mark) = self.commit_marks.unconfirmed else { return Some(message) };
 
+        // Only a leader can truncate the log. A leader of an earlier term than the mark is merely out of date.
         let is_from_leader = matches!(message.body, MessageBody::Append(_) | MessageBody::Heartbeat { .. });
         if !is_from_leader || message.term < mark.position.term {
             return Some(message);
@@ -169,8 +177,8 @@ impl Membership {
         None
     }
 
-    /// Responds to the peers that have asked this node to confirm their marks. A peer whose entry is still being read
-    /// from disk gets its response from a later call.
+    /// Responds to the peers that have asked this node to confirm their marks. `evicted` reads the entries that are no
+    /// longer in memory. A peer whose entry is still being read gets its response from a later call.
     pub fn confirm_commit_marks(
         &mut self,
         raft: &Raft,

@@ -9,8 +9,19 @@
 //! 4. Whenever either side's state changes, that side sends a new handshake as a *note*, a message outside of Raft, and
 //!    the check is repeated.
 //!
-//! A refusal is evidence too. Depending on its [cause](HandshakeRefusalCause), this node logs an error, stops, or is
-//! *suspended*: it takes no part in Raft while another process runs from a copy of its data directory.
+//! A refusal is evidence too. Depending on its [cause](HandshakeRefusalCause), this node logs an error, stops, is
+//! suspended, or is fenced.
+//!
+//! # Terms
+//!
+//! - A `contact` is a peer's handshake with its connection. A handshake consists of a *hello*, which every release
+//!   sends, and an *extension*, which releases from 0.3.0 on add.
+//! - A *caller* is a peer that has opened the connection, as opposed to a peer that this node has dialled.
+//! - A node is *suspended* while another process runs from a copy of its data directory. It takes no part in Raft.
+//! - A *fenced* node stops, keeps its files, and refuses to start again.
+//! - A *mark* is an entry that a restarted node knows to be committed. The node follows a leader only once that leader
+//!   has confirmed that it has the entry ([`commit_mark`](super::commit_mark)).
+//! - A *tick* is 10 ms.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -64,6 +75,7 @@ impl Membership {
         evicted: &mut dyn EvictedEntries,
         effects: &mut impl MembershipEffects,
     ) {
+        // Any handshake, admitted or not, may reveal that another cluster was restored beside this one.
         if let PeerEvent::Connected(contact) | PeerEvent::Refused(contact, _) | PeerEvent::Dialled(contact) =
             &event
         {
@@ -242,12 +254,14 @@ impl Membership {
             return;
         }
 
+        // The peer is *unconfirmed* until both sides have a cluster id to compare. A peer without an extension never
+        // sends an id, so there is nothing to wait for.
         let is_confirmed = contact.extension().is_none() || self.admission.is_same_cluster(contact).is_some();
         let memory = contact.extension().and_then(|extension| extension.memory);
         let peer = self.peer_mut(contact.id);
 
-        // Keep the known disk capacity until the peer reports it anew. Otherwise each restart of the peer would briefly
-        // lower the quota.
+        // The leader derives the map's size limit from the smallest disk. Keep the known capacity until the peer
+        // reports it anew, because otherwise each restart of the peer would briefly lower that limit.
         let previous = peer.last_start;
         let disk_space = match previous {
             Some(previous) if previous.disk == theirs.disk && theirs.protocol_max.allows_tables() => {
@@ -263,6 +277,7 @@ impl Membership {
             return;
         }
 
+        // Another disk id or boot counter means that the peer has restarted, perhaps on a wrong directory.
         if let Some(previous) = previous
             && (previous.disk, previous.boot) != (current.disk, current.boot)
         {
@@ -275,8 +290,8 @@ impl Membership {
         self.store_peers_file(effects);
     }
 
-    /// Records the disk capacity in a peer's table report. If the peer may use tables but has not measured its disk
-    /// yet, the previous figure stays.
+    /// Records the disk capacity that a peer has reported for its *tables*, the files that hold a map which is larger
+    /// than memory. If the peer may use tables but has not measured its disk yet, the previous figure stays.
     fn record_peer_disk_space(
         &mut self,
         contact: &PeerHandshake,
@@ -314,6 +329,7 @@ impl Membership {
         self.record_refusal(contact, cause);
 
         match cause {
+            // This node is empty, and the peer's release is too old to send it a snapshot.
             HandshakeRefusalCause::Incompatible
                 if self.admission.log.awaits_leader
                     && contact.hello().protocol_max.has_static_membership() =>
@@ -338,6 +354,8 @@ impl Membership {
             }
             HandshakeRefusalCause::Incompatible | HandshakeRefusalCause::Suspended => {}
             HandshakeRefusalCause::Fenced => self.fence(&message, effects),
+            // The peer's cluster was restored from this node's cluster. That matters only if this cluster no longer
+            // works.
             HandshakeRefusalCause::Successor if !self.admission.log.has_leader() => {
                 self.fence(&message, effects)
             }
@@ -410,8 +428,10 @@ impl Membership {
 /// Returns whether the record `peer` must be kept, although a process at `socket` was just refused for `cause`.
 ///
 /// Several processes may run under one node id, and share one record. Refusing a stray process must not erase what
-/// another process has shown. `is_foreign_caller` says whether the refused process belongs to another cluster and
-/// opened the connection itself.
+/// another process has shown. For example, if node 2 has reported a copy of this node, and a stray node 2 of another
+/// cluster then calls, this node must stay suspended.
+///
+/// `is_foreign_caller` says whether the refused process belongs to another cluster and opened the connection itself.
 fn outweighs_refusal(
     peer: &Peer,
     cause: HandshakeRefusalCause,
@@ -423,8 +443,8 @@ fn outweighs_refusal(
     }
     let Some((earlier_cause, _)) = peer.last_refusal else { return false };
 
-    // Only the voter's process that is connected to this node's original can tell that the original is gone. Another
-    // process with that voter's id, which is refused just because this node is suspended, shows nothing.
+    // The suspension ends when the process that reported this node's copy no longer reports it. A process at another
+    // socket, which is refused just because this node is suspended, shows nothing.
     let is_bystander = cause == HandshakeRefusalCause::Suspended
         && earlier_cause == HandshakeRefusalCause::SecondProcess
         && peer.last_refused_socket != Some(socket);

@@ -5,8 +5,12 @@
 //! cannot read the new formats. An operator who wants to keep a downgrade possible therefore leaves one member on the
 //! earlier release, or limits its protocol with `NodeOptions::max_protocol`.
 //!
-//! This module finds the member that holds the version down, and logs when a downgrade becomes impossible. It also
-//! refuses a quota, which release 0.2.0 cannot read, while a member keeps the downgrade to that release open.
+//! For example, nodes 1 and 2 support version 5, and node 3 is limited to version 2. The cluster stays at version 2,
+//! and node 3 is its *version holder*. Removing node 3 lets the version rise to 5.
+//!
+//! This module finds the version holder, and logs when a downgrade becomes impossible. It also guards the *quota*, an
+//! operator's limit on the map's size. A quota does not raise the version, but release 0.2.0 cannot read a
+//! configuration that has one. So a quota is refused while a member keeps the downgrade to that release open.
 
 use raftmap_storage::types::NodeId;
 
@@ -47,8 +51,8 @@ impl Membership {
         }
     }
 
-    /// Returns the one member without which the cluster version would rise, or `None` if there are several such members
-    /// or none.
+    /// Returns the version holder: the one member without which the cluster version would rise. Returns `None` if there
+    /// are several such members or none.
     pub fn sole_member_blocking_upgrade(&self, raft: &Raft) -> Option<NodeId> {
         let configuration = raft.configuration();
         let version = configuration.cluster_version;
@@ -89,7 +93,7 @@ impl Membership {
             return Err(AdminError::Older { ids });
         }
 
-        // From the cluster version with multi-write entries on, release 0.2.0 cannot read the log anyway.
+        // From cluster version 3 on, an entry may hold several writes, so release 0.2.0 cannot read the log anyway.
         if raft.configuration().cluster_version.has_multi_write_spans() {
             return Ok(());
         }
@@ -112,6 +116,7 @@ impl Membership {
     /// Explains how member `id` may be keeping a downgrade to release 0.2.0 possible, or returns `None` if it is not.
     fn why_downgrade_stays_open(&self, id: NodeId) -> Option<String> {
         match self.max_protocol_of(id) {
+            // A member that supports version 3 does not keep the cluster at the version of release 0.2.0.
             Some(protocol) if protocol.has_multi_write_spans() => None,
             Some(protocol) => Some(format!(
                 "node {id} keeps it open with `NodeOptions::max_protocol` {protocol}: restart that node without the limit first"

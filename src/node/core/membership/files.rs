@@ -84,12 +84,14 @@ pub enum StateFileError {
     Failed(String),
 }
 
-/// The content of `CLUSTER`. A node that has this file never bootstraps a cluster by itself, whatever its `--peers`.
+/// The content of `CLUSTER`. A node that has this file never bootstraps a cluster by itself, whatever its command line
+/// says.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterRecord {
     /// The cluster id, once it is known to be committed.
     pub id: Option<ClusterUuid>,
-    /// The entry that carried the id at cluster version 1. It serves as the commit mark if `COMMIT` has none.
+    /// The log entry that carried the id, in a log whose configuration has no field for it (cluster version 1). The
+    /// entry is committed, so it serves as the commit mark if `COMMIT` has none.
     pub id_entry: Option<CommittedEntryFingerprint>,
     /// The request of `init` with the initial members, which is kept until they all vote.
     pub init: Option<ClusterInitRequest>,
@@ -104,7 +106,8 @@ pub struct PeerStartRecord {
     pub boot: u64,
     /// The peer's memory limit in bytes. Releases before 0.3.0 do not report a limit.
     pub memory: Option<u64>,
-    /// The bytes that the peer's disk has for tables, if it has reported them.
+    /// The bytes that the peer's disk has for tables, the files of a map that is larger than memory. `None` until the
+    /// peer has reported them.
     pub disk_space: Option<u64>,
 }
 
@@ -139,7 +142,8 @@ fn decode_state_file_body<T: Serialize + DeserializeOwned>(body: &[u8]) -> Optio
     codec::decode(body, STATE_FILE_BYTES_MAX).ok()
 }
 
-/// Encodes `COMMIT` for the data directory whose id is `disk`.
+/// Encodes `COMMIT` for the data directory whose id is `disk`: the magic, the disk id, the entry's index, term and
+/// checksum, and the hash.
 pub fn encode_commit_file(disk: DiskId, mark: CommittedEntryFingerprint) -> Vec<u8> {
     let CommittedEntryFingerprint { position: Position { index, term }, checksum } = mark;
     let index = index.0.to_le_bytes();
@@ -162,8 +166,11 @@ pub fn decode_commit_file(bytes: &[u8]) -> Option<(DiskId, CommittedEntryFingerp
     ))
 }
 
-/// Encodes `SCRUB` for the data directory whose id is `disk`. The file holds seven numbers: the index at which the pass
-/// ends, three for the next location to read, and three for the suspect location, or zeros if there is none.
+/// Encodes `SCRUB` for the data directory whose id is `disk`. The file holds seven numbers:
+///
+/// - One for the log index at which the scrub's current pass ends.
+/// - Three for the next location to read.
+/// - Three for the location of a block that may be damaged, or zeros if there is none.
 pub fn encode_scrub_file(disk: DiskId, mark: &ScrubResumeMark) -> Vec<u8> {
     let mut numbers = vec![mark.through_index];
     numbers.extend(encode_table_location(mark.next));
@@ -239,9 +246,9 @@ pub fn decode_peers_file(bytes: &[u8]) -> Option<PeerStartRecords> {
         let records = strip_magic_and_hash(bytes, magic).filter(|records| records.len() % length == 0)?;
         let peers: Vec<_> = records.chunks(length).map(decode_peer_record).collect::<Option<_>>()?;
 
-        // The first two layouts share a magic, and five records of the first are as long as four of the second. The
-        // order of the ids tells them apart: misread, those four records have a memory limit and then a boot count as
-        // ids.
+        // The first two layouts share a magic, and a length can fit both: 160 bytes are five records of 32 bytes, or
+        // four of 40. In the right layout the node ids ascend. If four records are misread as five, a memory limit and
+        // then a much smaller boot counter appear as ids.
         peers.is_sorted_by(|(one, _), (next, _)| one < next).then(|| peers.into_iter().collect())
     })
 }

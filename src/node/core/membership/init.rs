@@ -75,7 +75,8 @@ impl Membership {
         let Some(init) = self.pending_init() else { return };
         let own = self.admission.incarnation();
 
-        // The request is complete once the cluster id and the promotion are committed.
+        // Step 4 is complete once the cluster id and the promotion are committed. An empty list lets Raft promote
+        // freely again.
         let committed = raft.newest_irrevocable_configuration();
         let has_other_voters = committed.voters().any(|voter| voter.id != own.id);
         let is_promotion_done = !committed.is_joint() && (has_other_voters || init.members.len() == 1);
@@ -89,7 +90,8 @@ impl Membership {
             return raft.defer_promotions(Vec::new());
         }
 
-        // Hold back promotions until all initial members can be promoted together, and add the next missing member.
+        // Step 3: hold back promotions until all initial members can be promoted together, and add the next missing
+        // member.
         raft.defer_promotions(init.members.iter().map(|member| member.incarnation).collect());
         let missing = init
             .members
@@ -109,6 +111,7 @@ impl Membership {
             // Each connection checks the member's real protocol against the cluster version.
             max_protocol: Version::NEWEST,
             address: member.address,
+            // The member asks for a vote, takes nobody's place, and has no log yet.
             wanted_role: JoinerWantedRole::Vote { replacing: None },
             origin: None,
         };

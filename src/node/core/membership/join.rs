@@ -15,6 +15,16 @@
 //! 3. The leader sends it the log, and promotes it to a voter once it has caught up.
 //!
 //! A temporary refusal is logged. A permanent refusal stops the node.
+//!
+//! # Terms
+//!
+//! - A *check* is one run of `check_own_membership`. A *tick* is 10 ms.
+//! - A node is *stranded* after several checks in a row without a leader.
+//! - The *wanted role* is `Vote` for a node that asks to become a voter, perhaps in place of another voter, and `Copy`
+//!   for a node that stays a learner.
+//! - The *cluster version* is the format of the log. At version 1 the members are fixed ("static membership"), and a
+//!   configuration names neither data directories nor the cluster.
+//! - Setting `fault` stops the node.
 
 use std::net::SocketAddr;
 
@@ -40,11 +50,14 @@ const FIRST_MEMBERSHIP_CHECK_TICKS: u64 = 10;
 /// The number of consecutive checks without a leader after which a node asks whether it is still a member.
 const LEADERLESS_MEMBERSHIP_CHECKS_MAX: u32 = 5;
 
-/// The number of checks between two requests of a node that has no other reason to ask. At cluster version 1, the
-/// others may know a later configuration that has disk ids. A learner may have been restarted with other options.
+/// The number of checks between two requests of a node that asks only to be safe. A node at cluster version 1 does so
+/// because the others may know a later configuration. A learner does so because it may have been restarted to become a
+/// voter.
+///
+/// A non-member also waits for this many checks without a leader before it advises the operator.
 const CHECKS_PER_LIST_REQUEST: u32 = 10;
 
-/// The ticks for which a refused handshake counts as evidence of which node is at a peer's address.
+/// The ticks for which a refused handshake counts as evidence of which node is at a peer's address (3 s).
 const RECENT_HANDSHAKE_REFUSAL_TICKS: u64 = 300;
 
 /// The minimum ticks between two log lines on the same topic (10 s).
@@ -190,6 +203,7 @@ impl Membership {
         raft: &Raft,
         effects: &mut (impl MembershipEffects + HostMeasurements),
     ) {
+        // A node that is limited to protocol 1 has fixed members, and never asks.
         if self.now_tick < self.join.next_check_tick || !self.admission.uses_handshake_extension() {
             return;
         }
@@ -206,12 +220,14 @@ impl Membership {
             self.join.waits_for = None;
         }
 
+        // A stranded node also doubts its connections, so admission needs to know.
         let is_stranded = self.join.is_stranded();
         if self.admission.is_stranded != is_stranded {
             self.admission_mut().is_stranded = is_stranded;
         }
 
-        // The second process of a data directory must not speak for the member.
+        // If another process runs from a copy of this data directory and has precedence, that process speaks for the
+        // member.
         if self.admission.is_refused_duplicate() {
             return;
         }
@@ -220,6 +236,7 @@ impl Membership {
             return self.stop_for_wrong_cluster();
         }
 
+        // Send the request that fits this node's role.
         if own_role == OwnMemberRole::NonMember && !self.join.is_joining {
             return self.look_for_leader(effects);
         }
@@ -247,7 +264,8 @@ impl Membership {
     /// Begins a join by asking for the member list, and advises the operator if no leader answers for a long time.
     fn look_for_leader(&mut self, effects: &mut (impl MembershipEffects + HostMeasurements)) {
         if self.join.leaderless_checks > 0 && effects.failed_handshakes().is_some() {
-            // Failing handshakes show that other nodes are running, so the advice below would do harm.
+            // Failing handshakes show that other nodes are running, so the advice to bootstrap or restore would do
+            // harm.
             self.join.waits_for = None;
         } else if self.join.leaderless_checks >= CHECKS_PER_LIST_REQUEST {
             let id = self.node_id();
@@ -317,6 +335,7 @@ impl Membership {
             max_protocol: self.admission.local.hello.protocol_max,
             address: self.admission.local.process.address.clone(),
             wanted_role: self.join.wanted_role,
+            // A node with a log says which cluster that log belongs to, so that the leader can refuse a foreign log.
             origin: raft.is_bootstrapped().then(|| raft.configuration().origin),
         }
     }
@@ -359,8 +378,8 @@ impl Membership {
         let id = self.node_id().0;
         self.join.is_joining = true;
 
-        // If this node id already votes, a replacement on the command line was completed earlier. A node that has
-        // the replaced id now has joined since, and must stay.
+        // The command line may still say "replace node X" from an earlier join. If this node's id already votes, that
+        // replacement is complete. Any node X has then joined since, and must stay.
         if has_vote(members, id) && self.join.wanted_role != JoinerWantedRole::Copy {
             self.join.wanted_role = JoinerWantedRole::Vote { replacing: None };
         }
@@ -398,12 +417,14 @@ impl Membership {
 
         let why_removed = match error {
             AdminError::NotLeader { .. } => return,
+            // A refusal for members that are too old, which names no member, gives the operator nothing to do.
             AdminError::Older { ids } if ids.is_empty() => return,
             AdminError::UnderWay { waits_for } => {
                 let message = format!("node {id} is not let in yet: waiting for {waits_for}");
                 return self.join.log_progress(now, JoinLogTopic::Waiting, message);
             }
-            // A log at cluster version 1 does not identify its cluster.
+            // The cluster has replaced this data directory. A log at cluster version 1 does not identify its cluster,
+            // so it may also be foreign.
             AdminError::Retired { .. } if raft.configuration().cluster_version.has_static_membership() => {
                 format!(
                     "this directory is another cluster's, or was replaced: keep it, and start node {id} with its own, or with a new one \
@@ -419,12 +440,12 @@ impl Membership {
                 "node {id} was removed by an operator; to add it again, use `Clerk::allow_member` for {id}, then start it with a new \
                  directory in place of {dir}, and with `NodeOptions::join`"
             ),
-            // A leader that sends its cluster id would be in the peer table, and its handshake would decide whether
-            // this node stops.
+            // The leader takes this node's log for another cluster's. If this node has met peers, their handshakes
+            // decide whether it stops. Otherwise the leader's word is the only evidence.
             AdminError::Foreign if self.has_met_no_peer() => {
                 return self.stop_for_wrong_cluster();
             }
-            // The earlier incarnation is probably gone, so the join only needs time.
+            // Another incarnation has this node's id, but has been silent for a while. The join only needs time.
             AdminError::Taken { heard_ms, .. } if *heard_ms > RUNNING_MEMBER_SILENCE_MS_MAX => {
                 let message = format!(
                     "node {id} can join once the node with its previous data directory has been silent for 20 of the longest election timeouts: \
@@ -481,6 +502,7 @@ impl Membership {
     fn maybe_delete_quarantine(&self, effects: &mut impl MembershipEffects) {
         match self.quarantine {
             Some(quarantine) if quarantine.cluster_id == self.cluster_id() => effects.delete_quarantine(),
+            // The files are a restored copy that has given way to this cluster, which has all their entries.
             Some(_) if self.cluster_covers_quarantine() => effects.delete_quarantine(),
             Some(_) => {
                 tracing::warn!(dir = %self.dir, "the files in `damaged` stay: they are not known to be of this cluster")

@@ -9,6 +9,9 @@
 //! The file makes no claim about the log after [`RestoreLineage::no_writes_through`], and a starting node checks those
 //! entries itself. A write therefore never waits for the file, and a release that does not know the file may safely
 //! write to the log.
+//!
+//! For example, a restored log starts at index 100, and the file says "no writes through 100". A client writes at index
+//! 103, and the file stays as it is. The next start reads the entries from 101 on, and finds the write.
 
 use raftmap_storage::types::{DiskId, Entry, Index, Position};
 use serde::{Deserialize, Serialize};
@@ -25,10 +28,11 @@ const LINEAGE_FILE_MAGIC: &[u8] = b"RAFTLINE\x01\0\0\0";
 /// The content of `LINEAGE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreLineage {
-    /// The id of the cluster that the sources of the restore belonged to, if they showed an id.
+    /// The id of the original cluster, to which the restored backups or directories (the *sources*) belonged, if they
+    /// showed an id.
     pub parent: Option<ClusterUuid>,
-    /// The index at which the restored log starts, and the term of the sources' last entry. See
-    /// [`RestoredClusterInfo::base`](crate::wire::restored::RestoredClusterInfo::base).
+    /// How new the sources were: the index at which the restored log starts, and the term of the sources' last entry.
+    /// See [`RestoredClusterInfo::base`](crate::wire::restored::RestoredClusterInfo::base).
     pub base: Position,
     /// The index up to which the log is known to hold no client write. `None` if the log has a write, if the cluster
     /// has gained voters, or if this directory was not restored itself but joined the restored cluster.
@@ -106,6 +110,7 @@ pub(super) fn log_recency_key(base: Position) -> (u64, u64) {
 pub fn is_client_write(entry: &Entry, limits: &Limits) -> bool {
     match entry::entry_kind(&entry.payload) {
         Ok(EntryKind::NoOp | EntryKind::Bootstrap | EntryKind::Configuration) => false,
+        // A span is an entry with several writes.
         Ok(EntryKind::Span) | Err(_) => true,
         Ok(EntryKind::Command) => {
             // The first byte of the payload is the entry's kind.

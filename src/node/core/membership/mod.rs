@@ -17,6 +17,16 @@
 //! Names in capitals, such as `CLUSTER`, are small state files beside the log (`files`). `docs/internals/membership.md`
 //! has the whole design.
 //!
+//! # Terms
+//!
+//! - A *tick* is 10 ms, and a *run* lasts from one start of the node to its stop.
+//! - The *cluster version* is the format of the log. The leader raises it once all members support a newer format.
+//!   Version 1, that of release 0.1.0, has fixed members ("static membership").
+//! - A node is *suspended* while another process runs from a copy of its data directory. It takes no part in Raft.
+//! - *Siblings* are clusters that were restored separately from one lost cluster. Only one of them may go on.
+//! - The *admission state* ([`PeerAdmission`]) is the part of this state that handshakes depend on. The network has its
+//!   own copy, which is replaced after each change.
+//!
 //! # The invariant
 //!
 //! Every acknowledged write belongs to one cluster id, and no node truncates, overwrites or deletes that write because
@@ -149,9 +159,10 @@ pub struct Membership {
     admission: Arc<PeerAdmission>,
     /// Whether the network's copy of `admission` is out of date.
     admission_needs_publishing: bool,
-    /// [`PeerAdmission::is_refused_duplicate`], cached because every message needs it.
+    /// Whether this node is suspended. This caches [`PeerAdmission::is_refused_duplicate`], which every message needs.
     is_suspended_as_duplicate: bool,
-    /// [`PeerAdmission::peers_on_unlisted_disks`], cached because every message of a leader needs it.
+    /// The connected peers whose data directories the cluster has replaced. This caches
+    /// [`PeerAdmission::peers_on_unlisted_disks`], which every message of a leader needs.
     replaced_peers: Vec<NodeId>,
     /// The data directory's path, for messages.
     dir: String,
@@ -176,7 +187,7 @@ pub struct Membership {
     has_writes: bool,
     /// Whether the advice to start with `--join` has been logged.
     has_advised_join: bool,
-    /// The result of [`Self::sole_member_blocking_upgrade`] at the latest tick.
+    /// The one member that kept the cluster version from rising at the latest tick, if there is exactly one.
     version_holder: Option<NodeId>,
     /// The highest cluster version that the log has had during this run.
     highest_version: Version,
@@ -225,6 +236,7 @@ impl Membership {
         let joins = !local.join.is_empty();
         let may_bootstrap = is_empty && !joins && cluster_record.is_none() && quarantine.is_none();
 
+        // Build the admission state. The facts that depend on `Membership` itself get placeholders for now.
         let has_id = cluster_record.as_ref().is_some_and(|cluster_record| cluster_record.id.is_some());
         let peers = PeerTable::new(legacy::initial_start_records(last_starts, has_id, raft));
         let log = AdmissionLogSummary {
@@ -268,14 +280,14 @@ impl Membership {
             admission: Arc::new(admission),
         };
 
-        // The rest of the log summary depends on the state that was just assembled.
+        // Replace the placeholders in the log summary.
         Arc::make_mut(&mut membership.admission).log = membership.admission_log_summary(raft);
         membership.update_restore_wait();
         raft.set_cluster_id(membership.cluster_id().or(membership.proposed_cluster_id));
 
-        // A sole member normally waits before it raises the cluster version, so that an upgrade can be rolled back.
-        // Only a log of release 0.1.0 needs that wait, and such a log has writes but no cluster id. Any other log is
-        // still at version 1 because its first start was cut short.
+        // A sole member normally waits before it raises the cluster version, so that an upgrade of the software can be
+        // rolled back. At version 1, only a log that release 0.1.0 wrote needs that wait, and such a log has writes but
+        // no cluster id. Any other log is at version 1 only because its first start was cut short.
         let may_be_upgraded = membership.has_writes && !has_id;
         if raft.configuration().cluster_version.has_static_membership() && !may_be_upgraded {
             raft.skip_upgrade_wait(Version::NEWEST);
@@ -402,6 +414,7 @@ impl Membership {
             self.advise_join_once();
         }
 
+        // Each of these steps returns at once unless it has work to do.
         self.warn_of_unblocked_upgrade(raft);
         self.apply_bootstrap_decision(raft, effects);
         self.refresh_from_raft(raft, effects);
@@ -428,13 +441,15 @@ impl Membership {
     /// Catches up with changes in Raft, such as a new configuration or leader, and gives the network the updated
     /// admission state.
     pub fn refresh_from_raft(&mut self, raft: &Raft, effects: &mut impl MembershipEffects) {
+        // Update the log summary. This node's identity, as its handshake states it, is its cluster id and whether it
+        // has or awaits a log.
         let before = &self.admission.log;
         let after = self.admission_log_summary(raft);
         let has_identity_changed = (before.cluster_id, before.has_log(), before.awaits_leader)
             != (after.cluster_id, after.has_log(), after.awaits_leader);
 
-        // A member that has just started learns its committed cluster version only now, and may have admitted a peer
-        // of a release that cannot read the log.
+        // A member that has just started learns its committed cluster version only now, and may have admitted a peer of
+        // a release that cannot read the log. That matters from version 3 on, whose entries may hold several writes.
         let has_version_risen = after.committed.cluster_version.has_multi_write_spans()
             && after.committed.cluster_version > before.committed.cluster_version;
 
@@ -452,6 +467,7 @@ impl Membership {
             });
         }
 
+        // A refused handshake changes the admission state, and may have suspended this node.
         let was_suspended = self.is_suspended_as_duplicate;
         if self.admission_needs_publishing {
             self.is_suspended_as_duplicate = self.admission.is_refused_duplicate();
@@ -468,6 +484,7 @@ impl Membership {
             }
         }
 
+        // Give the network its new copy.
         if self.admission_needs_publishing {
             self.admission_needs_publishing = false;
             self.replaced_peers = self.admission.peers_on_unlisted_disks().collect();

@@ -5,7 +5,8 @@
 //! event.
 //!
 //! Each data directory has a random *disk id*. A node id together with a disk id is an *incarnation*, so a node whose
-//! disk was wiped comes back as a new incarnation.
+//! disk was wiped comes back as a new incarnation. A *run* lasts from one start of this node to its stop, and times are
+//! ticks of 10 ms since that start.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -63,7 +64,7 @@ pub(super) struct Peer {
     /// Whether `last_start` was recorded before both sides had a cluster id, and so may yet turn out to belong to
     /// another cluster.
     pub(super) is_unconfirmed: bool,
-    /// The latest handshake that was admitted in this run.
+    /// The latest handshake that was admitted in this run. It stays after the peer has disconnected.
     pub(super) contact: Option<PeerHandshake>,
     pub(super) connection: ConnectionState,
     /// Why the peer's latest handshake was refused, and at which tick. Cleared when the peer connects.
@@ -75,8 +76,8 @@ pub(super) struct Peer {
     /// The error before `last_error`. Two processes that alternate under one node id cause two errors, and each error
     /// needs its own rate limit.
     pub(super) previous_error: Option<(String, u64)>,
-    /// Whether the peer has confirmed, on this connection, that it has the entry of this node's [commit
-    /// mark](super::commit_mark).
+    /// Whether the peer has confirmed, on this connection, that it has this node's [commit mark](super::commit_mark):
+    /// an entry that this node knew to be committed before its restart.
     pub(super) has_confirmed_mark: bool,
     /// The commit mark that the peer has asked this node to confirm, while the entry is being read from disk.
     pub(super) mark_to_compare: Option<CommittedEntryFingerprint>,
@@ -110,7 +111,7 @@ impl Peer {
     }
 
     /// Returns whether the peer ran release 0.3.0 or later when it was last met, and so can read a configuration with a
-    /// quota.
+    /// quota, a limit on the map's size.
     pub(super) fn supports_quota(&self) -> bool {
         match &self.contact {
             Some(contact) => contact.extension().is_some(),

@@ -13,7 +13,7 @@ use crate::node::core::effects::MembershipEffects;
 
 impl Membership {
     /// Returns the connected peers to which this node can send table reports. Both sides need a protocol version with
-    /// tables.
+    /// tables, and the peer must have sent a handshake extension, which shows that it reads messages outside of Raft.
     pub fn peers_accepting_table_reports(&self) -> impl Iterator<Item = NodeId> {
         let can_send = self.admission.local.hello.protocol_max.allows_tables();
         self.admission

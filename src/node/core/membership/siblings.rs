@@ -1,37 +1,51 @@
 //! Makes sure that only one cluster serves if several were restored from the same cluster.
 //!
-//! Each restore creates a new cluster with a single voter. If an operator restores one backup on every machine, the
-//! resulting clusters are *siblings*, with the lost cluster as their *parent*. If they all served, their data would
-//! diverge. A restored node therefore takes these steps:
+//! A *restore* turns a backup or old data directories, its *source*, into a new cluster with a single voter. An
+//! operator who restores on every machine thus creates several clusters, whose data would diverge if they all served.
+//! This module makes them find each other, and agree on the cluster that goes on.
 //!
-//! 1. While it is the only voter, it keeps dialling the addresses on its command line. Each restored cluster that
-//!    answers is a *sighting*, and each restored cluster that dials this node is a *caller*.
+//! # Terms
+//!
+//! - The *parent* is the lost cluster. Clusters that were restored from the same parent are *siblings*.
+//! - A *sighting* is a node of another restored cluster that has answered a dial of this node.
+//! - A *caller* is another restored cluster that has dialled this node.
+//! - A *twin* is a node of another cluster that has this node's id.
+//! - A *trial* is a restore that only tests a backup. It must neither disturb the real cluster nor be drawn into it. No
+//!   member lists the address of a trial, so nobody dials it.
+//! - The *lineage* ([`RestoreLineage`], kept in the file `LINEAGE`) records the *base*, a log position that shows how
+//!   new the source was, and whether the log has had a write since the restore.
+//! - A node *gives way* (or *yields*) by stopping. At its next start it moves its files to the folder `damaged`, and
+//!   joins the other cluster. If that could lose writes, it is *fenced* instead: it keeps its files and refuses to
+//!   start.
+//!
+//! # Steps
+//!
+//! 1. While a restored node is the only voter, it keeps dialling the addresses on its command line.
 //! 2. It does not serve until all addresses have answered, or until its startup wait is over.
-//! 3. It compares its *rank* with that of each sibling: first the [`RestoredClusterStage`], then the newer source, then
-//!    having served, then the lower node id.
-//! 4. The sibling with the lower rank *gives way*: it stops, and at its next start sets its data aside and joins the
-//!    other. If that could lose writes, it is *fenced* instead: it keeps its files and refuses to start.
+//! 3. It compares its [`rank`] with that of each sibling. A rank only rises, so two siblings never give way to each
+//!    other.
 //!
-//! A rank only rises, so two siblings never give way to each other. The full rules are:
+//! For example, nodes 1 and 2 are restored from one backup, and list each other's addresses. Neither has a write or has
+//! served, so the lower id ranks higher. Node 1 waits, node 2 gives way, and node 1 then serves. If node 2 had been
+//! restored from a newer backup, node 1 would give way instead.
+//!
+//! # Rules
 //!
 //! | this node has dialled                                     | without writes, this node       | with writes, it |
 //! |-----------------------------------------------------------|---------------------------------|-----------------|
 //! | a higher-ranked sibling that dials this node              | gives way                       | is fenced       |
 //! | such a sibling, restored from an older source             | is fenced                       | is fenced       |
 //! | a higher-ranked sibling that does not dial this node      | waits                           | waits           |
+//! | a higher-ranked sibling without a working cluster         | waits                           | serves          |
 //! | a sibling of release 0.3.0, which reports no rank         | waits                           | waits           |
 //! | a sibling that has served, and does not dial this node    | waits                           | waits           |
 //! | any other sibling                                         | waits until the other gives way | serves          |
 //! | a restored cluster of another parent that dials this node | waits                           | serves          |
 //!
 //! A sibling that has served may have acknowledged writes. A node that waits for such a sibling therefore keeps waiting
-//! while the sibling is down, until its own restart. Nodes with the same node id exchange no handshake, so a probe of
-//! the address tells them apart, and the later node waits.
+//! while the sibling is down, until its own restart.
 //!
-//! A *trial* is a restore that an operator makes only to test a backup. No member lists its address, so a trial has no
-//! effect on the members, and is never drawn into their cluster. However, a sole voter also dials its learners, and a
-//! learner's former machine may now run a trial. At such an address only a sibling counts, and only while it dials this
-//! node too.
+//! Twins exchange no handshake, and so cannot compare ranks. A node that finds a twin before it serves keeps waiting.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,21 +89,21 @@ pub enum SiblingWait {
     Sibling,
 }
 
-/// What this node knows of other restored clusters.
+/// What this node knows of other restored clusters. All times are ticks of 10 ms since this node started.
 #[derive(Debug)]
 pub(super) struct Siblings {
     /// The ticks after the start for which this node waits for its addresses to answer.
     startup_wait_ticks: u64,
     /// The addresses that have not answered in this run.
     unanswered: BTreeSet<Address>,
-    /// The addresses at which a node of another cluster has this node's id. The end of the startup wait does not clear
-    /// them.
+    /// The addresses at which a twin has answered. The end of the startup wait does not clear them.
     same_id_addresses: BTreeSet<Address>,
-    /// The addresses at which this node's id has answered, while they are probed.
+    /// The addresses at which this node's id has answered, while a probe finds out whether that was a twin or this node
+    /// itself.
     probing: BTreeSet<Address>,
-    /// The restored nodes that this node has dialled recently, by address and node id.
+    /// The recent sightings, by the address that was dialled and the id of the node that answered.
     dialled: BTreeMap<(Address, NodeId), SiblingClusterSighting>,
-    /// The restored clusters that have dialled this node recently, by cluster id.
+    /// The recent callers, by cluster id.
     callers: BTreeMap<ClusterUuid, Caller>,
     /// The reason why this node does not serve, or `None` if it serves.
     pub(super) waits_for: Option<String>,
@@ -122,7 +136,8 @@ struct SiblingClusterSighting {
 }
 
 impl SiblingClusterSighting {
-    /// Returns whether the sighting is of a sibling that may have acknowledged writes.
+    /// Returns whether the sighting is of a sibling that may have acknowledged writes: it has served, and belongs to a
+    /// working cluster. A sibling that reports nothing is assumed to have done so.
     fn may_have_acknowledged_writes(&self) -> bool {
         match self.restored_info {
             Some(info) => self.is_sibling && info.has_served && info.represents_cluster,
@@ -179,7 +194,9 @@ impl Siblings {
 }
 
 /// Judges a sighting of node `peer` by the table in the module documentation. Returns `None` if the sighting lets this
-/// node serve. `is_mutual` says whether the other cluster is dialling this node too.
+/// node serve.
+///
+/// `ours` describes this node's own restore. `is_mutual` says whether the other cluster is dialling this node too.
 fn judge_restored_sibling_cluster(
     ours: RestoredClusterInfo,
     own_id: NodeId,
@@ -196,14 +213,15 @@ fn judge_restored_sibling_cluster(
     let Some(theirs) = sighting.restored_info else { return Some(SiblingClusterVerdict::AwaitOperator) };
 
     if rank(theirs, peer) < rank(ours, own_id) {
-        // A sibling that serves and never dials this node takes it for a trial, and will not give way.
+        // A sibling that serves and never dials this node does not know that it is outranked, and will not give way.
         if sighting.may_have_acknowledged_writes() && !sighting.has_dialled_us {
             return Some(SiblingClusterVerdict::AwaitOperator);
         }
         return if has_writes { None } else { Some(SiblingClusterVerdict::AwaitOtherYielding) };
     }
 
-    // The sibling outranks this node. But it may be the remnant of an earlier restore that has lost its quorum too.
+    // The sibling outranks this node. But if it cannot speak for a working cluster, it may be the remnant of an earlier
+    // restore that has lost its quorum too.
     if !theirs.represents_cluster {
         return if has_writes { None } else { Some(SiblingClusterVerdict::AwaitOperator) };
     }
@@ -226,11 +244,19 @@ fn judge_restored_sibling_cluster(
     Some(SiblingClusterVerdict::Yield)
 }
 
-/// Returns the rank of node `id` of a restored cluster. Of two siblings, the one with the higher rank goes on.
+/// Returns the rank of node `id` of a restored cluster. Of two siblings, the one with the higher rank goes on. The
+/// first difference decides:
+///
+/// 1. The later stage: a cluster with several voters outranks a cluster with writes, then a cluster that is adding a
+///    member, and then an untouched cluster.
+/// 2. The newer source.
+/// 3. Having served clients.
+/// 4. The lower node id.
 fn rank(info: RestoredClusterInfo, id: NodeId) -> impl Ord {
     (info.stage, info.base.map(log_recency_key), info.has_served, Reverse(id))
 }
 
+/// What this node's log and a peer's handshake say about restores.
 impl PeerAdmission {
     /// Returns whether this node is the only voter of a restored cluster. A configuration's `era` counts its restores.
     pub(super) fn is_restored_sole_voter(&self) -> bool {
@@ -249,6 +275,7 @@ impl PeerAdmission {
             return None;
         }
 
+        // Only the sole voter reports the stages `Written` and `Untouched`. Its learners report `Joined`.
         let newest = &self.log.newest;
         let is_alone = self.is_only_voter();
         let stage = if newest.is_joint() || newest.voters().count() > 1 {
@@ -295,8 +322,10 @@ impl PeerAdmission {
         (ours.era > 0 && is_restored && !is_same_or_parent_or_child && has_our_name).then_some(theirs)
     }
 
-    /// Returns whether the peer's cluster is a sibling of this node's cluster. A sole voter names its parent only when
-    /// it is dialled, so a caller without a parent counts too.
+    /// Returns whether the peer's cluster is a sibling of this node's cluster.
+    ///
+    /// A sole voter leaves its parent's id out of the handshakes with which it dials, because that id would fence a
+    /// member of release 0.3.0. A caller that names no parent therefore counts as a sibling too.
     pub(super) fn has_same_parent(&self, contact: &PeerHandshake) -> bool {
         if self.sibling_cluster_id(contact).is_none() {
             return false;
@@ -317,8 +346,8 @@ impl Membership {
         let siblings = &mut self.siblings;
         let seen_tick = self.now_tick;
 
-        // The handshake supersedes an earlier sighting of the same process. But a handshake that is no sighting itself
-        // says too little to supersede a sighting of the same cluster.
+        // Drop the earlier sighting of this process, if the handshake either replaces that sighting or shows that the
+        // process now belongs to another cluster.
         siblings.dialled.retain(|(_, id), sighting| {
             let is_other_process = *id != contact.id || sighting.socket != contact.socket;
             let is_same_cluster = contact.handshake.cluster_id() == Some(sighting.cluster);
@@ -354,8 +383,11 @@ impl Membership {
         }
     }
 
-    /// Returns whether this node has dialled the peer at an address where another restored cluster matters. That is an
-    /// address on the command line, or any address of a sibling that dials this node too.
+    /// Returns whether a handshake may count as a sighting. This node must have dialled the peer, at an address on its
+    /// command line.
+    ///
+    /// A sole voter also dials its learners, and a learner's former machine may now run a trial. At such an address
+    /// only a sibling counts, and only while it dials this node too.
     fn is_sighting(&self, contact: &PeerHandshake) -> bool {
         let Some(address) = &contact.dialled_address else { return false };
         let is_caller =
@@ -389,8 +421,8 @@ impl Membership {
         }
         let AddressProbeResult::Node { cluster_id, .. } = responder else { return };
 
-        // A twin is a node with this node's id in another cluster. The parent cluster does not count, because a trial
-        // is expected to find it.
+        // The responder is a twin unless it belongs to this node's cluster or to the parent, which a trial is expected
+        // to find.
         let ours = &self.admission.log.newest;
         let is_twin = cluster_id.is_some()
             && ![ours.cluster_id(), ours.restored_from_cluster_id()].contains(cluster_id);
@@ -401,8 +433,8 @@ impl Membership {
         }
     }
 
-    /// Learns from a peer of the same cluster at which position the restored log began, so that any member can report
-    /// that position to a late sibling.
+    /// Learns the base of the restore from a peer of the same cluster. A member that has joined after the restore has
+    /// no lineage of its own, but must report the base to a sibling that starts late.
     pub(super) fn learn_restore_base(
         &mut self,
         contact: &PeerHandshake,
@@ -435,7 +467,8 @@ impl Membership {
         }
     }
 
-    /// Decides whether a restored node serves, waits or stops, given the other restored clusters that it knows of.
+    /// Decides whether a restored node serves, waits or stops, given the other restored clusters that it knows of. Runs
+    /// on every tick, and after every event about a peer.
     pub(super) fn resolve_restored_sibling_conflicts(
         &mut self,
         raft: &Raft,
@@ -521,6 +554,7 @@ impl Membership {
     /// fact first.
     pub fn prepare_for_snapshot(&mut self, index: Index, effects: &mut impl MembershipEffects) -> bool {
         let Some(mut lineage) = self.unwritten_lineage() else { return true };
+        // `no_writes_through` is the index up to which the file vouches that the log has no write.
         if lineage.no_writes_through >= Some(index) {
             return true;
         }
@@ -635,8 +669,10 @@ impl Membership {
         (SiblingWait::Nothing, None)
     }
 
-    /// Stops this node in favour of the sibling that `sibling` describes. The node gives way if the verdict allows
-    /// that, and is fenced otherwise. `applied` is the log's last index.
+    /// Stops this node in favour of a sibling. The node gives way if the verdict allows that, and is fenced otherwise.
+    ///
+    /// `sibling` describes the sibling for the operator. `applied` is the log's last index, up to which all entries are
+    /// applied.
     fn stop_for_sibling(
         &mut self,
         verdict: SiblingClusterVerdict,
@@ -646,6 +682,7 @@ impl Membership {
     ) {
         let own = self.admission.incarnation().id;
         let why = match (verdict, self.admission.lineage) {
+            // Giving way moves this node's files to the folder `damaged`, which must not hold earlier files.
             (SiblingClusterVerdict::Yield, Some(mut lineage)) if self.quarantine.is_none() => {
                 lineage.has_yielded = true;
                 if lineage.no_writes_through.is_some() {

@@ -1,12 +1,17 @@
 //! Decides which callers a node admits while it is *empty*, which means that it has no log.
 //!
 //! A *caller* is a peer that has dialled this node. An empty node has no cluster id to compare, and the first process
-//! to connect under a node id keeps the connection. A trial restore or a stray node could therefore shut a real member
-//! out, or fill this node with the wrong log. Two rules prevent that:
+//! to connect under a node id keeps the connection. A stray node, or a restore that only tests a backup, could
+//! therefore shut a real member out, or fill this node with the wrong log. Two rules prevent that:
 //!
 //! 1. A caller's cluster must list this node's id as a member.
 //! 2. Once this node has found a cluster by dialling its own configured addresses, it refuses callers of other
 //!    clusters.
+//!
+//! For example, an empty node 3 is started with the address of cluster A. A restored test copy B also lists a node 3,
+//! and calls it. Rule 1 admits B, but as soon as node 3 has reached A, rule 2 closes that connection.
+//!
+//! In the code, a `contact` is a peer's handshake. Its `dialled_address` is `None` if the peer is a caller.
 
 use std::collections::BTreeMap;
 
@@ -23,12 +28,15 @@ const DIALLED_CLUSTER_TTL_TICKS: u64 = 2_000;
 pub(in crate::node::core::membership) type DialledClusters = BTreeMap<ClusterUuid, u64>;
 
 impl PeerAdmission {
-    /// Refuses a caller if this node is empty, and the caller's cluster does not list this node as a member.
+    /// Applies rule 1: refuses a caller if this node is empty, and the caller's cluster does not list this node as a
+    /// member.
     pub(super) fn check_listed_by_caller(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         if self.log.has_log() {
             return Ok(());
         }
 
+        // `receiver.disk` is this node's entry in the caller's configuration. An old release sends no extension, and is
+        // given the benefit of the doubt.
         let has_cluster = contact.hello().cluster_id_fingerprint().is_some();
         let omits_this_node = contact.extension().is_some_and(|extension| extension.receiver.disk.is_none());
         let is_uninvited = has_cluster && omits_this_node;
@@ -43,8 +51,8 @@ impl PeerAdmission {
         )))
     }
 
-    /// Refuses a caller if this node is empty, and has found only other clusters than the caller's at its own
-    /// addresses.
+    /// Applies rule 2: refuses a caller if this node is empty, and has found only other clusters than the caller's at
+    /// its own addresses.
     pub(super) fn check_cluster_was_dialled(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let has_found_cluster = !self.log.has_log() && !self.dialled_clusters.is_empty();
         let is_caller = contact.dialled_address.is_none();

@@ -32,8 +32,8 @@ impl PeerAdmission {
             return configured.iter().map(|(id, address)| (*id, vec![address])).collect();
         }
 
-        // A node that has moved may be a copy, whose log lists the addresses of the original cluster. Its command line
-        // then comes first.
+        // A node that has moved to another address may run from a copy of its data directory. Its log then lists the
+        // addresses of the original cluster, so its command line comes first.
         let has_moved = self.advertises_new_address();
 
         let mut members = BTreeMap::new();
@@ -48,8 +48,9 @@ impl PeerAdmission {
         members
     }
 
-    /// Returns whether to dial all seed addresses even though a peer is connected. The connected peer may be unable to
-    /// lead, or another restored cluster may be at one of the other addresses.
+    /// Returns whether to dial all seed addresses even though a peer is connected. A node without a leader may find a
+    /// leader at another address. A node of a restored cluster looks for other clusters that were restored from the
+    /// same original.
     pub fn dials_all_seed_addresses(&self) -> bool {
         !self.log.has_leader() || self.is_restored_sole_voter() || self.has_restored_caller
     }
@@ -59,8 +60,8 @@ impl PeerAdmission {
         &self.seed_addresses
     }
 
-    /// Returns the address that a peer advertises in its handshake. Returns `None` if the peer is not connected from
-    /// this data directory, or advertises no address that can be dialled.
+    /// Returns the address that a peer advertises in its handshake. `peer` names a node id and one data directory.
+    /// Returns `None` if the peer is not connected from that directory, or advertises no address that can be dialled.
     pub(in crate::node::core::membership) fn advertised_address_of(
         &self,
         peer: Incarnation,

@@ -17,6 +17,19 @@
 //!
 //! A peer can claim any address in its handshake, so cases 1 and 3 require that this node has dialled the peer at a
 //! voter's address. Cases 2 and 4 concern a sole voter, which has no address to dial.
+//!
+//! As an example of case 3, nodes 1 to 3 form a cluster, and nodes 1 and 2 restart without their volumes while node 3
+//! is down. They find no log, and bootstrap a second cluster. Once they reach node 3 and see its writes, they are
+//! fenced.
+//!
+//! # Terms
+//!
+//! - To *bootstrap* is to write the first entry of a new log. That entry names the *initial members*.
+//! - The *cluster id* is drawn at random at each bootstrap and restore. A restored cluster remembers the id of the
+//!   original, its *parent*.
+//! - A *disk id* is the random id of a data directory.
+//! - A `contact` is the peer's handshake. It consists of a *hello* and, from release 0.3.0 on, an *extension*. Their
+//!   `receiver` fields say what the peer knows about this node.
 
 use raftmap_storage::types::NodeId;
 
@@ -31,6 +44,7 @@ impl PeerAdmission {
         let own = self.local.hello.node;
         let peer = contact.id;
 
+        // Case 1.
         if self.is_restored_successor(contact) {
             return Err(
                 HandshakeRefusalCause::Successor.with_message(self.superseded_by_restore_message(peer))
@@ -38,20 +52,23 @@ impl PeerAdmission {
         }
 
         let why = if self.is_stale_sole_voter(contact) {
+            // Case 2.
             format!(
                 "node {own} is the only voter by its own log, but node {peer} has a later configuration with other voters: the \
                  data directory of node {own} is a stale copy; start it with its current one, or with a new one and `NodeOptions::join`"
             )
         } else if !self.is_of_other_cluster(contact) || self.is_parent_cluster_of(contact) {
-            // The remaining cases concern only unrelated clusters.
+            // Cases 3 and 4 concern only unrelated clusters.
             return Ok(());
         } else if self.has_rival_cluster(contact) {
+            // Case 3.
             format!(
                 "node {own} bootstrapped a cluster without node {peer}, which has the log of another cluster, with writes: were \
                  volumes not mounted, or was `NodeConfig::peers` extended? Start node {own} with its own volume, or with a new \
                  data directory and `NodeOptions::join`"
             )
         } else if self.bootstrapped_alone_by_mistake(contact) {
+            // Case 4.
             format!(
                 "node {own} began a new log alone, but is a member of the cluster of node {peer}: its volume is lost or not \
                  mounted; start it with that volume, or with a new data directory and `NodeOptions::join`"
@@ -78,26 +95,28 @@ impl PeerAdmission {
             return !is_same;
         }
 
-        // A cluster id is missing, so fall back on the fingerprint of the id in the peer's hello.
+        // A cluster id is missing, so fall back on the few bits of the id that the peer's hello has, its fingerprint.
         let theirs = contact.hello();
         if !self.log.has_log() || theirs.cluster_id_fingerprint().is_none() {
             return false;
         }
 
+        // A peer that knows this very data directory has been in one cluster with it, whatever its id.
         let own_ids = [self.log.cluster_id, self.log.newest.cluster_id()];
         let has_our_id = own_ids.into_iter().flatten().any(|id| theirs.matches_cluster_id(id));
         let knows_this_disk = theirs.receiver_disk() == Some(DiskIdPrefix::of(self.local.hello.disk));
         !has_our_id && !knows_this_disk
     }
 
-    /// Returns whether the peer is an initial member that was missing at the bootstrap and has not been met since, and
-    /// whose own cluster has writes and expects this node.
+    /// Returns whether the peer shows case 3: it is an initial member that this cluster has never met, and its own
+    /// cluster has writes and expects this node.
     fn has_rival_cluster(&self, contact: &PeerHandshake) -> bool {
         let configuration = &self.log.newest;
         let is_missing = match configuration.disk_of(contact.id) {
             None => false,
-            // At cluster version 1 the configuration has no disk ids, so only the peer table can tell.
+            // A configuration with fixed members (cluster version 1) has no disk ids, so only the peer table can tell.
             Some(_) if configuration.cluster_version.has_static_membership() => !self.has_met(contact.id),
+            // Later configurations list a placeholder for a member whose disk id was never learned.
             Some(disk) => disk == LOST_MEMBER_PLACEHOLDER_DISK_ID,
         };
 
@@ -106,6 +125,7 @@ impl PeerAdmission {
                 extension.has_writes
                     && (extension.receiver.disk.is_some() || extension.receiver.is_in_command_line)
             }
+            // An old release does not report its writes. That it has met this node must suffice.
             None => contact.hello().receiver_disk().is_some(),
         };
 
@@ -117,8 +137,8 @@ impl PeerAdmission {
         self.peers.get(id).is_some_and(|peer| peer.last_start.is_some() && !peer.is_unconfirmed)
     }
 
-    /// Returns whether this run has bootstrapped the log alone, although the peer's cluster knows this node by another
-    /// data directory.
+    /// Returns whether the peer shows case 4: this run has bootstrapped the log alone, although the peer's cluster
+    /// knows this node by another data directory.
     fn bootstrapped_alone_by_mistake(&self, contact: &PeerHandshake) -> bool {
         let own = DiskIdPrefix::of(self.local.hello.disk);
         self.log.bootstrapped_alone
@@ -126,8 +146,8 @@ impl PeerAdmission {
             && contact.hello().receiver_disk().is_some_and(|disk| disk != own)
     }
 
-    /// Returns whether this node is the only voter by its own log, but a peer of its cluster has a later configuration
-    /// with more voters.
+    /// Returns whether the peer shows case 2: this node is the only voter by its own log, but the peer is of the same
+    /// cluster and has a later configuration with more voters.
     ///
     /// That configuration must list this node at its present address. A copy of the cluster that has grown elsewhere
     /// has recorded another address first, and must not fence the original.
@@ -144,7 +164,8 @@ impl PeerAdmission {
         self.is_only_voter() && self.log.tentative_cluster_id() == Some(id) && is_later && is_here
     }
 
-    /// Returns whether the peer's cluster was restored from this node's cluster, and the peer is at a voter's address.
+    /// Returns whether the peer shows case 1: its cluster was restored from this node's cluster, and it is at a voter's
+    /// address.
     fn is_restored_successor(&self, contact: &PeerHandshake) -> bool {
         self.is_parent_cluster_of(contact) && self.was_dialled_at_voter_address(contact)
     }

@@ -14,6 +14,10 @@
 //! A node is *stranded* once it has had no leader for longer than elections take. It may then have missed the
 //! replacement. Until then its own configuration decides, because a copy of the cluster can have a later configuration
 //! too, and must not displace a member.
+//!
+//! For example, node 3 moves from directory A to directory B while node 1 is down, and the old process keeps running.
+//! Node 1 returns with a configuration that lists A, and A connects first. A is no member any more, so node 1 may find
+//! no leader. Once it is stranded, it gives the connection to B, which reports a later configuration.
 
 use raftmap_storage::types::{Index, NodeId, Position, Term};
 
@@ -31,20 +35,24 @@ impl PeerAdmission {
 
     /// Returns whether `newer` takes the place of `connected`, which has the same node id and another data directory.
     pub(super) fn prefers_incarnation(&self, newer: &PeerHandshake, connected: &PeerHandshake) -> bool {
+        // Each position is `None` unless that process knows a later configuration than this node.
         let newer_position = self.later_configuration_of(newer);
         let connected_position = self.later_configuration_of(connected);
 
         match (self.lists_incarnation_of(newer), self.lists_incarnation_of(connected)) {
-            // At cluster version 1, a configuration has no disk ids and so matches every directory. The first process
-            // stays.
+            // Both are listed only if the configuration is too old to have disk ids (cluster version 1), and so matches
+            // every directory. The first process stays.
             (true, true) => false,
             (true, false) => {
-                // Finding a leader ends the stranding before the leader's entries have brought the configuration up to
-                // date.
+                // Only the newcomer is listed. It wins, unless this node's configuration may be out of date and the
+                // connected process knows a later one. That is also possible if the connected process leads: this node
+                // is then no longer stranded, but may not have received the leader's entries yet.
                 let may_be_behind = self.is_stranded || self.log.leader == Some(connected.id);
                 let connected_knows_better = may_be_behind && connected_position > newer_position;
                 !connected_knows_better
             }
+            // Only the connected process is listed. It stays, unless this node is stranded and the newcomer knows
+            // better.
             (false, true) => self.is_stranded && newer_position > connected_position,
             (false, false) => newer_position > connected_position,
         }
@@ -58,6 +66,8 @@ impl PeerAdmission {
     /// Returns the term and the index of the peer's committed configuration, if that configuration is later than this
     /// node's and lists this node as a member. `None` compares below any such position.
     fn later_configuration_of(&self, peer: &PeerHandshake) -> Option<(Term, Index)> {
+        // The extension is the part of a handshake that old releases lack. Its `receiver` field describes this node, as
+        // the peer's configuration lists it.
         let extension = peer.extension()?;
         let own = self.incarnation();
 

@@ -1,14 +1,28 @@
-//! Tells the logs of different clusters apart when one side has no cluster id or cannot send it.
+//! Tells the logs of different clusters apart when their random *cluster ids* cannot be compared.
 //!
-//! These checks use only the *hello*, the part of the handshake that releases 0.1.0 and 0.2.0 also send. Earlier
-//! releases rely on the checks. A hello offers two kinds of evidence:
+//! Admission normally compares the ids in two handshakes. It falls back on [`check_same_cluster`] if one side has no id
+//! yet, or runs release 0.1.0 or 0.2.0, which cannot send an id. Only the *hello* is then left, the part of the
+//! handshake that every release sends. A hello offers this evidence:
 //!
+//! - The hash of the log's first entry, the *bootstrap* entry. Clusters with the same initial members and settings have
+//!   the same hash, so only a difference proves anything.
 //! - A *fingerprint*, which is 19 bits of the cluster id, once the sender's committed configuration has an id.
-//! - The *disk id*, the random id of a data directory, by which the sender knows the receiver
-//!   ([`MemberHello::with_receiver_disk`]). If one node knows the other by a different disk id, the other's data
-//!   directory was replaced. If both do, a data directory of another cluster has come back.
+//! - The sender's *disk id*, the random id of its data directory, and the disk id by which the sender knows the
+//!   receiver ([`MemberHello::receiver_disk`]).
 //!
-//! Release 0.1.0 remembered no disk ids. A node with a log of that release therefore assumes that it has met each
+//! Each node also keeps a *start record* of each peer in the file `PEERS`: the disk id and the boot counter with which
+//! the peer last connected.
+//!
+//! For example, node 1 on disk A has met node 2 on disk B. If node 2 returns on disk C and knows node 1 by A, its
+//! directory was merely replaced. If it knows node 1 by D, the two directories were never in one cluster, and node 2 is
+//! refused.
+//!
+//! # Versions
+//!
+//! At *cluster version* 1, the format of release 0.1.0, a configuration has neither a cluster id nor disk ids. Version
+//! 2 adds both, and needs nodes that support *protocol* 2.
+//!
+//! Release 0.1.0 kept no start records. A node with a log of that release therefore assumes that it has met each
 //! initial member before, with the disk id [`LOST_MEMBER_PLACEHOLDER_DISK_ID`]. This keeps a wiped member from
 //! mistaking itself for a late initial member.
 
@@ -50,7 +64,7 @@ pub(in crate::node::core::membership) fn check_same_cluster(
         (None | Some(_), _) => {}
     }
 
-    // Every log of a restored cluster has a cluster id.
+    // Every log of a restored cluster has a cluster id, so a log without an id is foreign. `era` counts the restores.
     let is_restored = log.committed.era > 0;
     if is_restored && theirs.has_log() && theirs.cluster_id_fingerprint().is_none() {
         return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
@@ -58,7 +72,7 @@ pub(in crate::node::core::membership) fn check_same_cluster(
         )));
     }
 
-    // The remaining checks compare the peer's disk id with the disk id that it had before.
+    // The remaining checks compare the peer's disk id with the disk id in its start record.
     let before = admission
         .peers
         .get(peer)
@@ -86,15 +100,17 @@ pub(in crate::node::core::membership) fn check_same_cluster(
     }
 }
 
-/// Returns whether the sender of `hello` has no log and will never bootstrap one.
+/// Returns whether the sender of `hello` has no log and will never bootstrap one. Such a node announces that by
+/// refusing protocol 1.
 fn only_joins(hello: &MemberHello) -> bool {
     !hello.has_log() && hello.protocol_min.has_dynamic_membership()
 }
 
-/// Returns whether an initial member has bootstrapped a second log in another data directory, while no configuration
-/// has disk ids yet. `before` is the peer's last recorded start.
+/// Returns whether the peer was wiped and has bootstrapped a second log, while both logs are still at cluster
+/// version 1. `before` is the peer's start record.
 ///
-/// Under protocol 2, a replacement directory can get a log without a cluster id in no other way.
+/// The sign is a new data directory that has a log without a cluster id, and that has never met this node. A node that
+/// supports protocol 2 can get such a log in no other way.
 fn has_second_log(before: Option<PeerStartRecord>, ours: &MemberHello, theirs: &MemberHello) -> bool {
     let has_other_disk = before.is_some_and(|before| before.disk != theirs.disk);
     let has_forgotten_this_node = theirs.receiver_disk().is_none();
@@ -204,7 +220,7 @@ pub(in crate::node::core::membership) fn initial_start_records(
     let status = raft.status();
 
     // A log is of release 0.1.0 if it is at cluster version 1 and has had a leader, but the node remembers no peer and
-    // has no cluster id.
+    // has no cluster id. Entry 1 is the bootstrap entry, so any later entry comes from a leader.
     let is_of_first_release = remembered.is_empty()
         && !has_cluster_id
         && !configuration.cluster_version.has_dynamic_membership()
