@@ -111,7 +111,7 @@ impl SourceCluster {
 
     /// Returns whether an image belongs to this cluster. `configuration` is the image's encoded configuration, and
     /// `reported` is the cluster id that the image's node has reported.
-    fn is_origin_of_snapshot(&self, configuration: &[u8], reported: Option<ClusterUuid>) -> bool {
+    fn is_source_of_image(&self, configuration: &[u8], reported: Option<ClusterUuid>) -> bool {
         match cluster_id_in(configuration) {
             Some(id) => self.id == Some(id),
             // At cluster version 1 the image has no id, so rely on the node's report.
@@ -215,22 +215,22 @@ pub(super) async fn hold_cluster_image(
     timeout: Duration,
 ) -> Result<(BackupImageHandle, Option<ClusterUuid>), Error> {
     for _ in 0..BACKUP_MEMBER_SEARCH_ATTEMPTS_MAX {
-        let target = SourceCluster::discover(clerk).await?;
+        let cluster = SourceCluster::discover(clerk).await?;
         // The image must also cover the configuration from which the id was taken.
-        let at_least = Index(clerk.read_index().await?.max(target.configured_at));
+        let at_least = Index(clerk.read_index().await?.max(cluster.configured_at));
 
         // A read index is valid only in the cluster that returned it.
-        if SourceCluster::discover(clerk).await?.id != target.id {
+        if SourceCluster::discover(clerk).await?.id != cluster.id {
             continue;
         }
 
-        let held = hold_member_image(&target, servers, endpoints, timeout, at_least).await;
+        let held = hold_member_image(&cluster, servers, endpoints, timeout, at_least).await;
 
         // If the id has changed meanwhile, the members were compared with an outdated id. Start over.
-        if held.is_err() && SourceCluster::discover(clerk).await.is_ok_and(|now| now.id != target.id) {
+        if held.is_err() && SourceCluster::discover(clerk).await.is_ok_and(|now| now.id != cluster.id) {
             continue;
         }
-        return Ok((held?, target.id));
+        return Ok((held?, cluster.id));
     }
 
     Err(Error::Protocol("the cluster id keeps changing: name the servers of one cluster".into()))
@@ -276,10 +276,10 @@ async fn request_status(
     connection.request(RequestBody::Status).await
 }
 
-/// Gets an image that covers the log up to `at_least` from the first member of `target` that provides one. Fails with
+/// Gets an image that covers the log up to `at_least` from the first member of `cluster` that provides one. Fails with
 /// the error of the last server that was asked.
 async fn hold_member_image(
-    target: &SourceCluster,
+    cluster: &SourceCluster,
     servers: &[SocketAddr],
     endpoints: EndpointFactory<'_>,
     timeout: Duration,
@@ -288,8 +288,8 @@ async fn hold_member_image(
     let ranked = rank_servers_followers_first(servers, endpoints, timeout).await?;
 
     let mut failed = Error::NoAnswer { deadline: timeout };
-    for server in target.order_servers(ranked) {
-        match hold_image_on_server(target, server, endpoints, timeout, at_least).await {
+    for server in cluster.order_servers(ranked) {
+        match hold_image_on_server(cluster, server, endpoints, timeout, at_least).await {
             Ok(held) => return Ok(held),
             // This member may run an old release, or lag. Try the next member.
             Err(error) => failed = error,
@@ -298,9 +298,9 @@ async fn hold_member_image(
     Err(failed)
 }
 
-/// Gets an image that covers the log up to `at_least` from `server`. Fails if `server` is no member of `target`.
+/// Gets an image that covers the log up to `at_least` from `server`. Fails if `server` is no member of `cluster`.
 async fn hold_image_on_server(
-    target: &SourceCluster,
+    cluster: &SourceCluster,
     server: SocketAddr,
     endpoints: EndpointFactory<'_>,
     timeout: Duration,
@@ -322,14 +322,14 @@ async fn hold_image_on_server(
     };
 
     // Refuse a node of another cluster before asking for its image, because it may never reach `at_least`.
-    if let (Some(ours), Some(theirs)) = (target.id, reported)
+    if let (Some(ours), Some(theirs)) = (cluster.id, reported)
         && ours != theirs
     {
         return Err(other_cluster_error(server));
     }
 
     let held = BackupMemberConnection::Remote(member).request_image(at_least, timeout).await?;
-    if !target.is_origin_of_snapshot(&held.configuration, reported) {
+    if !cluster.is_source_of_image(&held.configuration, reported) {
         return Err(other_cluster_error(server));
     }
     Ok(held)
@@ -417,31 +417,31 @@ mod tests {
         let known = SourceCluster { id: Some(ours), ..SourceCluster::default() };
         let unknown = SourceCluster::default();
         assert!(
-            known.is_origin_of_snapshot(&configuration(ours), None)
-                && !known.is_origin_of_snapshot(&configuration(theirs), None)
+            known.is_source_of_image(&configuration(ours), None)
+                && !known.is_source_of_image(&configuration(theirs), None)
         );
         assert!(
-            known.is_origin_of_snapshot(&[], Some(ours))
-                && !known.is_origin_of_snapshot(&[], Some(theirs))
-                && !known.is_origin_of_snapshot(&[], None)
+            known.is_source_of_image(&[], Some(ours))
+                && !known.is_source_of_image(&[], Some(theirs))
+                && !known.is_source_of_image(&[], None)
         );
         assert!(
-            unknown.is_origin_of_snapshot(&[], None)
-                && !unknown.is_origin_of_snapshot(&configuration(theirs), None)
+            unknown.is_source_of_image(&[], None)
+                && !unknown.is_source_of_image(&configuration(theirs), None)
         );
     }
 
     #[test]
     fn without_a_cluster_id_a_backup_asks_only_servers_listed_as_members() {
         let [leader, follower, stranger] = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let target = SourceCluster {
+        let cluster = SourceCluster {
             members: vec![leader, follower],
             leader: Some(leader),
             ..SourceCluster::default()
         };
-        assert_eq!(target.order_servers(vec![stranger, follower]), [follower]);
-        assert_eq!(target.order_servers(vec![stranger]), [stranger], "a forwarded port");
-        let target = SourceCluster { id: Some(ClusterUuid::from_bytes([1; 16])), ..target };
-        assert_eq!(target.order_servers(vec![stranger, follower]), [stranger, follower, leader]);
+        assert_eq!(cluster.order_servers(vec![stranger, follower]), [follower]);
+        assert_eq!(cluster.order_servers(vec![stranger]), [stranger], "a forwarded port");
+        let cluster = SourceCluster { id: Some(ClusterUuid::from_bytes([1; 16])), ..cluster };
+        assert_eq!(cluster.order_servers(vec![stranger, follower]), [stranger, follower, leader]);
     }
 }

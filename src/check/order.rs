@@ -56,7 +56,7 @@ pub(super) fn check_key_order(key_history: &KeyHistory<'_>, findings: &mut Viola
     if !is_log {
         return false;
     }
-    AppendChecker::check(key_history, &tokens, findings)
+    LogChecker::check(key_history, &tokens, findings)
 }
 
 /// A get that saw a prefix of a log's final value.
@@ -70,7 +70,7 @@ struct LogRead<'a> {
 }
 
 /// Checks a log against its final value, split into tokens.
-struct AppendChecker<'a> {
+struct LogChecker<'a> {
     key_history: &'a KeyHistory<'a>,
     /// The get that read the final value.
     final_read: &'a Operation,
@@ -86,7 +86,7 @@ struct AppendChecker<'a> {
     sent_by_ns: Vec<u64>,
 }
 
-impl<'a> AppendChecker<'a> {
+impl<'a> LogChecker<'a> {
     /// Checks a log, given the append of each of its `tokens`. Returns `false` if the log has no final read, or if its
     /// final value is ambiguous.
     fn check(key_history: &'a KeyHistory<'a>, tokens: &WritesByToken<'a>, findings: &mut Violations) -> bool {

@@ -69,24 +69,29 @@ pub(super) struct SourceClusterId {
     pub(super) id: ClusterUuid,
     /// The term of the entry that carries the id, if that entry may be uncommitted. `None` if it is known to be
     /// committed.
-    pub(super) pending: Option<Term>,
+    pub(super) uncommitted_term: Option<Term>,
     /// Whether the id comes from a configuration, as it does from cluster version 2 on.
-    pub(super) configured: bool,
+    pub(super) is_in_configuration: bool,
     /// Whether the configuration's leader drew a new id, unaware of the id used at cluster version 1. See
     /// [`Configuration::origin_ignores_v1_id`].
-    pub(super) replaces: bool,
+    pub(super) replaces_v1_id: bool,
 }
 
 impl SourceClusterId {
     /// Returns the cluster id in `configuration`, or `None` at cluster version 1, where configurations have no id.
-    fn in_configuration(configuration: &Configuration, pending: Option<Term>) -> Option<Self> {
+    fn in_configuration(configuration: &Configuration, uncommitted_term: Option<Term>) -> Option<Self> {
         let id = configuration.cluster_id()?;
-        Some(Self { id, pending, configured: true, replaces: configuration.origin_ignores_v1_id() })
+        Some(Self {
+            id,
+            uncommitted_term,
+            is_in_configuration: true,
+            replaces_v1_id: configuration.origin_ignores_v1_id(),
+        })
     }
 
     /// Wraps an id that was found in `CLUSTER` or in the id entry.
-    fn outside_configuration(id: ClusterUuid, pending: Option<Term>) -> Self {
-        Self { id, pending, configured: false, replaces: false }
+    fn outside_configuration(id: ClusterUuid, uncommitted_term: Option<Term>) -> Self {
+        Self { id, uncommitted_term, is_in_configuration: false, replaces_v1_id: false }
     }
 }
 
@@ -127,10 +132,10 @@ impl RestoreSourceFacts {
         };
 
         // Only a data directory has a log and state files.
-        let mut recorded = None;
+        let mut recorded_id = None;
         let mut in_entry = None;
         if let Some(log) = &mut source.log {
-            recorded = read_cluster_id(fs, &source.path);
+            recorded_id = read_cluster_id(fs, &source.path);
             in_entry = cluster_id_in_log(log);
             facts.fingerprint_log_entries(log);
 
@@ -138,8 +143,8 @@ impl RestoreSourceFacts {
             facts.committed.extend(mark);
         }
 
-        check_snapshot_cluster_ids(source, &logged, recorded)?;
-        facts.find_cluster_id_claim(source, &logged, recorded, in_entry);
+        check_snapshot_cluster_ids(source, &logged, recorded_id)?;
+        facts.find_cluster_id_claim(source, &logged, recorded_id, in_entry);
         Ok(facts)
     }
 
@@ -180,46 +185,46 @@ impl RestoreSourceFacts {
     /// Determines the source's cluster id by the table in the module documentation, and notes which entries are thereby
     /// known to be committed.
     ///
-    /// `logged` holds the configurations in the log, oldest first. `recorded` is the id in `CLUSTER`, and `in_entry` is
-    /// the id entry's position and id.
+    /// `logged` holds the configurations in the log, oldest first. `recorded_id` is the id in `CLUSTER`, and
+    /// `in_entry` is the id entry's position and id.
     fn find_cluster_id_claim<F: Fs>(
         &mut self,
         source: &OpenedSource<F>,
         logged: &[(Position, Configuration)],
-        recorded: Option<ClusterUuid>,
+        recorded_id: Option<ClusterUuid>,
         in_entry: Option<(Position, ClusterUuid)>,
     ) {
         let in_header = source
             .headers
             .iter()
             .find_map(|header| SourceClusterId::in_configuration(&header.configuration, None));
-        let in_log = self.claim_in_logged_configurations(logged, recorded);
+        let in_log = self.claim_in_logged_configurations(logged, recorded_id);
 
         // `CLUSTER` holds only a committed id, so it proves that an id entry with the same id is committed.
         if let Some((position, id)) = in_entry
-            && recorded == Some(id)
+            && recorded_id == Some(id)
         {
             self.committed.push(position);
         }
 
-        let in_cluster_file = recorded.map(|id| SourceClusterId::outside_configuration(id, None));
+        let in_cluster_file = recorded_id.map(|id| SourceClusterId::outside_configuration(id, None));
         let in_id_entry =
             in_entry.map(|(position, id)| SourceClusterId::outside_configuration(id, Some(position.term)));
         self.claim = in_header.or(in_log).or(in_cluster_file).or(in_id_entry);
 
         // A different id in `CLUSTER` or in the id entry dates from cluster version 1.
         if let Some(claim) = self.claim {
-            let mut other_ids = recorded.into_iter().chain(in_entry.map(|(_, id)| id));
+            let mut other_ids = recorded_id.into_iter().chain(in_entry.map(|(_, id)| id));
             self.earlier_id = other_ids.find(|id| *id != claim.id);
         }
     }
 
     /// Returns the cluster id in the newest of the `logged` configurations. If that id is known to be committed, adds
-    /// the entry that carries it to `committed`. `recorded` is the id in `CLUSTER`.
+    /// the entry that carries it to `committed`. `recorded_id` is the id in `CLUSTER`.
     fn claim_in_logged_configurations(
         &mut self,
         logged: &[(Position, Configuration)],
-        recorded: Option<ClusterUuid>,
+        recorded_id: Option<ClusterUuid>,
     ) -> Option<SourceClusterId> {
         let ((position, newest), earlier) = logged.split_last()?;
 
@@ -228,13 +233,13 @@ impl RestoreSourceFacts {
         let committed_at =
             match earlier.iter().find(|(_, configuration)| configuration.origin == newest.origin) {
                 Some((first, _)) => Some(*first),
-                None if recorded.is_some() && recorded == newest.cluster_id() => Some(*position),
+                None if recorded_id.is_some() && recorded_id == newest.cluster_id() => Some(*position),
                 None => None,
             };
         self.committed.extend(committed_at);
 
-        let pending = if committed_at.is_some() { None } else { Some(position.term) };
-        SourceClusterId::in_configuration(newest, pending)
+        let uncommitted_term = if committed_at.is_some() { None } else { Some(position.term) };
+        SourceClusterId::in_configuration(newest, uncommitted_term)
     }
 
     /// Returns every id that the source's cluster has or had.
@@ -273,7 +278,7 @@ fn known_disk_ids<F: Fs>(source: &OpenedSource<F>, logged: &[(Position, Configur
 fn check_snapshot_cluster_ids<F: Fs>(
     source: &OpenedSource<F>,
     logged: &[(Position, Configuration)],
-    recorded: Option<ClusterUuid>,
+    recorded_id: Option<ClusterUuid>,
 ) -> Result<(), RestoreError> {
     for header in &source.headers {
         let Some(id) = header.configuration.cluster_id() else { continue };
@@ -282,9 +287,9 @@ fn check_snapshot_cluster_ids<F: Fs>(
         let in_snapshots = source.headers.iter().map(|other| &other.configuration);
         let others = in_snapshots.chain(newest.map(|(_, configuration)| configuration));
         // `CLUSTER` may rightly still hold an id of cluster version 1 that the snapshot's id has replaced.
-        let recorded = if header.configuration.origin_ignores_v1_id() { None } else { recorded };
+        let recorded_id = if header.configuration.origin_ignores_v1_id() { None } else { recorded_id };
 
-        if others.filter_map(Configuration::cluster_id).chain(recorded).any(|other| other != id) {
+        if others.filter_map(Configuration::cluster_id).chain(recorded_id).any(|other| other != id) {
             return Err(RestoreError::OtherCluster { one: source.path.clone(), other: header.path.clone() });
         }
     }

@@ -177,12 +177,14 @@ impl<'a> RestoreSourceComparison<'a> {
     fn supersedes_cluster_id(&self, later_at: usize, earlier_at: usize) -> bool {
         let later = &self.sources[later_at];
         let earlier = &self.sources[earlier_at];
-        let Some(SourceClusterId { id, pending: Some(term), configured, .. }) = earlier.claim else {
+        let Some(SourceClusterId { id, uncommitted_term: Some(term), is_in_configuration, .. }) =
+            earlier.claim
+        else {
             return false;
         };
 
         let is_later = later.last.term > term && up_to_date_rank(later.last) >= up_to_date_rank(earlier.last);
-        let holds_only_id = !configured && !earlier.has_data;
+        let holds_only_id = !is_in_configuration && !earlier.has_data;
         let is_linked = self.groups[earlier_at] == self.groups[later_at];
         let lacks_id = match later.claim {
             Some(_) => later.known_cluster_ids().all(|known| known != id),
@@ -226,7 +228,7 @@ impl<'a> RestoreSourceComparison<'a> {
         let (Some(new), Some(old)) = (self.claims[raised], self.claims[behind]) else { return false };
         let is_linked = self.groups[raised] == self.groups[behind];
         let remembers_old_id = self.sources[raised].earlier_id == Some(old.id);
-        !old.configured && (remembers_old_id || (new.replaces && is_linked))
+        !old.is_in_configuration && (remembers_old_id || (new.replaces_v1_id && is_linked))
     }
 
     /// Fails if two sources have different entries at the same index and term. In one cluster that cannot happen (the

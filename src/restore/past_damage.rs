@@ -107,7 +107,7 @@ impl DamageTolerantReplay {
         let mut previous_key: Option<Bytes> = None;
         while let Some(at) = next_cursor(&cursors) {
             let part = cursors[at].part;
-            let age = cursors[at].age;
+            let depth = cursors[at].depth;
             let Some(item) = cursors[at].advance().map_err(table_read_error)? else { continue };
 
             let visited = match item {
@@ -121,7 +121,7 @@ impl DamageTolerantReplay {
                     // exported only if it is a pair, and certain.
                     let is_shadowed = previous_key.as_ref() == Some(&key);
                     previous_key = Some(key.clone());
-                    if is_shadowed || part != TablePart::Pairs || self.is_in_doubt(&key, age, &cursors) {
+                    if is_shadowed || part != TablePart::Pairs || self.is_in_doubt(&key, depth, &cursors) {
                         continue;
                     }
 
@@ -137,11 +137,11 @@ impl DamageTolerantReplay {
         Ok(Ok(()))
     }
 
-    /// Returns whether a record of `key` in the layer at depth `age` may be out of date: a skipped entry may have
+    /// Returns whether a record of `key` in the layer at `depth` may be out of date: a skipped entry may have
     /// written the key, or a newer layer has lost a range that contains the key.
-    fn is_in_doubt(&self, key: &Bytes, age: usize, cursors: &[LayerSalvageCursor<'_>]) -> bool {
+    fn is_in_doubt(&self, key: &Bytes, depth: usize, cursors: &[LayerSalvageCursor<'_>]) -> bool {
         self.uncertain.contains(key)
-            || cursors.iter().any(|cursor| cursor.age < age && *key < cursor.lost_below)
+            || cursors.iter().any(|cursor| cursor.depth < depth && *key < cursor.lost_below)
     }
 
     /// Looks up the TTL of a pair, and returns the item to export. Returns `None` if the pair has expired during the
@@ -212,10 +212,10 @@ struct LayerSalvageCursor<'a> {
     /// Whether the cursor reads pairs or tombstones.
     part: TablePart,
     /// The layer's depth in the stack, which is 0 for the newest layer.
-    age: usize,
+    depth: usize,
     /// The cursor's next item, or `None` at the end.
-    first: Option<SalvagedTableItem>,
-    /// The items after `first`.
+    next_item: Option<SalvagedTableItem>,
+    /// The items after `next_item`.
     rest: SalvagedItems<'a>,
     /// The exclusive end of the last lost range that the cursor has passed, or empty if it has passed none.
     lost_below: Bytes,
@@ -226,15 +226,15 @@ impl LayerSalvageCursor<'_> {
     /// item is a record, and the layer's depth. Among equal keys a lost range thus comes first, and then the records
     /// from newest to oldest.
     fn merge_order_key(&self) -> Option<(&Bytes, bool, usize)> {
-        Some(match self.first.as_ref()? {
-            SalvagedTableItem::Lost { from, .. } => (from, false, self.age),
-            SalvagedTableItem::Record { key, .. } => (key, true, self.age),
+        Some(match self.next_item.as_ref()? {
+            SalvagedTableItem::Lost { from, .. } => (from, false, self.depth),
+            SalvagedTableItem::Record { key, .. } => (key, true, self.depth),
         })
     }
 
     /// Returns the cursor's next item, and reads the item after it.
     fn advance(&mut self) -> Result<Option<SalvagedTableItem>, TableError> {
-        Ok(std::mem::replace(&mut self.first, self.rest.next().transpose()?))
+        Ok(std::mem::replace(&mut self.next_item, self.rest.next().transpose()?))
     }
 }
 
@@ -268,11 +268,11 @@ fn layer_cursors(map: &StateMachine) -> Result<Vec<LayerSalvageCursor<'_>>, Tabl
             map.tables().iter().rev().map(|table| Box::new(table.salvage_cursor(part)) as SalvagedItems<'_>);
 
         let newest_first = std::iter::once(Box::new(frozen) as SalvagedItems<'_>).chain(tables);
-        for (age, mut rest) in newest_first.enumerate() {
+        for (depth, mut rest) in newest_first.enumerate() {
             cursors.push(LayerSalvageCursor {
                 part,
-                age,
-                first: rest.next().transpose()?,
+                depth,
+                next_item: rest.next().transpose()?,
                 rest,
                 lost_below: Bytes::new(),
             });

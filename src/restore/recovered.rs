@@ -206,6 +206,9 @@ fn starting_state_for_replay<F: Fs>(
 /// highest index up to which that piece belongs.
 type PieceLimits = BTreeMap<(usize, ContiguousLogRun), Index>;
 
+/// An index at which the sources do not determine the right entry.
+struct UnclearIndex(Index);
+
 impl<F: Fs> RecoveredState<F> {
     /// Applies the entries after the map's position, stopping at the first entry that no source has intact.
     fn replay(&mut self, opened: &mut [&mut OpenedSource<F>]) -> Result<(), RestoreError> {
@@ -216,12 +219,12 @@ impl<F: Fs> RecoveredState<F> {
         let base = self.map.applied();
         let mut limit = Index(u64::MAX);
         let mut is_cut_short = false;
-        let (last, belongs) = loop {
+        let (last, piece_limits) = loop {
             match select_log_pieces(&logs, base, limit) {
                 Ok(found) => break found,
-                Err(unknown) => {
+                Err(UnclearIndex(unclear)) => {
                     is_cut_short = true;
-                    limit = unknown.prev();
+                    limit = unclear.prev();
                 }
             }
         };
@@ -229,7 +232,7 @@ impl<F: Fs> RecoveredState<F> {
         // Apply the entries. Terms never decrease, so an entry of an earlier term does not continue this history.
         while self.map.applied().index < last {
             let index = self.map.applied().index.next();
-            match read_entry_of_history(&mut logs, &belongs, index, last) {
+            match read_entry_of_history(&mut logs, &piece_limits, index, last) {
                 Some(entry) if entry.position.term >= self.map.applied().term => self.execute(&entry)?,
                 Some(_) | None => {
                     is_cut_short = true;
@@ -263,17 +266,17 @@ impl<F: Fs> RecoveredState<F> {
     }
 }
 
-/// Reads the entry at `index` from the first log that has it intact, in a piece that `belongs` to the history. An entry
+/// Reads the entry at `index` from the first log that has it intact, within the `piece_limits` of the history. An entry
 /// that spans several indexes must end at or below `last`.
 fn read_entry_of_history<F: Fs>(
     logs: &mut [&mut SalvagedLog<F>],
-    belongs: &PieceLimits,
+    piece_limits: &PieceLimits,
     index: Index,
     last: Index,
 ) -> Option<Entry> {
     for (at, log) in logs.iter_mut().enumerate() {
         let Some((_, piece)) = log.place(index) else { continue };
-        let Some(highest) = belongs.get(&(at, piece)) else { continue };
+        let Some(highest) = piece_limits.get(&(at, piece)) else { continue };
 
         if index <= *highest
             && let Some(entry) = log.entry(index)
@@ -294,29 +297,29 @@ fn select_log_pieces<F: Fs>(
     logs: &[&mut SalvagedLog<F>],
     base: Position,
     limit: Index,
-) -> Result<(Index, PieceLimits), Index> {
+) -> Result<(Index, PieceLimits), UnclearIndex> {
     let best = logs.iter().map(|log| log.last(limit)).fold(base, more_up_to_date);
-    let mut belongs = PieceLimits::new();
+    let mut piece_limits = PieceLimits::new();
 
     for index in (base.index.0 + 1..=best.index.0).rev().map(Index) {
         // The number of each log that has this index, with the term and the piece that it has there.
         let places = || logs.iter().enumerate().filter_map(|(at, log)| Some((at, log.place(index)?)));
 
         // A piece that belongs to the history at a higher index has the right term here too.
-        let known = places().find(|(at, (_, piece))| belongs.contains_key(&(*at, *piece)));
+        let known = places().find(|(at, (_, piece))| piece_limits.contains_key(&(*at, *piece)));
         let term = match known {
             Some((_, (term, _))) => term,
             None if index == best.index => best.term,
-            None => return Err(index),
+            None => return Err(UnclearIndex(index)),
         };
 
         // Every other piece with the same term belongs to the history from here down.
         for (at, (found_term, piece)) in places() {
             if found_term == term {
-                belongs.entry((at, piece)).or_insert(index);
+                piece_limits.entry((at, piece)).or_insert(index);
             }
         }
     }
 
-    Ok((best.index, belongs))
+    Ok((best.index, piece_limits))
 }

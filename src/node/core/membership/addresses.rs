@@ -97,13 +97,13 @@ struct ExpectedNode<'a> {
     id: NodeId,
     address: &'a Address,
     /// What shows that the node is running, if anything does.
-    liveness: MemberLivenessEvidence<'a>,
+    liveness: Liveness<'a>,
 }
 
 /// How this node knows that the node of a claim is running. Silence at an address proves a claim wrong only for a
 /// running node.
 #[derive(Clone, Copy, Debug)]
-enum MemberLivenessEvidence<'a> {
+enum Liveness<'a> {
     /// The claim is about this node itself.
     ThisNode,
     /// The node is connected, with this handshake.
@@ -158,9 +158,9 @@ impl Membership {
 
         // Judge all claims, and find the addresses to probe. The claims borrow `self`, so the addresses are copied.
         let now = self.now_tick;
-        let claims = self.addresses_to_verify();
+        let claims = self.claims_to_verify();
         let mut wrong: Vec<WrongAddress> =
-            claims.iter().filter_map(|claim| self.wrong_probed_address(*claim)).collect();
+            claims.iter().filter_map(|claim| self.fault_of_claim(*claim)).collect();
         wrong.dedup_by_key(|wrong| wrong.node);
         wrong.truncate(MEMBERS_MAX);
 
@@ -216,7 +216,7 @@ impl Membership {
     /// Discards the probes of a peer that has just connected, and repeats all other probes soon. The peer may have
     /// moved, even to an address at which no node answered before.
     pub fn reprobe_peer(&mut self, peer: NodeId, effects: &mut impl MembershipEffects) {
-        let of_peer = self.addresses_to_verify().into_iter().filter(|claim| claim.id == peer);
+        let of_peer = self.claims_to_verify().into_iter().filter(|claim| claim.id == peer);
         for address in of_peer.map(|claim| claim.address.clone()).collect::<Vec<_>>() {
             self.addresses.probes.remove(&address);
         }
@@ -232,7 +232,7 @@ impl Membership {
     /// Returns whether the address of a claim should be probed. The address of a member that is not connected is probed
     /// regularly, and any other address until it is confirmed.
     fn needs_probe(&self, claim: ExpectedNode<'_>) -> bool {
-        let is_absent = matches!(claim.liveness, MemberLivenessEvidence::Unknown);
+        let is_absent = matches!(claim.liveness, Liveness::Unknown);
         let is_in_doubt = if is_absent {
             self.now_tick >= ADDRESS_PROBE_INTERVAL_TICKS
         } else {
@@ -244,7 +244,7 @@ impl Membership {
     }
 
     /// Returns the claims for all addresses that clients or the configuration may get, in order of node id.
-    fn addresses_to_verify(&self) -> Vec<ExpectedNode<'_>> {
+    fn claims_to_verify(&self) -> Vec<ExpectedNode<'_>> {
         let admission = &self.admission;
         let configuration = &self.admission.log.newest;
         let own = self.own_address_claim();
@@ -252,11 +252,7 @@ impl Membership {
         // The addresses that the connected peers advertise.
         let advertised = admission.peers.connected().filter_map(|contact| {
             let address = &contact.extension()?.process.address;
-            Some(ExpectedNode {
-                id: contact.id,
-                address,
-                liveness: MemberLivenessEvidence::Connected(contact),
-            })
+            Some(ExpectedNode { id: contact.id, address, liveness: Liveness::Connected(contact) })
         });
 
         // The addresses that the configuration, or else the command line, lists for the members.
@@ -266,7 +262,7 @@ impl Membership {
             let claim = ExpectedNode { id: *id, address, liveness: self.liveness_of(incarnation) };
 
             // A member that has moved updates its entry by itself, so its old address needs no check.
-            let has_better_address = if matches!(claim.liveness, MemberLivenessEvidence::ThisNode) {
+            let has_better_address = if matches!(claim.liveness, Liveness::ThisNode) {
                 matches!(self.judge_probed_address(own), AddressVerdict::Confirmed | AddressVerdict::Pending)
             } else {
                 member.address.is_some() && self.confirmed_address(incarnation).is_some()
@@ -283,26 +279,20 @@ impl Membership {
     /// Returns the claim that this node is at the address that it advertises.
     fn own_address_claim(&self) -> ExpectedNode<'_> {
         let own = &self.admission.local;
-        ExpectedNode {
-            id: own.hello.node,
-            address: &own.process.address,
-            liveness: MemberLivenessEvidence::ThisNode,
-        }
+        ExpectedNode { id: own.hello.node, address: &own.process.address, liveness: Liveness::ThisNode }
     }
 
     /// Returns what shows that `member` is running. A process with the same node id and another data directory does not
     /// count.
-    fn liveness_of(&self, member: Incarnation) -> MemberLivenessEvidence<'_> {
+    fn liveness_of(&self, member: Incarnation) -> Liveness<'_> {
         let own = self.admission.incarnation();
         if member.id == own.id && matches_disk(member, own.disk) {
-            return MemberLivenessEvidence::ThisNode;
+            return Liveness::ThisNode;
         }
 
         match self.admission.connected_peer(member.id) {
-            Some(contact) if matches_disk(member, contact.hello().disk) => {
-                MemberLivenessEvidence::Connected(contact)
-            }
-            Some(_) | None => MemberLivenessEvidence::Unknown,
+            Some(contact) if matches_disk(member, contact.hello().disk) => Liveness::Connected(contact),
+            Some(_) | None => Liveness::Unknown,
         }
     }
 }
@@ -346,11 +336,11 @@ impl Membership {
 
         // The node id is right, but another data directory may be using it too.
         let is_same_node = match claim.liveness {
-            MemberLivenessEvidence::ThisNode => matches_disk(found, self.admission.incarnation().disk),
-            MemberLivenessEvidence::Connected(contact) => matches_disk(found, contact.hello().disk),
-            MemberLivenessEvidence::Joining(joiner) => matches_disk(found, joiner.disk),
+            Liveness::ThisNode => matches_disk(found, self.admission.incarnation().disk),
+            Liveness::Connected(contact) => matches_disk(found, contact.hello().disk),
+            Liveness::Joining(joiner) => matches_disk(found, joiner.disk),
             // An absent member may be about to return with a new data directory, so only its cluster must match.
-            MemberLivenessEvidence::Unknown => match (cluster_id, self.cluster_id()) {
+            Liveness::Unknown => match (cluster_id, self.cluster_id()) {
                 (Some(theirs), Some(ours)) => theirs == ours,
                 (None, _) | (_, None) => true,
             },
@@ -377,27 +367,27 @@ impl Membership {
     fn is_on_another_machine(&self, claim: ExpectedNode<'_>) -> bool {
         let is_remote = |contact: &PeerHandshake| !contact.socket.ip().to_canonical().is_loopback();
         match claim.liveness {
-            MemberLivenessEvidence::ThisNode => {
+            Liveness::ThisNode => {
                 let members = self.admission.peers.connected();
                 members
                     .filter(|peer| self.admission.log.newest.contains_incarnation(peer.incarnation()))
                     .any(is_remote)
             }
-            MemberLivenessEvidence::Connected(contact) => is_remote(contact),
-            MemberLivenessEvidence::Joining(_) | MemberLivenessEvidence::Unknown => false,
+            Liveness::Connected(contact) => is_remote(contact),
+            Liveness::Joining(_) | Liveness::Unknown => false,
         }
     }
 
     /// Describes the fault of a claim, or returns `None` unless the claim is known to be wrong.
-    fn wrong_probed_address(&self, claim: ExpectedNode<'_>) -> Option<WrongAddress> {
+    fn fault_of_claim(&self, claim: ExpectedNode<'_>) -> Option<WrongAddress> {
         let AddressVerdict::Wrong(fault) = self.judge_probed_address(claim) else { return None };
         let is_advertised = match claim.liveness {
-            MemberLivenessEvidence::ThisNode => *claim.address == self.admission.local.process.address,
-            MemberLivenessEvidence::Connected(contact) => {
+            Liveness::ThisNode => *claim.address == self.admission.local.process.address,
+            Liveness::Connected(contact) => {
                 contact.extension().is_some_and(|extension| extension.process.address == *claim.address)
             }
-            MemberLivenessEvidence::Joining(_) => true,
-            MemberLivenessEvidence::Unknown => false,
+            Liveness::Joining(_) => true,
+            Liveness::Unknown => false,
         };
 
         Some(WrongAddress { node: claim.id.0, address: claim.address.clone(), is_advertised, fault })
@@ -432,12 +422,12 @@ impl Membership {
         let has_moved = self.admission.advertises_new_address();
 
         match liveness {
-            MemberLivenessEvidence::ThisNode if has_moved => self.own_address_after_move(listed),
-            MemberLivenessEvidence::ThisNode => match listed.or(configured) {
+            Liveness::ThisNode if has_moved => self.own_address_after_move(listed),
+            Liveness::ThisNode => match listed.or(configured) {
                 Some(address) if is_usable(address) => Some(address.clone()),
                 Some(_) | None => self.own_socket_address(),
             },
-            MemberLivenessEvidence::Connected(contact) => {
+            Liveness::Connected(contact) => {
                 // Prefer the advertised address once it is confirmed. The exception is an old cluster with fixed
                 // members (cluster version 1), which lists no addresses and gives clients the configured addresses.
                 if listed.is_some()
@@ -455,7 +445,7 @@ impl Membership {
                     None => Some(contact.socket.into()),
                 }
             }
-            MemberLivenessEvidence::Joining(_) | MemberLivenessEvidence::Unknown => {
+            Liveness::Joining(_) | Liveness::Unknown => {
                 let listed = if has_moved { None } else { listed };
                 listed.into_iter().chain(configured).find(|&address| is_usable(address)).cloned()
             }
@@ -546,11 +536,7 @@ impl Membership {
         }
 
         let probed = self.addresses.probes.get(address).and_then(|probe| probe.result.as_ref());
-        let claim = ExpectedNode {
-            id: incarnation.id,
-            address,
-            liveness: MemberLivenessEvidence::Joining(*incarnation),
-        };
+        let claim = ExpectedNode { id: incarnation.id, address, liveness: Liveness::Joining(*incarnation) };
         let why = match (self.judge_probed_address(claim), probed) {
             (AddressVerdict::Confirmed, _) => return Ok(()),
             (AddressVerdict::Pending, _) => return Err(probe_pending_error(address)),
@@ -574,7 +560,7 @@ impl Membership {
         if leads {
             self.check_own_address().is_ok()
         } else {
-            self.wrong_probed_address(self.own_address_claim()).is_none()
+            self.fault_of_claim(self.own_address_claim()).is_none()
         }
     }
 
@@ -604,11 +590,11 @@ impl Membership {
 
 /// Judges a claim after `failures` consecutive probes of its address have gone unanswered. A node that asks to join is
 /// certainly running, and will ask again, so one failure suffices for it.
-fn judge_silence(liveness: MemberLivenessEvidence<'_>, failures: u32) -> AddressVerdict {
+fn judge_silence(liveness: Liveness<'_>, failures: u32) -> AddressVerdict {
     let is_wrong = match liveness {
-        MemberLivenessEvidence::Joining(_) => true,
-        MemberLivenessEvidence::Connected(_) => failures >= FAILED_ADDRESS_PROBES_MAX,
-        MemberLivenessEvidence::ThisNode | MemberLivenessEvidence::Unknown => false,
+        Liveness::Joining(_) => true,
+        Liveness::Connected(_) => failures >= FAILED_ADDRESS_PROBES_MAX,
+        Liveness::ThisNode | Liveness::Unknown => false,
     };
     if is_wrong { AddressVerdict::Wrong(AddressFault::NoAnswer) } else { AddressVerdict::Inconclusive }
 }

@@ -108,6 +108,16 @@ impl AdmissionLogSummary {
         self.leader.is_some()
     }
 
+    /// Returns the log position of the newest configuration.
+    pub(super) fn newest_position(&self) -> Position {
+        self.configuration_positions[0]
+    }
+
+    /// Returns the log position of the newest committed configuration.
+    fn committed_position(&self) -> Position {
+        self.configuration_positions[1]
+    }
+
     /// Returns whether the two summaries are equal. Configurations are compared by pointer, which is cheap.
     pub(super) fn is_same_as(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.newest, &other.newest)
@@ -272,7 +282,7 @@ impl PeerAdmission {
     /// extension.
     pub fn handshake_for(&self, peer: NodeId, socket: SocketAddr) -> Handshake {
         let log = &self.log;
-        let [_, committed_position] = log.configuration_positions;
+        let committed_position = log.committed_position();
         let extension = self.uses_handshake_extension().then(|| HandshakeExtension {
             process: self.local.process.clone(),
             cluster_id: log.cluster_id_with_source(),

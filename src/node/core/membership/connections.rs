@@ -31,7 +31,7 @@ use raftmap_storage::types::NodeId;
 use super::Membership;
 use super::admission::{HandshakeRefusal, HandshakeRefusalCause, legacy};
 use super::files::{PeerStartRecord, StateFileWrite};
-use super::peers::{ConnectionState, Peer, PeerHandshake};
+use super::peers::{ConnectionState, Peer, PeerHandshake, RecordedRefusal};
 use crate::node::core::effects::MembershipEffects;
 use crate::node::core::stop::StopReason;
 use crate::raft::membership::configuration::Address;
@@ -383,7 +383,7 @@ impl Membership {
 
         let now = self.now_tick;
         let peer = self.peer_mut(contact.id);
-        peer.last_refusal = Some((recorded_cause, now));
+        peer.last_refusal = Some(RecordedRefusal { cause: recorded_cause, tick: now });
         peer.last_refused_socket = Some(contact.socket);
     }
 
@@ -391,8 +391,8 @@ impl Membership {
     pub(super) fn expire_handshake_refusals(&mut self) {
         let mut expired = Vec::new();
         for (id, peer) in self.admission.peers.iter() {
-            if let Some((_, refused_at)) = peer.last_refusal
-                && self.now_tick >= refused_at + HANDSHAKE_REFUSAL_TTL_TICKS
+            if let Some(refusal) = peer.last_refusal
+                && self.now_tick >= refusal.tick + HANDSHAKE_REFUSAL_TTL_TICKS
             {
                 expired.push(id);
             }
@@ -441,7 +441,7 @@ fn outweighs_refusal(
     if peer.handshake_if_connected().is_some() {
         return true;
     }
-    let Some((earlier_cause, _)) = peer.last_refusal else { return false };
+    let Some(RecordedRefusal { cause: earlier_cause, .. }) = peer.last_refusal else { return false };
 
     // The suspension ends when the process that reported this node's copy no longer reports it. A process at another
     // socket, which is refused just because this node is suspended, shows nothing.

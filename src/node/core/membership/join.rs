@@ -483,9 +483,9 @@ impl Membership {
     /// Returns whether the node that answers as `id` was recently refused for belonging to another cluster.
     fn is_foreign_peer(&self, id: NodeId) -> bool {
         let Some(peer) = self.admission.peers.get(id) else { return false };
-        let Some((cause, refused_at)) = peer.last_refusal else { return false };
-        cause == HandshakeRefusalCause::OtherCluster
-            && self.now_tick < refused_at + RECENT_HANDSHAKE_REFUSAL_TICKS
+        let Some(refusal) = peer.last_refusal else { return false };
+        refusal.cause == HandshakeRefusalCause::OtherCluster
+            && self.now_tick < refusal.tick + RECENT_HANDSHAKE_REFUSAL_TICKS
     }
 
     /// Stops this node because its data directory belongs to another cluster than its peers.

@@ -67,8 +67,8 @@ pub(super) struct Peer {
     /// The latest handshake that was admitted in this run. It stays after the peer has disconnected.
     pub(super) contact: Option<PeerHandshake>,
     pub(super) connection: ConnectionState,
-    /// Why the peer's latest handshake was refused, and at which tick. Cleared when the peer connects.
-    pub(super) last_refusal: Option<(HandshakeRefusalCause, u64)>,
+    /// The refusal of the peer's latest handshake. Cleared when the peer connects.
+    pub(super) last_refusal: Option<RecordedRefusal>,
     /// The socket address of the process whose handshake caused `last_refusal`. Several processes may run under one node id.
     pub(super) last_refused_socket: Option<SocketAddr>,
     /// The latest error that was logged about the peer, and at which tick.
@@ -81,6 +81,13 @@ pub(super) struct Peer {
     pub(super) has_confirmed_mark: bool,
     /// The commit mark that the peer has asked this node to confirm, while the entry is being read from disk.
     pub(super) mark_to_compare: Option<CommittedEntryFingerprint>,
+}
+
+/// Why and when a peer's handshake was refused.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RecordedRefusal {
+    pub(super) cause: HandshakeRefusalCause,
+    pub(super) tick: u64,
 }
 
 /// The state of the connection to a peer.
@@ -122,7 +129,7 @@ impl Peer {
 
     /// Returns whether the peer's latest handshake was refused for `cause`.
     pub(super) fn is_refused_for(&self, cause: HandshakeRefusalCause) -> bool {
-        self.last_refusal.is_some_and(|(found, _)| found == cause)
+        self.last_refusal.is_some_and(|refusal| refusal.cause == cause)
     }
 }
 

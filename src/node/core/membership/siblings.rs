@@ -97,12 +97,12 @@ pub(super) struct Siblings {
     /// The addresses that have not answered in this run.
     unanswered: BTreeSet<Address>,
     /// The addresses at which a twin has answered. The end of the startup wait does not clear them.
-    same_id_addresses: BTreeSet<Address>,
+    twin_addresses: BTreeSet<Address>,
     /// The addresses at which this node's id has answered, while a probe finds out whether that was a twin or this node
     /// itself.
     probing: BTreeSet<Address>,
     /// The recent sightings, by the address that was dialled and the id of the node that answered.
-    dialled: BTreeMap<(Address, NodeId), SiblingClusterSighting>,
+    sightings: BTreeMap<(Address, NodeId), Sighting>,
     /// The recent callers, by cluster id.
     callers: BTreeMap<ClusterUuid, Caller>,
     /// The reason why this node does not serve, or `None` if it serves.
@@ -120,7 +120,7 @@ struct Caller {
 
 /// A member of another restored cluster, as it answered a dial.
 #[derive(Clone, Copy, Debug)]
-struct SiblingClusterSighting {
+struct Sighting {
     /// The id of the other cluster.
     cluster: ClusterUuid,
     /// Whether the other cluster was restored from the same parent as this node's cluster.
@@ -135,7 +135,7 @@ struct SiblingClusterSighting {
     has_dialled_us: bool,
 }
 
-impl SiblingClusterSighting {
+impl Sighting {
     /// Returns whether the sighting is of a sibling that may have acknowledged writes: it has served, and belongs to a
     /// working cluster. A sibling that reports nothing is assumed to have done so.
     fn may_have_acknowledged_writes(&self) -> bool {
@@ -183,9 +183,9 @@ impl Siblings {
         Self {
             startup_wait_ticks,
             unanswered,
-            dialled: BTreeMap::new(),
+            sightings: BTreeMap::new(),
             callers: BTreeMap::new(),
-            same_id_addresses: BTreeSet::new(),
+            twin_addresses: BTreeSet::new(),
             probing: BTreeSet::new(),
             waits_for: None,
             next_store_tick: 0,
@@ -201,7 +201,7 @@ fn judge_restored_sibling_cluster(
     ours: RestoredClusterInfo,
     own_id: NodeId,
     peer: NodeId,
-    sighting: &SiblingClusterSighting,
+    sighting: &Sighting,
     is_mutual: bool,
 ) -> Option<SiblingClusterVerdict> {
     let has_writes = ours.stage >= RestoredClusterStage::Written;
@@ -309,17 +309,18 @@ impl PeerAdmission {
 
     /// Returns the peer's cluster id if the peer's cluster and this node's cluster were restored separately: both were
     /// restored, and neither from the other.
-    fn sibling_cluster_id(&self, contact: &PeerHandshake) -> Option<ClusterUuid> {
+    fn separately_restored_cluster_id(&self, contact: &PeerHandshake) -> Option<ClusterUuid> {
         let ours = &self.log.newest;
         let extension = contact.extension()?;
         let theirs = contact.handshake.cluster_id()?;
 
         let is_restored = extension.parent_id.is_some() || contact.hello().restored_info().is_some();
-        let is_same_or_parent_or_child = [ours.cluster_id(), ours.restored_from_cluster_id()]
-            .contains(&Some(theirs))
-            || extension.parent_id == ours.cluster_id();
+        let is_ours_or_parent = [ours.cluster_id(), ours.restored_from_cluster_id()].contains(&Some(theirs));
+        let is_child = extension.parent_id == ours.cluster_id();
         let has_our_name = contact.hello().cluster == self.local.hello.cluster;
-        (ours.era > 0 && is_restored && !is_same_or_parent_or_child && has_our_name).then_some(theirs)
+
+        let are_both_restored = ours.era > 0 && is_restored;
+        (are_both_restored && has_our_name && !is_ours_or_parent && !is_child).then_some(theirs)
     }
 
     /// Returns whether the peer's cluster is a sibling of this node's cluster.
@@ -327,7 +328,7 @@ impl PeerAdmission {
     /// A sole voter leaves its parent's id out of the handshakes with which it dials, because that id would fence a
     /// member of release 0.3.0. A caller that names no parent therefore counts as a sibling too.
     pub(super) fn has_same_parent(&self, contact: &PeerHandshake) -> bool {
-        if self.sibling_cluster_id(contact).is_none() {
+        if self.separately_restored_cluster_id(contact).is_none() {
             return false;
         }
 
@@ -348,20 +349,20 @@ impl Membership {
 
         // Drop the earlier sighting of this process, if the handshake either replaces that sighting or shows that the
         // process now belongs to another cluster.
-        siblings.dialled.retain(|(_, id), sighting| {
+        siblings.sightings.retain(|(_, id), sighting| {
             let is_other_process = *id != contact.id || sighting.socket != contact.socket;
             let is_same_cluster = contact.handshake.cluster_id() == Some(sighting.cluster);
             is_other_process || (is_same_cluster && !is_sighting)
         });
 
-        let Some(cluster) = self.admission.sibling_cluster_id(contact) else { return };
+        let Some(cluster) = self.admission.separately_restored_cluster_id(contact) else { return };
         match contact.dialled_address.clone() {
             // This node has dialled the peer.
-            Some(address) if is_sighting && siblings.dialled.len() < TRACKED_SIBLING_CLUSTERS_MAX => {
+            Some(address) if is_sighting && siblings.sightings.len() < TRACKED_SIBLING_CLUSTERS_MAX => {
                 let is_sibling = self.admission.has_same_parent(contact);
                 let restored_info = contact.hello().restored_info();
                 let has_dialled_us = siblings.callers.contains_key(&cluster);
-                let sighting = SiblingClusterSighting {
+                let sighting = Sighting {
                     cluster,
                     is_sibling,
                     restored_info,
@@ -369,13 +370,13 @@ impl Membership {
                     seen_tick,
                     has_dialled_us,
                 };
-                siblings.dialled.insert((address, contact.id), sighting);
+                siblings.sightings.insert((address, contact.id), sighting);
             }
             // The peer has dialled this node.
             None if siblings.callers.len() < TRACKED_SIBLING_CLUSTERS_MAX => {
                 let new = Caller { first_tick: seen_tick, last_tick: seen_tick };
                 siblings.callers.entry(cluster).or_insert(new).last_tick = seen_tick;
-                for sighting in siblings.dialled.values_mut() {
+                for sighting in siblings.sightings.values_mut() {
                     sighting.has_dialled_us |= sighting.cluster == cluster;
                 }
             }
@@ -398,15 +399,14 @@ impl Membership {
     /// Records that a node has answered at an address from the command line.
     pub(super) fn on_seed_answered(&mut self, address: &Address) {
         self.siblings.unanswered.remove(address);
-        self.siblings.same_id_addresses.remove(address);
+        self.siblings.twin_addresses.remove(address);
     }
 
     /// Probes an address at which this node's own id has answered. The responder is either this node itself, or another
     /// node with the same command line.
     pub(super) fn probe_same_id_seed(&mut self, address: Address, effects: &mut impl MembershipEffects) {
         let siblings = &mut self.siblings;
-        let is_awaited =
-            siblings.unanswered.contains(&address) || siblings.same_id_addresses.contains(&address);
+        let is_awaited = siblings.unanswered.contains(&address) || siblings.twin_addresses.contains(&address);
         if is_awaited && !siblings.probing.contains(&address) {
             siblings.probing.insert(address.clone());
             effects.probe_address(address);
@@ -429,7 +429,7 @@ impl Membership {
 
         self.on_seed_answered(address);
         if is_twin && self.admission.restore_wait != SiblingWait::Nothing {
-            self.siblings.same_id_addresses.insert(address.clone());
+            self.siblings.twin_addresses.insert(address.clone());
         }
     }
 
@@ -520,7 +520,7 @@ impl Membership {
         let local = &self.admission.local;
         let sighting_ttl = SIBLING_CLUSTER_TTL_TICKS.max(self.siblings.startup_wait_ticks);
 
-        self.siblings.dialled.retain(|(address, id), sighting| {
+        self.siblings.sightings.retain(|(address, id), sighting| {
             if now < sighting.seen_tick + sighting_ttl {
                 return true;
             }
@@ -573,7 +573,7 @@ impl Membership {
 
         // Among equal verdicts, name the node with the lowest id.
         let siblings = &self.siblings;
-        let verdicts = siblings.dialled.iter().filter_map(|((address, id), sighting)| {
+        let verdicts = siblings.sightings.iter().filter_map(|((address, id), sighting)| {
             let is_mutual = siblings.callers.contains_key(&sighting.cluster);
             let verdict = judge_restored_sibling_cluster(ours, own_id, *id, sighting, is_mutual)?;
             Some((verdict, Reverse(id), address, sighting.cluster))
@@ -585,10 +585,10 @@ impl Membership {
     /// Returns whether a restored node has just begun to call, and this node has yet to dial it back. The caller may be
     /// a sibling with a newer source.
     fn has_new_restored_caller(&self) -> bool {
-        let Siblings { callers, dialled, .. } = &self.siblings;
+        let Siblings { callers, sightings, .. } = &self.siblings;
         let is_new = |(cluster, caller): (&ClusterUuid, &Caller)| {
             self.now_tick < caller.first_tick + SIBLING_CALLER_DIAL_BACK_TICKS
-                && dialled.values().all(|sighting| sighting.cluster != *cluster)
+                && sightings.values().all(|sighting| sighting.cluster != *cluster)
         };
         self.admission.has_no_writes_since_restore() && callers.iter().any(is_new)
     }
@@ -646,8 +646,8 @@ impl Membership {
             return (SiblingWait::Sibling, Some(message));
         }
 
-        if !self.siblings.same_id_addresses.is_empty() {
-            let twins: Vec<&str> = self.siblings.same_id_addresses.iter().map(Address::as_str).collect();
+        if !self.siblings.twin_addresses.is_empty() {
+            let twins: Vec<&str> = self.siblings.twin_addresses.iter().map(Address::as_str).collect();
             let message = format!(
                 "node {own} was restored, and does not serve: a node of another cluster has the same id at {}; keep one of them, \
                  and start the others with their own ids, new data directories and `NodeOptions::join`",

@@ -156,7 +156,7 @@ impl PeerAdmission {
             return false;
         };
 
-        let [ours, _] = self.log.configuration_positions;
+        let ours = self.log.newest_position();
         let is_later = extension
             .multi_voter_configuration
             .is_some_and(|at| (at.term, at.index) > (ours.term, ours.index));

@@ -82,7 +82,7 @@ impl PeerAdmission {
 
         // A cluster with a single voter reports no position. Its configuration still counts as later than an empty log.
         let theirs = extension.multi_voter_configuration.unwrap_or(Position::ZERO);
-        let [ours, _] = self.log.configuration_positions;
+        let ours = self.log.newest_position();
         let is_later = !self.log.has_log() || (theirs.term, theirs.index) > (ours.term, ours.index);
         is_later.then_some((theirs.term, theirs.index))
     }
