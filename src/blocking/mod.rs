@@ -28,6 +28,14 @@
 /// | `open`   | is like `timed`, and returns an async type   | waits, and wraps the result in a blocking type  |
 /// | `wrap`   | returns an async type at once                | wraps the result in a blocking type             |
 /// | `direct` | returns a plain value at once                | returns the result unchanged                    |
+///
+/// For example, `wait fn len() -> Result<u64>;` becomes:
+///
+/// ```text
+/// pub fn len(&self) -> Result<u64> {
+///     self.runtime.wait_may_run_replica(self.inner.len())
+/// }
+/// ```
 macro_rules! forward {
     ($target:path; $(
         #[doc = $summary:literal] $(#[$attribute:meta])*
@@ -53,6 +61,8 @@ macro_rules! forward {
 /// Defines the blocking form of an async type: a struct with the async value in `inner`, and the map's
 /// `BlockingRuntime` in `runtime`. The runtime waits for the futures of `inner`, and keeps the map open for as long as
 /// the struct exists.
+///
+/// For example, `wrapper! { Watch(crate::Watch) }` defines a blocking `Watch` whose `inner` is the async `Watch`.
 macro_rules! wrapper {
     ($(#[$attribute:meta])* $name:ident $(<$($parameter:ident),*>)? ($inner:ty)) => {
         $(#[$attribute])*

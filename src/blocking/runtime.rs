@@ -7,18 +7,24 @@
 //! - the *embedded node*, if the map's node runs in this process, and
 //! - the *client's thread*, a [`TokioExecutor`] that runs the client's timers and background tasks.
 //!
-//! A blocking call polls its future on the caller's own thread. The methods that wait differ in two ways:
+//! # Waiting
 //!
-//! | | future without timers or tasks | any future |
-//! |---|---|---|
-//! | only waits | `wait_without_timers` | `wait_with_timers` |
-//! | may also run the replica | `wait_may_run_replica` | `call_with_timers` |
+//! A blocking call polls its future on the caller's own thread. Two questions decide which method it uses:
 //!
-//! Timers and tasks need tokio's thread-local context, which a thread loses while it exits. The methods on the right
-//! then move the future to another thread, so it must be `Send`.
+//! 1. Does the future use timers or spawn tasks? Those need tokio's thread-local context, which a thread loses while it
+//!    exits. Such a future is then moved to another thread, so it must be `Send`.
+//! 2. May the caller run the *replica*, the part of the embedded node that serves requests? A caller that is going to
+//!    block anyway can execute its own request there, which saves the switch to the node's thread.
 //!
-//! The *replica* is the state machine of the embedded node. A caller that is going to block anyway may execute its own
-//! request there, which saves the switch to the node's thread.
+//! |                          | future without timers or tasks | any future         |
+//! |--------------------------|--------------------------------|--------------------|
+//! | only waits               | `wait_without_timers`          | `wait_with_timers` |
+//! | may also run the replica | `wait_may_run_replica`         | `call_with_timers` |
+//!
+//! # Closing
+//!
+//! Handles may outlive a close, but the node and the client's thread must not. So the only lasting strong references to
+//! those two are in `running`, which a close empties. A call upgrades a weak reference for as long as it runs.
 //!
 //! The map is closed by [`BlockingRuntime::close`], or when its last handle is dropped. A forked child inherits the
 //! handles but none of the threads, so its calls fail and its drops do nothing.
@@ -60,11 +66,13 @@ struct BlockingRuntimeInner {
     /// Owns the node and the client's thread, until a close takes them. Calls in progress hold references of their own,
     /// and the last reference ends the threads.
     running: Mutex<Option<RunningParts>>,
-    /// The embedded node and its monitor, which outlives the node. `None` for a client of a cluster.
+    /// A weak reference to the embedded node, and the node's monitor, which reports on the node even after it has
+    /// stopped. `None` for a client of a cluster that runs elsewhere.
     node: Option<(Weak<Node>, Monitor)>,
     /// The client's thread. A call upgrades this reference, so it need not lock `running`.
     executor: Weak<TokioExecutor>,
-    /// The result of the first close, which every later close returns too.
+    /// The result of the first close, which every later close returns too. A `Fault` says why the node had stopped by
+    /// itself.
     closed: OnceCell<Result<(), Fault>>,
     /// The executor that [`BlockingRuntime::block_on_application_future`] uses once the map is closed.
     spare: OnceLock<TokioExecutor>,
@@ -176,6 +184,7 @@ impl BlockingRuntime {
     /// Waits for a call of the map that uses no timer and spawns no task. This thread may run the replica meanwhile.
     #[inline]
     pub(super) fn wait_may_run_replica<T>(&self, future: impl Future<Output = T>) -> T {
+        // The call may be made inside an async task, whose cooperative budget is not refilled while it blocks.
         let mut future = pin!(tokio::task::unconstrained(future));
         inline::run_as_blocking_caller(|| {
             // Poll once before taking a reference to the executor. A call that ends at once, such as a read on the
@@ -267,7 +276,8 @@ impl BlockingRuntimeInner {
                     node.mark_stopping();
                 }
 
-                // The node of a shared map closes this client itself.
+                // The node of a map that several processes share closes this client itself. Otherwise, give the last
+                // writes time to end: a private map waits for its disk, and a cluster only briefly.
                 if !self.clerk.is_shared() {
                     let timeout =
                         if self.clerk.is_private() { DEFAULT_DEADLINE } else { CLUSTER_CLOSE_TIMEOUT };
@@ -277,6 +287,7 @@ impl BlockingRuntimeInner {
                 if let Some(node) = node { node.stop().await } else { Ok(()) }
             }
             (NodeStopMode::AtOnce, Some(node)) => {
+                // Close the client first, so that it sends nothing more.
                 self.clerk.close();
                 node.stop_abruptly();
                 let fault = node.stopped().await;

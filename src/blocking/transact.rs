@@ -11,6 +11,9 @@
 //! 2. The thread takes the attempt, stops waiting, and runs the closure.
 //! 3. The thread leaves in the mailbox whether the closure succeeded, and polls again. The async body ends with that
 //!    outcome, and the call commits, fails, or begins another attempt.
+//!
+//! For each attempt, the mailbox so goes from `Empty` to `Run`, back to `Empty` while the closure runs, then to `Ran`,
+//! and back to `Empty`. Only the calling thread runs the closure, and never while the async call is being polled.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -127,6 +130,7 @@ impl BlockingRuntime {
     ) -> Result<T, E> {
         // The closure's result stays here. The async call learns only whether it is `Ok`.
         let mut last_result = None;
+        // `insert` stores the result of each run, and returns a reference to it.
         let ended = self.run_body_here(clerk, &mut |attempt| last_result.insert(body(attempt)).is_ok());
 
         match ended {
@@ -162,6 +166,7 @@ impl BlockingRuntime {
             });
             let Some(attempt) = self.call_with_timers(step)? else { return Ok(()) };
 
+            // Run the closure outside the wait, and leave its outcome for the async body.
             let is_ok = body(attempt);
             mailbox.swap(Mail::Ran { is_ok });
         }

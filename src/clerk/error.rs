@@ -157,7 +157,8 @@ pub enum Error {
     ///
     /// A client switches to another cluster when all servers that it knows have failed or belong to another cluster, or
     /// at once when it meets a cluster that was restored more recently than its own. It then logs a warning, and
-    /// refuses clusters from before that restore until it is restarted. An embedded node's own client never switches.
+    /// refuses clusters from before that restore until it is restarted. An embedded node's own client never leaves that
+    /// node's cluster.
     ///
     /// | at a switch | result |
     /// |---|---|

@@ -19,6 +19,15 @@
 //! the same sequence number can show whether the write was applied; a timeout cannot. A write that is in doubt at its
 //! deadline ends as [`CallOutcome::Unknown`] and is *parked*: it keeps its number, so that the caller can resume it.
 //!
+//! Three more terms are used throughout:
+//!
+//! - A *private map* is a single node without a network. A *guest* is the client of a private map that another process
+//!   runs.
+//! - A *change of cluster* happens when the client's addresses lead to a cluster that was restored or bootstrapped
+//!   again.
+//! - A *release* is a version of this crate. Later releases have added requests, and a cluster may mix releases, so the
+//!   client tracks which requests each server can decode.
+//!
 //! This file has the entry points, the timers and the sending of requests. The submodules have the rest:
 //!
 //! | module           | job                                                                  |
@@ -176,6 +185,9 @@ pub enum CallOutcome {
 }
 
 /// The state of one client: its servers, its session and its calls in flight.
+///
+/// A write in flight is either in `calls` or in `batches`, never in both. Every entry of `requests` refers to a call in
+/// `calls`.
 #[derive(Debug)]
 pub struct ClientMachine {
     /// The known servers, and the state of the connection to each.
@@ -184,6 +196,7 @@ pub struct ClientMachine {
     cluster: CurrentCluster,
     /// The open session, if any, and its sequence numbers.
     numbers: SequenceNumbers,
+
     /// Why the latest attempt to open a session was refused.
     open_refusal: Option<Refusal>,
     /// The latest explanation from a node that serves no requests at present. A call that finds no leader reports this
@@ -193,10 +206,12 @@ pub struct ClientMachine {
     opening: Option<SessionOpening>,
     /// The earliest time at which another request to open a session may be sent.
     open_not_before: Duration,
+
     /// The calls in flight, except for the writes in `batches`.
     calls: CallTable,
     /// The writes in flight that share a request with other writes.
     batches: WriteBatcher,
+
     /// The schedule for fetching the list of members.
     member_refresh: MemberListRefresh,
     /// The server that holds each of this client's read snapshots.
@@ -205,11 +220,14 @@ pub struct ClientMachine {
     probes: BTreeMap<ServerId, u64>,
     /// The call that each unanswered request belongs to, by request id.
     requests: IdMap<u64, CallId>,
-    /// The highest log index known to this client, from its own responses or through `raise_seen_index`.
+
+    /// The highest log index known to this client: from its own responses, or passed on from another client through
+    /// `raise_seen_index`. Reads should not return an older state.
     seen: Index,
-    /// The highest log index in this client's own responses.
+    /// The highest log index in this client's own responses. Never above `seen`.
     seen_in_responses: Index,
-    /// The first call that began after `raise_seen_index` last reported an index above `seen_in_responses`.
+    /// The first call that began after `raise_seen_index` last reported an index above `seen_in_responses`. Only this
+    /// call and later calls can show that the reported index is wrong (see `reads.rs`).
     first_call_after_raise: CallId,
     /// The time at which the latest successful linearizable read began. `seen` covers all writes that were acknowledged
     /// before that time.
@@ -217,6 +235,7 @@ pub struct ClientMachine {
     /// Whether a stale read found no server that had applied `seen`, and no response since has been up to date. Further
     /// stale reads then do not wait for a server to catch up.
     found_no_fresh_server: bool,
+
     /// Whether every server has permanently refused this client, and none has accepted it since.
     is_refused_by_all: bool,
     /// Whether calls that would change the map are refused.
@@ -225,6 +244,7 @@ pub struct ClientMachine {
     is_private: bool,
     /// Whether another process runs that private map.
     guest: GuestState,
+
     /// The id for the next call.
     next_call: u64,
     /// The id for the next request.
@@ -232,6 +252,7 @@ pub struct ClientMachine {
     /// The id of the first request after the latest loss of a connection. For a guest, requests with lower ids went to
     /// a process that no longer runs the map, and will never be answered.
     first_request_to_server: u64,
+
     /// The actions that the driver has not taken yet.
     outputs: Vec<ClientAction>,
     /// The time of the latest input.
@@ -408,12 +429,13 @@ impl ClientMachine {
             return;
         };
 
-        // A change of cluster has removed the write's sequence number, so no server can tell its outcome.
+        // A write in doubt loses its sequence number at a change of cluster. No server can then tell its outcome.
         if parked.is_in_doubt && !parked.is_numbered_write() {
             return self.finish_call(call, CallOutcome::Expired);
         }
 
-        // Try the write itself before any cancellation, because the map may have space for it by now.
+        // The leader may have refused this write, for example for lack of space, and the client has then begun to
+        // cancel it. Try the write itself first, because the refusal may no longer apply.
         if let Some(cancellation) = &mut parked.cancellation {
             cancellation.is_due = false;
         }
@@ -554,7 +576,7 @@ impl ClientMachine {
     /// Resends the long polls that wait at a silent server. A long poll, such as a watch, lets the server hold back its
     /// response, so it would otherwise notice the silence only when that wait is over.
     fn resend_long_polls(&mut self, silent: ServerId) {
-        // Only a long poll has its `at` in the future.
+        // `at` is the time from which a response is due. Only for a long poll is that in the future.
         let long_polls = self.calls.ids_where(|call| match *call.state() {
             CallState::Sent { server, at, .. } => server == silent && at > self.now,
             CallState::Ready | CallState::Pausing(_) | CallState::Blocked | CallState::Parked => false,
@@ -622,12 +644,13 @@ impl ClientMachine {
             return self.finish_call(id, CallOutcome::NotDone(refusal));
         }
 
-        // A server without a cluster id may turn out to belong to another cluster, so do not trust a read of its local
-        // state.
+        // A server that has no cluster id yet may turn out to belong to another cluster. Do not trust a read of its
+        // local state, but make the read linearizable.
         let is_unidentified = self.has_unknown_cluster_id(server);
         let body = if is_unidentified { cluster::as_linearizable_read(body) } else { body };
 
-        // Record the attempt.
+        // Record the attempt. A call that goes to a server of the current cluster is *bound* to that cluster: a change
+        // of cluster ends the call.
         let Some(call) = self.calls.get_mut(id) else { return };
         if !is_unidentified {
             call.is_bound = true;
@@ -636,11 +659,13 @@ impl ClientMachine {
         self.snapshot_holders.record_request(&call.kind, request);
         self.requests.insert(request, id);
 
-        // A transaction that has its keys to itself names that *turn*, if the server supports turns.
+        // In a *turn*, the leader holds back other writes to a transaction's keys. The commit names the turn that it
+        // ends, if the server is of release 0.4.0 or later and so has turns.
         let turn = if self.servers.supports_0_4(server) { call.turn } else { None };
         let body = turns::attach_turn(body, turn);
 
-        // Start the silence timer. A long poll's response is not due before its wait is over.
+        // Start the silence timer. The response is due from `at`: at once for most requests, and for a long poll only
+        // when its wait is over. A long poll therefore does not count as a request that the server owes a response to.
         let at = self.now + call.kind.long_poll_wait();
         self.calls.set_state(id, CallState::Sent { server, at, check_at: self.first_silence_check_at(at) });
         if at == self.now {
@@ -662,6 +687,7 @@ impl ClientMachine {
     fn request_body_for(&mut self, id: CallId) -> Option<RequestBody> {
         match &self.calls.get(id)?.kind {
             CallKind::Write { .. } => self.request_for_write(id),
+            // A stamp lets the leader serve a linearizable read without a round of heartbeats.
             CallKind::Read { query, stamp: Some(stamp), .. } => {
                 Some(RequestBody::StampedRead { stamp: *stamp, query: query.clone() })
             }

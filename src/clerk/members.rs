@@ -11,6 +11,10 @@
 //!
 //! A *voter* is a member that votes. A new member first joins without a vote, and becomes a voter once it has caught
 //! up.
+//!
+//! An error must tell the caller truthfully whether anything has changed. A request *has begun* once the leader may
+//! have taken a step that a later refusal does not undo, such as a leadership transfer. From then on, a refusal is
+//! reported as [`MemberError::RefusedLate`], and a failed request as [`MemberError::Unfinished`].
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -133,7 +137,8 @@ impl Clerk {
     pub async fn members(&self) -> Result<Members> {
         let countdown = DeadlineCountdown::start(self.deadline);
         loop {
-            // Only the leader serves a read index, so this directs the next request to the leader.
+            // Any member answers `Members`, but only the leader serves a read index. The client stays with the server
+            // that has served it, so the next request goes to the leader.
             let clerk = self.with_deadline(countdown.remaining());
             clerk.read_index().await?;
 
@@ -168,6 +173,7 @@ impl Clerk {
     /// [`MemberError::Unfinished`] says what was missing at the timeout. [`MemberError::Call`]: as [`members`](Self::members).
     pub async fn wait_voter(&self, id: u64, timeout: Duration) -> Result<Members, MemberError> {
         let countdown = DeadlineCountdown::start(timeout);
+        // The error to report if the time runs out during the next poll.
         let mut unfinished = None;
         loop {
             let members = match self.with_deadline(countdown.remaining()).members().await {
@@ -181,9 +187,9 @@ impl Clerk {
                 }
             };
 
-            // Up to version 0.3.0, a leader lists a voter before the change is final, so check that the leader waits
-            // for nothing. If a member is still joining, the leader's wait is for that member, and does not concern
-            // this call.
+            // `waits_for` describes the change that the leader is working on. Up to release 0.3.0, a leader lists a
+            // voter before its change is final, so check that there is no such change. If some member is still joining,
+            // the change is that member's, and does not concern this call.
             let is_joining = |member: &MemberStatus| member.role == MemberRole::Joining;
             let is_final = members.waits_for.is_none() || members.members.iter().any(is_joining);
             let waits_for = match (members.get(id).map(|member| member.role), &members.waits_for) {
@@ -370,7 +376,8 @@ impl Clerk {
                 Ok(Some(error @ AdminError::UnderWay { .. })) => {
                     *has_begun |= error.may_have_taken_effect();
                     if countdown.remaining() <= MEMBER_CHANGE_POLL_INTERVAL {
-                        // The last attempt may have had no time for a response.
+                        // The time is up. If this attempt ran into the deadline, its report may only say that no
+                        // response came, so prefer the earlier report.
                         return Err(match unfinished {
                             Some(unfinished) if countdown.remaining().is_zero() => unfinished.into(),
                             _ => error.into(),
@@ -380,8 +387,9 @@ impl Clerk {
                     unfinished = Some(error);
                     tokio::time::sleep(MEMBER_CHANGE_POLL_INTERVAL).await;
                 }
-                // A member of version 0.1.0 cannot decode the request, and so cannot name the leader. Listing the
-                // members directs the client to the leader, or fails if the leader is as old.
+                // `Older` without ids means that the server itself is of release 0.1.0. It cannot decode the request,
+                // and so cannot name the leader. Listing the members directs the client to the leader, or fails if the
+                // leader is as old.
                 Ok(Some(AdminError::Older { ids })) if ids.is_empty() => {
                     clerk.members().await?;
                 }
@@ -418,6 +426,7 @@ impl Clerk {
         let StartedCall { id, receiver } = self.start_call(|machine, now, deadline| {
             machine.start_node_call(now, deadline, RequestBody::AdminRequest(admin_request))
         });
+        // The guard removes the call from the state machine if this future is dropped.
         let _guard = CallGuard { shared: &self.shared, id: Some(id) };
 
         match receiver.await.map_err(|_| self.shutdown_error())? {

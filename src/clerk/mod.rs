@@ -19,6 +19,10 @@
 //! Besides a cluster, a client can serve a *private map*, which is a single node in this process without a network, or
 //! a *shared map*, which is a private map that several processes open. One of those processes, the *host*, runs the
 //! node.
+//!
+//! A client *changes cluster* if its servers are restored or bootstrapped again. Versions and log indexes from before
+//! mean nothing afterwards, so a call of several requests uses a *bound* handle, which fails instead of following the
+//! client to the new cluster.
 
 mod bulk;
 pub(crate) mod clock;
@@ -223,7 +227,8 @@ impl Clerk {
         flush::start_flush_task(&self.shared, BatchDestination::InProcess, runtime);
     }
 
-    /// Lets blocking callers run `replica` on their own threads, which saves a write two thread switches.
+    /// Lets blocking callers run `replica`, the part of the in-process node that serves requests, on their own threads.
+    /// That saves a write two thread switches.
     pub(crate) fn set_inline_replica(&self, replica: Weak<dyn CallerThreadReplica>) {
         let _set_once = self.shared.replica.set(replica);
     }
@@ -313,6 +318,7 @@ impl Clerk {
     ) -> StartedCall {
         let (sender, receiver) = oneshot::channel();
         let mut id = REFUSED_BEFORE_START_CALL_ID;
+        // This closure runs under the client's lock.
         let input = |state: &mut ClientDriverState, now: Duration| {
             // In a forked child the sender is dropped, which the caller reports as `Error::Forked`.
             if self.is_forked() {

@@ -3,6 +3,9 @@
 //! A node is *ready* if it is a member and has applied every write that was acknowledged before the check. The check
 //! asks the leader for its commit index, and then polls the node's status report until the node has applied that index.
 //!
+//! `NodeReport::readiness` turns a report and that commit index into the verdict: `Ready`, `CatchingUp`, `NoLeader` if
+//! there is no commit index, or `NotAMember` if the node does not work as a member.
+//!
 //! In a *shared map*, the node runs in one of several processes, the *host*. Another process may take over during the
 //! check.
 
@@ -52,7 +55,8 @@ impl Clerk {
         let begun = Instant::now();
 
         let committed = match self.with_deadline(timeout).read_index().await {
-            // The queue of a node that cannot apply entries fills up. Only the node's report has the cause.
+            // `Busy` may mean that the node's queue is full because it cannot apply entries. Only the node's report can
+            // tell. If the report shows no such cause, the node is merely overloaded.
             Err(busy @ Error::Busy(_)) => {
                 return match report().await?.readiness(None) {
                     verdict @ Readiness::NotAMember { .. } => Ok(verdict),

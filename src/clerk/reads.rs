@@ -9,6 +9,9 @@
 //!
 //! A map that is larger than memory keeps most pairs in *tables*, which are files on disk. A read of the lent map fails
 //! if it needs a block that is not cached, unless the caller's thread may wait for the disk.
+//!
+//! The *general path* is `run_query`: it builds a [`Query`], adds the handle's key prefix, and tries both ways in
+//! order. `get` first tries a *fast path*, which reads the lent map without building a query.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -210,6 +213,7 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn read_index(&self) -> Result<u64> {
+        // `Len` is a cheap query that names no key. Only the index in its response matters.
         match self.ask_server(Query::Len, Reads::Newest).await? {
             ResponseBody::Len { index, .. } => Ok(index.0),
             other => Err(unexpected_response(&other)),
@@ -276,6 +280,7 @@ impl Clerk {
         consume_budget().await;
 
         // The state of a read snapshot is fixed, so it needs no quorum.
+        // A request has an id if it refers to a snapshot that is already open.
         let is_fixed = matches!(&query, Query::Snapshot(request) if request.id().is_some());
         let lent_reads = if is_fixed { Reads::Any } else { reads };
         let lent = self.read_from_lent_map(lent_reads, |loan| self.query_lent_map(loan, &query));

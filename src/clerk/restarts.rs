@@ -8,6 +8,10 @@
 //! history of changes while a mirror loads. Such a call runs in a loop, and asks [`Restarts`] after each failed attempt
 //! whether to begin again.
 //!
+//! For example, a count opens a read snapshot on the first host, which exits. The next request reaches the second host,
+//! which reports the snapshot as expired. The host has changed, so the count starts again with a new snapshot. With the
+//! same host, the caller would get the error.
+//!
 //! A host that closes in order gives a count or a backup some time to finish, so these calls also end if every host is
 //! short-lived. If each attempt is lost nevertheless, only a deadline ends the call, as it does any other wait for a
 //! host.
@@ -24,7 +28,8 @@ const ATTEMPTS_MIN: u32 = 16;
 /// Decides whether a call of several requests begins again after a failure. Only the call of a shared map ever does.
 pub(crate) struct Restarts<'a> {
     clerk: &'a Clerk,
-    /// The [`Clerk::host_count`] at the start of the current attempt.
+    /// The number of hosts that the client had had when the current attempt began. A higher count means that the host
+    /// has changed.
     host_count: u64,
     /// The number of attempts that a change of host has ended.
     lost_attempts: u32,
@@ -50,8 +55,9 @@ impl<'a> Restarts<'a> {
             return Err(error);
         }
 
-        // The attempt may have noticed the end of the host before the client has. Only a running node answers this
-        // request, so the response comes from the next host if the old one is on its way out.
+        // The attempt may have noticed the end of the host before the client has. So send a cheap request that only a
+        // running node answers, and ignore its result. If the old host is on its way out, the response comes from the
+        // next host, and the count below is up to date.
         self.clerk.ask_host(RequestBody::Quota).await?;
         let host_count = self.clerk.host_count();
         if host_count == self.host_count {

@@ -15,7 +15,13 @@ pub(super) struct FiniteFloatCheck;
 /// The result of checking a value: an error if it contains a float that is not finite.
 type Checked = Result<(), Error>;
 
-/// Defines serializer methods that ignore their arguments and return `Ok($result)`.
+/// Defines serializer methods that ignore their arguments and return `Ok($result)`, whose type is `$ok`.
+///
+/// For example, `accept! { () = (); serialize_bool(bool) }` defines:
+///
+/// ```text
+/// fn serialize_bool(self, _: bool) -> Result<(), Error> { Ok(()) }
+/// ```
 macro_rules! accept {
     ($ok:ty = $result:expr; $($method:ident($($argument:ty),*))*) => {
         $(fn $method(self $(, _: $argument)*) -> Result<$ok, Error> {
@@ -25,6 +31,10 @@ macro_rules! accept {
 }
 
 /// Implements serde's traits for sequences, maps, structs and the like, by checking each part in turn.
+///
+/// Each line of the input names a trait and its methods, with the types of the arguments that come before the part. For
+/// example, `SerializeStruct { serialize_field(&'static str) }` defines a method that ignores the field's name and
+/// checks its value.
 macro_rules! compound {
     ($($kind:ident { $($method:ident($($argument:ty),*))* })*) => {
         $(impl ser::$kind for FiniteFloatCheck {

@@ -80,6 +80,9 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     }
 
     /// Converts the error of the untyped load into the caller's types.
+    ///
+    /// A load takes rows from the iterator ahead of storing them. Its error therefore has the rows that were taken and
+    /// not stored (`unstored`), why the load ended (`cause`), and perhaps the failure of a row after those (`later`).
     fn decode_load_error<E>(&self, failure: LoadError<LoadRowFailure<E, (K, V)>>) -> LoadError<E, (K, V)> {
         let LoadError { stored, unstored, in_doubt, cause, later } = failure;
 

@@ -3,6 +3,12 @@
 //! [`Clerk::put_many`] keeps a window of puts in flight. It starts puts while the window has capacity, and otherwise
 //! waits for the oldest put, so the results are in the order of the pairs. Concurrent puts may be applied in any order.
 //! A pair whose key is already in flight therefore waits for the earlier put.
+//!
+//! For example, with the keys `a`, `b`, `a`, `c`, the first two puts start at once. The second `a` starts when the
+//! first has its result, and `c` starts right after it.
+//!
+//! After a failure, no further put starts. The call still waits for the puts in flight, so that it can report each
+//! outcome.
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt;
@@ -55,7 +61,8 @@ impl std::error::Error for PutManyError {
 impl From<PutManyError> for Error {
     fn from(failure: PutManyError) -> Self {
         let errors = failure.results.into_iter().filter_map(Result::err);
-        // `false` sorts first, and the first of several equal errors wins.
+        // Rank unknown outcomes first and `NotSent` last, as `false` sorts before `true`. Among equals, the earliest
+        // error wins.
         errors
             .min_by_key(|error| (!error.is_in_doubt(), matches!(error, Self::NotSent)))
             .unwrap_or(Self::NotSent)
@@ -102,14 +109,16 @@ impl Clerk {
         // The pair that has been taken from the iterator, and is not started yet.
         let mut next = pairs.next();
 
+        // The window: the puts in flight, oldest first, with their keys and their total size.
         let mut in_flight = VecDeque::new();
         let mut keys_in_flight = HashSet::new();
         let mut bytes_in_flight = 0;
+        // A handle that reports an unknown outcome at once, instead of retrying the write beyond its deadline.
         let without_retry = self.resolving(Duration::ZERO);
 
         loop {
-            // Start the next put, if the window has capacity and its key is not in flight.
-            // The insert succeeds only for a key that is not in the set yet.
+            // Start the next put, if the window has capacity and its key is not in flight. `insert` both tests and
+            // claims the key: it returns `false` if the key is in the set already.
             let has_capacity = failed.is_none()
                 && in_flight.len() < IN_FLIGHT_PUTS_MAX
                 && bytes_in_flight < IN_FLIGHT_BYTES_MAX;
@@ -139,6 +148,7 @@ impl Clerk {
                 Err(error) => Err(error),
             };
 
+            // Remove the put from the window, and record its result.
             keys_in_flight.remove(&oldest.key);
             bytes_in_flight -= oldest.bytes;
             if result.is_err() && failed.is_none() {

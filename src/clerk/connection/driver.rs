@@ -12,8 +12,24 @@
 //! [`ConnectionEventForwarder`]. Each connection has a *generation* number, so that late events of a replaced
 //! connection are ignored.
 //!
-//! The client of an embedded node, or of a *private map* without a network, has that node as its first server. If
-//! several processes share a private map, the first server is whichever process runs the map, the *host*.
+//! The client of an embedded node, or of a *private map* without a network, has that node as its first server,
+//! `ServerId(0)`. If several processes share a private map, the first server is whichever process runs the map, the
+//! *host*. An in-process node also *lends* a clone of its map, which callers read without the lock and without a
+//! request (see `shelf.rs`).
+//!
+//! # The order of requests
+//!
+//! Requests are sent outside the lock, but must leave in the order in which the machine made them. They therefore wait
+//! in one queue, and only one thread at a time sends. If thread B adds a request while thread A is sending, B returns
+//! at once, and A sends B's request after its own.
+//!
+//! # The end of a client
+//!
+//! | flag                | set when                          | effect                                                 |
+//! |---------------------|-----------------------------------|--------------------------------------------------------|
+//! | `is_closed`         | a close begins                    | new calls are refused; writes that were sent continue  |
+//! | `is_shut_down`      | the close is complete             | no more I/O is done, and all callers stop waiting      |
+//! | `has_runtime_ended` | the tokio runtime has shut down   | all callers stop waiting, because no timer fires       |
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -71,7 +87,8 @@ pub(in crate::clerk) struct ClientCore {
     pub(in crate::clerk) borrower: LentMapReader,
     /// Tells why the in-process node has failed, for error messages.
     pub(in crate::clerk) node_failure: OnceLock<NodeFailure>,
-    /// The replica of a private map, which a blocking caller may run on its own thread.
+    /// The replica of a private map: the part of the node that serves requests. A blocking caller may run it on its own
+    /// thread.
     pub(in crate::clerk) replica: OnceLock<Weak<dyn CallerThreadReplica>>,
 }
 
@@ -82,13 +99,13 @@ pub(in crate::clerk) struct ClientDriverState {
     pub(in crate::clerk) callers: IdMap<CallId, oneshot::Sender<CallOutcome>>,
     /// The connection to each server, indexed by `ServerId`.
     pub(in crate::clerk) links: Vec<Option<Connection>>,
-    /// The latest generation that was given to a connection.
+    /// The generation of the latest connection. Generations count up from 1, across all servers.
     pub(in crate::clerk) next_generation: u64,
     /// An empty buffer that is exchanged for the state machine's outputs, to avoid an allocation per input.
     outputs: Vec<ClientAction>,
     /// The time at which the timer task wakes next, or `None` if it waits for a notification.
     pub(in crate::clerk) timer_at: Option<Duration>,
-    /// The tasks that send the open write batch.
+    /// The tasks that send the open write batch, in which the machine collects concurrent writes.
     pub(super) flushers: BatchFlushTasks,
     /// The cached size limits of the cluster, with the client's count of cluster changes when they were fetched. A
     /// cluster's limits never change.
@@ -172,7 +189,9 @@ impl ClientCore {
     ) -> T {
         let mut state = self.lock();
 
-        // Reads of the in-process node's map bypass the state machine. Exchange with them what each side has seen.
+        // Reads of the lent map bypass the state machine, but no read of a client may see an older state than an
+        // earlier one. So tell the machine the log index that those reads have reached, and afterwards tell them the
+        // machine's.
         self.borrower.report_reads_to(&mut state.machine);
         let result = input(&mut state, self.now());
         self.borrower.copy_read_floor_from(&state.machine);
@@ -206,8 +225,10 @@ impl ClientCore {
         });
     }
 
-    /// Applies `read` to the clone of its map that the in-process node has lent, if that is fresh enough: see
-    /// [`LentMapReader::read_if_fresh`].
+    /// Applies `read` to the clone of its map that the in-process node has lent, if that is as fresh as `reads`
+    /// requires. Returns `None` if the read must be sent as a request instead.
+    ///
+    /// `bound` restricts the read to one cluster: see [`LentMapReader::read_if_fresh`].
     pub(in crate::clerk) fn read_from_lent_map<T>(
         &self,
         reads: Reads,
@@ -252,6 +273,7 @@ impl ClientCore {
     /// Passes a request to its connection, and tells the state machine if that fails.
     fn send(self: &Arc<Self>, send: PendingSend) {
         let PendingSend { server, connection, request } = send;
+        // A batch of writes has one id for each write.
         let ids = request.response_ids();
         let (outcome, generation) = match connection {
             Some(Connection { link, generation }) => (link.send(request), Some(generation)),
@@ -357,7 +379,8 @@ impl ClientCore {
         self.lock().machine.is_refused_by_all()
     }
 
-    /// Returns how often the client has changed cluster, without taking the lock if that count is final.
+    /// Returns how often the client has moved to a restored or new cluster. Takes no lock once the client is in its own
+    /// node's cluster, because the count is then final.
     pub(in crate::clerk) fn cluster_changes(&self) -> u64 {
         self.borrower.cluster_changes().unwrap_or_else(|| self.lock().machine.cluster_changes())
     }
@@ -441,6 +464,7 @@ impl ClientDriverState {
             flusher: None,
         };
 
+        // Take the machine's actions, and leave it the empty buffer.
         let mut outputs = std::mem::take(&mut self.outputs);
         self.machine.swap_outputs(&mut outputs);
         if self.is_shut_down {
@@ -569,7 +593,8 @@ impl ClientDriverState {
             return;
         }
 
-        // Only the cluster that opened the session can answer a write, so such a response needs no new poll.
+        // The machine must know the in-process node's cluster before it handles a response. A response to a write needs
+        // no new poll, because only the cluster that opened the session can answer a write.
         if !response.answers_write() || !self.machine.has_local_cluster_id() {
             self.poll_local_cluster_id(now);
         }

@@ -5,7 +5,11 @@
 //!
 //! Each client has a numbered *slot* on the connection, which it holds through a [`PooledConnectionHandle`]. The handle
 //! puts the slot number into the high bits of each request id. The server echoes the id, so [`ResponseRouter`] can
-//! strip the number from a response and pass the response to the right client.
+//! strip the number from a response and pass the response to the right client. For example, request 5 of the client in
+//! slot 2 travels with the id `0x0002_0000_0000_0005`.
+//!
+//! A connection begins with the client's *hello* and the server's *welcome*, which names the server's node and cluster.
+//! If the cluster id changes later, the server sends a *notice* with the same fields.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -204,7 +208,8 @@ impl PooledConnectionHandle {
         let request = Request { id: request.id | (self.number << REQUEST_ID_CLIENT_SLOT_SHIFT), ..request };
         let SharedConnection { connection, welcome, .. } = &*self.shared;
 
-        // A small request may be *packed* into one frame with others. Servers support that if they report a cluster id.
+        // A small request may be *packed* into one frame with others. A server supports that if its release is recent
+        // enough to report on its cluster id.
         let length = request.approximate_len();
         let supports_packs = welcome.cluster != ReportedClusterId::NotReported;
         let may_pack = supports_packs && length <= pack::PACKED_MESSAGE_BYTES_MAX;

@@ -5,9 +5,16 @@
 //! which the leader can serve a linearizable read without a round of heartbeats.
 //!
 //! Each client reads the shelf through a [`LentMapReader`]. A read takes no lock and normally writes to no cache line
-//! that another reader uses, so reads scale with the number of threads. They must still never see an older state than
-//! the client has seen before, which its state machine tracks under a lock. The reader therefore keeps atomic copies of
-//! what the machine has seen, and reports back to the machine what was read from the shelf.
+//! that another reader uses, so reads scale with the number of threads.
+//!
+//! A client must still never read an older state than it has seen before. Its state machine tracks the highest log
+//! index that it has seen, but is behind a lock. The reader therefore exchanges indexes with the machine through two
+//! atomics:
+//!
+//! - `seen` goes from the machine to the readers. After a put is acknowledged at index 12, `seen` is 12, and a loan at
+//!   index 11 serves no read.
+//! - `unreported` goes from the readers to the machine. After a read from a loan at index 15, `unreported` is 15. The
+//!   machine learns that before its next input, and so asks no server for less.
 
 use std::panic::RefUnwindSafe;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -34,7 +41,7 @@ pub(crate) struct LentMapCell {
     stamp: ArcSwapOption<ReadStamp>,
     /// Whether the node has stopped lending for good, so that `loan` and `stamp` must be ignored.
     is_closed: AtomicBool,
-    /// The number of reads served, spread over several counters.
+    /// The number of reads served, spread over several counters. Only the node's metrics use it.
     reads: [ReadCounterStripe; READ_COUNTER_STRIPES],
 }
 
@@ -91,7 +98,8 @@ impl LentMapCell {
             return None;
         }
 
-        // A hung disk must not block this thread, which also runs the timers of this process's own calls.
+        // Forbid reads through the page cache, which block while the disk hangs. This thread also runs the timers of
+        // this process's own calls.
         let _ban = PageCacheBan::begin();
         let Ok(Some(answer)) = loan.lent.serve_query(query, || loan.age()) else { return None };
         self.count_read();
@@ -121,12 +129,14 @@ impl LentMapCell {
 pub(in crate::clerk) struct LentMapReader {
     /// The shelf of the in-process node, if the client has such a node.
     shelf: OnceLock<Arc<LentMapCell>>,
-    /// How often the client has changed to another cluster, plus one. 0 until the client is in its own node's cluster.
-    /// The client never leaves that cluster, so the count is then final.
+    /// How often the client has moved to a restored or new cluster, plus one. The value is 0 until the client is in its
+    /// own node's cluster, and the shelf serves no read until then. The client never leaves that cluster, so the count
+    /// is then final.
     cluster: AtomicU64,
-    /// A copy of [`ReadFreshnessFloor::seen`].
+    /// The highest log index that the state machine knows: a copy of [`ReadFreshnessFloor::seen`].
     seen: AtomicU64,
-    /// A copy of [`ReadFreshnessFloor::confirmed`], in nanoseconds plus one. 0 stands for `None`.
+    /// When the client's latest linearizable read began, in nanoseconds plus one, or 0 if there was none: a copy of
+    /// [`ReadFreshnessFloor::confirmed`]. Reads with bounded staleness need it.
     confirmed: AtomicU64,
     /// The highest log index that a caller has read from the shelf and that the state machine does not know yet, or 0
     /// if there is none.
@@ -162,6 +172,7 @@ impl LentMapReader {
     /// Copies what the state machine has seen. Call this under the client's lock, after each input and before any
     /// caller learns its outcome.
     pub(super) fn copy_read_floor_from(&self, machine: &ClientMachine) {
+        // Until the client knows its own node's cluster, its indexes may belong to another log.
         if !machine.has_local_cluster_id() {
             return;
         }
@@ -198,7 +209,8 @@ impl LentMapReader {
     /// Applies `read` to the lent map, if that map is as fresh as `reads` requires. Returns `None` if the read must be
     /// sent as a request instead.
     ///
-    /// If `bound` is set, the read is only served while the client's count of cluster changes equals it.
+    /// `bound` is set by a caller that must stay in one cluster. The read is then only served while the client's count
+    /// of cluster changes equals `bound`. `now` returns the state machine's time.
     pub(super) fn read_if_fresh<T>(
         &self,
         reads: Reads,
@@ -213,6 +225,7 @@ impl LentMapReader {
         let confirmed = self.confirmed.load(Ordering::Acquire).checked_sub(1).map(Duration::from_nanos);
         let floor = ReadFreshnessFloor { seen: Index(self.seen.load(Ordering::Acquire)), confirmed };
 
+        // The loan must be fresh enough, still valid, and of the caller's cluster.
         let guard = shelf.loan.load();
         let loan = guard.as_ref()?;
         if !loan.lent.is_fresh_enough(reads, floor, now) {
@@ -221,6 +234,7 @@ impl LentMapReader {
         if shelf.is_closed.load(Ordering::SeqCst) || bound.is_some_and(|bound| bound != changes) {
             return None;
         }
+        // Keys may have expired since the loan began.
         if loan.lent.is_overdue(time_since_boot) {
             return None;
         }

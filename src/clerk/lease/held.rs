@@ -9,6 +9,12 @@
 //!    relying on the key.
 //! 3. The key is marked as *lost* if a renewal or a watch finds that another client has removed or changed it.
 //! 4. Releasing or dropping the guard stops the renewals, and removes the key.
+//!
+//! For example, a key with a TTL of 60 s is stored at time 0. It is valid until 54 s, because a tenth of the TTL is a
+//! margin for clock drift. A renewal that is sent at 15 s and succeeds extends that to 69 s.
+//!
+//! A key belongs to one cluster. If the client moves to a cluster that was restored or bootstrapped again, its count of
+//! *cluster changes* rises, and all keys from before are invalid.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -145,7 +151,8 @@ impl LeasedKeyGuard {
 
     /// Returns whether the client has left the cluster that has the key.
     pub(in crate::clerk) fn is_in_old_cluster(&self) -> bool {
-        // The bound handle keeps its count of cluster changes, while the client's count moves on.
+        // `self.clerk` is bound to the key's cluster, and reports the count from when the key was stored. `shared`
+        // reports the client's current count.
         self.clerk.cluster_changes() != self.clerk.shared.cluster_changes()
     }
 
@@ -165,6 +172,7 @@ impl LeasedKeyGuard {
             return false;
         }
 
+        // The keeper renews the keys in its table, so removing the entry is all that it takes.
         let id = (self.clerk.cluster_changes(), self.entry.clone());
         self.keeper.lock_renewed_keys().remove(&id).is_some()
     }
@@ -175,6 +183,7 @@ impl LeasedKeyGuard {
             return;
         }
 
+        // Start the watch, unless an earlier call has done so.
         let watch = || self.shared_validity.clone().watch_for_removal(self.clerk.clone(), self.entry.clone());
         self.watch.get_or_init(|| AbortOnDrop(self.keeper.runtime.spawn(watch())));
         self.wait_until_expired().await;
@@ -212,6 +221,8 @@ impl LeasedKeyGuard {
     /// so that the lease can wait for it. If the lease is waiting already, the task runs without the lock.
     fn spawn_removal(&self, runtime: &Handle) -> JoinHandle<Result<()>> {
         let removal = self.remove();
+        // Every insert and removal in the background holds a read guard. The lease waits for all of them by taking the
+        // write lock.
         let in_flight = self.keeper.in_flight.clone().try_read_owned();
         runtime.spawn(async move {
             let removed = removal.await;
@@ -232,15 +243,19 @@ impl LeasedKeyGuard {
         let shared_validity = self.shared_validity.clone();
         let ttl = self.keeper.ttl;
         async move {
-            // The removal applies only if the key still has this guard's version.
+            // The removal applies only if the key still has this guard's version. If its outcome is unknown, retry for
+            // up to one TTL, after which the key has expired anyway.
             let transacted = match clerk.commit(entry.removal_transaction()).await {
                 Err(Error::Unknown(pending)) => pending.transacted(ttl).await?,
                 transacted => transacted?,
             };
 
-            // The key exists with another version. That is fine if the key may have expired and belongs to a later
-            // holder, or if a put has taken it over, which clears the TTL. Any other write leaves behind a key with a
-            // TTL and without a holder.
+            // The removal was not applied, and `current` is not 0, so the key exists with another version. There are
+            // three cases:
+            //
+            // - The key may have expired, and belongs to a later holder. That is fine.
+            // - A put has taken the key over, which clears the TTL. That is fine too.
+            // - Another write has left the key with a TTL and without a holder. The caller must be told.
             if let Transacted::Unmet { current: current @ 1.., .. } = transacted
                 && !shared_validity.may_have_expired()
             {

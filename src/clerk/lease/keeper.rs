@@ -10,8 +10,12 @@
 //!    condition fails is marked as lost, and is no longer renewed.
 //! 4. The owner drops the guard, which removes the key.
 //!
+//! The key and its version together are an *entry*, a [`LeasedKey`]. The version is the log index of the key's last
+//! change, and a renewal does not change it. Any other version therefore means that the key is no longer this lease's.
+//!
 //! A client *changes cluster* if its servers are restored or bootstrapped again, and its count of these changes
-//! identifies the cluster. The keys of an earlier cluster are lost, but the lease stays usable.
+//! identifies the cluster. A *bound* handle stores that count, and its calls fail instead of reaching another cluster.
+//! The keys of an earlier cluster are lost, but the lease stays usable.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -66,7 +70,8 @@ pub struct Lease {
 /// Tracks and renews the keys of one lease. The clones of the [`Lease`] and the guards of its keys share the keeper.
 #[derive(Debug)]
 pub(in crate::clerk) struct LeaseKeeper {
-    /// A handle whose reads are linearizable.
+    /// The handle through which the lease makes its calls. Its reads are linearizable, and it is not bound to a
+    /// cluster.
     pub(in crate::clerk) clerk: Clerk,
     /// The TTL of every key of the lease.
     pub(in crate::clerk) ttl: Duration,
@@ -74,7 +79,8 @@ pub(in crate::clerk) struct LeaseKeeper {
     limits: Limits,
     /// The runtime for background inserts and removals, which may begin on a thread outside any runtime.
     pub(super) runtime: Handle,
-    /// The keys that are being renewed, each with its validity.
+    /// The keys that are being renewed, each with its validity. A key is renewed for exactly as long as it is in this
+    /// table.
     kept: Mutex<BTreeMap<RenewedKeyId, Arc<SharedLeaseValidity>>>,
     /// Inserts and removals in flight hold the read lock, so taking the write lock waits for them.
     pub(super) in_flight: Arc<RwLock<()>>,
@@ -307,6 +313,8 @@ impl LeaseKeeper {
         let sent = clock::time_since_boot();
         let (clerk, transacted) = loop {
             let clerk = self.clerk.with_one_cluster();
+            // The mark lets a map without a network remove the key when it is next opened, because the holder is gone
+            // by then.
             match clerk.commit(clerk.mark_as_lease(insert.clone())).await {
                 // Resolve an unknown outcome. If no server responds within the TTL, the key expires anyway.
                 Err(Error::Unknown(pending)) => break (clerk, pending.transacted(self.ttl).await?),
@@ -328,6 +336,7 @@ impl LeaseKeeper {
     fn keys_in_current_cluster(&self) -> (Clerk, Vec<(LeasedKey, Arc<SharedLeaseValidity>)>) {
         let changes = self.clerk.cluster_changes();
         let mut kept = self.lock_renewed_keys();
+        // The first part of each id is the count of cluster changes.
         kept.retain(|(cluster, _), _| *cluster >= changes);
 
         let present = kept.iter().filter(|((cluster, _), _)| *cluster == changes);
@@ -352,6 +361,7 @@ impl LeaseKeeper {
         let mut at_once = KEYS_PER_RENEWAL_MAX;
 
         while !unrenewed.is_empty() {
+            // Renew the first `at_once` keys in one transaction, which gets until the next regular renewal to succeed.
             at_once = at_once.min(unrenewed.len());
             let mut renewal = Transaction::new();
             for (entry, _) in &unrenewed[..at_once] {

@@ -11,8 +11,14 @@
 //! 3. While `permits` keys or more are ahead, it watches the nearest of them, and reads again after each change.
 //! 4. If its own key may have expired meanwhile, it starts again at step 2.
 //!
-//! The version of the holder's key is the *fencing token*. A *claim* is a simpler relative of a lock: a single key that
-//! the caller names, held by the lease without a queue.
+//! For example, A, B and C ask for a lock in this order, and their keys get the versions 11, 17 and 42. A holds the
+//! lock, B watches A's key, and C watches B's key. When A releases the lock, only B wakes up.
+//!
+//! The version of the holder's key, which is the log index of its insert, is the *fencing token*. A *claim* is a
+//! simpler relative of a lock: a single key that the caller names, held by the lease without a queue.
+//!
+//! In the code, `held` is a `LeasedKeyGuard`: a key that the lease renews, whether or not that key holds the lock yet.
+//! Dropping the guard removes the key. The guard's `entry` has the key and its version.
 
 use std::time::Duration;
 
@@ -205,7 +211,9 @@ impl Lease {
             Err(error) => return Err(error),
         }
 
+        // Steps 2 to 4 of the module docs.
         while self.keeper.release_all_count() == releases {
+            // Without a condition, the insert always stores the key.
             let Some(held) = self.keeper.join_queue(&queue, value, None).await? else { continue };
             if self.keeper.release_all_count() != releases {
                 break;
@@ -262,6 +270,7 @@ impl LeasedKeyGuard {
                 Ok(QueueCheck::Acquired) => return Ok(true),
                 Ok(QueueCheck::Lost) => return Ok(false),
                 Ok(QueueCheck::Changed) => {}
+                // The servers were restored or bootstrapped again, so the key is not in their queue.
                 Err(Error::ClusterChanged) => return Ok(false),
                 Err(error) if self.clerk.is_permanent_error(&error) => return Err(error),
                 Err(error) => {
@@ -301,7 +310,9 @@ impl LeasedKeyGuard {
         permits: u32,
     ) -> Result<(u64, LockContenderState)> {
         let mut next = Some(queue.scan_up_to(&self.entry));
+        // The log index of the first page.
         let mut since = None;
+        // The last contenders read so far, which end with this key if it still exists.
         let mut nearest = Vec::new();
 
         while let Some(scan) = next {
@@ -463,13 +474,14 @@ impl Clerk {
         };
         let next = scan.next(&page);
 
-        // A contender's key has the form of a queue key, and has a TTL. The caller's own key needs no check of its TTL.
-        // It can only be the last key, because the scan ends there.
+        // A contender's key has the form of a queue key, and has a TTL. Filter by form first. Set the caller's own key
+        // aside, because it needs no check of its TTL. It can only be the last key, because the scan ends there.
         let mut contenders = page.pairs;
         contenders.retain(|pair| queue.may_be_contender_key(pair));
         let own = contenders.pop_if(|pair| own.is_some_and(|own| own.key == pair.key));
 
-        // A key that was removed after the scan still counts, so that the result describes the state at `index`.
+        // Then filter by TTL, which takes a second read. A key that was removed after the scan still counts, so that
+        // the result describes the state at `index`.
         let mut ttls = newest.ttls_of(&contenders).await?.into_iter();
         contenders.retain(|_| match ttls.next().flatten() {
             Some(found) => found.left.is_some(),

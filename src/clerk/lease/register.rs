@@ -3,6 +3,10 @@
 //! [`Clerk::register`] starts a task that stores the key with a time to live (TTL), and renews the TTL every quarter of
 //! its length. If the key expires during an outage, the task stores it again. A lock, by contrast, stays lost once its
 //! key has expired. When the [`Registration`] is dropped, the task removes the key.
+//!
+//! For example, a key with a TTL of 60 s is renewed every 15 s, and 3 s after a failed renewal. Each renewal, and the
+//! final removal, has the condition that the key still has the version that this process wrote. A value that another
+//! client has stored is therefore never touched.
 
 use std::time::Duration;
 
@@ -71,9 +75,13 @@ impl Clerk {
         let clerk = self.clone();
         let key = copy_to_bytes(key);
         let value = copy_to_bytes(value);
+
+        // Refuse a key that is too long to be renewed. Its version is not known yet, so check with the largest one.
         let limits = self.cached_limits().await?;
         self.check_renewal_fits(&LeasedKey { key: key.clone(), version: u64::MAX }, ttl, &limits)?;
 
+        // The first channel carries the result of the first put to this call. The second tells the task when the
+        // registration is dropped.
         let (stored, storing) = oneshot::channel();
         let (keep_alive, dropped) = oneshot::channel();
         // The task also does the first put, so that it can remove the key if the caller's future is dropped. Otherwise
@@ -105,8 +113,9 @@ impl Clerk {
             stored => return stored.map(|committed| committed.version),
         };
 
-        // The map is at its quota or another bound. The leader keeps some *headroom* beyond the bounds for locks and
-        // claims. A put may use the headroom only if it names the version that it replaces, as a claim does.
+        // The map is at its quota or another bound. The leader keeps some *headroom* beyond the bounds, so that locks
+        // still work on a full map. A put may use the headroom only if it names the version that it replaces, so retry
+        // with that condition. Version 0 means absent.
         let current = self.get(key).await?.map_or(0, |found| found.version);
         match self.commit(put(Transaction::new().when(Condition::at(key, current)))).await? {
             Transacted::Done { version, .. } => Ok(version),

@@ -9,6 +9,13 @@
 //! timeout, a lost connection or a dropped caller, the batch is *split* into ordinary calls. The logic for retries
 //! therefore exists only once. Splitting is simple because all writes of a batch are on their first attempt, and have
 //! consecutive call ids, request ids and sequence numbers.
+//!
+//! For example, a batch of three puts has the call ids 7 to 9, the request ids 20 to 22, and the sequence numbers 104
+//! to 106. It is sent as request 20. A response reports success for request 20, which ends call 7. Then request 21 is
+//! refused as busy, so the batch is split: calls 8 and 9 become ordinary calls that wait for requests 21 and 22.
+//!
+//! A *call* is one operation of the application, and its id identifies it to the caller. A *request id* matches a
+//! response to its request. A *sequence number* lets the map execute a write only once, however often it is sent.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -213,7 +220,7 @@ impl ClientMachine {
 
         let Some(latest_write) = self.numbers.highest_unresolved_call() else { return false };
         match self.calls.get(latest_write) {
-            // A parked write still has its number, but has already ended as unknown.
+            // A parked write has already ended as unknown, and only keeps its number for a later retry.
             Some(call) => !call.is_parked(),
             // The write is part of a batch.
             None => true,
@@ -326,6 +333,7 @@ impl ClientMachine {
                 WriteOperation::Transaction(transaction) => WritePayload::Transaction(transaction.into()),
             };
 
+            // The write was sent to the current cluster, so it must not continue in another: it is *bound*.
             let mut call = ClientCall::new(CallKind::Write { number: Some(number), payload }, deadline);
             call.is_bound = true;
             call.attempts.push(request);

@@ -4,6 +4,19 @@
 //! holds what is asked ([`CallKind`]), what the call waits for ([`CallState`]), and what its attempts have shown so
 //! far.
 //!
+//! A call moves through these states, and may end in any of them:
+//!
+//! ```text
+//! Ready   -> Sent      its request is sent
+//! Ready   -> Blocked   it is a write, and no sequence number is free; back to Ready once one is
+//! Sent    -> Ready     the server redirects, stays silent or disconnects
+//! Sent    -> Pausing   the server is busy; back to Ready after the pause
+//! any     -> Parked    it is a write that may have been executed, and its deadline passes
+//! ```
+//!
+//! A write is numbered within the client's *session*, the cluster's record of this client's writes. The map executes
+//! each *sequence number* only once, so a write can be sent again safely.
+//!
 //! [`CallTable`] stores the calls. It also keeps a queue of the calls to send, a queue of the blocked writes, and the
 //! timers. All three are derived from each call's state and deadline, which therefore change only through the table.
 
@@ -104,7 +117,8 @@ pub(super) enum CallState {
     Ready,
     /// The call pauses before a retry, and becomes ready at this time.
     Pausing(Duration),
-    /// The write waits for a sequence number, because no session is open or too many writes are unresolved.
+    /// The write waits for a sequence number, because no session is open or too many earlier writes have no outcome
+    /// yet.
     Blocked,
     /// The call waits for a response from `server`. The server's silence is measured from `at`, which is the time of
     /// sending plus the wait of a long poll, and is next checked at `check_at`.
@@ -133,11 +147,11 @@ pub(super) struct ClientCall {
     pub(super) cancellation: Option<Box<Cancellation>>,
     /// The outcome of a parked write, if it has become known.
     pub(super) outcome: Option<Box<CallOutcome>>,
-    /// Whether the write has already moved to a new session after a `BadRequest`, which nodes of 0.1.0 send for another
-    /// client's session. A second `BadRequest` has a different cause.
+    /// Whether the write has already moved to a new session after a `BadRequest`. Nodes of release 0.1.0 send that
+    /// refusal if the session belongs to another client. A second `BadRequest` must have a different cause.
     pub(super) was_renumbered: bool,
-    /// Whether a change of cluster ends the call. This is so once the call has been sent to the current cluster, or if
-    /// its caller asked for it.
+    /// Whether the call ends if the client moves to a cluster that was restored or bootstrapped again. This is so once
+    /// the call has been sent to the current cluster, or if its caller asked for it.
     pub(super) is_bound: bool,
     /// The turn that this transaction ends. During a turn, the leader holds back other writes to its keys.
     pub(super) turn: Option<TransactionTurnId>,

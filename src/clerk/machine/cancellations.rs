@@ -12,6 +12,19 @@
 //! | its condition is unmet       | the write will never be executed           | the call ends with the write's refusal |
 //! | its sequence number is taken | the write was executed                     | the write is resent, to get its result |
 //! | refused as the write was     | none: the node is old, or its disk is full | the two are resent alternately         |
+//!
+//! # Attempts
+//!
+//! The write and its cancellation are *attempts* of the same call, each with its own request id. `ClientCall::attempts`
+//! lists all attempts that were not definitely refused, and `Cancellation::attempts` lists the cancellations among
+//! them. For example:
+//!
+//! | event                                          | the call's attempts | cancellations | the write is |
+//! |------------------------------------------------|---------------------|---------------|--------------|
+//! | request 1, the write, times out                | 1                   |               | in doubt     |
+//! | request 2, the write, is refused for the quota | 1                   |               | in doubt     |
+//! | request 3, the cancellation, is sent           | 1, 3                | 3             | in doubt     |
+//! | request 3 finds its condition unmet            |                     |               | not executed |
 
 use smallvec::SmallVec;
 
@@ -29,8 +42,8 @@ pub(super) struct Cancellation {
     attempts: SmallVec<[u64; 2]>,
     /// Whether the call's next attempt is a cancellation, instead of the write itself.
     pub(super) is_due: bool,
-    /// Whether the latest cancellation found its sequence number taken, the session gone, or a leader that is too old
-    /// to execute it.
+    /// Whether the latest cancellation was rejected, so that it has not taken the sequence number. It found the number
+    /// taken, the session gone, or a leader that is too old to execute it.
     was_rejected: bool,
 }
 
@@ -83,11 +96,15 @@ impl ClientCall {
         self.cancellation.as_ref().is_some_and(|cancellation| cancellation.attempts.contains(&request))
     }
 
-    /// Returns the write's refusal as the call's outcome, if `answer` shows that a cancellation was executed.
+    /// Returns the write's refusal as the call's outcome, if `answer` shows that a cancellation was executed. An
+    /// executed cancellation always reports that its only condition, number 0, was unmet.
     ///
-    /// It does not matter which attempt `answer` responds to. A reply that a server has loaded from a snapshot matches
-    /// any transaction with the same sequence number, so an attempt of the write may get the cancellation's reply. If
-    /// instead the write's own first condition was unmet, the write had no effect either.
+    /// The check ignores which attempt `answer` responds to, for two reasons:
+    ///
+    /// - An attempt of the write may get the cancellation's reply. A server that has loaded its cached replies from a
+    ///   snapshot cannot tell two transactions with the same sequence number apart.
+    /// - The reply may be the write's own, if the write is a transaction whose first condition was unmet. The write
+    ///   then had no effect either, so reporting a refusal is still correct.
     pub(super) fn outcome_if_write_cancelled(&self, answer: &ResponseBody) -> Option<CallOutcome> {
         let cancellation = self.cancellation.as_ref()?;
         if cancellation.attempts.is_empty() {
@@ -110,8 +127,10 @@ impl ClientCall {
 }
 
 impl ClientMachine {
-    /// Handles a refusal that waiting does not lift, for a write in doubt. `was_cancellation` tells whether the refused
-    /// attempt was a cancellation or the write itself.
+    /// Handles a lasting refusal, such as for the quota, of the call `id`, which is a write in doubt. Starts or
+    /// continues to cancel the write if that can help.
+    ///
+    /// `was_cancellation` tells whether the refused attempt was a cancellation or the write itself.
     pub(super) fn on_refusal_in_doubt(
         &mut self,
         server: ServerId,
@@ -134,7 +153,8 @@ impl ClientMachine {
             (None, CallKind::Write { payload, .. }) if payload.cancelling_transaction().is_none() => {
                 return self.finish_call(id, CallOutcome::NotDone(refusal));
             }
-            // Releases before 0.3.0 have no quota, and accept nothing on a full disk, not even a cancellation.
+            // Releases before 0.3.0 have no quota, and accept nothing on a full disk, not even a cancellation. Just
+            // retry the write after the pause below.
             (None, _) if !self.servers.supports_0_3(server) => {}
             // Start to cancel the write, without a pause.
             (None, _) => {
@@ -149,11 +169,18 @@ impl ClientMachine {
         self.pause_call(id, BUSY_BACKOFF_MAX);
     }
 
-    /// Handles a report that the session is gone, which a server also sends if another request has taken the sequence
-    /// number.
+    /// Handles a report that the session is gone. Returns `true` if the call is tried again, and `false` if the session
+    /// must really be gone.
     ///
-    /// That other request may be this call's own write or cancellation. If so, this function schedules whichever of the
-    /// two was not just refused, and returns `true`. It returns `false` if the session must really be gone.
+    /// A server sends the same report if a different request has taken the sequence number. For a write that is being
+    /// cancelled, the report is therefore ambiguous:
+    ///
+    /// | refused attempt | possible cause                | next attempt                             |
+    /// |-----------------|-------------------------------|------------------------------------------|
+    /// | a cancellation  | the write was executed        | the write, to get its cached reply       |
+    /// | the write       | a cancellation was executed   | a cancellation, to get its cached reply  |
+    ///
+    /// If the cancellation and then the write are both refused, neither holds the number, and the session is gone.
     pub(super) fn alternate_write_and_cancellation(
         &mut self,
         server: ServerId,

@@ -1,13 +1,21 @@
 //! Keeps a client from mixing the data of two clusters.
 //!
 //! A client may outlive its cluster: the same addresses can later lead to a cluster that was bootstrapped again or
-//! restored from a backup. Log indexes, versions and sessions of the old cluster mean nothing there. So a server
-//! reports its *cluster id* and its *restore epoch* (`era` in the code), which rises with each restore. It does so when
-//! a connection begins, and again before the first response after the id has changed.
+//! restored from a backup. Log indexes, versions and sessions of the old cluster mean nothing there. So each server
+//! reports which cluster it belongs to: when a connection begins, and again before the first response after a change.
 //!
-//! The client then accepts the server, refuses it, or *changes cluster*: it drops its session and what it knows of the
-//! log, and ends the calls that depend on the old cluster. A *pinned* client was given a cluster id by the application,
-//! and never changes. The client that is embedded in a node follows that node.
+//! - The *cluster id* is drawn at random at each bootstrap and each restore. An empty server has none yet.
+//! - The *restore epoch*, `era` in the code, counts the restores. It tells which of two clusters is the later one.
+//! - To *change cluster* is to drop the session and all known log indexes, and to end the calls that depend on the old
+//!   cluster.
+//! - A *pinned* client was given a cluster id by the application, and never changes cluster.
+//! - A *node's own client* is embedded in the same process as a node, its *own node*, and follows that node's cluster.
+//!
+//! For example, a client uses cluster A at epoch 0, and an operator restores a backup, which creates cluster B at
+//! epoch 1. The first server that reports B makes the client change cluster. If a forgotten server of A answers later,
+//! its epoch is the earlier one, and the client refuses it.
+//!
+//! These are all the cases:
 //!
 //! | the server has          | an ordinary client                     | a pinned client | a node's own client              |
 //! |-------------------------|----------------------------------------|-----------------|----------------------------------|
@@ -40,9 +48,11 @@ pub struct ServerClusterInfo {
     pub era: Option<u32>,
     /// The server's cluster id.
     pub cluster: ReportedClusterId,
-    /// Whether the server supports client protocol 4, of release 0.4.0.
+    /// Whether the server supports client protocol 4, of release 0.4.0, which added the requests of interactive
+    /// transactions.
     pub is_since_0_4: bool,
-    /// Whether the server supports client protocol 5, of release 0.5.0.
+    /// Whether the server supports client protocol 5, of release 0.5.0, which added further kinds of reads and larger
+    /// transactions.
     pub is_since_0_5: bool,
 }
 
@@ -109,8 +119,9 @@ impl ClientMachine {
     pub fn on_server_cluster_info(&mut self, now: Duration, server: ServerId, info: ServerClusterInfo) {
         self.begin_input(now);
 
-        // The in-process node is polled, so most of its reports are repeats. The client of a shared map must not skip
-        // the repeat from a new host process, because that report makes the host usable.
+        // The in-process node is polled, so most of its reports are repeats and can be skipped. The exception is a map
+        // that several processes share: a new host, the process that runs the map, repeats the old host's report, and
+        // that report marks its connection as up.
         if self.is_own_node(server) {
             let previous = self.cluster.own_node.replace(info);
             if previous == Some(info) && !self.awaits_host() {
@@ -149,7 +160,8 @@ impl ClientMachine {
             return refusal_by_pinned_client(pinned, info.cluster);
         }
 
-        // Accept a server whose report does not contradict what the client knows.
+        // Accept a server whose report does not contradict what the client knows. An unknown epoch or id contradicts
+        // nothing.
         let era = info.era.unwrap_or(ours.era);
         let ids_conflict = their_id.is_some() && ours.id.is_some();
         if era == ours.era && !ids_conflict {
@@ -171,6 +183,7 @@ impl ClientMachine {
             return ServerClusterVerdict::Refuse(ConnectFailureKind::OtherCluster, why);
         }
 
+        // The server belongs to a later restore, or to an unrelated cluster of the same epoch.
         if !self.must_stay_in_cluster(server, era) {
             return ServerClusterVerdict::Change;
         }
@@ -202,7 +215,8 @@ impl ClientMachine {
     fn refuse_server(&mut self, now: Duration, server: ServerId, cause: ConnectFailureKind, why: &str) {
         self.disconnect_for_wrong_cluster(server);
 
-        // The decision to change cluster needs a recent connection attempt to every server.
+        // If no server of the client's own cluster is connected, the client may have to change cluster. It does so only
+        // after a recent attempt to connect to every server has failed, so start those attempts.
         if cause == ConnectFailureKind::OtherCluster && !self.servers.any_is_up_in_our_cluster() {
             self.outputs.extend(self.servers.all_due_to_connect(self.now).map(ClientAction::Connect));
         }
@@ -267,7 +281,8 @@ impl ClientMachine {
         self.opening = None;
         self.open_refusal = None;
 
-        // Log indexes of the old cluster mean nothing in the new one.
+        // Log indexes of the old cluster mean nothing in the new one. Reset everything from which the client derives
+        // how fresh a read must be.
         self.seen = Index(0);
         self.seen_in_responses = Index(0);
         self.confirmed = None;
@@ -280,6 +295,7 @@ impl ClientMachine {
         let Some(call) = self.calls.get_mut(id) else { return };
         let in_doubt = call.is_write_in_doubt();
 
+        // Remove whatever refers to the old cluster: a sequence number, a log index or a session.
         match &mut call.kind {
             CallKind::Write { number, .. } => *number = None,
             CallKind::ReadAt { at_least: index, .. } | CallKind::Stale { seen: index, .. } => {
@@ -290,12 +306,14 @@ impl ClientMachine {
             CallKind::Read { .. } | CallKind::Other(_) => {}
         }
 
-        // A parked write has already ended as unknown. Without a sequence number, it ends as expired if it is resumed.
+        // A *parked* write has already ended as unknown, and is only kept so that its caller can resume it. Without a
+        // sequence number, it then ends as expired.
         if call.is_parked() {
             return;
         }
 
-        // No server can tell any more whether a write that was sent to the old cluster has been executed.
+        // No server can tell any more whether a write that was sent to the old cluster has been executed. A call is
+        // *bound* if it was sent to the old cluster, or if its caller has restricted it to that cluster.
         if in_doubt {
             self.finish_call(id, CallOutcome::Expired);
         } else if call.is_bound || depends_on_versions(call) {
@@ -316,6 +334,7 @@ impl ClientMachine {
             self.on_server_cluster_info(self.now, server, info);
         }
 
+        // The cluster counts as used once it has returned data, opened a session or granted an admin request.
         let has_data = answer.index().is_some();
         self.cluster.is_used |=
             has_data || matches!(answer, ResponseBody::Opened { .. } | ResponseBody::Granted);
@@ -337,6 +356,8 @@ impl ClientMachine {
 
 /// Returns the refusal of a server that has `reported` something other than the `pinned` cluster id.
 fn refusal_by_pinned_client(pinned: ClusterUuid, reported: ReportedClusterId) -> ServerClusterVerdict {
+    // `Stranger` is a permanent failure. After a `Refusal` the client tries again, because the server may get an id or
+    // be upgraded.
     let (cause, what) = match reported {
         ReportedClusterId::Id(id) => (ConnectFailureKind::Stranger, format!("belongs to cluster {id}")),
         ReportedClusterId::NoId => (ConnectFailureKind::Refusal, "has no cluster id yet".into()),
@@ -373,6 +394,7 @@ pub(super) fn as_linearizable_read(body: RequestBody) -> RequestBody {
 fn depends_on_versions(call: &ClientCall) -> bool {
     let CallKind::Write { payload, .. } = &call.kind else { return false };
     match payload {
+        // Version 0 means "absent", which is the same in every cluster.
         WritePayload::Command(command) => matches!(command, Command::CompareAndPut { version: 1.., .. }),
         WritePayload::Transaction(transaction) => transaction.has_conditions(),
     }

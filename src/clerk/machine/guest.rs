@@ -7,6 +7,13 @@
 //! A guest has a single server, which stands for whichever process is the host. Like the client of any private map, a
 //! guest does not treat silence as a failure. Unlike that client, it can lose its server. Its calls then wait for the
 //! next host, and a write that was in flight is resent under the same sequence number.
+//!
+//! | event                                  | method            | [`GuestState`] afterwards |
+//! |----------------------------------------|-------------------|---------------------------|
+//! | the shared map is opened               | `make_guest`      | `Guest`                   |
+//! | a connection to a host comes up        | `on_host_found`   | `Guest`                   |
+//! | no process has taken over for too long | `on_host_overdue` | `Hostless`                |
+//! | this process has taken over            | `make_host`       | `NoGuest`                 |
 
 use std::time::Duration;
 
@@ -58,8 +65,8 @@ impl ClientMachine {
         }
         self.guest = GuestState::Guest;
 
-        // A call that times out reports its latest refusal. Forget that the old host was stopping, or the caller would
-        // be told that the map is closed.
+        // A call that times out reports its latest refusal, its `fallback`, or else the refusal to open a session.
+        // Forget that the old host was stopping, or the caller would be told that the map is closed.
         self.open_refusal.take_if(|refusal| *refusal == Refusal::Stopping);
         for id in self.calls.ids() {
             if let Some(call) = self.calls.get_mut(id) {
@@ -83,7 +90,8 @@ impl ClientMachine {
         self.is_private && !self.is_guest()
     }
 
-    /// Gives up on *stranded* writes while they keep new writes from getting a sequence number.
+    /// Gives up on *stranded* writes while they keep new writes from getting a sequence number. New numbers must stay
+    /// within a window that starts at the oldest write without an outcome.
     ///
     /// A write is stranded if it has ended as unknown and all its attempts went to earlier hosts. No response will ever
     /// free its number, so writes without a deadline would wait for as long as its caller keeps the error. If that
@@ -98,6 +106,8 @@ impl ClientMachine {
             let Some(id) = self.numbers.lowest_unresolved_call() else { return };
             let Some(call) = self.calls.get_mut(id) else { return };
 
+            // A parked write has ended as unknown. Request ids rise, and `first_request_to_server` is the first that
+            // went to the present host.
             let is_stranded = call.is_parked()
                 && call.attempts.iter().all(|attempt| *attempt < self.first_request_to_server);
             if !is_stranded {

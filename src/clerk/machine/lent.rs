@@ -7,8 +7,21 @@
 //! This module decides whether a loan may serve a read, and computes the answer. A read that the loan cannot serve is
 //! sent to the replica as an ordinary request.
 //!
+//! A loan may serve a read if both of these hold:
+//!
+//! 1. It is no older than the client's *floor*, the highest log index that the client has seen. A client that has
+//!    written at index 12 does not read from a loan at index 11.
+//! 2. It suits the read's consistency level ([`Reads`]). Only a node that is a quorum by itself can serve a
+//!    linearizable read from a loan.
+//!
+//! # Time
+//!
 //! TTLs are measured in *log time*, the clock that the leader records in the log. The loan may be older than the read,
-//! so it includes a [`LentClock`] from which the present log time follows.
+//! so it includes a [`LentClock`] from which the present log time follows. For example, a loan begins at log time 5,000
+//! ms, and has a key that expires at 8,000 ms. A read 200 ms into the loan reports a TTL of 2,800 ms.
+//!
+//! A *private map* is a single node without a network. If its process is paused, keys may expire before the node can
+//! remove them, so its loans also have a deadline.
 
 use std::time::Duration;
 
@@ -40,8 +53,8 @@ pub struct LentMap {
 pub struct LentClock {
     /// The log time at the start of the loan.
     pub log_time: LogTime,
-    /// How long the clock runs. The leader renews the loan within this time unless its process is paused, and a
-    /// cluster's log time stands still during such a pause too.
+    /// The longest time by which the clock advances during the loan. The leader renews the loan within this time unless
+    /// its process is paused, and a cluster's log time stands still during such a pause too.
     pub runs_for: Duration,
     /// The system uptime after which the loan serves no read, because keys may have expired that the node has not
     /// removed. Only a private map has a deadline.
@@ -51,8 +64,8 @@ pub struct LentClock {
 impl LentClock {
     /// Returns the log time when the loan has lasted for `age`.
     ///
-    /// Returns `None` if a private map has not renewed the loan in time. Only its replica knows how much of that delay
-    /// counts.
+    /// Returns `None` if a private map has not renewed the loan in time. The read must then go to the replica, which
+    /// alone knows how much of that delay counts as log time.
     fn log_time_after(self, age: Duration) -> Option<LogTime> {
         let is_private_map = self.deadline.is_some();
         if is_private_map && age > self.runs_for {
@@ -99,8 +112,11 @@ impl LentMap {
 
         // The state may lack recent writes of other clients.
         match reads {
+            // Linearizable.
             Reads::Newest => false,
+            // Bounded staleness.
             Reads::Within(age) => floor.is_fresher_than(age, now()),
+            // The floor is all that these levels require.
             Reads::Own | Reads::Any => true,
         }
     }

@@ -5,6 +5,9 @@
 //! When a connection is lost, the calls that were sent on it are *in doubt*, because the server may have executed them,
 //! and are sent again. When no server can be reached any more, the waiting calls fail without waiting for their
 //! deadlines.
+//!
+//! A call is *unsent* while it waits for a connection or for a sequence number. Its *fallback* is the outcome that it
+//! reports if it ends without a result, usually its latest refusal. `end_without_response` ends a call in that way.
 
 use std::time::Duration;
 
@@ -25,12 +28,13 @@ impl ClientMachine {
             return holder;
         }
 
+        // A refused attempt leaves `attempts`, but sets the fallback.
         let is_first_attempt = call.attempts.is_empty() && call.fallback.is_none();
         if !is_first_attempt {
             return current;
         }
 
-        // The first attempt of a read that any member may serve goes to the nearest server.
+        // Any member may serve a `Stale` or `ReadAt` read, so its first attempt goes to the nearest server.
         let nearest = match call.kind {
             CallKind::Stale { .. } => self.servers.usable_local_node(self.now),
             CallKind::ReadAt { first: FirstServerChoice::Nearest, .. } => self.servers.first_usable(self.now),
@@ -64,8 +68,9 @@ impl ClientMachine {
             | Refusal::NotAllowed => None,
         };
 
-        // A server of 0.2.0 reports no cluster id. If it follows the leader of another cluster, it must no longer count
-        // as part of this client's cluster, or it would keep the client from changing cluster.
+        // A server of release 0.2.0 reports no cluster id, and is assumed to be in this client's cluster. If it names
+        // the leader of another cluster, that assumption is wrong, and would keep the client from changing to the other
+        // cluster.
         if let Some((_, address)) = leader
             && let Some(failure) = self.servers.connect_failure_at(address)
             && failure.cause == ConnectFailureKind::OtherCluster
@@ -82,6 +87,7 @@ impl ClientMachine {
     pub fn on_link_up(&mut self, now: Duration, server: ServerId) {
         self.begin_input(now);
         self.servers.mark_connected(server);
+        // If several processes share the map, the connection leads to the process that has taken it over.
         self.on_host_found();
         self.refresh_members_soon();
         self.send_ready_calls();
@@ -133,6 +139,7 @@ impl ClientMachine {
         self.split_all_batches();
 
         for id in self.calls_sent_to(server) {
+            // Forget the latest attempt, which is the one that was sent on this connection.
             if let Some(call) = self.calls.get_mut(id)
                 && let Some(request) = call.attempts.last().copied()
             {
@@ -153,7 +160,9 @@ impl ClientMachine {
     /// Records that the connection to `server` is gone, and makes the calls that were sent on it ready for a retry.
     pub(super) fn mark_link_lost(&mut self, server: ServerId) {
         self.requeue_calls_in_doubt(server);
+        // A probe, which asks whether the server has become the leader, will get no response.
         self.probes.remove(&server);
+        // Mark where the requests on later connections begin.
         self.first_request_to_server = self.next_request;
         self.servers.mark_disconnected(self.now, server);
     }

@@ -33,8 +33,8 @@ impl ClientMachine {
 
     /// Stores the late response to a parked write, and frees the write's sequence number.
     ///
-    /// Only a limited range of numbers may be unresolved. If the write kept its number, a caller that holds on to its
-    /// `Pending` would block the writes without a deadline for ever.
+    /// New sequence numbers must stay within a window that starts at the oldest write without an outcome. If the write
+    /// kept its number, a caller that never resumes it would block the writes without a deadline for ever.
     pub(super) fn on_parked_response(
         &mut self,
         id: CallId,
@@ -46,22 +46,27 @@ impl ClientMachine {
 
         match body {
             Ok(answer) => {
+                // The response may be to a *cancellation*, a request that takes the write's sequence number to rule the
+                // write out.
                 let outcome = call.outcome_if_write_cancelled(&answer).unwrap_or(CallOutcome::Done(answer));
                 call.outcome = Some(Box::new(outcome));
             }
-            // The write may still be executed.
+            // The request has reached the log, and the write may still be executed.
             Err(Refusal::Lost) => return,
             Err(_) => {
+                // This attempt was refused, but an earlier attempt may still be executed.
                 call.mark_attempt_never_executed(request);
                 if call.is_in_doubt {
                     return;
                 }
 
-                // No attempt was executed. If that leaves no outcome, the write starts afresh when it is resumed.
+                // No attempt was executed. A write that was being cancelled ends with its refusal. Any other write gets
+                // no outcome, and starts afresh when it is resumed.
                 call.outcome = call.outcome_if_all_refused().map(Box::new);
             }
         }
 
+        // No attempt is open any more, so later writes need not wait for this one.
         if let Some(number) = call.take_sequence_number() {
             self.numbers.mark_resolved(number);
         }

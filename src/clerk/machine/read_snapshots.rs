@@ -5,8 +5,17 @@
 //! for as long as it is connected, even if it is slow, because any other server could only respond that the snapshot is
 //! gone.
 //!
-//! A server may open a snapshot that no caller receives: the call was dropped or has timed out, or two of its attempts
-//! each opened a snapshot. The client closes such a snapshot, so that the server can free its memory.
+//! The client tracks a snapshot in these steps:
+//!
+//! 1. Request 17 asks server A to open a snapshot with the token 99. `opening` maps 17 to 99.
+//! 2. Server A answers at log index 500. The entry leaves `opening`, and `held` maps the id (500, 99) to A, the
+//!    *holder*.
+//! 3. Each read of the snapshot goes to A.
+//! 4. When the call that closes the snapshot ends, the entry leaves `held`.
+//!
+//! A server may open a snapshot that no caller receives: the call was dropped or has timed out, or two of its
+//! *attempts*, the requests that are sent for it, each opened a snapshot. The client closes such a snapshot, so that
+//! the server can free its memory.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -64,7 +73,8 @@ impl ReadSnapshotLocations {
         Some(ReadSnapshotId { index: *index, token })
     }
 
-    /// Records `server` as the holder, if its `answer` to `call` has opened a snapshot.
+    /// Records `server` as the holder, if its `answer` to `call` has opened a snapshot. This is only called while the
+    /// call's caller still waits.
     pub(super) fn record_response(&mut self, call: &CallKind, server: ServerId, answer: &ResponseBody) {
         if let ResponseBody::Snapshot { index, response: ReadSnapshotResponse::Opened } = answer
             && let Some(ReadSnapshotRequest::Open { token }) = read_snapshot_request(call)
@@ -102,7 +112,8 @@ impl ClientMachine {
         }
     }
 
-    /// Closes a snapshot that `server` has just opened, unless a caller has received it.
+    /// Closes a snapshot that `server` has just opened, unless a caller has received it. This runs after the call has
+    /// handled the response, so a snapshot that a caller has received is already in `held`.
     pub(super) fn close_unclaimed_snapshot(&mut self, server: ServerId, id: ReadSnapshotId) {
         match self.snapshot_holders.held.get(&id) {
             // A caller has received this very snapshot.
@@ -126,7 +137,9 @@ impl ClientMachine {
 
     /// Starts a call that closes a read snapshot. No caller waits for its result.
     fn close_read_snapshot(&mut self, id: ReadSnapshotId) {
+        // A private map has no network and no other server to try, so the call simply waits for the node.
         let deadline = if self.is_private { NO_DEADLINE } else { self.now + READ_SNAPSHOT_CLOSE_TIMEOUT };
+        // Closing counts as a read. It needs no quorum, so any state will do.
         self.start_read(self.now, deadline, close_read_snapshot_query(id), Reads::Any);
     }
 }

@@ -9,8 +9,28 @@
 //!   tries other servers for a short while, and returns the newest answer if all of them lag. A stale read thus sees
 //!   what its client has written and read before, provided that a reachable server has applied it.
 //!
-//! The application can also raise `seen` to an index from another client. That index may be wrong, for example from a
-//! cluster that has since been restored, so the client lowers `seen` again when a leader shows that its log is shorter.
+//! # An index that is too high
+//!
+//! The application can also raise `seen` to an index from another client, so that this client's reads see the other
+//! client's writes. That index may be wrong, for example from a cluster that has since been restored. The client
+//! therefore lowers `seen` again when a leader shows that its log is shorter:
+//!
+//! 1. The client's own responses reach index 40, so `seen` and `seen_in_responses` are both 40.
+//! 2. The application passes on the index 900 from before a restore. Now `seen` is 900.
+//! 3. No member has applied 900, so the next read ends up at the leader, which answers at index 42.
+//! 4. A leader that a quorum has confirmed has every committed entry, so 900 was wrong. `seen` becomes 42.
+//!
+//! # State
+//!
+//! This module maintains these fields of [`ClientMachine`]:
+//!
+//! | field                    | meaning                                                                  |
+//! |--------------------------|--------------------------------------------------------------------------|
+//! | `seen`                   | the highest index from any source                                        |
+//! | `seen_in_responses`      | the highest index in this client's own responses, at most `seen`         |
+//! | `first_call_after_raise` | the first call that began after another client's index was passed on     |
+//! | `confirmed`              | when the latest successful linearizable read began                       |
+//! | `found_no_fresh_server`  | every server lagged behind `seen`, so stale reads need not wait for them |
 
 use std::time::Duration;
 
@@ -65,7 +85,8 @@ impl ClientMachine {
         stamp: Option<ReadStamp>,
     ) -> CallId {
         let kind = match (&query, reads) {
-            // A watch or mirror continues from its own index. The leader is the first to know of a change.
+            // A watch, or a mirror that has loaded some keys, continues from its own index `watch.after`. The leader is
+            // the first to know of a change.
             (Query::WatchRequest(watch), _) if watch.through != MirrorLoadProgress::Nothing => {
                 let first = if reads == Reads::Newest {
                     FirstServerChoice::Leader
@@ -74,12 +95,14 @@ impl ClientMachine {
                 };
                 CallKind::ReadAt { at_least: Index(watch.after), query, first }
             }
-            // The state of an open read snapshot is fixed, so reading it needs no quorum.
+            // The request names a read snapshot that is already open. Its state is fixed, so reading it needs no
+            // quorum.
             (Query::Snapshot(request), _) if request.id().is_some() => {
                 CallKind::ReadAt { at_least: Index(0), query, first: FirstServerChoice::Leader }
             }
             (_, Reads::Newest) => CallKind::Read { query, begun: now, stamp },
-            // The client's last linearizable read is too old to vouch for `seen`.
+            // Only a linearizable read shows that `seen` covers the writes of other clients, and the latest such read
+            // began more than `age` ago.
             (_, Reads::Within(age)) if !self.read_floor().is_fresher_than(age, now) => {
                 CallKind::Read { query, begun: now, stamp }
             }
@@ -107,8 +130,8 @@ impl ClientMachine {
 
     /// Records that a response reflects the state at `index`.
     pub(super) fn record_response_index(&mut self, index: Index) {
-        // Stale reads wait for an up-to-date server again, unless `seen` came from another client and this response
-        // does not reach it.
+        // The response normally shows that some server is up to date, so that stale reads should wait for such a server
+        // again. It does not show that if it falls short of an index from another client.
         let is_seen_from_other_client = self.seen_in_responses < self.seen;
         let still_lags = is_seen_from_other_client && index < self.seen;
         self.found_no_fresh_server &= still_lags;
@@ -126,18 +149,19 @@ impl ClientMachine {
             Some(CallKind::Read { begun, .. }) => {
                 self.confirmed = self.confirmed.max(Some(*begun));
 
-                // A linearizable read covers all that any client saw before the read began, so a higher index came from
-                // another log.
+                // A linearizable read covers all that any client saw before the read began. If the other client's index
+                // was passed on before then, and is higher still, it came from another log.
                 if id >= self.first_call_after_raise {
                     self.seen = self.seen_in_responses;
                     self.found_no_fresh_server = false;
                 }
             }
-            // Only a leader that a quorum has confirmed responds from a state before `at_least`, so that index came
-            // from another log.
+            // A member that has not applied `at_least` treats the read as linearizable. A response from an earlier
+            // state therefore comes from a confirmed leader, and shows that `at_least` is an index of another log.
             Some(CallKind::ReadAt { at_least, .. }) if index < *at_least && self.seen == *at_least => {
-                // Keep the index of this client's own responses if it is lower than the wrong index, because a write
-                // may have been acknowledged meanwhile.
+                // If the wrong index came from another client, go back to this client's own responses, which may
+                // include a write that was acknowledged meanwhile. Otherwise those responses came from the other log
+                // too.
                 self.seen = if self.seen_in_responses < *at_least { self.seen_in_responses } else { index };
                 self.seen_in_responses = self.seen;
             }
@@ -152,7 +176,8 @@ impl ClientMachine {
     pub(super) fn retry_stale_read_elsewhere(&mut self, server: ServerId, id: CallId, older: ResponseBody) {
         let Some(call) = self.calls.get_mut(id) else { return };
 
-        // Keep the newest response, and remember that this server lags.
+        // Keep the newest response as the call's fallback, with which it ends at its deadline. Remember that this
+        // server lags.
         let best_index = call.stale_response().and_then(ResponseBody::index);
         if best_index <= older.index() {
             call.fallback = Some(CallOutcome::Done(older));
@@ -174,7 +199,8 @@ impl ClientMachine {
             return self.try_next_connected_server(id);
         }
 
-        // If the nearest server lagged, try the presumed leader at once. If that lagged too, pause and try the next.
+        // If the in-process node lagged, try the current server, the presumed leader, at once. If the current server
+        // lagged, pause and try the next.
         if server != self.servers.current() {
             return self.calls.set_state(id, CallState::Ready);
         }
@@ -204,6 +230,7 @@ impl ClientMachine {
     pub(super) fn note_if_all_servers_lag(&mut self, id: CallId, outcome: &CallOutcome) {
         if let Some(ClientCall { kind: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
             && matches!(outcome, CallOutcome::Done(_))
+            // The read says nothing about an index that the client has learned since.
             && self.seen == *seen
         {
             self.found_no_fresh_server = true;

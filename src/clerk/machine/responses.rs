@@ -8,9 +8,15 @@
 //! executed, and must then not be reported as refused. Such a write is retried, or *cancelled* by a request that takes
 //! its sequence number (see `cancellations.rs`).
 //!
-//! Each call keeps its latest refusal as its *fallback*. If the deadline passes,
-//! [`ClientMachine::end_without_response`] turns the fallback and the state of the connections into the most helpful
-//! error.
+//! Each call keeps its latest refusal as its *fallback*, which explains the failure if the deadline passes.
+//!
+//! Other terms:
+//!
+//! - A *call* is one operation of the application, and each request that is sent for it is an *attempt*.
+//! - The *current server* is the server that the client takes to be the leader.
+//! - A *private map* is a single node without a network.
+//! - Release 0.2.0 added transactions, watches, and reads at a given log index. Some refusals only mean that the server
+//!   or its cluster is older than that.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -57,12 +63,14 @@ impl ClientMachine {
             Ok(_) | Err(_) => self.servers.record_response(self.now, server),
         }
 
+        // Forget an old explanation of why a node does not serve, and note a new one.
         self.obstacle.take_if(|obstacle| self.now >= obstacle.heard_at + OBSTACLE_LIFETIME);
         let body = response.body.map_err(|refusal| self.note_obstacle(refusal));
 
         match body {
             // A *probe* asks a server whether it has become the leader, and belongs to no call.
             body if self.probes.get(&server) == Some(&response.id) => self.on_probe_response(server, &body),
+            // One response to a batch has the results of several writes.
             Ok(ResponseBody::WrittenBatch(results)) => {
                 self.on_batch_response(server, response.id, results, |index, reply| ResponseBody::Written {
                     index,
@@ -105,6 +113,7 @@ impl ClientMachine {
         if self.opening.is_some_and(|opening| opening.request == request) {
             self.opening = None;
             self.on_session_open_response(server, body);
+        // The client had given up on the request that opened this session.
         } else if let Ok(ResponseBody::Opened { session }) = body {
             self.on_late_session(server, session);
         } else {
@@ -259,6 +268,7 @@ impl ClientMachine {
         let is_write_in_doubt = call.is_in_doubt && call.is_numbered_write();
 
         match refusal {
+            // The node of a private map is stopping, and no other server will follow it.
             Refusal::Stopping if is_last_server && !is_write_in_doubt => {
                 self.finish_call(id, CallOutcome::NotDone(refusal));
             }
@@ -269,7 +279,8 @@ impl ClientMachine {
                     None => self.calls.set_state(id, CallState::Ready),
                 }
             }
-            // The server is at a temporary limit.
+            // The server is at a temporary limit. While the write waits, its sequence number must not hold up later
+            // writes.
             Refusal::Busy | Refusal::SessionTableFull => {
                 self.release_sequence_if_blocking(id);
                 self.back_off(id);
@@ -286,16 +297,18 @@ impl ClientMachine {
                 self.on_unsupported_request(id, error)
             }
             Refusal::SessionExpired => self.on_session_expired(id),
-            // Nodes of 0.1.0 report in this way that the session belongs to another client.
+            // Nodes of 0.1.0 report in this way that the session belongs to another client. Move to a new session, but
+            // only once, because a request may also be bad for another reason.
             Refusal::BadRequest { .. }
                 if call.is_in_session() && (call.is_in_doubt || !call.was_renumbered) =>
             {
                 call.was_renumbered = true;
                 self.on_session_expired(id);
             }
-            // This node would not apply a cancellation either.
+            // The node has no free file descriptor, and would not apply a cancellation either. End the write as
+            // unknown.
             Refusal::NoDescriptors if is_write_in_doubt => self.end_without_response(id),
-            // Waiting would not help.
+            // Waiting would not help. End the call, unless an earlier attempt must be ruled out first.
             Refusal::NoSpace
             | Refusal::NoDescriptors
             | Refusal::QuotaExceeded { .. }
@@ -326,6 +339,7 @@ impl ClientMachine {
             return self.outputs.push(ClientAction::Finish(id, CallOutcome::Unknown));
         }
 
+        // An admin request that was sent may have taken effect, so it must not be reported as refused.
         if call.is_operator_request() && (call.is_in_doubt || call.is_sent()) {
             let waits_for = "the response to the request, which may have taken effect".into();
             let refusal = Refusal::AdminRequest(AdminError::UnderWay { waits_for });
@@ -341,6 +355,7 @@ impl ClientMachine {
     fn why_leader_unreachable(&self, leader: SocketAddr) -> Option<String> {
         if let Some(failure) = self.servers.connect_failure_at(leader) {
             return Some(failure.why.clone());
+            // Redirects to that address have only led to further redirects.
         }
         if self.servers.is_redirect_loop(self.now, leader) {
             return Some("the node that answers there does not lead".into());
@@ -379,7 +394,7 @@ impl ClientMachine {
             return CallOutcome::Full(limit);
         }
 
-        // No process has taken over a shared map.
+        // Several processes share the map, and none of them has taken over running it.
         if let Some(hostless @ Refusal::NotServing { .. }) = self.refusal_without_server() {
             return CallOutcome::NotDone(hostless);
         }

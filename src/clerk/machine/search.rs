@@ -10,6 +10,18 @@
 //!    there.
 //!
 //! An unsuccessful search costs only a few refused reads. No write is sent twice, and none is put in doubt.
+//!
+//! For example, let the *election time*, the shortest silence after which a successor can exist, be 100 ms:
+//!
+//! | time   | event                                                                 |
+//! |--------|-----------------------------------------------------------------------|
+//! | 0 ms   | the client sends a put to node 1, which has just died                 |
+//! | 100 ms | the client probes nodes 2 and 3, which both redirect to node 1        |
+//! | 125 ms | it probes again, and node 2 has been elected and answers              |
+//! | 126 ms | it resends the put to node 2, instead of waiting for 300 ms of silence |
+//!
+//! `ClientMachine::probes` holds the request id of the one unanswered probe to each server. Clearing it ends a search,
+//! because later responses to those probes are then not recognized as such.
 
 use std::time::Duration;
 
@@ -51,7 +63,8 @@ impl ClientMachine {
     fn silent_since(&self) -> Option<Duration> {
         let current = self.servers.current();
 
-        // Collect the times at which the outstanding requests were sent.
+        // Collect the times at which the outstanding requests were sent: those of calls, of the oldest batch of writes,
+        // and of the request to open a session.
         let calls = self.calls.iter().filter_map(|(_, call)| match *call.state() {
             CallState::Sent { server, at, .. } if server == current => Some(at),
             CallState::Sent { .. }
@@ -67,6 +80,8 @@ impl ClientMachine {
         let unanswered_since = self.servers.current_server_unanswered_since();
         let ended = unanswered_since.filter(|sent_at| self.now < *sent_at + SERVER_SILENCE_TIMEOUT);
 
+        // The silence starts with the oldest of these requests, or with the server's latest response if that came
+        // later.
         let oldest = calls.chain(batch).chain(opening).chain(ended).min()?;
         Some(oldest.max(self.servers.current_last_response_at()))
     }
@@ -80,6 +95,7 @@ impl ClientMachine {
             if !self.probes.contains_key(&server) {
                 let id = self.next_request_id();
                 self.probes.insert(server, id);
+                // `Len` is a cheap query that names no key.
                 let probe = Request { id, body: RequestBody::Read(Query::Len) };
                 self.outputs.push(ClientAction::Send(server, probe));
             }

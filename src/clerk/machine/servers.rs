@@ -9,8 +9,13 @@
 //!   current.
 //! - A server that stays silent also becomes *suspect* for a while. Its followers may still name it as their leader, so
 //!   redirects to a suspect server are ignored.
-//! - If the leader's address is wrong, redirects lead to a server that only redirects again. The client detects such a
-//!   *redirect loop*, and ignores redirects to that server for a while.
+//! - If the leader's address is wrong, redirects lead to a server that only redirects again. For example, node 1 leads,
+//!   but its address in the configuration belongs to node 2. Node 2 then keeps redirecting the client to node 2's own
+//!   address. The client detects such a *redirect loop*, and ignores redirects to that server for a while.
+//!
+//! A *server* is an entry of the list, and is known by its address. A *node* is the process that answers there. An
+//! *initial* server was given by the application, and a *discovered* one comes from a redirect or from the list of
+//! members. All times are durations since the client started.
 //!
 //! The submodules add the state of connections (`links`), what servers report about their cluster and release
 //! (`cluster`), the pauses between retries (`pace`), and the timer of the search for a new leader (`search`).
@@ -194,13 +199,15 @@ struct KnownServer {
     handshake_timeout: Duration,
     /// The latest connection attempt, if it failed.
     failed_attempt: Option<FailedAttempt>,
-    /// What the server reported on its latest accepted connection.
+    /// The cluster id that the server reported on its latest accepted connection.
     cluster: ReportedClusterId,
-    /// Whether the server supports client protocol 3, of release 0.3.0.
+    /// Whether the server supports client protocol 3, of release 0.3.0, which added cluster ids and batches of writes.
     is_since_0_3: bool,
-    /// Whether the server supports client protocol 4, of release 0.4.0.
+    /// Whether the server supports client protocol 4, of release 0.4.0, which added the requests of interactive
+    /// transactions.
     is_since_0_4: bool,
-    /// Whether the server supports client protocol 5, of release 0.5.0.
+    /// Whether the server supports client protocol 5, of release 0.5.0, which added further kinds of reads and larger
+    /// transactions.
     is_since_0_5: bool,
     /// Whether the client closed the latest connection because of the server's cluster. Late responses are then
     /// ignored.
@@ -272,6 +279,7 @@ impl KnownServer {
     }
 
     /// Returns whether redirects to the server are ignored: it is suspect, unreachable, or the end of a redirect loop.
+    /// `stagger` is how long a connection attempt may run before the client turns to another server.
     fn is_avoided(&self, now: Duration, stagger: Duration) -> bool {
         let is_in_loop = now < self.redirects.ignored_until;
         self.is_suspect(now) || self.is_unreachable(now, stagger) || is_in_loop
@@ -406,6 +414,7 @@ impl ServerList {
     /// A node whose main loop hangs responds "busy" for ever, whether or not it leads. The server does not become
     /// suspect, so a single redirect leads back to a leader that is merely busy.
     pub fn record_busy_response(&mut self, now: Duration, server: ServerId) {
+        // `record_response` clears `busy_since`, so read it first.
         let since = self.list.get(server.0).and_then(|known| known.busy_since).unwrap_or(now);
         self.record_response(now, server);
 
@@ -505,6 +514,7 @@ impl ServerList {
             refusing.redirects.record_refusal(now, leader.map(|(id, _)| id));
         }
 
+        // Switch to the named leader, unless it is the refusing server itself or is being avoided.
         if let Some((id, address)) = leader {
             let position = self.find_or_add(&address.into());
             if let Some(at) = position

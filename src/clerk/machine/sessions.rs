@@ -7,6 +7,13 @@
 //! The request to open a session belongs to no call, and has its own timer and retries. It is not idempotent: if the
 //! client gives up on a request and sends another, both may open a session. The client uses the first session that
 //! arrives, and closes any other.
+//!
+//! The state is in these fields of [`ClientMachine`]:
+//!
+//! - `numbers` has the open session, if any.
+//! - `opening` has the one request that the client waits for.
+//! - `open_not_before` is the end of the pause after a failed request.
+//! - `open_refusal` is the latest refusal, which a blocked write reports if its deadline passes.
 
 use std::time::Duration;
 
@@ -100,7 +107,8 @@ impl ClientMachine {
             Ok(ResponseBody::Opened { session }) => self.begin_session(session),
             // The response makes no sense for this request.
             Ok(_) => self.servers.switch_away_from(self.now, server),
-            // In the next three cases, waiting would not get the blocked writes a session.
+            // In the next three cases, waiting would not get the blocked writes a session: the node lacks disk space or
+            // file descriptors, or it is the only server of a map without a network.
             Err(refusal @ (Refusal::NoSpace | Refusal::NoDescriptors)) => {
                 self.open_not_before = self.now + BUSY_BACKOFF_MAX;
                 self.fail_blocked_writes(&refusal);

@@ -5,7 +5,14 @@
 //! for a *turn*: a moment in which the leader holds back other writes to its keys. The commit then names the turn, and
 //! ends it.
 //!
-//! Servers of 0.3.0 and earlier support neither. They get a linearizable read and a plain transaction instead.
+//! For example, a transaction increments the key `n`:
+//!
+//! 1. It reads `n` with `start_unconfirmed_read`. Its commit then fails, because another client has changed `n`.
+//! 2. It requests a turn on `n`, and gets the current value when the turn begins.
+//! 3. It commits with `start_transaction_in_turn`. `attach_turn` adds the turn's id to each request of that call.
+//!
+//! Servers of release 0.3.0 and earlier support neither unconfirmed reads nor turns. They get a linearizable read and a
+//! plain transaction instead.
 
 use std::time::Duration;
 
@@ -19,6 +26,7 @@ impl ClientMachine {
     /// Starts a read of the leader's state that no quorum confirms. A deposed leader may answer it, so a commit or a
     /// linearizable read must check its result.
     pub fn start_unconfirmed_read(&mut self, now: Duration, deadline: Duration, query: Query) -> CallId {
+        // `seen` is the highest log index that this client knows. The read must not return an older state.
         self.start_node_call(now, deadline, RequestBody::ReadAtLeader { at_least: self.seen, query })
     }
 
@@ -40,8 +48,9 @@ impl ClientMachine {
     /// Takes the sequence number away from a write that was refused as busy, if that number will soon hold up later
     /// writes. The write gets a new number at its next attempt.
     ///
-    /// This lets a client go on writing while another transaction's turn holds back one of its writes. It is only safe
-    /// if no attempt with the old number can still be executed.
+    /// New numbers must stay within a window that starts at the oldest write without an outcome. A write that another
+    /// transaction's turn holds back would so stop all writes of this client, whatever their keys. Giving up the number
+    /// is only safe if no attempt with that number can still be executed.
     pub(super) fn release_sequence_if_blocking(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
         let may_be_executed = call.is_in_doubt || call.cancellation.is_some() || !call.attempts.is_empty();
@@ -64,6 +73,7 @@ impl ClientMachine {
             RequestBody::ReadAtLeader { query, .. } if !self.servers.supports_0_4(server) => {
                 RequestBody::Read(query)
             }
+            // A stamp only saves the leader a round of heartbeats, so the read works without it.
             RequestBody::StampedRead { query, .. } if !self.servers.supports_0_5(server) => {
                 RequestBody::Read(query)
             }

@@ -4,8 +4,15 @@
 //! the read, the closure borrows the pairs straight from it. Otherwise the stream fetches pages as usual.
 //!
 //! A visit runs in *parts* of at most one page's worth of pairs. [`Pairs::visit_part`] is synchronous, so that both the
-//! async and the blocking API can drive it. Each part uses the lent map anew, so a long visit does not keep an old
-//! state alive.
+//! async and the blocking API can drive it. Each part takes the first of these sources that it can:
+//!
+//! 1. `Pairs::page`, the rest of a page that the stream has already fetched.
+//! 2. The lent map, from the position in `Pairs::scan`. Each part takes the newest *loan*, the clone that is published
+//!    at that moment, so a long visit does not keep an old state alive.
+//! 3. A request for the next page, which is left to the caller because it must wait.
+//!
+//! Every source advances the same position, so a visit can switch between them without missing or repeating a pair.
+//! `Pairs::wanted` counts down the pairs that the stream's limit still allows.
 
 use std::convert::Infallible;
 use std::ops::ControlFlow;
@@ -131,11 +138,12 @@ impl Pairs {
         let next = self.scan.as_mut()?;
         crate::clerk::reads::check_key_length(prefix.len() + next.longest_key()).ok()?;
 
-        // The state of a read snapshot is fixed, so it needs no quorum.
+        // A read snapshot is a fixed past state of the map, so reading it needs no quorum.
         let reads = if snapshot.is_some() { Reads::Any } else { clerk.reads };
         let loan = clerk.read_from_lent_map(reads, |loan| Some(loan.clone()))?;
 
-        // Only a blocking call without a deadline may wait for the disk, through a clone of the map that allows it.
+        // Reading the lent map normally fails at a block that is not cached. Only a blocking call without a deadline
+        // may wait for the disk, through a clone of the map that allows it.
         let may_wait_for_disk = is_blocking && !clerk.has_deadline();
         let blocking = if may_wait_for_disk { Some(loan.lent.blocking_clone(snapshot)) } else { None };
         let lent = blocking.as_ref().unwrap_or(&loan.lent);
@@ -149,6 +157,9 @@ impl Pairs {
         let mut scan = Scan { limit, ..next.clone() };
         scan.prepend_prefix(prefix);
         let mut part = Visit { scan, direction, omits_values: self.omits_values };
+
+        // Run the visit. If the call has a deadline, the guard forbids reads through the page cache, which block while
+        // the disk hangs.
         let _ban = clerk.page_cache_ban();
         let wanted = &mut self.wanted;
         let ended = part.run(state, |pair| {

@@ -15,10 +15,22 @@
 //! 3. The client waits for a turn on `n`. The leader grants the turn together with the current value of `n`.
 //! 4. The body runs again, and reads that value without a request. Its commit succeeds, and ends the turn.
 //!
-//! Each read also carries the conditions of all earlier reads, so a body never sees a mixture of two states.
+//! # Consistent reads
 //!
-//! The leader answers the reads without confirming its leadership with a quorum, because the commit checks them anyway.
-//! An attempt that commits nothing has a quorum confirm its reads at its end.
+//! Each read also carries the conditions of all earlier reads, so a body never sees a mixture of two states. If a body
+//! reads `a` and then `b`, and `a` has changed in between, the read of `b` fails with a conflict.
+//!
+//! The leader answers these reads without asking a quorum whether it still leads, so they are *unconfirmed*: a leader
+//! that has been replaced may return old values. That is safe because the commit checks the reads anyway. An attempt
+//! that commits nothing has a quorum confirm its reads at its end.
+//!
+//! # Types
+//!
+//! | type                      | lives for   | holds                                                    |
+//! |---------------------------|-------------|----------------------------------------------------------|
+//! | `TransactionCall`         | the call    | the time budget, the turn, and the keys to request it on |
+//! | `TransactionAttemptState` | one attempt | the read set and the write set                           |
+//! | [`Attempt`]               | one attempt | the body's access to that state                          |
 
 mod ranges;
 
@@ -67,8 +79,9 @@ const SLOWEST_COMMIT_FACTOR: u32 = 2;
 /// clears and pushes first, and then the other steps in key order. `Error::Undone` counts the steps in that order.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    /// A handle without a prefix, bound to one cluster. The attempt's state holds full keys, so that `Attempt`s with
-    /// different prefixes can share it.
+    /// The client that makes the reads. It has no key prefix, and its calls fail if the cluster is restored or
+    /// bootstrapped again. The attempt's state holds full keys, so that `Attempt`s with different prefixes can share
+    /// it.
     clerk: Clerk,
     /// The prefix of this handle's keys.
     prefix: Bytes,
@@ -77,9 +90,10 @@ pub struct Attempt {
     /// Whether each read asks a quorum. This is set once the reads of an earlier attempt could not be confirmed at its
     /// end.
     confirms_reads: bool,
-    /// The read set and the write set, which all clones share.
+    /// The attempt's state, with the read set and the write set. All clones share it.
     notes: Arc<Mutex<TransactionAttemptState>>,
-    /// Serializes the reads, because each read carries the results of all earlier reads as conditions.
+    /// The lock that lets only one read run at a time, because each read carries the results of all earlier reads as
+    /// conditions.
     reads: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -98,7 +112,7 @@ impl TransactionTimeBudget {
     /// Returns the deadline for the next request, which is all the time that is left.
     ///
     /// Fails if too little time is left for a commit. A commit that runs into the deadline has an unknown outcome, so
-    /// failing before it is better.
+    /// failing before it is better. With a deadline of 5 s, for example, no request starts in the last second.
     fn next_request_deadline(&self) -> Result<Duration> {
         let needed = self.commit_margin().max(SLOWEST_COMMIT_FACTOR * self.slowest);
         let left = self.deadline.remaining();
@@ -130,10 +144,11 @@ struct TransactionAttemptState {
     written: WriteSet,
     /// Whether a read has found that an earlier read is out of date. The attempt then cannot commit.
     is_stale: bool,
-    /// The keys and the ranges of the reads that failed for that reason. The next attempt will probably read them too.
+    /// The single keys, and then the ranges, of the reads that failed because of such a conflict. They are not in the
+    /// read set, but the next attempt will probably read them, so its turn should cover them.
     missed: (Vec<Bytes>, Vec<Keys>),
-    /// The values that came with this attempt's turn and are not read yet. They are dropped at the first read from a
-    /// server, which may see a later state.
+    /// The values that the leader sent with this attempt's turn, and that the body has not read yet. They are dropped
+    /// at the first read from a server, which may see a later state.
     granted: BTreeMap<Bytes, Option<Versioned>>,
     /// Whether the read set still needs a quorum's confirmation.
     is_unconfirmed: bool,
@@ -144,6 +159,7 @@ struct TransactionAttemptState {
 impl TransactionAttemptState {
     /// Returns the conditions that are met while the whole read set is unchanged: first the keys, then the ranges.
     fn read_conditions(&self) -> Vec<Condition> {
+        // Version 0 stands for an absent key.
         let version = |found: &Option<Versioned>| found.as_ref().map_or(0, |found| found.version);
         let keys =
             self.read.iter().map(|(key, found)| Condition::At { key: key.clone(), version: version(found) });
@@ -257,6 +273,7 @@ impl Attempt {
             }
         }
 
+        // Apply the attempt's own writes to the values in the read set.
         let state = self.lock_state();
         keys.iter()
             .map(|key| state.written.value_after_writes(key, state.read.get(key).cloned().flatten()))
@@ -380,8 +397,10 @@ impl Attempt {
 
         // This read has checked all earlier reads, so its confirmation covers them too.
         state.is_unconfirmed = !is_confirmed;
+        // The turn's remaining values may be older than the state that was just read.
         state.granted = BTreeMap::new();
 
+        // An earlier read is out of date, so the server has not read `wanted`.
         if selected == SelectResult::Unmet {
             state.is_stale = true;
             let (missed_keys, missed_ranges) = &mut state.missed;
@@ -399,6 +418,7 @@ impl Attempt {
             return Ok(true);
         }
 
+        // A linearizable read of no keys only checks its conditions.
         let select = ConditionalSelect {
             conditions: self.lock_state().read_conditions(),
             wanted: SelectTarget::Keys(Vec::new()),
@@ -493,6 +513,7 @@ impl Clerk {
 
             let transaction = attempt.lock_state().to_transaction();
             match (transaction, result) {
+                // The body has succeeded, and has something to commit.
                 (Some(transaction), Ok(value)) if attempt.needs_commit(&transaction) => {
                     let is_committed = call.commit(&attempt, transaction).await?;
                     if is_committed {
@@ -602,6 +623,8 @@ impl TransactionCall {
                 Ok(true)
             }
             Transacted::Unmet { condition, current } => {
+                // An unmet condition of the caller ends the call. Any other condition belongs to a read, and means a
+                // conflict.
                 if let Some(condition) = attempt.lock_state().caller_condition_index(condition) {
                     return Err(Error::Unmet { condition, current });
                 }

@@ -7,6 +7,9 @@
 //! A *conditional read* ([`ConditionalSelect`]) is the counterpart for reading: it returns keys or a page from one
 //! state of the map, if its conditions are met in that state. `Clerk::transact` uses the conditions to check that its
 //! earlier reads are still current.
+//!
+//! Each map has its own limits on sizes, which the client does not know without asking. The client therefore checks
+//! requests only against `Limits::WIDEST`, the highest limits that any map can have, and leaves the rest to the server.
 
 use std::time::Duration;
 
@@ -207,7 +210,7 @@ impl Clerk {
     }
 
     /// As [`conditional_read`](Self::conditional_read), but reads the leader's state without asking a quorum. The
-    /// handle must have no prefix. The read is confirmed only where that costs nothing.
+    /// handle must have no prefix.
     pub(in crate::clerk) async fn conditional_read_at_leader(
         &self,
         select: ConditionalSelect,
@@ -217,8 +220,9 @@ impl Clerk {
         check_key_length(query.longest_key_len())?;
         tokio::task::coop::consume_budget().await;
 
-        // The clone of the map that an in-process node lends to its client needs no quorum, and neither does a private
-        // map.
+        // In two cases a linearizable read needs no quorum, and the result is confirmed at no cost. Either the
+        // in-process node is the only voter and has lent a clone of its map to this client, or the map is private: a
+        // single node without a network.
         let lent = self.read_from_lent_map(Reads::Newest, |loan| self.query_lent_map(loan, &query));
         let is_confirmed = lent.is_some() || self.is_private();
         let answer = match lent {

@@ -36,8 +36,10 @@ const TRANSACTION_TURN_KEY_BYTES_MAX: usize = 256 << 10;
 /// A turn that has begun. Dropping the value ends the turn.
 #[derive(Debug)]
 pub struct Turn {
+    /// The client through which the drop ends the turn.
     clerk: Clerk,
-    /// The id of the turn, or `None` if the drop need not end it: the commit ends it, or the leader has granted none.
+    /// The turn's id, by which the leader knows it. `None` if the drop need not end the turn: the commit ends it, or
+    /// the leader has granted none.
     ticket: Option<TransactionTurnId>,
     /// The values of the turn's keys, in order, as the leader has applied them. No quorum has confirmed these values.
     /// `None` if the keys or the values were too many.
@@ -101,7 +103,9 @@ impl Clerk {
         loop {
             let clerk = self.with_deadline(countdown.remaining());
             match clerk.run_node_call(take.clone()).await {
+                // Earlier turns are still running. Ask again.
                 Ok(ResponseBody::Queued) => {}
+                // The turn has begun, and `selected` has the values of its keys with their TTLs.
                 Ok(ResponseBody::Selected { selected, .. }) => {
                     // The values are of use only if there is one for each of the caller's keys.
                     if let SelectResult::Ttls(found) = selected

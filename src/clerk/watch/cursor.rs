@@ -16,6 +16,13 @@
 //!    changes as one [`Update`].
 //! 4. After a gap, the mirror loads a new copy while the reader still sees the old view. The difference between the two
 //!    becomes undelivered changes.
+//!
+//! Undelivered changes are combined by key. If `a` goes from 1 to 2 and then to 3 before the reader asks, the update
+//! has one change from 1 to 3. If `b` is created and removed again, the update does not mention `b`.
+//!
+//! A request's `through` field says how far the copy is loaded: no key, all keys up to a given one, or all keys. The
+//! member sends the changes of the loaded keys, and the next page of the others. A watch loads nothing, and so always
+//! asks as if all keys were loaded.
 
 use std::collections::BTreeMap;
 
@@ -202,7 +209,8 @@ pub struct MirrorState {
     /// Whether the undelivered changes come from several log entries, or from a reload.
     merged: bool,
     /// Whether the reader has taken a view that includes undelivered changes. The reader must then get an update even
-    /// if later changes cancel them out, because its view is out of date.
+    /// if later changes cancel them out. For example, it has seen a new key in a view, and the key is then removed
+    /// again.
     has_viewed_undelivered: bool,
 }
 
@@ -229,7 +237,8 @@ impl MirrorState {
         &self.shown
     }
 
-    /// Returns the latest complete copy, for a reader that relies on it until the next update.
+    /// Returns the latest complete copy, and records that the reader has seen it. Unlike after `view`, the reader is
+    /// sure to get an update once that copy is out of date.
     pub fn take_baseline(&mut self) -> View {
         self.has_viewed_undelivered |= !self.undelivered.is_empty();
         self.shown.clone()
@@ -343,6 +352,7 @@ impl MirrorState {
             return;
         }
 
+        // Compare the keys of the old copy, and then the keys that only the new copy has.
         let added = new.pairs.keys().filter(|key| old.get(key).is_none());
         for key in old.pairs.keys().chain(added).filter(|key| old.get(key) != new.get(key)) {
             let before = old.get(key).cloned();

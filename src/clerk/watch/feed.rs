@@ -28,7 +28,7 @@ impl Drop for AbortOnDrop {
 pub(super) struct WatchTaskReceiver<T> {
     /// The client, whose close ends the stream.
     pub(super) clerk: Clerk,
-    /// The channel and the task that feeds it.
+    /// The channel and the task that feeds it. A forked child leaks both, because the task exists only in the parent.
     source: ForkGuarded<(mpsc::Receiver<Result<T>>, AbortOnDrop)>,
     /// Whether the stream has returned an error, and so has ended.
     has_failed: bool,
@@ -41,13 +41,19 @@ impl<T> WatchTaskReceiver<T> {
 
     /// Polls for the next item of the reader's stream.
     ///
-    /// `take` returns the next item if the reader has one. It is called first with `None`, for an item that is already
-    /// buffered, and then with each delivery of the task until it returns an item.
+    /// `take` turns deliveries into items, and returns `None` if it has no item yet. It is called as follows:
+    ///
+    /// 1. With `None`, to ask for an item that the reader has left from an earlier delivery.
+    /// 2. With each new delivery of the task, until it returns an item.
+    ///
+    /// For example, a watch gets a delivery of three events. `take` stores them and returns the first. The next two
+    /// polls get the others in step 1.
     pub(super) fn poll_next<I>(
         &mut self,
         context: &mut Context<'_>,
         mut take: impl FnMut(Option<T>) -> Option<I>,
     ) -> Poll<Option<Result<I>>> {
+        // The argument for the next call of `take`, or the error that ends the stream.
         let mut delivered: Result<Option<T>> = Ok(None);
         while !self.has_failed {
             // The error of a closed client takes precedence over whatever was delivered.

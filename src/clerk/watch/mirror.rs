@@ -10,7 +10,8 @@
 //!
 //! A client *changes cluster* if its servers are restored or bootstrapped again, and its count of these changes
 //! identifies the cluster. Log indexes of the old cluster mean nothing in the new one, so the mirror then loads its
-//! copy again.
+//! copy again. The reader keeps seeing the old view until the new copy is complete. Each request goes through a *bound*
+//! handle, whose calls fail instead of reaching another cluster than the one that the request is meant for.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -53,7 +54,8 @@ struct SharedMirror(Mutex<MirrorCopy>);
 /// The mirrored pairs, with their age and the cluster that they come from.
 #[derive(Debug)]
 struct MirrorCopy {
-    /// The pairs, the progress of a load, and the changes that the reader has not taken yet.
+    /// The pairs, the progress of a load, and the changes that the reader has not taken yet. This is the client's copy,
+    /// not a Raft replica.
     replica: MirrorState,
     /// The time at which a member last confirmed that the copy is current, as measured by [`clock::time_since_boot`].
     confirmed: Duration,
@@ -164,9 +166,11 @@ impl Clerk {
         };
         let state = Arc::new(SharedMirror(Mutex::new(copy)));
 
-        // Load the copy, and give up if the load keeps restarting. In a shared map, a load also restarts when another
-        // process takes over as the host, because that process lacks the history of changes. Such restarts say nothing
-        // about the speed of the load, so the limit is raised if the host has changed.
+        // Load the copy, and give up if the load keeps restarting.
+        //
+        // If several processes share the map, a load also restarts when another process takes over running it, because
+        // that process lacks the history of changes. Such restarts say nothing about the speed of the load.
+        // `after_failure` returns `Ok` in that case, and the load gets further attempts.
         let mut restarts = Restarts::new(self);
         let mut load_restarts_max = MIRROR_LOAD_RESTARTS_MAX;
         while state.with_state(|replica| replica.is_loading()) {
@@ -178,6 +182,7 @@ impl Clerk {
             state.poll_once(self).await?;
         }
 
+        // Keep the copy up to date from now on.
         let (sender, updates) = mpsc::channel(1);
         let task = tokio::spawn(state.clone().poll_until_error(self.clone(), sender));
         Ok(Mirror {

@@ -4,8 +4,14 @@
 //! until there is a change or the request's wait is over. A response covers the log from its `after` to its `index`. If
 //! `after` differs from the requested index, the response has a *gap*: the member cannot supply the changes in between.
 //!
-//! A member also reports a gap for a single log entry whose changes do not fit into one response. The client then
-//! fetches that entry in parts, so that its caller sees no gap.
+//! For example, a client asks for the changes after index 100. A response from 100 to 120 has all of them, and the next
+//! request asks for the changes after 120. A response from 110 to 120 has a gap from 100 to 110.
+//!
+//! # Long entries
+//!
+//! A member also reports a gap for a single log entry whose changes do not fit into one response, such as a transaction
+//! that has written many large values. The client then fetches that entry in *parts*, each of which skips the changes
+//! that it already has. It joins the parts into one response, so that its caller sees no gap.
 
 use std::time::Duration;
 
@@ -35,7 +41,8 @@ impl Clerk {
     pub(in crate::clerk) async fn request_changes(&self, watch: WatchRequest) -> Result<WatchResponse> {
         let response = self.run_watch_query(Query::WatchRequest(Box::new(watch.clone())), self.reads).await?;
 
-        // For an entry whose changes do not fit into one response, a member reports a gap and nothing after it.
+        // For an entry whose changes do not fit into one response, a member reports a gap and nothing after it: neither
+        // changes nor a page of pairs for a mirror.
         let may_be_long =
             response.after > watch.after && response.after == response.index && response.page.is_none();
         if !may_be_long {
@@ -50,7 +57,8 @@ impl Clerk {
         }
     }
 
-    /// Fetches, in parts, the changes of the next entry that has any. Returns `None` if the member no longer has them.
+    /// Fetches the changes of the first entry after `watch.after` that has changed a watched key, in parts. Returns
+    /// them as one response, or `None` if the member no longer has them.
     async fn fetch_entry_parts(&self, watch: &WatchRequest) -> Result<Option<WatchResponse>> {
         let mut whole = WatchResponse::without_changes(watch.after..watch.after);
         loop {
@@ -59,13 +67,15 @@ impl Clerk {
                 .run_watch_query(Query::Entry { watch: Box::new(watch.clone()), skip }, Reads::Own)
                 .await?;
 
-            // Give up at a gap, and at more changes than any entry can have.
+            // `entry` is the log index of the entry. Give up at an empty part, at a gap, and at more changes than any
+            // entry can have.
             let Some(entry) = part.changes.first().map(|changed| changed.index) else { return Ok(None) };
             if part.after != watch.after || whole.changes.len() > KEYS_CHANGED_PER_ENTRY_MAX {
                 return Ok(None);
             }
 
-            // Only the last part reaches the entry's index.
+            // A part's `index` says how far the log is covered completely, so only the last part reaches the entry's
+            // index.
             whole.changes.extend(part.changes);
             if part.index == entry {
                 return Ok(Some(WatchResponse { index: entry, ..whole }));
@@ -108,8 +118,8 @@ impl Clerk {
         }
     }
 
-    /// Returns a handle that is bound to the cluster that the client has changed to, and that cluster's commit index.
-    /// Retries until there is a response or a permanent error.
+    /// Follows the client to a cluster that was restored or bootstrapped again. Returns a handle whose calls go only to
+    /// that cluster, and the cluster's commit index. Retries until there is a response or a permanent error.
     pub(super) async fn bind_to_new_cluster(&self) -> Result<(Self, u64)> {
         loop {
             let bound = self.with_one_cluster().with_deadline(LONG_POLL_GRACE_PERIOD);

@@ -10,7 +10,8 @@
 //!
 //! A response without events is normally not delivered. [`Watch::next_until`] needs it, to learn that nothing has
 //! changed up to an index. That call therefore *hurries* the task, which then asks at once and delivers whatever it
-//! gets.
+//! gets. For example, the watch has reached index 100, and the reader calls `next_until(120)`. The hurried task
+//! delivers no events and the index 125, so the call returns `None` without waiting for the long poll to end.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -83,8 +84,8 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get). [`Error::Unsupported`](crate::Error::Unsupported): the member that was asked is too old.
     pub async fn watch(&self, keys: Keys, after: Option<u64>) -> Result<Watch> {
-        // The cursor's index is valid in one cluster only, so all requests go through a handle that is bound to that
-        // cluster.
+        // A log index means nothing in a cluster that was restored or bootstrapped again. So all requests go through a
+        // *bound* handle, whose calls fail if the client moves to such a cluster.
         let bound = self.with_one_cluster();
         let now = bound.applied_index_for_consistency(self.reads).await?;
         let mut cursor = WatchCursor { keys, after: after.unwrap_or(now) };
@@ -166,9 +167,11 @@ impl WatchTask {
             () = hurry.notified() => {}
         }
 
-        // Ask again without a wait, but keep the long poll running. While a request waits at a member, the member's
-        // history may move past the cursor through changes of other keys. The new request then reports a gap although
-        // nothing was missed, so only the long poll's gap is believed.
+        // Ask again without a wait, but keep the long poll running.
+        //
+        // The member's history may have moved past the cursor meanwhile, through changes of other keys. The long poll
+        // has been waiting there, and knows that it missed nothing. The new request would report a gap, so its response
+        // counts only if it has none.
         let at_once = async {
             match bound.request_changes(immediate_request).await {
                 Ok(response) if response.after == cursor.after => Some(response),

@@ -3,6 +3,17 @@
 //! The release tells which requests a server can decode. The cluster id lets the client notice that an address now
 //! leads to another cluster; `machine/cluster.rs` decides what to do then, and asks this module whether any server of
 //! the old cluster may still respond.
+//!
+//! A server's [`ReportedClusterId`] is one of:
+//!
+//! | report        | meaning                                                         | counts as the client's cluster |
+//! |---------------|-----------------------------------------------------------------|--------------------------------|
+//! | `Id`          | the client's own id, or the server would not have been accepted | yes                            |
+//! | `NoId`        | the server has no id yet, for example because it is empty       | no                             |
+//! | `NotReported` | the server is of release 0.2.0 or earlier, which has no ids     | yes, for lack of evidence      |
+//!
+//! A [`ServerId`] is a position in `ServerList::list`. The methods treat an unknown position like a server that has
+//! reported nothing.
 
 use std::time::Duration;
 
@@ -95,8 +106,10 @@ impl KnownServer {
     /// Returns whether the server may still respond for this client's cluster.
     fn may_respond(&self, now: Duration) -> bool {
         match self.link {
+            // A server that is `Gone` is never dialed again, and does not count.
             LinkState::Up | LinkState::Gone => self.is_up_in_our_cluster(),
             LinkState::Down { .. } | LinkState::Connecting { .. } => {
+                // A disconnected server may respond, unless a connection attempt has shown otherwise.
                 let Some(attempt) = &self.failed_attempt else { return true };
 
                 // An old failure proves nothing. Nor does a refusal: that server is alive, and its cluster is unknown.

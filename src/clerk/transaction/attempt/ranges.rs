@@ -8,7 +8,9 @@
 //! `jobs/9`, then `first` with a count of 2 depends on the range from `jobs/` through `jobs/2`. A new `jobs/99` is no
 //! conflict.
 //!
-//! The caller sees each page with the attempt's own buffered writes applied.
+//! The caller sees each page with the attempt's own buffered writes applied. If the attempt has deleted `jobs/1`, the
+//! page above has only `jobs/2` left for the caller: `jobs/1` is *hidden*. `first` then reads a further page, from
+//! after `jobs/2`.
 
 use std::collections::BTreeMap;
 
@@ -92,6 +94,7 @@ impl Attempt {
         let _one_read_at_a_time = self.reads.lock().await;
 
         let mut pairs = Vec::new();
+        // The part of the range that no page has covered yet.
         let mut unread = Some(keys);
         // The number of stored pairs that the attempt's own deletes have hidden. Each makes later pages longer by one.
         let mut hidden = 0;
@@ -105,6 +108,7 @@ impl Attempt {
                 )));
             }
 
+            // Ask for the pairs that are still missing, and allow for more hidden ones.
             let limit =
                 (count - pairs.len()).saturating_add(hidden).min(PAIRS_COUNTED_OR_CLEARED_MAX as usize);
             let scan = Scan { keys: keys.clone(), after: None, limit: limit as u32 };
@@ -122,6 +126,7 @@ impl Attempt {
             };
             unread = rest;
 
+            // Record the page as a condition, and add what the caller sees of it to the result.
             let stored = page.pairs.len();
             let mut seen = self.add_to_read_set(covered, index, page.pairs)?;
             hidden += stored.saturating_sub(seen.len());
@@ -155,13 +160,15 @@ impl Attempt {
         state
             .range_conditions
             .retain(|it| !matches!(it, Condition::Count { keys: read, .. } if *read == keys));
+        // The condition is met while the range has exactly `count` pairs, and none has a version above `index`.
         state.range_conditions.push(Condition::Count {
             keys: keys.clone(),
             pairs: count..=count,
             since: index,
         });
 
-        // Include the keys that only this attempt has written. For a key in both lists, the map keeps the stored value.
+        // Include the keys that this attempt has written and that are not stored. For a key in both lists, collecting
+        // into a map keeps the later entry, which has the stored value.
         let own = state.written.keys().filter(|key| keys.contains(key)).map(|key| (key.clone(), None));
         let stored =
             stored.into_iter().map(|Pair { key, value, version }| (key, Some(Versioned { value, version })));
