@@ -52,8 +52,10 @@ macro_rules! forward {
 
     // The rules below generate the body of a method, one rule for each word of the table.
     (@wait $runtime:expr, $call:expr) => { $runtime.wait_may_run_replica($call) };
-    (@timed $runtime:expr, $call:expr) => { $runtime.call_with_timers($call) };
-    (@open $runtime:expr, $call:expr) => { $runtime.call_with_timers($call).map(|inner| $runtime.wrap_as_blocking(inner)) };
+    (@timed $runtime:expr, $call:expr) => { $runtime.wait_with_timers_may_run_replica($call) };
+    (@open $runtime:expr, $call:expr) => {
+        $runtime.wait_with_timers_may_run_replica($call).map(|inner| $runtime.wrap_as_blocking(inner))
+    };
     (@wrap $runtime:expr, $call:expr) => { $runtime.wrap_as_blocking($call) };
     (@direct $runtime:expr, $call:expr) => { $call };
 }

@@ -16,10 +16,10 @@
 //! 2. May the caller run the *replica*, the part of the embedded node that serves requests? A caller that is going to
 //!    block anyway can execute its own request there, which saves the switch to the node's thread.
 //!
-//! |                          | future without timers or tasks | any future         |
-//! |--------------------------|--------------------------------|--------------------|
-//! | only waits               | `wait_without_timers`          | `wait_with_timers` |
-//! | may also run the replica | `wait_may_run_replica`         | `call_with_timers` |
+//! |                          | future without timers or tasks | any future                         |
+//! |--------------------------|--------------------------------|------------------------------------|
+//! | only waits               | `wait_without_timers`          | `wait_with_timers`                 |
+//! | may also run the replica | `wait_may_run_replica`         | `wait_with_timers_may_run_replica` |
 //!
 //! # Closing
 //!
@@ -197,7 +197,10 @@ impl BlockingRuntime {
     }
 
     /// Waits for a call of the map that uses timers or tasks. This thread may run the replica meanwhile.
-    pub(super) fn call_with_timers<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
+    pub(super) fn wait_with_timers_may_run_replica<T: Send>(
+        &self,
+        future: impl Future<Output = T> + Send,
+    ) -> T {
         inline::run_as_blocking_caller(|| self.wait_with_timers(future))
     }
 

@@ -164,7 +164,7 @@ impl BlockingRuntime {
                     (Poll::Pending, Mail::Empty | Mail::Ran { .. }) => Poll::Pending,
                 }
             });
-            let Some(attempt) = self.call_with_timers(step)? else { return Ok(()) };
+            let Some(attempt) = self.wait_with_timers_may_run_replica(step)? else { return Ok(()) };
 
             // Run the closure outside the wait, and leave its outcome for the async body.
             let is_ok = body(attempt);

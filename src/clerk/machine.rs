@@ -47,7 +47,8 @@
 //! | `reads`          | decides how fresh a read must be, and which servers may serve it     |
 //! | `lent`           | serves reads directly from the map of a node in this process         |
 //! | `read_snapshots` | remembers which server holds each read snapshot                      |
-//! | `responses`      | handles responses and refusals, and ends the calls that get neither  |
+//! | `responses`      | handles responses and refusals                                       |
+//! | `failures`       | ends the calls that get no result, and explains why                  |
 //! | `private`        | has the special rules for a private map, which has no network        |
 //! | `guest`          | has the rules for a *guest*, whose private map another process runs  |
 //! | `read_only`      | refuses the writes to a read-only map                                |
@@ -58,6 +59,7 @@ mod calls;
 mod cancellations;
 mod close;
 mod cluster;
+mod failures;
 mod guest;
 pub mod id_map;
 mod lent;
@@ -86,6 +88,7 @@ use self::batches::WriteBatcher;
 use self::calls::{CallKind, CallState, CallTable, ClientCall, WritePayload};
 use self::cluster::CurrentCluster;
 pub use self::cluster::ServerClusterInfo;
+use self::failures::Obstacle;
 use self::guest::GuestState;
 use self::id_map::IdMap;
 pub use self::lent::{LentClock, LentMap, ReadFreshnessFloor};
@@ -93,7 +96,6 @@ use self::members::MemberListRefresh;
 pub(super) use self::read_snapshots::READ_SNAPSHOT_CLOSE_TIMEOUT;
 use self::read_snapshots::ReadSnapshotLocations;
 pub use self::reads::Reads;
-use self::responses::Obstacle;
 use self::sequences::SequenceNumbers;
 use self::servers::ServerList;
 pub use self::servers::{ConnectFailure, ConnectFailureKind, ServerAddress, ServerId};

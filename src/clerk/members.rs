@@ -29,7 +29,7 @@ use super::{CallGuard, Clerk, StartedCall, unexpected_response};
 use crate::kv::Limits;
 use crate::wire::client::{Refusal, RequestBody, ResponseBody};
 use crate::wire::cluster::ClusterUuid;
-use crate::wire::members::{Address, AdminError, AdminRequest, MemberRole, MemberStatus, Members};
+use crate::wire::members::{Address, AdminError, AdminRequest, MemberRole, Members};
 
 /// The pause between two polls for whether a change is final.
 const MEMBER_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -187,18 +187,7 @@ impl Clerk {
                 }
             };
 
-            // `waits_for` describes the change that the leader is working on. Up to release 0.3.0, a leader lists a
-            // voter before its change is final, so check that there is no such change. If some member is still joining,
-            // the change is that member's, and does not concern this call.
-            let is_joining = |member: &MemberStatus| member.role == MemberRole::Joining;
-            let is_final = members.waits_for.is_none() || members.members.iter().any(is_joining);
-            let waits_for = match (members.get(id).map(|member| member.role), &members.waits_for) {
-                (Some(MemberRole::Voter), _) if is_final => return Ok(members),
-                (None, _) => format!("node {id} to join"),
-                (Some(_), Some(change)) => change.clone(),
-                (Some(_), None) => format!("node {id} to ask for a vote"),
-            };
-
+            let Some(waits_for) = missing_step_to_voter(&members, id) else { return Ok(members) };
             if countdown.remaining() <= MEMBER_CHANGE_POLL_INTERVAL {
                 return Err(MemberError::Unfinished { waits_for });
             }
@@ -314,8 +303,8 @@ impl Clerk {
             let clerk = self.with_deadline(countdown.remaining());
             let request = AdminRequest::Lead(Some(NodeId(to)));
             match clerk.repeat_until_final(request, &mut has_begun).await? {
-                Some(error) => refusal = error,
-                None => return Ok(to),
+                AdminVerdict::Granted => return Ok(to),
+                AdminVerdict::Refused(error) => refusal = error,
             }
         }
         Err(MemberError::from_refusal(refusal, has_begun))
@@ -345,13 +334,13 @@ impl Clerk {
     pub async fn admin_request(&self, admin_request: AdminRequest) -> Result<(), MemberError> {
         let mut has_begun = false;
         match self.repeat_until_final(admin_request, &mut has_begun).await? {
-            Some(refusal) => Err(MemberError::from_refusal(refusal, has_begun)),
-            None => Ok(()),
+            AdminVerdict::Granted => Ok(()),
+            AdminVerdict::Refused(refusal) => Err(MemberError::from_refusal(refusal, has_begun)),
         }
     }
 
-    /// Repeats `admin_request` until the leader grants or refuses it. Returns the refusal, or `None` if the request was
-    /// granted. Sets `has_begun` once the request may have had an effect.
+    /// Repeats `admin_request` until the leader grants or refuses it. Sets `has_begun` once the request may have had an
+    /// effect.
     ///
     /// # Errors
     /// [`MemberError::Unfinished`] if the change is still under way at the deadline, or [`MemberError::Call`] if the
@@ -360,7 +349,7 @@ impl Clerk {
         &self,
         admin_request: AdminRequest,
         has_begun: &mut bool,
-    ) -> Result<Option<AdminError>, MemberError> {
+    ) -> Result<AdminVerdict, MemberError> {
         let countdown = DeadlineCountdown::start(self.deadline);
 
         // The latest report that the change is under way. Once there is such a report, no error may claim that the call
@@ -393,7 +382,8 @@ impl Clerk {
                 Ok(Some(AdminError::Older { ids })) if ids.is_empty() => {
                     clerk.members().await?;
                 }
-                Ok(refusal) => return Ok(refusal),
+                Ok(Some(refusal)) => return Ok(AdminVerdict::Refused(refusal)),
+                Ok(None) => return Ok(AdminVerdict::Granted),
                 // An earlier "in progress" response is more informative than the timeout.
                 Err(error) => {
                     return Err(match unfinished {
@@ -444,6 +434,32 @@ impl Clerk {
     }
 }
 
+/// The leader's last word on an admin request.
+enum AdminVerdict {
+    /// The desired state is reached and final.
+    Granted,
+    /// The leader has refused the request for this reason.
+    Refused(AdminError),
+}
+
+/// Returns a description of what must still happen before the member `id` is a voter and that change is final. Returns
+/// `None` if nothing is missing.
+fn missing_step_to_voter(members: &Members, id: u64) -> Option<String> {
+    // `waits_for` describes the change that the leader is working on. Up to release 0.3.0, a leader lists a voter
+    // before its change is final, so check that there is no such change. If some member is still joining, the change is
+    // that member's, and does not concern `id`.
+    let is_any_joining = members.members.iter().any(|member| member.role == MemberRole::Joining);
+    let is_final = members.waits_for.is_none() || is_any_joining;
+
+    let role = members.get(id).map(|member| member.role);
+    match (role, &members.waits_for) {
+        (Some(MemberRole::Voter), _) if is_final => None,
+        (None, _) => Some(format!("node {id} to join")),
+        (Some(_), Some(change)) => Some(change.clone()),
+        (Some(_), None) => Some(format!("node {id} to ask for a vote")),
+    }
+}
+
 /// A voter that may become the leader.
 struct TransferCandidate {
     id: u64,
@@ -475,6 +491,7 @@ fn leadership_transfer_candidates(members: &Members) -> Vec<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::members::MemberStatus;
 
     #[test]
     fn leadership_transfer_candidates_are_the_other_voters_that_respond() {

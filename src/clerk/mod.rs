@@ -235,7 +235,7 @@ impl Clerk {
 
     /// Lets reads use the *lent map*: a clone of the in-process node's map, which callers read on their own threads.
     pub(crate) fn set_lent_map_cell(&self, shelf: Arc<LentMapCell>) {
-        self.shared.borrower.attach(shelf);
+        self.shared.lent_map_reader.attach(shelf);
     }
 
     /// Attaches the in-process node as the client's first server. `local` gets the receiver of the node's responses,

@@ -297,7 +297,7 @@ impl Clerk {
     async fn ask_server(&self, query: Query, reads: Reads) -> Result<ResponseBody> {
         // If the in-process node is a follower, its *stamp* (its term and disk id) vouches for the leader. The leader
         // then needs no round of heartbeats to confirm the read.
-        let stamp = self.shared.borrower.read_stamp();
+        let stamp = self.shared.lent_map_reader.read_stamp();
         self.run_call(|machine, now, deadline| machine.start_stamped_read(now, deadline, query, reads, stamp))
             .await
     }

@@ -55,9 +55,9 @@ impl Clerk {
     /// Returns the number of hosts that this client has had so far, including the current one. Returns 0 if the map is
     /// not shared.
     pub(super) fn host_count(&self) -> u64 {
-        // `next_generation` counts the client's connections. This client connects once to each host, and to nothing
+        // `last_generation` counts the client's connections. This client connects once to each host, and to nothing
         // else.
-        if self.is_shared { self.shared.apply_input(|state, _| state.next_generation) } else { 0 }
+        if self.is_shared { self.shared.apply_input(|state, _| state.last_generation) } else { 0 }
     }
 
     /// Returns whether this is the client of a shared map.

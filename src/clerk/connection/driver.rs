@@ -84,7 +84,7 @@ pub(in crate::clerk) struct ClientCore {
     /// the child. It is the state of a client that has shut down.
     forked_state: OnceLock<Box<Mutex<ClientDriverState>>>,
     /// Reads the in-process node's map directly, without the lock of `state`.
-    pub(in crate::clerk) borrower: LentMapReader,
+    pub(in crate::clerk) lent_map_reader: LentMapReader,
     /// Tells why the in-process node has failed, for error messages.
     pub(in crate::clerk) node_failure: OnceLock<NodeFailure>,
     /// The replica of a private map: the part of the node that serves requests. A blocking caller may run it on its own
@@ -100,7 +100,7 @@ pub(in crate::clerk) struct ClientDriverState {
     /// The connection to each server, indexed by `ServerId`.
     pub(in crate::clerk) links: Vec<Option<Connection>>,
     /// The generation of the latest connection. Generations count up from 1, across all servers.
-    pub(in crate::clerk) next_generation: u64,
+    pub(in crate::clerk) last_generation: u64,
     /// An empty buffer that is exchanged for the state machine's outputs, to avoid an allocation per input.
     outputs: Vec<ClientAction>,
     /// The time at which the timer task wakes next, or `None` if it waits for a notification.
@@ -145,7 +145,7 @@ impl ClientCore {
             closing: Notify::new(),
             origin: ForkDetector::current_process(),
             forked_state: OnceLock::new(),
-            borrower: LentMapReader::default(),
+            lent_map_reader: LentMapReader::default(),
             node_failure: OnceLock::new(),
             replica: OnceLock::new(),
         });
@@ -173,7 +173,7 @@ impl ClientCore {
     /// Gives this client the same direct access to the in-process node as `other` has: to its map, its replica and the
     /// cause of its failure.
     pub(in crate::clerk) fn use_node_of(&self, other: &Self) {
-        self.borrower.attach_shelf_of(&other.borrower);
+        self.lent_map_reader.attach_shelf_of(&other.lent_map_reader);
         if let Some(replica) = other.replica.get() {
             let _set_once = self.replica.set(replica.clone());
         }
@@ -192,9 +192,9 @@ impl ClientCore {
         // Reads of the lent map bypass the state machine, but no read of a client may see an older state than an
         // earlier one. So tell the machine the log index that those reads have reached, and afterwards tell them the
         // machine's.
-        self.borrower.report_reads_to(&mut state.machine);
+        self.lent_map_reader.report_reads_to(&mut state.machine);
         let result = input(&mut state, self.now());
-        self.borrower.copy_read_floor_from(&state.machine);
+        self.lent_map_reader.copy_read_floor_from(&state.machine);
 
         let work = state.collect_io();
         drop(state);
@@ -235,7 +235,7 @@ impl ClientCore {
         bound: Option<u64>,
         read: impl FnOnce(&Arc<Loan>) -> Option<T>,
     ) -> Option<T> {
-        self.borrower.read_if_fresh(reads, bound, || self.now(), read)
+        self.lent_map_reader.read_if_fresh(reads, bound, || self.now(), read)
     }
 
     /// Does the I/O that an input has caused. The lock must not be held.
@@ -382,7 +382,7 @@ impl ClientCore {
     /// Returns how often the client has moved to a restored or new cluster. Takes no lock once the client is in its own
     /// node's cluster, because the count is then final.
     pub(in crate::clerk) fn cluster_changes(&self) -> u64 {
-        self.borrower.cluster_changes().unwrap_or_else(|| self.lock().machine.cluster_changes())
+        self.lent_map_reader.cluster_changes().unwrap_or_else(|| self.lock().machine.cluster_changes())
     }
 
     /// Returns the state machine's time: the time since the client started.
@@ -442,7 +442,7 @@ impl ClientDriverState {
             machine,
             callers: IdMap::default(),
             links: Vec::new(),
-            next_generation: 0,
+            last_generation: 0,
             outputs: Vec::new(),
             timer_at: None,
             flushers: BatchFlushTasks::default(),
@@ -544,8 +544,8 @@ impl ClientDriverState {
 
     /// Allocates the generation for a new connection.
     fn next_connection_generation(&mut self) -> u64 {
-        self.next_generation += 1;
-        self.next_generation
+        self.last_generation += 1;
+        self.last_generation
     }
 
     fn connection(&self, server: ServerId) -> Option<&Connection> {

@@ -28,7 +28,7 @@ impl ClientMachine {
             return holder;
         }
 
-        // A refused attempt leaves `attempts`, but sets the fallback.
+        // A refused attempt is removed from `attempts`, but sets the fallback.
         let is_first_attempt = call.attempts.is_empty() && call.fallback.is_none();
         if !is_first_attempt {
             return current;

@@ -84,7 +84,20 @@ impl ClientMachine {
         reads: Reads,
         stamp: Option<ReadStamp>,
     ) -> CallId {
-        let kind = match (&query, reads) {
+        let kind = self.call_kind_for_read(now, query, reads, stamp);
+        self.start_call(now, deadline, kind)
+    }
+
+    /// Returns the kind of call that serves `query` with the consistency level `reads`, for a read begun at `now`.
+    #[inline]
+    fn call_kind_for_read(
+        &self,
+        now: Duration,
+        query: Query,
+        reads: Reads,
+        stamp: Option<ReadStamp>,
+    ) -> CallKind {
+        match (&query, reads) {
             // A watch, or a mirror that has loaded some keys, continues from its own index `watch.after`. The leader is
             // the first to know of a change.
             (Query::WatchRequest(watch), _) if watch.through != MirrorLoadProgress::Nothing => {
@@ -110,9 +123,7 @@ impl ClientMachine {
                 CallKind::ReadAt { query, at_least: self.seen, first: FirstServerChoice::Nearest }
             }
             (_, Reads::Any) => CallKind::Stale { query, seen: self.seen, behind: Vec::new() },
-        };
-
-        self.start_call(now, deadline, kind)
+        }
     }
 
     /// Returns the highest log index known to this client.
@@ -162,7 +173,8 @@ impl ClientMachine {
                 // If the wrong index came from another client, go back to this client's own responses, which may
                 // include a write that was acknowledged meanwhile. Otherwise those responses came from the other log
                 // too.
-                self.seen = if self.seen_in_responses < *at_least { self.seen_in_responses } else { index };
+                let is_from_other_client = self.seen_in_responses < *at_least;
+                self.seen = if is_from_other_client { self.seen_in_responses } else { index };
                 self.seen_in_responses = self.seen;
             }
             Some(_) | None => {}

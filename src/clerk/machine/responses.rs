@@ -1,4 +1,4 @@
-//! Handles the responses of servers, and ends the calls that get no result.
+//! Handles the responses of servers.
 //!
 //! A response is matched to its call by its request id. A success ends the call. A refusal either ends it or leads to
 //! another attempt: at another server after a redirect, after a pause if the server is busy, or in a new session if the
@@ -8,7 +8,8 @@
 //! executed, and must then not be reported as refused. Such a write is retried, or *cancelled* by a request that takes
 //! its sequence number (see `cancellations.rs`).
 //!
-//! Each call keeps its latest refusal as its *fallback*, which explains the failure if the deadline passes.
+//! Each call keeps its latest refusal as its *fallback*, which explains the failure if the deadline passes (see
+//! `failures.rs`).
 //!
 //! Other terms:
 //!
@@ -18,30 +19,15 @@
 //! - Release 0.2.0 added transactions, watches, and reads at a given log index. Some refusals only mean that the server
 //!   or its cluster is older than that.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use raftmap_storage::types::NodeId;
-
 use super::calls::{CallKind, CallState, ClientCall};
-use super::{BUSY_BACKOFF_MAX, CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
+use super::{BUSY_BACKOFF_MAX, CallId, CallOutcome, ClientMachine, ServerId};
 use crate::wire::client::{Query, Refusal, Response, ResponseBody};
 use crate::wire::members::AdminError;
 
 /// The response id that servers use for a request that they cannot decode.
 const UNDECODABLE_REQUEST_ID: u64 = 0;
-
-/// How long the client remembers an [`Obstacle`]. A client that is looking for the leader asks every server again within
-/// this time.
-const OBSTACLE_LIFETIME: Duration = Duration::from_secs(3);
-
-/// A node's explanation of why it serves no requests at present.
-#[derive(Debug)]
-pub(super) struct Obstacle {
-    /// The time at which the explanation arrived.
-    heard_at: Duration,
-    why: String,
-}
 
 impl ClientMachine {
     /// Handles a response from a server.
@@ -64,7 +50,7 @@ impl ClientMachine {
         }
 
         // Forget an old explanation of why a node does not serve, and note a new one.
-        self.obstacle.take_if(|obstacle| self.now >= obstacle.heard_at + OBSTACLE_LIFETIME);
+        self.forget_old_obstacle();
         let body = response.body.map_err(|refusal| self.note_obstacle(refusal));
 
         match body {
@@ -88,14 +74,6 @@ impl ClientMachine {
         self.send_ready_calls();
     }
 
-    /// Remembers the explanation in a `NotServing` refusal, for the calls that find no other node, and turns the
-    /// refusal into a plain redirect. Other refusals are returned unchanged.
-    fn note_obstacle(&mut self, refusal: Refusal) -> Refusal {
-        let Refusal::NotServing { leader, why } = refusal else { return refusal };
-        self.obstacle = Some(Obstacle { heard_at: self.now, why });
-        Refusal::NotLeader { leader }
-    }
-
     /// Handles the response to one request, which may belong to a call or to the opening of a session.
     pub(super) fn on_single_response(
         &mut self,
@@ -113,8 +91,8 @@ impl ClientMachine {
         if self.opening.is_some_and(|opening| opening.request == request) {
             self.opening = None;
             self.on_session_open_response(server, body);
-        // The client had given up on the request that opened this session.
         } else if let Ok(ResponseBody::Opened { session }) = body {
+            // The client had given up on the request that opened this session.
             self.on_late_session(server, session);
         } else {
             self.on_call_response(server, request, body);
@@ -324,97 +302,6 @@ impl ClientMachine {
                     self.finish_call(id, CallOutcome::NotDone(refusal));
                 }
             }
-        }
-    }
-
-    /// Ends a call that has no result: as unknown if it may have been executed, and otherwise with the reason why it
-    /// was not.
-    pub(super) fn end_without_response(&mut self, id: CallId) {
-        let Some(call) = self.calls.get_mut(id) else { return };
-
-        // Park a write in doubt. It keeps its sequence number, so that the caller can resume it.
-        if call.is_write_in_doubt() {
-            call.is_in_doubt = true;
-            self.calls.set_state(id, CallState::Parked);
-            return self.outputs.push(ClientAction::Finish(id, CallOutcome::Unknown));
-        }
-
-        // An admin request that was sent may have taken effect, so it must not be reported as refused.
-        if call.is_operator_request() && (call.is_in_doubt || call.is_sent()) {
-            let waits_for = "the response to the request, which may have taken effect".into();
-            let refusal = Refusal::AdminRequest(AdminError::UnderWay { waits_for });
-            return self.finish_call(id, CallOutcome::NotDone(refusal));
-        }
-
-        let outcome = self.outcome_for_private_map(self.why_not_executed(id));
-        self.note_if_all_servers_lag(id, &outcome);
-        self.finish_call(id, outcome);
-    }
-
-    /// Returns why the leader cannot be reached at the address `leader`, or `None` if no problem is known.
-    fn why_leader_unreachable(&self, leader: SocketAddr) -> Option<String> {
-        if let Some(failure) = self.servers.connect_failure_at(leader) {
-            return Some(failure.why.clone());
-            // Redirects to that address have only led to further redirects.
-        }
-        if self.servers.is_redirect_loop(self.now, leader) {
-            return Some("the node that answers there does not lead".into());
-        }
-        None
-    }
-
-    /// Returns the outcome of a call whose last response was a redirect. `leader` is the node that the redirect named,
-    /// if any.
-    fn why_no_leader_served(&self, leader: Option<(NodeId, SocketAddr)>) -> CallOutcome {
-        // Prefer a node's own explanation, unless the client cannot even connect to the leader.
-        let is_connect_failing =
-            leader.is_some_and(|(_, address)| self.servers.connect_failure_at(address).is_some());
-        if let Some(obstacle) = &self.obstacle
-            && !is_connect_failing
-        {
-            return CallOutcome::NotDone(Refusal::NotServing { leader, why: obstacle.why.clone() });
-        }
-
-        let Some((leader, address)) = leader else {
-            return CallOutcome::NotDone(Refusal::NotLeader { leader });
-        };
-        match self.why_leader_unreachable(address) {
-            Some(why) => CallOutcome::LeaderUnreached { leader: leader.0, address, why },
-            None => CallOutcome::NoAnswer,
-        }
-    }
-
-    /// Returns the outcome that best explains why a call was not executed.
-    fn why_not_executed(&self, id: CallId) -> CallOutcome {
-        let call = self.calls.get(id);
-
-        // A write may have waited in vain for a sequence number, behind too many other writes.
-        let is_blocked = call.is_some_and(ClientCall::awaits_sequence_number);
-        if is_blocked && let Some(limit) = self.full_window_limit() {
-            return CallOutcome::Full(limit);
-        }
-
-        // Several processes share the map, and none of them has taken over running it.
-        if let Some(hostless @ Refusal::NotServing { .. }) = self.refusal_without_server() {
-            return CallOutcome::NotDone(hostless);
-        }
-
-        // Use the latest refusal. For a write that waits for a session, that is the refusal to open the session.
-        let fallback = match &self.open_refusal {
-            Some(refusal) if is_blocked => Some(CallOutcome::NotDone(refusal.clone())),
-            _ => call.and_then(|call| call.fallback.clone()),
-        };
-        match fallback {
-            Some(CallOutcome::NotDone(Refusal::NotLeader { leader })) => self.why_no_leader_served(leader),
-            Some(CallOutcome::NotDone(Refusal::Stopping)) if self.obstacle.is_some() => {
-                self.why_no_leader_served(None)
-            }
-            Some(outcome) => outcome,
-            // If no server has responded, report why the connections have failed.
-            None => match self.servers.worst_connect_failure() {
-                Some(failure) => CallOutcome::Unreached(failure.why.clone()),
-                None => CallOutcome::NoAnswer,
-            },
         }
     }
 }

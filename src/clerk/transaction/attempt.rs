@@ -185,30 +185,40 @@ impl TransactionAttemptState {
         Some(transaction)
     }
 
-    /// Adds what this attempt has read and written to the keys and ranges of the next turn. They go ahead of the keys
-    /// and ranges of earlier attempts, because a turn covers only a limited number.
-    fn extend_next_turn(&self, keys: &mut Vec<Bytes>, ranges: &mut Vec<Keys>) {
-        let (missed_keys, missed_ranges) = &self.missed;
-
+    /// Adds the keys that this attempt has read or written to `keys`, the keys of the next turn. They go ahead of the
+    /// keys of earlier attempts, because a turn covers only a limited number.
+    fn extend_turn_keys(&self, keys: &mut Vec<Bytes>) {
+        let (missed_keys, _) = &self.missed;
         let own = self.read.keys().chain(missed_keys).chain(self.written.keys()).cloned();
-        let mut known = BTreeSet::new();
-        *keys = own
-            .chain(std::mem::take(keys))
-            .filter(|key| known.insert(key.clone()))
-            .take(KEYS_PER_READ_MAX)
-            .collect();
+        let earlier = std::mem::take(keys);
 
+        // Keep only the first occurrence of each key.
+        let mut known = BTreeSet::new();
+        *keys = own.chain(earlier).filter(|key| known.insert(key.clone())).take(KEYS_PER_READ_MAX).collect();
+    }
+
+    /// Adds the ranges that this attempt has scanned or changed to `ranges`, the ranges of the next turn. Like the
+    /// keys, they go ahead of those of earlier attempts.
+    fn extend_turn_ranges(&self, ranges: &mut Vec<Keys>) {
+        let (_, missed_ranges) = &self.missed;
         let scanned = self.range_conditions.iter().filter_map(|condition| match condition {
             Condition::Count { keys, .. } => Some(keys.clone()),
             Condition::At { .. } | Condition::Present { .. } | Condition::Holds { .. } => None,
         });
-        let earlier = std::mem::take(ranges);
         let own = scanned.chain(missed_ranges.clone()).chain(self.written.cleared_or_pushed_ranges());
+        let earlier = std::mem::take(ranges);
+
         for range in own.chain(earlier) {
             if ranges.len() < KEY_RANGES_PER_TURN_MAX && !ranges.contains(&range) {
                 ranges.push(range);
             }
         }
+    }
+
+    /// Adds the keys and the ranges that this attempt has touched to those of the next turn.
+    fn extend_next_turn(&self, keys: &mut Vec<Bytes>, ranges: &mut Vec<Keys>) {
+        self.extend_turn_keys(keys);
+        self.extend_turn_ranges(ranges);
     }
 
     /// Moves the values of `keys` that came with the turn into the read set. Returns false, and moves nothing, unless
@@ -267,7 +277,8 @@ impl Attempt {
         let came_with_turn = self.lock_state().read_turn_values(&new);
         if !came_with_turn {
             let wanted = SelectTarget::Keys(new.iter().cloned().map(SelectedKey).collect());
-            match self.select_if_reads_current(wanted).await?.1 {
+            let (_index, selected) = self.select_if_reads_current(wanted).await?;
+            match selected {
                 SelectResult::Values(values) => self.lock_state().read.extend(new.into_iter().zip(values)),
                 other => return Err(unexpected_response(&other)),
             }
@@ -351,7 +362,8 @@ impl Attempt {
     /// Adds the steps of a transaction to the write set, under this handle's prefix.
     fn buffer_steps(&self, mut steps: Transaction) {
         steps.prepend_prefix(&self.prefix);
-        for step in steps.parts().1.iter() {
+        let (_conditions, steps) = steps.parts();
+        for step in steps {
             self.lock_state().written.push(step.clone());
         }
     }
@@ -359,8 +371,10 @@ impl Attempt {
     /// As `buffer_steps`, for a single push under the caller's `prefix`. Returns the handle to the pushed key.
     fn buffer_push(&self, prefix: Bytes, mut push: Transaction) -> PushedKey {
         push.prepend_prefix(&self.prefix);
+        let (_conditions, steps) = push.parts();
+
         let written = &mut self.lock_state().written;
-        for step in push.parts().1.iter() {
+        for step in steps {
             written.push(step.clone());
         }
         written.last_pushed_key(prefix)

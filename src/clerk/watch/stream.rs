@@ -50,8 +50,8 @@ pub struct Watch {
     events: std::vec::IntoIter<Event>,
     /// All changes up to this log index were returned to the reader, or are in `events`.
     reached: u64,
-    /// The task's deliveries: the events of each response, and the log index at which the response ends.
-    deliveries: WatchTaskReceiver<(Vec<Event>, u64)>,
+    /// The channel from the task.
+    deliveries: WatchTaskReceiver<Delivery>,
     /// Makes the task deliver a response without waiting for a change.
     hurry: Arc<Notify>,
 }
@@ -107,6 +107,14 @@ impl Clerk {
     }
 }
 
+/// What the task sends to the reader for one response.
+#[derive(Debug)]
+struct Delivery {
+    events: Vec<Event>,
+    /// The log index at which the response ends.
+    reached: u64,
+}
+
 /// The background task of a [`Watch`].
 struct WatchTask {
     /// The handle on which the watch was created.
@@ -116,8 +124,8 @@ struct WatchTask {
     cursor: WatchCursor,
     /// Notified when the reader wants a response without waiting for a change.
     hurry: Arc<Notify>,
-    /// Carries the events of each response, and the log index at which the response ends.
-    sender: mpsc::Sender<Result<(Vec<Event>, u64)>>,
+    /// The channel to the reader.
+    sender: mpsc::Sender<Result<Delivery>>,
 }
 
 impl WatchTask {
@@ -139,7 +147,7 @@ impl WatchTask {
             }
 
             let is_last = events.is_err();
-            let delivery = events.map(|events| (events, self.cursor.after));
+            let delivery = events.map(|events| Delivery { events, reached: self.cursor.after });
             let sent = self.sender.send(delivery).await;
             if is_last || sent.is_err() {
                 return;
@@ -223,7 +231,7 @@ impl Watch {
             self.hurry.notify_one();
             let delivery =
                 std::future::poll_fn(|context| self.deliveries.poll_next(context, |delivered| delivered));
-            let (events, reached) =
+            let Delivery { events, reached } =
                 delivery.await.unwrap_or_else(|| Err(self.deliveries.error_after_end()))?;
             self.events = events.into_iter();
             self.reached = reached;
@@ -238,9 +246,9 @@ impl Stream for Watch {
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Self { events, reached, deliveries, .. } = self.get_mut();
         deliveries.poll_next(context, |delivered| {
-            if let Some((delivered, index)) = delivered {
-                *events = delivered.into_iter();
-                *reached = index;
+            if let Some(delivery) = delivered {
+                *events = delivery.events.into_iter();
+                *reached = delivery.reached;
             }
             events.next()
         })
