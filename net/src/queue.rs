@@ -14,6 +14,11 @@
 //! chunks                 tail                            shared frame
 //! ready for the writer | small parts being collected   | a payload that has no header yet
 //! ```
+//!
+//! What the writer takes at once is a *batch*. A batch still counts towards the queue's capacity until the writer asks
+//! for the next batch. A push may also demand `spare` bytes, its *headroom*, that must stay free for more important
+//! frames. For example, with a capacity of 100 bytes, a batch of 30 and 20 queued, a frame of 40 bytes fits without
+//! headroom, but not with a headroom of 25.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -27,8 +32,9 @@ use crate::supervise::lock;
 /// The largest part that is copied, in bytes. Up to this size, a copy costs less than a separate chunk.
 const COPIED_PART_BYTES_MAX: usize = 4 * 1024;
 
-/// After this many batches in a row that no further message has joined, [`SendQueue::take_batch`] stops yielding to
-/// other tasks. From then on, it tries again once in this many batches.
+/// Limits the cost of yielding in [`SendQueue::take_batch`] for a sender of single messages. A batch is *lone* if no
+/// further message has joined it while the writer yielded. After this many lone batches in a row, the writer yields
+/// only once in this many batches.
 const LONE_MESSAGES_PER_COALESCE_RETRY: u32 = 16;
 
 /// The largest payload of a frame that several small messages share, in bytes.
@@ -78,7 +84,7 @@ struct SendQueueState {
     /// The kind and the payload so far of the shared frame, which follows `tail`. The payload is empty if there is no
     /// shared frame.
     pack: (u8, BytesMut),
-    /// How many calls of [`SendQueue::take_batch`] in a row have found no further message.
+    /// The number of lone batches in a row: calls of [`SendQueue::take_batch`] in which no further message has arrived.
     empty_gathers: u32,
 }
 
@@ -140,7 +146,8 @@ impl SendQueue {
     }
 
     /// Appends `message` to the shared frame. If there is no shared frame of this `kind`, or the message does not fit,
-    /// begins a new shared frame whose payload starts with `start`.
+    /// begins a new shared frame. `start` is a prefix that each shared frame has once, so the payload becomes `start`,
+    /// `message`, `message`, and so on.
     ///
     /// Fails unless `spare` bytes of the queue stay free afterwards. An empty queue ignores `spare`.
     pub(crate) fn push_into_shared_frame(

@@ -11,6 +11,9 @@
 //! No client may exhaust the node's memory. A request therefore holds *credit*, permits of a semaphore, until the node
 //! has processed it, and a connection is not read while its credit is used up. A client that reads its replies too
 //! slowly, or stalls within a request, is disconnected.
+//!
+//! `shared` is the state of the node's transport. It has the limits, the node's [`ClientService`] as `shared.clients`,
+//! and the semaphores that all clients share.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -258,16 +261,21 @@ async fn read_client_requests(
     // This connection's own credit. Each request also takes from the credit of all clients.
     let own_credit = Arc::new(Semaphore::new(shared.limits.request_credit));
 
+    // A request that has begun must keep arriving, because its bytes occupy memory.
     let limits = &shared.limits;
     let min_rate = MinimumRate {
         timeout: limits.request_patience,
         bytes_per_second: limits.request_pace,
         small: SMALL_REQUEST_BYTES,
     };
+
+    // QUIC's receive window is how much the client may send ahead. It starts small, and grows while it holds credit.
     let mut window =
         ReceiveWindow::new(Instant::now(), shared.windows_share.clone(), shared.requests_credit.clone());
 
     loop {
+        // Read the next request. For a large request, `widen` lets the client send all of it without waiting for the
+        // window.
         let widen = |length| {
             quic::widen_window_for_request(connection, window.size(), window.extra_window_for_request(length))
         };

@@ -5,6 +5,10 @@
 //! - [`CountingSocket`] is the real UDP socket. It replaces quinn's own, because raftmap is embedded in other programs:
 //!   a forked child must not keep the port open, and the runtime may lack Tokio's I/O driver.
 //! - [`NoSocket`] does nothing, for a transport without a network.
+//!
+//! The real socket is built from two types of `raftmap_process`. `ParentOnly` holds a descriptor that no forked child
+//! keeps. `AsyncSocket` waits until that descriptor is readable or writable, and reports `NotConnected` once it has
+//! been closed.
 
 use std::io::{self, IoSliceMut};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -50,8 +54,8 @@ impl AsyncUdpSocket for CountingSocket {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         match self.socket.try_write(|socket| self.state.send(socket.into(), transmit)) {
-            // Closing the map has closed the socket. Drop the packet quietly: QUIC would log an error, although its
-            // tasks are about to end.
+            // The application has closed its raftmap node, and with it this socket. Drop the packet quietly: QUIC would
+            // log an error, although its tasks are about to end.
             Err(error) if error.kind() == io::ErrorKind::NotConnected => return Ok(()),
             sent => sent?,
         }

@@ -1,9 +1,11 @@
 //! Frames on a QUIC stream, and the closing of connections.
 //!
-//! Peer and client connections share the tools in this module:
+//! A *frame* is one message: a header with its kind, length and checksum, and then its payload (see the `frame`
+//! module). Connections to other nodes and to clients share the tools in this module:
 //!
 //! - [`FrameReader`] reads frames from a stream. [`write_frame`] and [`write_queue`] write them.
-//! - [`ReceiveCredit`] limits the received bytes that the application has yet to process.
+//! - [`ReceiveCredit`] limits the received bytes that the application has yet to process. *Credit* is permits of a
+//!   semaphore, one for each byte, which a frame holds until it has been processed.
 //! - [`close`] ends a connection with a code and a reason. On the other side, [`describe_connection_error`] turns that
 //!   reason into text for an operator.
 
@@ -147,6 +149,9 @@ pub(crate) enum StreamError {
 }
 
 /// The timeout and minimum rate for a partly received frame.
+///
+/// With a timeout of 2 s and a rate of 256 KiB/s, a frame of 1 MiB must be complete after 2 + 4 = 6 s, and its sender
+/// must never pause for 2 s.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MinimumRate {
     /// The longest allowed pause within a frame. This is also the base of the time allowed for the whole frame.
@@ -202,7 +207,7 @@ impl FrameReader {
             }
 
             match self.decoder.partial_frame_payload_len()? {
-                // No frame has begun, so the sender may take any time.
+                // The buffer is empty, so no frame has begun, and the sender may take any time.
                 None if self.decoder.finish().is_ok() => self.read_more().await?,
 
                 // A part of a header has arrived.

@@ -1,12 +1,16 @@
 //! The mTLS (TLS 1.3) configuration of servers and clients.
 //!
+//! An [`Identity`] is a certificate with its key and the CAs to trust. The certificate names a cluster and a *role*,
+//! which is either a node or a client. In TLS terms, the side that dials is the client, even if its role is a node.
+//!
 //! The other side of a connection is checked in two stages:
 //!
 //! 1. The handshake proves that both certificates come from a trusted CA, and that the server is a node.
 //! 2. Before any stream data is read, [`check_peer_handshake`] checks that the certificate names this cluster, and
 //!    [`require_node`] checks the role in it where a node is expected.
 //!
-//! The verifiers wrap those of rustls, and differ from them in three ways:
+//! [`ClusterVerifier`] checks the side that was dialled, and [`FixedTimeVerifier`] the side that dials. Both wrap the
+//! verifiers of rustls, and differ from them in three ways:
 //!
 //! - They ignore the clock, and check validity at a [fixed time](FIXED_VALIDATION_TIME).
 //! - A node accepts *restricted clients*, whose certificates limit them to some key prefixes, and have a key usage of
@@ -100,7 +104,8 @@ pub enum TlsError {
     Initial(#[from] NoInitialCipherSuite),
 }
 
-/// Why a connection is refused although its handshake succeeded.
+/// Why the other side of a connection is refused: its certificate names the wrong cluster or role, or it speaks no
+/// known protocol.
 #[apply(debug_with_message)]
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdmitError {

@@ -8,6 +8,9 @@
 //! of a semaphore that bounds the memory for all clients' requests. If no credit is free, the window keeps its size,
 //! and the client does not wait.
 //!
+//! The window is adapted after each *measurement*, a period in which the bytes that were read are counted. The count is
+//! scaled to bytes per round trip, which can be compared with the window's size.
+//!
 //! The task that reads a client's requests reports each frame to [`ReceiveWindow::on_frame_read`], and passes any new
 //! size on to QUIC. For example, with a round trip of 10 ms:
 //!
@@ -124,6 +127,7 @@ impl ReceiveWindow {
             return None;
         }
 
+        // For example, 32 KiB in 5 ms are 64 KiB in a round trip of 10 ms.
         let bytes_per_rtt = self.read as u128 * rtt.as_micros() / elapsed.as_micros().max(1);
         self.since = now;
         self.read = 0;

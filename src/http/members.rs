@@ -2,6 +2,11 @@
 //!
 //! Each member is described by a *row* ([`NodeStatusRow`]), as in the output of `raftmap status`. This node's row comes
 //! from its own monitor. The other members are asked for their reports over the network, all at once.
+//!
+//! - The [`Monitor`] is a handle through which the local node is asked about itself.
+//! - A *report* ([`NodeReport`]) is what one node says about itself, including the members that it knows.
+//! - A *wrong address* ([`WrongAddress`]) is an address that does not lead to its member, for example because another
+//!   node answers there.
 
 use std::time::Duration;
 
@@ -21,6 +26,8 @@ const MEMBER_REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// it listens on.
 pub(super) async fn own_status_row(monitor: &Monitor) -> Result<NodeStatusRow> {
     let report = monitor.report().await?;
+
+    // `members.node` is the id of the reporting node, so this finds the node's own entry in its list of members.
     let listed = report.members.as_ref().and_then(|members| members.get(members.node)?.address.clone());
     let address = listed.unwrap_or_else(|| monitor.listen.clone());
     Ok(NodeStatusRow::from_report(address.clone(), address, report))
@@ -32,6 +39,7 @@ pub(super) async fn member_rows(monitor: &Monitor) -> Result<(u64, Vec<NodeStatu
     let own = own_status_row(monitor).await?;
     let own_id = own.members.node;
 
+    // Ask the other members that this node's own row lists. Each row is paired with its member's id, for sorting.
     let mut rows = Vec::new();
     let mut requests = JoinSet::new();
     for member in own.members.members.iter().filter(|member| member.id != own_id) {

@@ -16,6 +16,14 @@
 //!
 //! To save memory, an operation holds only a fingerprint of its value. The exception is each key's *final read*, its
 //! newest get, whose full value shows the checker the order of all appends.
+//!
+//! # Types
+//!
+//! An [`Operation`] of the checker has a [`Call`], which is what the client asked for, and an [`Outcome`]. The outcome
+//! is unknown, refused without any effect, or done with a [`Reply`]. A *compare* stores a value only if the key has a
+//! given *version*, the log index of its last change.
+//!
+//! An error of the reader is worded to follow the line's number, as in "line 7: returned before it was invoked".
 
 use std::collections::BTreeMap;
 use std::io::BufRead;

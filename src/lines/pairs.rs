@@ -12,6 +12,17 @@
 //!
 //! [`ExportReader`] reads this format. It also accepts lines with *foreign* pairs, which were exported by etcd or
 //! Consul.
+//!
+//! The fields tell the three kinds of pairs apart. Each of these lines has the key `a` and the value `b`:
+//!
+//! | source  | line                                             |
+//! |---------|--------------------------------------------------|
+//! | raftmap | `{"key":"a","value":"b"}`                        |
+//! | etcd    | `{"key":"YQ==","value":"Yg==","mod_revision":5}` |
+//! | Consul  | `{"key":"a","value":"Yg==","flags":0}`           |
+//!
+//! A *lossy* import accepts foreign pairs with properties that raftmap cannot store, and drops those properties. An
+//! error is worded to follow the line's number, as in "line 7: has no `key`".
 
 use std::io::BufRead;
 use std::num::NonZeroU64;
@@ -73,6 +84,7 @@ pub struct ImportedPair {
 /// A pair that is spread over several lines also counts. The reader then refuses the file, which would otherwise be
 /// taken for a single JSON object, and imported as one pair per field.
 pub fn starts_like_export(head: &[u8]) -> bool {
+    // `members` is all the text after the opening brace, and `line` is the part of it in the same line.
     let head = String::from_utf8_lossy(strip_byte_order_mark(1, head));
     let Some(members) = head.trim_start().strip_prefix('{') else { return false };
     let line = members.lines().next().unwrap_or_default();
@@ -150,6 +162,7 @@ impl ForeignPair {
             STANDARD.decode(text).map_err(|error| format!("`{name}` is not base64: {error}"))
         };
 
+        // etcd's keys are base64, and Consul's are plain text.
         let key = match (self.mod_revision, self.flags) {
             (Some(_), None) => decode("key", &self.key)?,
             (None, Some(_)) => self.key.into(),
@@ -225,6 +238,7 @@ impl ForeignExportDecoder {
             }
         }
 
+        // All pairs must be in the scope of the first pair. A missing or empty name means `default`.
         let [partition, namespace] = [&pair.partition, &pair.namespace]
             .map(|name| name.as_deref().filter(|name| !name.is_empty()).unwrap_or("default"));
         let scope = format!("{partition}/{namespace}");
@@ -357,6 +371,7 @@ impl<R: BufRead> ExportReader<R> {
                 }
             };
 
+            // The line is a trailer.
             if let Some(declared) = raw.pairs {
                 if raw.key.is_some() || raw.key_base64.is_some() {
                     return Err("has both a key and `pairs`: the count has a line of its own".into());

@@ -6,6 +6,9 @@
 //!
 //! The key has a short TTL. Redis clients do not see it in lists of keys, and cannot store a message in it except by
 //! `PUBLISH`.
+//!
+//! `PUBLISH` itself does no I/O. It adds its message to a *draft* ([`TransactionDraft`]), the transaction that is being
+//! prepared, and the message is delivered only if that transaction commits.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -46,6 +49,7 @@ impl SubscriberCounts {
 
     pub(super) fn remove_subscriber(&self, topic: (TopicKind, Bytes)) {
         let mut counts = self.lock_counts();
+        // Put the entry back unless this was its last subscriber.
         if let Some(count @ 2..) = counts.remove(&topic) {
             counts.insert(topic, count - 1);
         }
@@ -69,7 +73,8 @@ impl SubscriberCounts {
         for ((_, name), count) in counts.range((TopicKind::Pattern, Bytes::new())..) {
             let Ok(glob) = Glob::new(name) else { continue };
 
-            // Nothing can interrupt a match, so charge its worst case beforehand.
+            // Nothing can interrupt a match, so charge its worst case beforehand: the product of the two lengths after
+            // the literal prefix. `news.sport` against `news.*t` costs 1 + 5 × 2 bytes.
             let rest = channel.strip_prefix(glob.literal_prefix()).unwrap_or_default();
             draft.charge_bytes(1 + rest.len() * (name.len() - glob.literal_prefix().len()))?;
             if glob.matches(channel) {

@@ -4,6 +4,15 @@
 //! replies to its `output` buffer. Many clients read nothing until they have sent their whole pipeline. The loop
 //! therefore keeps reading and executing while replies wait in that buffer; otherwise both sides could block in a
 //! write.
+//!
+//! Each iteration of the loop waits for the first of these events, and prefers the earlier ones:
+//!
+//! 1. The time to log in is over. The connection ends.
+//! 2. The waiting replies have been sent.
+//! 3. This member has lost its quorum. The connection ends, so that the client tries another member.
+//! 4. Commands remain from earlier input. They are executed, after a pause if replies are still unsent.
+//! 5. New input has arrived, and is executed.
+//! 6. A message for one of the client's subscriptions has arrived, and is appended to `output`.
 
 use std::future::poll_fn;
 use std::io;
@@ -65,6 +74,8 @@ pub(super) async fn serve_redis_session(
         let is_authenticated = session.is_authenticated();
         let is_subscribed = !session.subscriptions.is_empty();
 
+        // `permit` is this connection's place within the listener's limits. A client that has logged in counts against
+        // a lower limit than one that has not.
         if is_authenticated && !permit.try_count_as_authenticated() {
             session.output.extend_from_slice(b"-ERR max number of clients reached\r\n");
             break;
@@ -128,6 +139,7 @@ async fn execute_input(
     // No reply is sent during this loop, so whatever arrives cannot be the client's reaction to the timeout.
     let flush_at = Instant::now() + REFUSED_PIPELINE_REPLY_DELAY_MAX;
     while session.is_open() && session.is_refusing_pipeline() {
+        // Let the caller send the replies so far. It calls again, because more commands may remain.
         if Instant::now() > flush_at {
             return Ok(true);
         }
@@ -161,7 +173,7 @@ fn poll_write_all(
         }
     }
 
-    // Free the buffer if a large reply has grown it.
+    // Free the buffer if a large reply has grown it. `try_reclaim` succeeds if the allocation holds that many bytes.
     if output.try_reclaim(OUTPUT_BUFFER_CAPACITY_KEPT + 1) {
         *output = BytesMut::new();
     }

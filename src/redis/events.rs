@@ -9,6 +9,14 @@
 //! A watch lags behind the log, yet a subscriber must get exactly what was published while it was subscribed. So a
 //! subscription begins and ends at log indexes that a quorum has confirmed. It gets nothing up to the first index. It
 //! gets everything up to the second index before the client's `UNSUBSCRIBE` is confirmed.
+//!
+//! For example, a connection that has other subscriptions subscribes to `news` when the log ends at index 10, and
+//! unsubscribes at index 20. If its watch is still at index 8, the messages of entries 9 and 10 are skipped for `news`.
+//! The confirmation of `UNSUBSCRIBE` waits until the watch has delivered entry 20.
+//!
+//! A *clerk* (`Clerk`) is the map's client, through which the listener reaches the cluster. Its `read_index` returns a
+//! confirmed index that covers every acknowledged write. A *push* is a message that the server sends without being
+//! asked.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -34,8 +42,8 @@ pub(super) struct PubSubSubscriptions {
     topics: BTreeMap<(TopicKind, Bytes), PubSubSubscription>,
     /// The counts of the whole listener, in which each entry of `topics` is counted once.
     subscriber_counts: Arc<SubscriberCounts>,
-    /// A clerk that is pinned to one cluster, because the log indexes of different clusters cannot be compared. `None`
-    /// while there are no subscriptions.
+    /// A clerk that fails once the cluster has been replaced, as by a restore, because the log indexes of different
+    /// clusters cannot be compared. `None` while there are no subscriptions.
     clerk: Option<Clerk>,
     /// The watch for keyspace events. It starts with the first subscription that needs it, and ends when the connection
     /// has no subscriptions left.
@@ -109,6 +117,7 @@ impl PubSubSubscriptions {
         }
         self.clerk = Some(clerk);
 
+        // Add the subscriptions. A topic that is already subscribed keeps its starting index, but is confirmed again.
         let mut confirmations = Vec::with_capacity(names.len());
         for (name, pattern) in names.iter().zip(patterns) {
             if let Entry::Vacant(entry) = self.topics.entry((topic, name.clone())) {
@@ -259,6 +268,7 @@ fn keyspace_events(change: &Change) -> Vec<[Bytes; 2]> {
         return Vec::new();
     }
 
+    // `change.now` is the key's new value, or `None` if the key was removed.
     let event = Bytes::from(match change.now {
         Some(_) => "set",
         None if change.expired => "expired",

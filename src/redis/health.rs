@@ -5,6 +5,9 @@
 //! for another master only when its connection ends.
 //!
 //! A check is a ReadIndex request, which succeeds only if a quorum confirms the leader.
+//!
+//! For example, with the default deadline of 1.5 s: a command times out at 0 s, and requests a check. That check fails
+//! at 1.5 s, and the second at 3 s. All connections that were opened before 0 s then close.
 
 use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -24,6 +27,7 @@ const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What one listener knows about its member's contact with a quorum.
 pub(super) struct QuorumHealth {
+    /// The map's client, through which the checks are made.
     clerk: Clerk,
     /// When the latest successful check began.
     confirmed: Mutex<Option<Instant>>,
@@ -101,6 +105,7 @@ impl QuorumHealth {
     /// cut off. Earlier checks do not count, so a new connection has time to ask `SENTINEL`, or to learn from a reply
     /// what is wrong.
     pub(super) async fn wait_until_quorum_lost(&self, opened: Instant) {
+        // `None`, which means that the member has never been cut off, compares as less than any time.
         drop(self.cut_off.subscribe().wait_for(|begun| *begun >= Some(opened)).await);
     }
 }

@@ -15,6 +15,12 @@
 //! # Ok(()) }
 //! ```
 //!
+//! The listener is an ordinary client of the map, and each node, or *member*, of the cluster can run one. Commands that
+//! must be atomic become one *transaction* of the map, which is one entry of the Raft log. A command that cannot be
+//! finished within its *deadline* of 1.5 s is answered with an error.
+//!
+//! The sections below are a reference for what goes beyond plain Redis.
+//!
 //! # Limits
 //!
 //! The manual's page of limits lists the limits that most clients meet. The remaining limits are:
@@ -26,12 +32,12 @@
 //! | authenticated connections | 1,024, or seven eighths of the connections per node if that is less |
 //! | an inline command | 64 KiB |
 //! | keys that `DEL`, `UNLINK` and `EXISTS` take outside `MULTI` and scripts | any number |
-//! | keys that a command or `MULTI` writes, and messages that it publishes | what fits into one transaction. Below cluster version 5, whose transactions are larger, 512 keys if it also reads them |
+//! | keys that a command or `MULTI` writes, and messages that it publishes | what fits into one transaction. A cluster below version 5 has smaller transactions: there, a command that also reads its keys may write 512 |
 //! | data that a command, `MULTI` or script handles in all | 16 MiB. `PUBLISH` counts its pattern matching: `news.sport` against the pattern `news.*t` costs 5 × 2 bytes, their lengths after `news.` |
 //! | unread replies | 32 MiB; the client is then disconnected |
 //! | pattern; channel name | 1,024 bytes |
 //! | `SCAN` cursors per node | 4,096 unused ones, and 4,096 used ones for retries; the oldest is then forgotten |
-//! | a library function of a script | one instruction for 32 bytes that it copies or scans, and for each step of a pattern; 8 to 16 for a JSON value |
+//! | what a library function costs a script | one instruction for 32 bytes that it copies or scans, and for each step of a pattern; 8 to 16 for a JSON value |
 //! | nesting in `cjson` | 1,000 levels; 2,000 if a script raises the setting |
 //! | scripts that run at once per node | 4; others wait until their deadline |
 //! | cached scripts per node | 1,024, and 8 MiB; the least recently used one is then evicted |

@@ -6,6 +6,10 @@
 //!
 //! # Terms
 //!
+//! - A *clerk* ([`Clerk`]) is the map's client, through which the listener reads and commits. A *pinned* clerk fails
+//!   once the cluster has been replaced, as by a restore, so all versions that it returns are comparable.
+//! - A key's *version* is the log index of its last change. A *watched* key is one that the client has named in
+//!   `WATCH`: its job is aborted if the version has changed since.
 //! - A *job* is one client's commands that must be atomic: a single command, a `MULTI`, or a part of a pipeline.
 //! - A *draft* ([`TransactionDraft`]) holds the keys that were read, and collects the writes. If a command uses a key
 //!   that was not read, the draft records that key as *missing*, and the command must be evaluated again.
@@ -24,6 +28,13 @@
 //! 4. The second round reads `k` once, evaluates both jobs in order, and commits both appends in one transaction.
 //! 5. If another member has written `k` since that read, the commit conflicts, and `k` becomes hot. The round is
 //!    repeated within a turn.
+//!
+//! # Call structure
+//!
+//! 1. [`RoundRunner::execute`] makes a job, and waits for its result.
+//! 2. [`RoundRunner::run_rounds_until_done`] divides jobs into rounds, and decides what to repeat after a failure.
+//! 3. [`RoundRunner::run_round`] waits for a turn if necessary, and commits.
+//! 4. [`RoundRunner::read_and_evaluate`] reads the keys, and calls [`evaluate_in_order`], which does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -253,14 +264,17 @@ impl RoundRunner {
     async fn run_rounds_until_done(&self, clerk: &Clerk, jobs: VecDeque<Job>, queue: Option<KeyQueueId>) {
         let mut jobs = fail_jobs_of_other_clusters(jobs, clerk);
         let mut turn_length = self.turn_length_for_hot_keys(&jobs);
-        // The most jobs in the next round. A rejected round sets it to half of its own size, and a successful one raises it by one.
+
+        // The most jobs in the next round. A rejected round sets this to half of its own size, which singles out a job
+        // that is at fault. Each successful round raises it by one.
         let mut jobs_max = ROUND_JOBS_MAX;
 
         while !jobs.is_empty() {
             let count = fitting_job_count(&jobs).min(jobs_max);
             let mut round: Vec<Job> = jobs.drain(..count).collect();
 
-            // New jobs may join only if they overtake no older job, and rounds have their full size.
+            // Jobs that arrive in the queue may join this round only if they overtake no older job, and if `jobs_max`
+            // is not reduced.
             let open_to = if jobs.is_empty() && jobs_max >= ROUND_JOBS_MAX { queue } else { None };
 
             let results: JobResults = match self.run_round(clerk, &mut round, turn_length, open_to).await {
@@ -321,7 +335,8 @@ impl RoundRunner {
             return Ok(RoundOutcome::Late);
         }
 
-        // A change of a watched key ends its job instead of repeating it. So a turn helps only with other keys.
+        // Wait for a turn, unless the jobs read only watched keys. A turn saves repetitions, and a job whose watched
+        // key has changed is aborted instead of repeated.
         let mut turn = match turn_length {
             Some(length) if jobs.iter().any(reads_unwatched_key) => {
                 self.database_clerk(clerk, reply_by).wait_for_turn(&keys, &[], length).await?
@@ -355,6 +370,8 @@ impl RoundRunner {
             return Ok(RoundOutcome::Late);
         }
 
+        // Commit. The transaction has one condition for each of `keys`, in the same order, so an unmet condition names
+        // the key that has changed.
         let clerk = clerk.with_deadline(reply_by - Instant::now());
         let transacted = match turn {
             Some(turn) => turn.commit(&clerk, draft.into_transaction()?).await?,
@@ -414,6 +431,7 @@ impl RoundRunner {
             reads_left -= 1;
             let looks_ahead = reads_left > 0;
 
+            // Evaluate the jobs: on a thread for scripts if any job needs Lua, and otherwise right here.
             let draft =
                 TransactionDraft::new(self.database.clone(), keys.iter().cloned().zip(values).collect());
             let works = Vec::from_iter(jobs.iter().map(|job| job.work.clone()));
@@ -439,12 +457,12 @@ impl RoundRunner {
     }
 }
 
-/// Evaluates jobs in order, each on top of the writes of those before it. Stops early after a failure, or when the
-/// round's time is up. Returns the draft, and an entry for each of the first jobs.
+/// Evaluates jobs in order, each on top of the writes of those before it. `run` evaluates one command. Stops early
+/// after a failure, or when the round's time is up. Returns the draft, and an entry for each of the first jobs.
 ///
-/// Normally, only a job that gets its replies leaves its writes in the draft. `looks_ahead` is set if another read can
-/// follow. A job with missing keys then also leaves its writes, as a guess at what it will write. That makes the draft
-/// and all results void, but lets the later jobs show which keys they will need.
+/// Normally, only a job that gets its replies leaves its writes in the draft. `looks_ahead` is set if the caller can
+/// read again. A job with missing keys then also leaves its writes, as a guess at what it will write. The caller must
+/// then discard the draft and all results, but the later jobs have shown which keys they will need.
 fn evaluate_in_order(
     mut draft: TransactionDraft,
     works: &[Arc<AtomicCommands>],

@@ -4,7 +4,11 @@
 //! keys runs in a [round](super::rounds), which reads the keys, evaluates the command, and commits its writes if the
 //! keys have not changed meanwhile. This module also turns the errors of the `Clerk` into Redis error replies.
 //!
-//! Throughout, `reply_by` is the time by which the client must have its reply.
+//! - A *database* is the part of the map's keys that lies under one prefix.
+//! - A key's *version* is the log index of its last change.
+//! - A *pinned* clerk, made by `with_one_cluster`, fails with [`Error::ClusterChanged`] once the cluster has been
+//!   replaced, as by a restore. Work that takes several calls uses one, so that it cannot span two clusters.
+//! - `reply_by` is the time by which the client must have its reply.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,6 +60,7 @@ impl RedisDatabaseStore {
         scripts: Option<Arc<LuaScriptEngine>>,
         deadline: Duration,
     ) -> Self {
+        // Redis commands are linearizable, whichever kind of reads the given clerk was set to.
         let root = clerk.with_reads(Reads::Newest).with_deadline(deadline);
         let database = Arc::new(database);
         let rounds = RoundRunner::new(root.clone(), database.clone(), scripts);
@@ -70,7 +75,8 @@ impl RedisDatabaseStore {
     pub(super) async fn execute_one(&self, command: &RedisCommand, reply_by: Instant) -> CommandResult {
         let clerk = self.clerk.with_deadline(reply_by - Instant::now());
 
-        // A write to an empty key, or a `SET` of the reserved key, goes to a round, which refuses it.
+        // The guards send a `SET` or an increment of the empty key, and a `SET` of the key that is reserved for
+        // `PUBLISH`, to a round. The round refuses the empty key, and in database 0 the reserved key.
         Ok(match (command.name, &command.args[..]) {
             ("GET", [key]) => RespReply::bulk_or_nil(clerk.get(key).await?.map(|found| found.value)),
             ("SET", [key, value]) if !key.is_empty() && key != channels::PUBSUB_MESSAGES_KEY => {
@@ -165,9 +171,11 @@ pub(super) fn partial_delete_error(error: Error) -> ErrorReply {
 impl From<Error> for ErrorReply {
     fn from(error: Error) -> Self {
         match error {
+            // The request may have been applied, so the client must not be told to retry it.
             _ if error.is_in_doubt() => {
                 Self::unknown_outcome("the write may have happened, or may still happen")
             }
+            // The map has refused an increment.
             Error::Undone(Aborted { why: AbortReason::NoNumber, .. }) => not_an_integer_error(),
             Error::Undone(Aborted { why: AbortReason::Overflow, .. }) => overflow_error(),
             Error::QuotaExceeded { .. } => Self::new(format!("OOM {error}")),

@@ -1,14 +1,18 @@
 //! Lets a node that runs under the development identity tell joining nodes its cluster name.
 //!
-//! All members of a cluster must have the same *cluster name*. With real certificates, a new member takes that name
-//! from its own certificate. The development identity, which a user's processes get when no identity is configured, has
-//! one name for all of the user's nodes. But a node's log may have another name: that of a map first opened without a
-//! network, of a restored backup, or of an earlier development identity.
+//! All members of a cluster must have the same *cluster name*, a [`ClusterId`]. A new member normally takes that name
+//! from its own certificate. That is not enough with the *development identity*, the certificates that a user's
+//! processes get on loopback when none are configured. These all carry one name, but a node's log may have another:
+//! that of a map first opened without a network, of a restored backup, or of an earlier development identity.
 //!
-//! Such a node records its name in a file `cluster-at-port-<port>` beside the identity, and a node that joins it at
-//! that port reads the name from there. The record counts only while its node holds a lock on the file, because the
-//! port may later belong to another cluster. A node that starts to join before the record exists takes the name from a
-//! handshake instead.
+//! The name is then passed on through a file, the *record*. For example:
+//!
+//! 1. The development certificates name the cluster A. Node 1, at port 7001, has a log of cluster B.
+//! 2. Node 1 writes B into `cluster-at-port-7001` in the development identity's directory, and locks that file.
+//! 3. Node 2 is told to join port 7001. It finds the locked record, and takes the name B.
+//!
+//! A record counts only while it is locked, because the port may later belong to another cluster. A node that starts to
+//! join before the record exists takes the name from a handshake instead.
 
 use std::fs;
 use std::path::PathBuf;

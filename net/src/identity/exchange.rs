@@ -10,6 +10,15 @@
 //! 2. Every member and client gets a new identity, in any order.
 //! 3. [`drop_authority`]: new identities trust only the new CA, and the identities in use get the updated `ca.pem`.
 //!
+//! | after  | `ca.pem`                     | `ca-key.pem` |
+//! |--------|------------------------------|--------------|
+//! | start  | old                          | old          |
+//! | step 1 | old, and new signed by old   | new          |
+//! | step 3 | new signed by old            | new          |
+//!
+//! An [`Authority`] is that directory in memory: `trusted` and `trusted_pem` are the CAs in `ca.pem`, and `issuer`
+//! has the key. "This CA" is always the CA whose key is in `ca-key.pem`.
+//!
 //! Each step changes one file at a time, and can be repeated after an interruption between two files. A running member
 //! may get the files of several steps at once: see [`transition`](super::transition).
 

@@ -3,6 +3,14 @@
 //! A node rereads its identity's directory from time to time, through [`Identity::renewed`]. The files may be half
 //! copied or belong elsewhere, so they are checked before anything changes. The `transition` module then decides how
 //! fast the node can move to the new identity without losing its peers.
+//!
+//! An *identity* is a certificate with its key and the CAs to trust (`authorities`). Two special kinds matter when
+//! identities are compared, because their keys differ although their files are the same:
+//!
+//! - An identity with a `seed` was issued in memory from the cluster's *secret*, the CA's own directory, and has a new
+//!   key at each load. The seed is derived from the CA's key and the certificate's name.
+//! - A `loopback_only` identity is the *development identity*, which is used when none is configured. A client's key is
+//!   then new in each process.
 
 use std::path::Path;
 
@@ -53,8 +61,7 @@ impl Identity {
 
     /// Returns whether the two identities were loaded from files with the same content.
     fn is_same(&self, other: &Self) -> bool {
-        // A process that has the CA's key issues itself a new certificate at each load. Compare the seed instead, which
-        // depends only on the CA's key and the name.
+        // An identity from the secret has a new certificate and key at each load, so its seed is compared instead.
         if self.0.seed.is_some() {
             return self.0.seed == other.0.seed && self.0.authorities == other.0.authorities;
         }

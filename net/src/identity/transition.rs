@@ -18,6 +18,22 @@
 //!
 //! Each row waits only for an earlier row on the other members, so members that have the same files always finish. A member that
 //! is down holds nothing back: a dead machine must not keep a leaked CA trusted.
+//!
+//! # Example
+//!
+//! An *identity* is a certificate with its key and the CAs to trust. Node 1 uses an identity from the CA `old`. Its new
+//! files, `wanted`, have a certificate from `new`, and trust only `new`. Node 2 is connected with a certificate from
+//! `old`.
+//!
+//! 1. The caller dials node 2 with [`Identity::trial_identity_for`], to learn whether it refuses the new certificate.
+//! 2. If node 2 refuses, the step keeps the old certificate, and trusts `old` and `new`.
+//! 3. Once node 2 accepts, the step presents the new certificate. It still trusts both CAs, and names node 2 as
+//!    *outdated*.
+//! 4. Once node 2 has reconnected with a certificate from `new`, the step trusts only `new`. The transition is
+//!    complete.
+//!
+//! In the methods below, `self` is the identity in use, its *authorities* are its trusted CAs, and a *chain* is a
+//! certificate followed by the CA certificates that are presented with it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -66,9 +82,11 @@ impl Identity {
     ) -> TransitionStep {
         let presented = if is_refused { self } else { wanted };
 
-        // A node that still presents its old certificate must also trust it, because it dials its own address.
+        // Collect the dropped CAs that are still needed. A node that still presents its old certificate needs the CA of
+        // that certificate, because it dials its own address.
         let mut needed = Vec::from_iter(self.dropped_issuer_of(wanted, &presented.chain()));
 
+        // Each outdated member needs the CA of its certificate too.
         let mut outdated_members = Vec::new();
         for member in members {
             if let Some(issuer) = self.dropped_issuer_of(wanted, &member.chain) {
@@ -110,7 +128,8 @@ impl Identity {
         self.authorities().iter().filter_map(fingerprint_of_authority).collect()
     }
 
-    /// Returns the CA of this identity on which `chain` depends, if `wanted` no longer trusts that chain.
+    /// Returns the dropped CA that `chain` needs: the CA by which this identity trusts the chain, although `wanted`
+    /// does not. Returns `None` if `wanted` trusts the chain, or if neither identity does.
     fn dropped_issuer_of(
         &self,
         wanted: &Self,

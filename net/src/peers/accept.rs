@@ -9,6 +9,13 @@
 //! 3. The protocol that ALPN has negotiated decides the rest. A client is served by the `server` module. With a peer,
 //!    [`admit_peer`] exchanges *hellos*, the messages in which nodes introduce themselves, and passes the connection to
 //!    the *link*, the task that serves this peer.
+//!
+//! A *peer* is another node, and a *client* is a program that uses the map. `shared` is the state of this node's
+//! transport: `shared.node` is its id, `shared.trust` holds its current certificate, CAs and revoked keys, and
+//! `shared.handler` has the callbacks by which the node judges its peers.
+//!
+//! Who may connect as a peer depends on the membership. If members can change, every other node of the cluster may. If
+//! the membership is *fixed*, only the smaller id of two configured peers dials.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,7 +35,8 @@ use crate::stream::{self, CloseCode, StreamError};
 use crate::supervise::TransportTaskSupervisor;
 use crate::tls::{self, Alpn};
 
-/// A node is under load when fewer than this many quarters of its slots for handshakes are free.
+/// A node is under load when fewer than this many quarters of its slots for handshakes are free. With 64 slots, that is
+/// when more than 16 are taken.
 const CALM_FREE_SLOTS_QUARTERS: usize = 3;
 
 /// Returns the task that accepts connections until the transport stops. If the endpoint or the runtime ends earlier,
@@ -136,6 +144,7 @@ async fn complete_handshake(shared: &PeerTransportState, incoming: Incoming) -> 
             tracing::debug!(%addr, %error, "handshake failed");
             None
         }
+        // The timeout has elapsed.
         Err(_) => {
             shared.counters.refused.increment();
             tracing::debug!(%addr, "handshake took too long");
@@ -172,8 +181,8 @@ fn log_certificate_rejection(shared: &PeerTransportState, addr: SocketAddr, erro
     let link = shared.links.read().values().find(has_this_address).cloned();
     match link {
         Some(link) => {
-            // This node's own dials would record a more exact cause, but under a fixed membership it does not dial
-            // smaller ids.
+            // Keep the cause for the node's status reports, but only under a fixed membership. Otherwise this node
+            // dials the peer too, and that dial records a more exact cause.
             if !shared.handler.members_may_change() {
                 shared.failed_handshakes.record(addr, trouble, now);
             }

@@ -3,16 +3,24 @@
 //! A node dials for three reasons, each with its own loop:
 //!
 //! - [`dial_until_connected`]: a known peer has no connection. The pauses between attempts grow exponentially.
-//! - [`discover_peer_at`]: the node was given an address, but not the id of the node there (*discovery*).
+//! - [`discover_peer_at`]: the node was given an address, but not the id of the node there. This is *discovery*.
 //! - [`dial_while_in_doubt`]: a peer is connected, but may be the wrong one of two processes with the same node id.
 //!
-//! Each loop runs *rounds* of [`dial_any`], which tries the addresses one after another. An *address* is text as it was
-//! configured, such as `host:7001`, and may resolve to several *socket addresses*. For each of those, [`dial`] performs
-//! the TLS handshake, checks who has answered, and exchanges the *hellos* with which the two nodes introduce
-//! themselves.
+//! Each loop repeats [`dial_any`], which calls [`dial`] for one socket address after another. That function performs
+//! the TLS handshake, checks who has answered, and exchanges hellos.
 //!
-//! An established connection goes to the peer's *link*, the task that serves one node's connections. The *handler* is
-//! the node's [`PeerHandler`](super::PeerHandler).
+//! # Terms
+//!
+//! - An *address* (`address`) is text as it was configured, such as `host:7001`. It may resolve to several *socket
+//!   addresses* (`addr`).
+//! - A *round* is one pass over all addresses, which ends at the first established connection.
+//! - A *hello* is the message with which a node introduces itself after the handshake. The other side may refuse it.
+//! - A *link* is the state and the task that serve the connections with one node. It gets each established connection.
+//! - The *handler* is the node's [`PeerHandler`](super::PeerHandler), which judges hellos and says whether the node
+//!   urgently needs peers.
+//! - `shared` is the state of this node's transport, and `shared.node` is this node's id.
+//! - A parameter `peer: Option<u64>` is the node that is expected to answer. It is `None` in discovery, which accepts
+//!   any other node.
 
 use std::convert::Infallible;
 use std::hash::{BuildHasher, RandomState};
@@ -174,7 +182,8 @@ pub(super) async fn dial_while_in_doubt(shared: &Arc<PeerTransportState>, link: 
     }
 }
 
-/// What came back from the socket addresses of one round of dials.
+/// What a round has learnt about the nodes at its socket addresses. Only discovery uses this, to tell the handler who
+/// is at an address. The flags are independent, because a round may try several socket addresses.
 #[derive(Default)]
 struct RoundAnswers {
     /// Whether a node of this cluster has answered at a socket address, or is already connected from there.
@@ -357,6 +366,7 @@ async fn dial(
         return Err(DialError::Connected);
     }
 
+    // The connection is wanted. Give it the flow-control limits of a peer, and run the whole exchange of hellos.
     quic::widen_windows_for_peer(&connection);
     let greeting = greet::greet_as_dialler(shared, remote, address, connection.clone(), presented);
     let error = match greet::greet_peer(limit, connection.clone(), greeting).await {
@@ -394,6 +404,7 @@ async fn identify_node(
     address: &str,
     connection: &Connection,
 ) -> Result<RemotePeer, DialError> {
+    // The certificate must name this cluster, and a node rather than a client.
     let (alpn, certified) = tls::check_peer_handshake(connection, &shared.identity)
         .map_err(|refusal| refuse_node(shared, connection, refusal))?;
     let node =
@@ -415,6 +426,7 @@ async fn identify_node(
         return Err(DialError::Itself);
     }
 
+    // The node's key must not be revoked, and its CA must still be trusted.
     if let Err(distrust) = shared.trust.check(connection) {
         stream::close(connection, CloseCode::Refused, &distrust.to_string());
         return Err(DialError::Distrusted(distrust));

@@ -17,6 +17,13 @@
 //!
 //! A side that refuses closes the connection with its reason. In `raftmap-peer/2` each side has the other's hello by then, and
 //! can work out what the refusal means for itself.
+//!
+//! Frame 3 is called the *verdict*, and frame 4 the *confirmation*. A refusal is reported in the verdict or by closing
+//! the connection, and no confirmation follows it. After the confirmation, the same stream carries *urgent* frames,
+//! which are Raft's votes and heartbeats.
+//!
+//! Throughout, `shared` is the state of this node's transport, and a *process* is one running instance of a node. Two
+//! processes may claim the same node id, and only the handler can tell them apart.
 
 use std::time::Duration;
 
@@ -46,9 +53,11 @@ pub(super) struct EstablishedPeerConnection {
     pub(super) frames: FrameReader,
     /// The hello of the other side.
     pub(super) hello: Bytes,
-    /// Whether the node with the smaller id dialled.
+    /// Whether the node with the smaller id dialled. If both nodes dial at once, both keep the connection for which
+    /// this is true.
     pub(super) dialled_by_smaller_id: bool,
-    /// The certificate that this side presented, or its predecessor if a renewal raced with the handshake.
+    /// This node's certificate at the start of the handshake. If the certificate has been renewed since, the peer may
+    /// have seen the old one, so the connection must be made again.
     pub(super) presented: CertificateDer<'static>,
 }
 
@@ -122,8 +131,8 @@ pub(super) async fn greet_as_dialler(
         }
     }
 
-    // A process may have several addresses. A second connection to it would replace a working connection, and lose the
-    // frames in flight there.
+    // A process may have several addresses, so the process that has answered may be connected already: `is_another`
+    // then returns `Ok(false)`. A second connection would replace the working one, and lose the frames in flight there.
     let answering = PeerProcess { addr: connection.remote_address(), hello: hello.clone() };
     if let Some(connected) = shared.links.connected_process(remote.node)
         && shared.handler.is_another(remote.node, &connected, &answering) == Ok(false)
@@ -177,6 +186,7 @@ pub(super) async fn greet_as_acceptor(
     connection: Connection,
     presented: CertificateDer<'static>,
 ) -> Result<EstablishedPeerConnection, PeerHelloError> {
+    // Read the dialler's hello (frame 1).
     let (mut send, recv) = connection.accept_bi().await?;
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, PEER_HELLO_BYTES_MAX);
     let Frame { payload: hello, .. } = frames.next().await?;
@@ -256,8 +266,8 @@ fn refuse_greeting(connection: &Connection, why: String) -> PeerHelloError {
     PeerHelloError::Refused(why)
 }
 
-/// Runs `greeting`, one side of a hello exchange, with the timeout `limit`. Closes the connection if the exchange
-/// fails.
+/// Awaits `greeting`, which is the future of [`greet_as_dialler`], [`greet_as_acceptor`] or [`exchange_hellos`], for at
+/// most the time `limit`. Closes the connection if the exchange fails.
 pub(super) async fn greet_peer<T>(
     limit: Duration,
     connection: Connection,

@@ -11,6 +11,10 @@
 //!    peer's certificate is no longer trusted.
 //! 4. Close the queues, stop the streams' tasks, and tell the handler.
 //!
+//! The other node is a *peer* if this node has listed it, and a *guest* if it has dialled in without being listed. A
+//! *process* is one running instance of that node. Two processes may claim the same node id, for example after a
+//! machine was cloned, and then replace each other's connections. `shared` is the state of this node's transport.
+//!
 //! A connection has these streams:
 //!
 //! | stream                          | opened by       | carries                                             |
@@ -88,17 +92,19 @@ pub(crate) struct LinkToPeer {
     current: Mutex<Option<(Connection, PeerProcess)>>,
     /// The peer's certificate on the latest connection, and when that connection ended, if it has.
     latest_certificate: Mutex<Option<(MemberCertificate, Option<Instant>)>>,
-    /// The sending end of the link's inbox.
+    /// The sending end of the link's inbox. It takes every established connection that the link's task has not dialled
+    /// in step 1.
     pub(super) accepted: mpsc::Sender<EstablishedPeerConnection>,
     /// Whether a snapshot is being sent to the peer. Only one transfer may run at a time.
     pub(super) sending_snapshot: AtomicBool,
-    /// The latest delivery of a snapshot: the stable id of its connection, and when it finished.
+    /// The latest delivery of a snapshot: quinn's id of its connection, and when it finished. A snapshot that follows
+    /// soon after is sent without a rate limit.
     pub(super) delivered: Mutex<Option<(usize, Instant)>>,
     /// The rate limit for log frames while the peer catches up after a snapshot, if one is in force.
     pub(super) log_pace: Mutex<Option<RateLimit>>,
     /// The connection errors logged since the last established connection.
     failures: Mutex<Vec<String>>,
-    /// The number of consecutive short-lived connections.
+    /// How many connections in a row have ended within [`SHORT_CONNECTION_DURATION`]. This only thins out the log.
     brief: AtomicU32,
 }
 
@@ -159,7 +165,8 @@ impl LinkToPeer {
         Some(process.clone())
     }
 
-    /// Returns the peer's certificate, if the peer is a member that is connected or may be reconnecting.
+    /// Returns the certificate of the other node if that node is a peer, and is connected or may be reconnecting. The
+    /// renewal of this node's identity uses it to find out which CAs are still needed.
     pub(super) fn member_certificate(&self) -> Option<MemberCertificate> {
         if !self.is_peer() {
             return None;
@@ -390,7 +397,8 @@ async fn serve_connection(
     link.attach_connection(&connection, process.clone());
     shared.failed_handshakes.forget(process.addr);
 
-    // A renewal closes only established connections, so it missed one that was still in its handshake.
+    // When this node's certificate is renewed, all established connections are closed, so that peers see the new
+    // certificate. If the renewal came during this connection's handshake, close the connection here.
     if shared.trust.own_certificate() != presented {
         stream::close(&connection, CloseCode::Done, RENEWAL_CLOSE_REASON);
     }
@@ -427,6 +435,7 @@ async fn serve_connection(
         }
     };
 
+    // The connection has ended, or is being replaced. Tear it down, and tell the handler.
     if newer.is_some() {
         shared.counters.peer_replaced.increment();
         stream::close(&connection, CloseCode::Replaced, "replaced by a newer connection");
@@ -457,6 +466,8 @@ fn check_may_replace_connection(
     dialled_by_smaller_id: bool,
     newer: &EstablishedPeerConnection,
 ) -> Result<(), (CloseCode, String)> {
+    // The handler answers `Ok(true)` for a different process, `Ok(false)` for the same process, and `Err` if it refuses
+    // the newer process.
     match shared.handler.is_another(peer, current_process, &newer.process()) {
         Err(reason) => Err((CloseCode::Refused, reason)),
         // Both nodes have dialled at once. They may see the two connections in different orders, and must keep the same

@@ -6,6 +6,10 @@
 //! - A *peer*, or *member*, is another node that the transport was told to stay connected to.
 //! - A *link* is the state and the task for one other node. It outlives that node's successive connections.
 //! - A *hello* is the message with which each side introduces itself on a new connection.
+//! - A *process* is one running instance of a node. Two processes may claim the same node id, as after a machine was
+//!   cloned. The handler *doubts* a connection if it suspects that the wrong one is connected.
+//! - An *identity* is a certificate with its key and the CAs to trust. To *renew* it is to replace it while running.
+//! - *Credit* is a number of bytes that received data may occupy, held as permits of a semaphore.
 //! - To *seek* or *discover* is to dial an address without knowing which node is there.
 //!
 //! # Connecting
@@ -258,7 +262,8 @@ pub(crate) struct PeerTransportState {
     pub(crate) requests_credit: Arc<Semaphore>,
     /// The credit, in bytes, for large requests that are still arriving.
     pub(crate) large_requests: Arc<Semaphore>,
-    /// The part of `requests_credit` that receive windows may still take, in bytes.
+    /// The part of `requests_credit` that the receive windows of clients may still take, in bytes. A window takes from
+    /// both semaphores, so that windows cannot use up the credit that requests need.
     pub(crate) windows_share: Arc<Semaphore>,
     pub(crate) counters: Counters,
     pub(crate) tasks: TransportTaskSupervisor,

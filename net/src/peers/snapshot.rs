@@ -19,6 +19,13 @@
 //! Both sides keep disk I/O off the runtime. The sender, [`start_sending_snapshot`], reads the [`SnapshotBody`] on a
 //! blocking thread, one *piece* ahead of the network. The receiver, [`receive_snapshots`], passes the body in *chunks*
 //! to a blocking thread that runs the node's [`SnapshotWriter`].
+//!
+//! The receiver's last frame, `DONE` or `REFUSE`, is its *verdict*. Two timeouts from the transport's limits apply.
+//! `snapshot_stall`, 10 s by default and passed around as `stall`, bounds each step that only moves bytes. The much
+//! longer `snapshot_verdict` bounds the steps in which the receiving node decides on the offer, or loads the snapshot.
+//!
+//! `shared` is the state of this node's transport, and `link` is its state for the one peer. The receiver uses
+//! [`SnapshotSendError`] for its own failures too.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -187,7 +194,8 @@ pub(super) fn start_sending_snapshot(
         let sent =
             offer_and_send(&shared, &connection, announcement, body, throttle.as_mut(), &mut report).await;
 
-        // The log entries with which the peer now catches up inherit the snapshot's rate limit.
+        // Remember the delivery for `has_just_delivered_snapshot`. The log entries with which the peer now catches up
+        // inherit the snapshot's rate limit.
         if sent.is_ok() {
             let now = Instant::now();
             *lock(&link.delivered) = Some((connection.stable_id(), now));
@@ -289,6 +297,7 @@ async fn send_body(
         write_body_chunk(stall, send, responses, chunk).await?;
         report(SnapshotReport::Progress { sent });
 
+        // Pause to leave bandwidth for other traffic, but never for so long that the receiver sees a stall.
         if let Some(throttle) = &mut throttle {
             let pause = throttle.pause_after_sending(Instant::now(), length);
             if !pause.is_zero() {
@@ -389,6 +398,7 @@ pub(super) async fn receive_snapshots(
     loop {
         let (mut send, recv) = connection.accept_bi().await.map_err(|_| StreamError::Ended)?;
 
+        // The outer error is a timeout, and the inner error a failure of the stream.
         let offered = with_stall_timeout(shared.limits.snapshot_stall, read_offer(peer, recv)).await;
         let (offer, body) = match offered {
             Ok(Ok(offered)) => offered,
@@ -516,6 +526,7 @@ async fn copy_snapshot_body(
             .checked_sub(part.bytes.len() as u64)
             .ok_or_else(|| SnapshotSendError::Refused("more bytes than were announced".into()))?;
 
+        // QUIC delivers small parts. Collect them, so that the writer gets few large chunks.
         chunk.extend_from_slice(&part.bytes);
         if chunk.len() >= SNAPSHOT_RECEIVE_CHUNK_BYTES {
             with_stall_timeout(stall, writing.chunk(chunk.split().freeze())).await??;

@@ -10,6 +10,9 @@
 //! 1. A *probe* sends at full speed, for at least 60 ms and 4 MiB, and measures the bandwidth.
 //! 2. *Pacing* then holds the transfer to 85 % of the best of the last three probes, for two seconds.
 //!
+//! For example, if the best probe has measured 100 MB/s, the limit is 85 MB/s, and a write of 64 KiB is due every
+//! 0.77 ms. If the write itself took 0.2 ms, the sender pauses for the remaining 0.57 ms.
+//!
 //! After a long snapshot, the receiver needs the entries that were written in the meantime. They are paced at the same
 //! rate, by the [`RateLimit`] from [`SnapshotThrottle::rate_after_snapshot`].
 
@@ -58,7 +61,8 @@ impl RateLimit {
 
     /// Records that the stream accepted `bytes` by `now`. Returns the pause before the next write.
     pub(super) fn pause_after_sending(&mut self, now: Instant, bytes: u64) -> Duration {
-        // A sender that was idle must not catch up in one burst, so most of its lag is written off.
+        // `self.next` is when this write was due. A sender that was idle must not catch up in one burst, so most of its
+        // lag is written off. A difference of `Instant`s is zero if it would be negative.
         let written_off = (now - self.next).saturating_sub(PACING_CATCH_UP_MAX);
         let time_at_rate = Duration::from_secs_f64(bytes as f64 / self.rate);
         self.next = self.until.min(self.next + written_off + time_at_rate);

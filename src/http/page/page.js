@@ -1,24 +1,42 @@
-// The status page: polls `status/cluster`, and shows a verdict, the members and the serving node's recent activity.
-// Text from the server reaches the document only through `setText`.
+// The status page: polls `status/cluster`, and shows a verdict, the members and the recent activity of the *serving
+// node*, the node that the page was loaded from. Start reading at `poll`, at the end of the file.
+//
+// - The *report* is the answer to one poll: the object of `raftmap status --json`, plus `node`, the serving node's id,
+//   and `history`.
+// - A *node* is an entry of `report.nodes`. Its `role` is its role in Raft, and its `seat` is its place in the
+//   membership, such as "voter", or "waiting" for a node that has no data yet.
+// - A *sample* is an entry of `report.history`, oldest first. It has the rates and latencies of about two seconds,
+//   which ended `age_s` seconds before the report.
+// - A *tone* is "good", "warn", "bad" or "idle". It is stored in an element's `data-tone`, and page.css gives it a
+//   colour.
+// - The *verdict* is the box at the top, given as `[tone, headline, detail]`. The *findings* are listed within it.
+// - A *share* is a fraction from 0 to 1.
+//
+// Text from the server reaches the document only through `setText`, so it is never parsed as HTML.
 "use strict";
 
+// The pause between an answer and the next request.
 const POLL_MS = 2000;
-// An answer takes up to 3 s while members are down.
+// How long a request may take. An answer takes up to 3 s while members are down.
 const TIMEOUT_MS = 6000;
-// A report can age without a failed request: browsers suspend hidden tabs, and laptops sleep.
+// The age beyond which a report is shown as out of date. A report can age without a failed request, because browsers
+// suspend hidden tabs, and laptops sleep.
 const FRESH_MS = POLL_MS + TIMEOUT_MS + 1000;
-// Members log a warning at the same share of the quota.
+// The share of the quota above which the page warns. Members log a warning at the same share.
 const QUOTA_WARN = 0.8;
-// A write is refused if it would cross the quota, so a full map stays just below it.
+// The share at which the map counts as full. A write is refused if it would cross the quota, so a full map stays just
+// below it.
 const QUOTA_FULL = 0.99;
-// The alerts have the same share.
+// The share of a member's memory limit above which the page warns. The alerting rules use the same share.
 const MEMORY_WARN = 0.95;
 // The `viewBox` of a plot.
 const WIDTH = 600;
 const HEIGHT = 100;
+// The seconds between two samples.
 const SAMPLE_S = 2;
 // A line is not drawn across a longer pause between two samples.
 const GAP_S = 7;
+// The text for a value that is unknown.
 const NONE = "–";
 // Characters that reorder a line or hide in it, as in src/printable.rs.
 const UNPRINTABLE = /[\0-\x08\x0b-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u2064\u2066-\u206f\ufeff\ufff9-\ufffb]/g;
@@ -29,26 +47,31 @@ const ROLES = { "pre-candidate": "seeks a leader", candidate: "asks for votes" }
 
 const isNumber = Number.isFinite;
 const whole = (value) => Math.round(value).toLocaleString("en-US");
+/** Formats a number with three significant digits, or two below 1. From 100 on, it is rounded to an integer. */
 const rounded = (value) => (value >= 100 ? whole(value) : String(Number(value.toPrecision(value >= 1 ? 3 : 2))));
+/** Formats a count with its noun, such as "1 key" or "2 keys". */
 const counted = (count, noun) => `${whole(count)} ${noun}${count === 1 ? "" : "s"}`;
 const percent = (share) => (share > 0 && share < 0.01 ? "<1%" : `${Math.floor(share * 100)}%`);
 const perSecond = (value) => `${rounded(value)}/s`;
 const millis = (value) => `${rounded(value)} ms`;
 const nameOf = (id) => (isNumber(id) ? `Node ${id}` : "Unknown node");
+/** Replaces each unprintable character by its escape. */
 const printable = (text) => text.replace(UNPRINTABLE, (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`);
 
+/** Formats a size with a binary unit, such as "1.5 MiB". */
 function bytes(value) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
   const power = Math.min(Math.floor(Math.log2(Math.max(value, 1)) / 10), units.length - 1);
   return `${rounded(value / 1024 ** power)} ${units[power]}`;
 }
 
+/** Formats a time in seconds, in minutes, or from two hours on in hours. */
 function duration(seconds) {
   if (seconds < 60) return `${Math.round(seconds)} s`;
   return seconds < 7200 ? `${Math.floor(seconds / 60)} min` : `${Math.floor(seconds / 3600)} h`;
 }
 
-/** When a member fell silent, to the minute. */
+/** Says since when a member has been silent, to the minute. `silent_longer` marks `silent_s` as a lower bound. */
 function silentSince(node) {
   const day = node.silent_s > 12 * 3600 ? { month: "short", day: "numeric" } : {};
   const time = new Date(latest.at - node.silent_s * 1000).toLocaleString([], { ...day, hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
@@ -58,14 +81,17 @@ function silentSince(node) {
 // The verdict
 
 const isVoter = (node) => node.seat === "voter" || node.seat === "leaving";
+/** Returns whether a node is being rebuilt from a snapshot, of whose `fill_bytes` it has received `filled_bytes`. */
 const isFilling = (node) => node.fill_bytes > 0;
 const isDown = (node) => !node.reachable;
+/** Returns the leader's node, or undefined if there is no leader or its entry has an error. */
 const leaderOf = (report) => report.nodes.find((node) => isNumber(node.id) && node.id === report.leader && !node.error);
 const votersUp = (report) => report.nodes.filter((node) => !isDown(node) && isVoter(node)).length;
 const servingNode = (report) => report.nodes.find((node) => node.id === report.node);
+/** Returns the share of the quota that is in use, or null if there is no quota or the usage is unknown. */
 const quotaShare = (report) => (isNumber(report.used_bytes) && report.quota_bytes > 0 ? report.used_bytes / report.quota_bytes : null);
 
-/** What is wrong with a member, as the rest of a sentence that begins with its name; null if nothing is. */
+/** Returns what is wrong with a member, as the rest of a sentence that begins with its name, or null if nothing is. */
 function problemOf(node) {
   if (isDown(node)) return isNumber(node.silent_s) ? `has been unreachable ${silentSince(node)}` : "is unreachable";
   if (node.error) return "belongs to another cluster";
@@ -79,7 +105,10 @@ function problemOf(node) {
   return null;
 }
 
-/** What needs attention at a member that works, each as the rest of such a sentence. */
+/**
+ * Returns what needs attention at a member that works, each as the rest of a sentence that begins with its name.
+ * `tables` is present only if the member keeps its map in sorted files on disk.
+ */
 function warnings({ tables, memory, no_space: isFull, disk_spare_bytes: spare }, report) {
   const lacksRoom = !isFull && isNumber(spare) && spare < (tables?.full_merge_bytes ?? report.used_bytes);
   const memoryShare = memory?.limit_bytes > 0 ? memory.resident_bytes / memory.limit_bytes : 0;
@@ -93,7 +122,7 @@ function warnings({ tables, memory, no_space: isFull, disk_spare_bytes: spare },
   ].filter(Boolean);
 }
 
-/** Everything that needs attention, one sentence each. */
+/** Returns everything that needs attention, one sentence each. */
 function findings(report) {
   const found = report.nodes.filter(problemOf).map((node) => `${isNumber(node.id) ? nameOf(node.id) : node.address} ${problemOf(node)}.`);
   for (const node of report.nodes) found.push(...warnings(node, report).map((what) => `${nameOf(node.id)} ${what}.`));
@@ -104,7 +133,10 @@ function findings(report) {
   return found;
 }
 
-/** The tone, headline and detail of the worst thing that is true of the cluster. */
+/**
+ * Returns the verdict for the worst thing that is true of the cluster. `needsAttention` says whether there are
+ * findings. `report.tolerates` is the number of voters that may still fail without stopping the cluster.
+ */
 function verdictOf(report, needsAttention) {
   const { tolerates, voters } = report;
   if (report.cluster_ids?.length > 1) {
@@ -134,6 +166,7 @@ function verdictOf(report, needsAttention) {
   return needsAttention ? ["warn", "The data is safe, but the cluster needs attention", detail] : ["good", "The data is safe", detail];
 }
 
+/** Returns the verdict for a report without a leader, with the likeliest cause. */
 function withoutLeader(report) {
   const { bootstrap_state: state, seat } = servingNode(report) ?? {};
   if (state === "awaits_init") return ["warn", "No cluster yet", "This node has no data, and waits for raftmap init, or for a program's call of init."];
@@ -156,31 +189,44 @@ function withoutLeader(report) {
 const byId = (id) => document.getElementById(id);
 const fromTemplate = (id) => byId(id).content.firstElementChild.cloneNode(true);
 
-/** Leaves equal text alone, so that a selection survives an update and a screen reader does not repeat it. */
+/**
+ * Sets an element's text. Equal text is left alone, so that a selection survives an update and a screen reader does not
+ * repeat it.
+ */
 function setText(element, text) {
   const wanted = printable(String(text ?? ""));
   if (element.textContent !== wanted) element.textContent = wanted;
 }
 
-/** Gives `parent` one child of `selector` for each item, reusing those that exist. */
+/**
+ * Gives `parent` one child that matches `selector` for each of `items`. Existing children are reused, `create()` makes
+ * a missing child, and `show(child, item)` fills each child in.
+ */
 function showEach(parent, selector, items, create, show) {
   const children = [...parent.querySelectorAll(selector)];
   items.forEach((item, at) => show(children[at] ?? parent.appendChild(create()), item));
   children.slice(items.length).forEach((child) => child.remove());
 }
 
+/**
+ * Shows a verdict and its findings, also in the tab's title and icon. `state` is "live" if the verdict comes from a
+ * current report. Otherwise it says why there is none, and page.css greys the old report out.
+ */
 function showVerdict(state, [tone, headline, detail], found = []) {
   Object.assign(document.body.dataset, { state, tone });
   setText(byId("headline"), headline);
   setText(byId("detail"), detail);
   showEach(byId("findings"), "li", found, () => document.createElement("li"), setText);
   document.title = `${headline} · raftmap`;
+
+  // The tab's icon is a dot in the verdict's colour.
   const colour = getComputedStyle(document.body).getPropertyValue("--tone");
   const svg = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 16 16"><circle cx="8" cy="8" r="7" fill="${colour}"/></svg>`;
   const icon = `data:image/svg+xml,${encodeURIComponent(svg)}`;
   if (byId("icon").href !== icon) byId("icon").href = icon;
 }
 
+/** Fills in the three tiles below the verdict: the tolerated failures, the leader, and the size of the map. */
 function showSummary(report) {
   const leader = leaderOf(report);
   const share = quotaShare(report);
@@ -208,6 +254,7 @@ function showSummary(report) {
   byId("usage").dataset.tone = share >= QUOTA_FULL ? "bad" : share > QUOTA_WARN ? "warn" : "good";
 }
 
+/** Returns the text of a member's column "Role", which includes its seat unless it is an ordinary voter. */
 function roleOf(node, report) {
   if (isDown(node)) return "unreachable";
   if (node.error) return "other cluster";
@@ -218,12 +265,13 @@ function roleOf(node, report) {
   return role === "follower" ? node.seat : `${role}, ${node.seat}`;
 }
 
-/** What follows the role. */
+/** Returns the small text after the role: how long a member has been down, or that it is set not to lead. */
 function qualifierOf(node) {
   if (isDown(node) && isNumber(node.silent_s)) return `for ${node.silent_longer ? "at least " : ""}${duration(node.silent_s)}`;
   return node.no_lead ? "--no-lead" : "";
 }
 
+/** Fills in a member's `row` of the table: its cells, and below them the progress of a rebuild and any notes. */
 function showMember(row, node, report) {
   const part = (selector) => row.querySelector(selector);
   const known = (value, format) => (node.error ? "" : value == null ? NONE : format(value));
@@ -247,7 +295,7 @@ function showMember(row, node, report) {
     setText(part(".rebuild span"), `${bytes(node.filled_bytes)} of ${bytes(node.fill_bytes)} (${percent(share)})`);
   }
   const notes = [
-    // The row already says so.
+    // This one error is left out, because the row already says "unreachable".
     node.error !== `${node.address} does not respond` && node.error,
     node.no_space && "its disk is full",
     node.waits_for,
@@ -258,6 +306,7 @@ function showMember(row, node, report) {
   part(".more").hidden = notes.length === 0 && !isFilling(node);
 }
 
+/** Fills in a member's `row` of the second table, which lists the members that keep their map in sorted files. */
 function showTables(row, { id, memory, tables }) {
   const show = (selector, text) => setText(row.querySelector(selector), text);
   const known = (value) => (isNumber(value) ? bytes(value) : NONE);
@@ -275,6 +324,10 @@ function showTables(row, { id, memory, tables }) {
 
 // The plots
 
+/**
+ * The plots. Each of a plot's `series` is `[field, label]`: the field of a sample that is drawn, and the text before
+ * its value. `empty` is shown if no sample has a value. `addPlot` adds the properties `figure` and `pointer`.
+ */
 const PLOTS = [
   { id: "writes", title: "Writes (log entries applied)", format: perSecond, series: [["writes_per_s", ""]] },
   { id: "reads", title: "Reads of keys answered here", format: perSecond, series: [["reads_per_s", ""]] },
@@ -288,17 +341,17 @@ const PLOTS = [
   { id: "sync", title: "Mean sync time", format: millis, series: [["sync_ms", ""]], empty: "No syncs in this period." },
 ];
 
-/** The smallest round number that is not below `value`. */
+/** Returns the smallest round number that is not below `value`, for the top of an axis: 130 gives 150. */
 function ceiling(value) {
   if (value <= 0) return 1;
   const power = 10 ** Math.floor(Math.log10(value));
   return power * ([1, 1.5, 2, 3, 4, 6, 8].find((step) => step * power >= value) ?? 10);
 }
 
-/** The seconds that the plots cover: less than five minutes on a node that has just started. */
+/** Returns the seconds that the plots cover, which is less than five minutes on a node that has just started. */
 const spanOf = (history) => [60, 120].find((span) => history.every((sample) => sample.age_s <= span)) ?? 300;
 
-/** Splits the samples into runs without a missing value or a pause. */
+/** Splits the samples into *runs*, each of which is drawn as one line. A missing value or a pause ends a run. */
 function runsOf(history, field) {
   const runs = [];
   history.forEach((sample, at) => {
@@ -322,14 +375,22 @@ function showLegend({ history }) {
   setText(byId("leaderless"), leaderless(shown).length > 0 ? "no leader" : "");
 }
 
+/**
+ * Draws one plot from the latest report. The lines are SVG paths: `M` moves, `L` draws a line, `V` and `H` draw
+ * vertically and horizontally, and `Z` closes a shape.
+ */
 function showPlot(plot) {
   const part = (selector) => plot.figure.querySelector(selector);
   const span = spanOf(latest.report.history);
   const history = latest.report.history.filter((sample) => sample.age_s <= span);
   const values = plot.series.flatMap(([field]) => history.map((sample) => sample[field])).filter(isNumber);
+
+  // The newest sample is at the right edge, and the value `top` is at the upper edge.
   const top = ceiling(Math.max(0, ...values));
   const x = (sample) => (WIDTH * (1 - sample.age_s / span)).toFixed(1);
   const y = (value) => (HEIGHT * (1 - value / top)).toFixed(1);
+
+  // The readout shows the sample that is nearest to the pointer, or else the newest sample.
   const distance = (sample) => Math.abs(sample.age_s - span * (1 - plot.pointer));
   const isPointing = plot.pointer !== null && history.length > 0;
   const chosen = isPointing ? history.reduce((a, b) => (distance(b) < distance(a) ? b : a)) : history.at(-1);
@@ -347,16 +408,21 @@ function showPlot(plot) {
     }
     setText(part(`.readout ${series}`), label + (isNumber(chosen?.[field]) ? plot.format(chosen[field]) : NONE));
   });
+
+  // Mark each new leader with a line, each time without a leader with a band, and the chosen sample with a cursor.
   part(".elections").setAttribute("d", elections(history).map((sample) => `M${x(sample)} 0V${HEIGHT}`).join(""));
   const band = (sample) => `M${x(sample)} 0V${HEIGHT}H${x({ age_s: Math.min(span, sample.age_s + SAMPLE_S) })}V0Z`;
   part(".leaderless").setAttribute("d", leaderless(history).map(band).join(""));
   part(".cursor").setAttribute("d", isPointing ? `M${x(chosen)} 0V${HEIGHT}` : "");
+
+  // Label the axes.
   setText(part(".top"), values.length > 0 ? plot.format(top) : "");
   setText(part(".empty"), values.length > 0 ? "" : history.length > 0 ? plot.empty : "No samples yet.");
   setText(part(".from"), isPointing ? "" : `${duration(span)} earlier`);
   setText(part(".to"), isPointing ? `at ${clock(latest.at - chosen.age_s * 1000)}` : clock(latest.at));
 }
 
+/** Adds a plot's figure to the page, and makes its readout follow the pointer. */
 function addPlot(plot) {
   plot.figure = byId("plots").appendChild(fromTemplate("plot"));
   plot.figure.id = plot.id;
@@ -380,6 +446,7 @@ let latest = null;
 const clock = (time) => new Date(time).toLocaleTimeString([], { hourCycle: "h23" });
 const thisNode = () => (latest ? nameOf(latest.report.node) : "This node");
 
+/** Stores a new report as the latest, and updates the whole page from it. */
 function showReport(report) {
   const nodes = [...report.nodes].sort((a, b) => (a.id ?? Number.MAX_VALUE) - (b.id ?? Number.MAX_VALUE));
   latest = { report, at: Date.now() };
@@ -396,11 +463,13 @@ function showReport(report) {
   showVerdict("live", verdictOf(report, found.length > 0), found);
 }
 
+/** Shows that the serving node gives no report. `why` is a whole sentence. */
 function showGone(why) {
   const advice = "The rest of the cluster may be fine: open another member's page.";
   showVerdict("gone", ["bad", `${thisNode()} is gone`, `${why} ${advice}`]);
 }
 
+/** Shows how old the latest report is, and withdraws its verdict if it is too old. */
 function showFreshness() {
   const age = latest ? Date.now() - latest.at : 0;
   if (document.body.dataset.state === "live" && age > FRESH_MS) {
@@ -413,6 +482,7 @@ function showFreshness() {
   if (latest) setText(byId("outdated"), `Out of date: the report below is from ${clock(latest.at)}, ${duration(Math.max(age, 0) / 1000)} ago.`);
 }
 
+/** Requests one report, and shows it or the reason why there is none. */
 async function refresh() {
   let response, body;
   try {
@@ -423,7 +493,8 @@ async function refresh() {
   } catch {
     return showGone("It does not answer: it has stopped, or this browser cannot reach it.");
   }
-  // A proxy also answers 503, for a node that is down.
+
+  // A loading node answers 503 and says so in plain text. A proxy also answers 503, for a node that is down.
   if (response.status === 503 && /^[^<]*\bloading\b/.test(body)) {
     return showVerdict("loading", ["idle", `${thisNode()} is loading`, "It is reading its data directory, and reports on the cluster once that is done."]);
   }
@@ -440,6 +511,7 @@ async function refresh() {
   }
 }
 
+/** Refreshes the page, and schedules the next poll even if that has failed. */
 async function poll() {
   try {
     await refresh();

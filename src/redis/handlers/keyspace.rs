@@ -1,8 +1,12 @@
 //! The commands that work on all keys of a database: `DBSIZE`, `SCAN`, `KEYS`, `FLUSHDB` and `FLUSHALL`.
 //!
-//! These commands go through the keys page by page, and so do not see one point in time. Each function takes a clerk
-//! that is confined to the database's prefix. Counts and lists leave out the internal key through which `PUBLISH`
-//! passes its messages.
+//! A database is the part of the map's keys that lies under one prefix. Each function takes a *clerk*, the map's
+//! client, that is confined to this prefix.
+//!
+//! These commands go through the keys page by page, and so do not see one point in time. A [`Scan`] asks for one
+//! [`Page`], and its method `next` returns the scan for the following page, or `None` after the last page.
+//!
+//! Counts and lists leave out the internal key through which `PUBLISH` passes its messages.
 
 use super::cursors::ScanCursors;
 use crate::redis::channels;
@@ -38,6 +42,7 @@ pub(in crate::redis) async fn scan(
         Some(cursors.resume_key(cursor).ok_or_else(|| err_reply("invalid cursor"))?)
     };
 
+    // Each option is a name and a value, so an odd argument is an error.
     let (options, []) = options.as_chunks() else { return Err(syntax_error()) };
     let mut pattern = Glob::new(&"*".into())?;
     let mut limit = SCAN_COUNT_DEFAULT;
@@ -72,7 +77,7 @@ pub(in crate::redis) async fn keys(clerk: &Clerk, command: &RedisCommand) -> Com
     let ([pattern], _) = command.split_args()?;
     let pattern = Glob::new(pattern)?;
 
-    // The clerk is pinned, so that all pages come from one cluster even if it is restored meanwhile.
+    // This clerk fails if the cluster is replaced meanwhile, as by a restore, so all pages come from one cluster.
     let clerk = clerk.with_one_cluster();
     let mut next = Some(Scan::prefix(pattern.literal_prefix()));
     let mut found = Vec::new();

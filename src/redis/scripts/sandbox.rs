@@ -12,6 +12,19 @@
 //! - **No script in the kept state can observe the garbage collector or the limit on memory,** because both depend on
 //!   the garbage of earlier scripts. The collector runs only between scripts. A script that fills the state to
 //!   `KEPT_STATE_BYTES_MAX` has *outgrown* it: its writes are undone, and it starts again in a state of its own.
+//!
+//! # One run
+//!
+//! 1. [`LuaSandbox::run`] tries the kept state, and falls back to a state of the script's own.
+//! 2. [`LuaInterpreter::evaluate`] compiles the script, has the prelude give it fresh globals, and calls it.
+//! 3. Each `redis.call` comes back to [`execute_redis_call`], which evaluates the command on the draft.
+//! 4. If the script has failed, its writes are removed from the draft.
+//!
+//! The budget counts *steps*, which are instructions or comparable work. When a limit is reached, the budget *stops*
+//! the run, and remembers why. `spend_steps(0)` charges nothing, and only asks for that reason.
+//!
+//! A `LuaResult<CommandResult>` has two layers. The outer error is a failure of the interpreter, after which the state
+//! is not reused. The inner error is one that the script has raised.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};

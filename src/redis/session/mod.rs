@@ -11,6 +11,14 @@
 //!
 //! The submodules add the session's other methods: `pipeline` parses the input and batches commands, `login` handles
 //! authentication, `multi` transactions, and `subscribing` subscriptions.
+//!
+//! Three terms come from the other modules:
+//!
+//! - A *pipeline* is the commands that a client sends without waiting for replies. After one of them has timed out, the
+//!   session *refuses the pipeline*: each further command that needs the cluster fails at once.
+//! - A *store* ([`RedisDatabaseStore`]) executes commands on the keys of one numbered database. Its `clerk` is the
+//!   map's client, and its `deadline` is the time allowed for one command.
+//! - `server` is the state that all connections of the listener share.
 
 mod login;
 mod multi;
@@ -50,9 +58,11 @@ pub(super) struct RedisSession {
     /// The name that the client has given itself with `SETNAME`.
     name: Option<Bytes>,
     login_state: LoginState,
+    /// The protocol version of the replies, which `HELLO` changes.
     version: RespVersion,
     /// The selected database, as an index into `server.stores`.
     database: usize,
+    /// The keys that the client has named in `WATCH`, with their versions at that time.
     watched: WatchedKeys,
     /// The commands that were queued since `MULTI`, or `None` outside a transaction.
     multi: Option<MultiExecQueue>,
@@ -312,6 +322,7 @@ impl RedisSession {
 
     /// Succeeds if this member can reach a quorum. A timeout of the check counts as a timeout of the command.
     async fn check_quorum(&mut self) -> Result<(), ErrorReply> {
+        // Fail at once if an earlier command of the pipeline has timed out.
         self.database_unless_refusing_pipeline()?;
         if let Err(error) = self.server.health.confirm_quorum(self.reply_by).await {
             let refusal = ErrorReply::from(error);

@@ -7,6 +7,12 @@
 //!   batch. If a batch is rejected as a whole, its commands run one by one, so that only the command at fault fails.
 //! - **After a command has timed out, the rest of its pipeline is refused** with `TRYAGAIN`, as far as it needs the
 //!   cluster. The client thus waits for one deadline, and not for one deadline per command.
+//!
+//! Commands must run in order, and can wait in three places. The oldest are in the session's queue `unbatched`, which
+//! holds those that must run one by one. The batch is filled only while that queue is empty. The newest are still
+//! unparsed in `input`. In the example, `PING` waits in `unbatched` while `GET a` is still in `input`.
+//!
+//! The session's `reply_by` is the time by which the next reply is due. It is set afresh after each command or batch.
 
 use std::time::Duration;
 
@@ -172,6 +178,7 @@ impl RedisSession {
 }
 
 /// Returns whether a batch that has failed with `error` had no effect, and some of its commands may succeed alone.
+/// These errors can be caused by a single command, or by the size of all commands together.
 fn may_spare_some_commands(error: &Error) -> bool {
     matches!(
         error,

@@ -1,7 +1,12 @@
 //! The session's side of subscriptions: `SUBSCRIBE`, `UNSUBSCRIBE`, and the messages that are pushed in between.
 //!
-//! `PubSubSubscriptions` finds the messages by watching the map's changes, and this module writes them to the client.
-//! The protocol cannot report a gap, so a subscriber that may have missed a message is disconnected.
+//! Messages travel through the Raft log. `self.subscriptions` finds them with *watches*, which are streams of the map's
+//! changes, and this module writes them to the client. Two rules follow:
+//!
+//! - A watch lags behind the log. Before a subscription ends, the *pending* messages, which are in the log but have not
+//!   been written yet, are therefore delivered.
+//! - A watch may have a gap, which the protocol cannot report. A subscriber that may have missed a message is
+//!   disconnected.
 
 use std::time::Duration;
 
@@ -21,6 +26,8 @@ impl RedisSession {
     /// Subscribes to the channels or patterns `names`, and writes a confirmation for each. A timeout closes the
     /// connection.
     pub(super) async fn subscribe(&mut self, topic: TopicKind, names: &[Bytes]) -> Result<(), ErrorReply> {
+        // Messages and events always come from database 0. The call only checks that no earlier command of this
+        // pipeline has timed out.
         let added = match self.database_unless_refusing_pipeline() {
             Ok(_) => self.subscriptions.subscribe(&self.server.stores[0].clerk, topic, names).await,
             Err(refusal) => Err(refusal),

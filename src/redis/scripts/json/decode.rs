@@ -9,6 +9,8 @@
 //! 4. `]` pops the array. The stack is empty, so the array is the result.
 //!
 //! The error messages are those of Lua CJSON. As in that C library, a zero byte ends the text.
+//!
+//! The work is charged to the script's *budget* of steps, and fails when that is used up.
 
 use mlua::prelude::{Lua, LuaTable, LuaValue};
 
@@ -88,6 +90,7 @@ impl LuaJsonDecoder<'_> {
                     return Err(LuaCjsonError::Invalid(why));
                 }
                 JsonToken::Mark(bracket @ (b'[' | b'{')) => {
+                    // The token after the bracket shows whether the table is empty, and so already a complete value.
                     match (bracket, self.lua.create_table()?, self.next_token()?) {
                         (b'[', table, JsonToken::Mark(b']')) | (b'{', table, JsonToken::Mark(b'}')) => {
                             LuaValue::Table(table)
@@ -215,6 +218,7 @@ impl LuaJsonDecoder<'_> {
             self.at += plain;
             self.budget.spend_steps(1)?;
 
+            // End the string, or decode one escape into its character and its length in the text.
             let (character, length) = match &rest[plain..] {
                 [b'"', ..] => {
                     self.at += 1;
@@ -264,6 +268,7 @@ impl LuaJsonDecoder<'_> {
 /// Decodes the escape `\uXXXX` at the start of `text`, or two such escapes if they are a surrogate pair. Returns `None`
 /// if they are invalid.
 fn decode_unicode_escape(text: &[u8]) -> Option<char> {
+    // Each escape is one UTF-16 code unit, in four hexadecimal digits.
     let unit = |escape: &[u8]| {
         let digits = escape.strip_prefix(b"\\u")?;
         digits.iter().try_fold(0, |unit, digit| Some(unit << 4 | char::from(*digit).to_digit(16)? as u16))

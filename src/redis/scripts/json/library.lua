@@ -1,16 +1,23 @@
--- Returns the function that makes a table `cjson`, which checks arguments, keeps the settings, and raises errors at the script's line.
+-- The Lua part of the library `cjson`. It checks arguments, keeps the settings, and raises errors so that they name the
+-- script's line. The chunk returns `new`, the function that makes a table `cjson` with the default settings.
+--
+-- The arguments come from `mod.rs`. `encode(value, settings, next)` and `decode(text, settings)` do the real work, and
+-- return true and the result, or false and a message. `null` is the value that stands for JSON's null.
 
 local encode, decode, null = ...
 local error, next, select, tonumber, type = error, next, select, tonumber, type
 
 local INTEGER_MAX = 2 ^ 31 - 1
 
+-- Returns Lua's usual message for a bad argument at `position` of the function `name`.
 local function bad(position, name, why)
   return "bad argument #" .. position .. " to '" .. name .. "' (" .. why .. ")"
 end
 
--- Each kind of setting returns the value to keep, or nil and what is wrong.
+-- A *check* is a function that validates a new value of a setting. It returns the value to keep, or nil and what is
+-- wrong.
 
+-- Returns the check for an integer from `least` to `most`. A fraction is rounded down.
 local function integer(least, most)
   return function(value)
     local number = tonumber(value)
@@ -21,6 +28,8 @@ local function integer(least, most)
   end
 end
 
+-- Returns the check for a boolean, which may also be given as "on" or "off". `third` is a further allowed value, or
+-- nil.
 local function switch(third)
   return function(value)
     if type(value) == "boolean" or value == third then return value end
@@ -30,7 +39,8 @@ local function switch(third)
   end
 end
 
--- The arguments of each function that changes settings: the setting's name, its kind and its default.
+-- The *setters*, which are the functions of `cjson` that change settings. Each has one *field* for each of its
+-- arguments: { the setting's name, its check, its default }.
 local SETTERS = {
   decode_invalid_numbers = { { "decode_invalid_numbers", switch(), true } },
   decode_max_depth = { { "decode_max_depth", integer(1, INTEGER_MAX), 1000 } },
@@ -45,9 +55,13 @@ local SETTERS = {
   },
 }
 
+-- Returns the setter `name`, which stores its arguments in `settings`. A nil argument leaves its setting unchanged. The
+-- setter returns the resulting values, so `cjson.encode_sparse_array(true)` returns true, 2, 10.
 local function setter(name, fields, settings)
   return function(...)
     if select("#", ...) > #fields then error(bad(#fields + 1, name, "found too many arguments"), 2) end
+
+    -- `field[1]` is the setting's name, and `field[2]` its check.
     local values = { ... }
     for at, field in next, fields do
       if values[at] ~= nil then
@@ -62,8 +76,11 @@ local function setter(name, fields, settings)
   end
 end
 
+-- Returns a new table `cjson`, which has settings of its own.
 local function new()
   local cjson, settings = { _NAME = "cjson", _VERSION = "2.1.0", new = new, null = null }, {}
+
+  -- Give each setting its default, `field[3]`, and add the setters.
   for name, fields in next, SETTERS do
     for _, field in next, fields do settings[field[1]] = field[3] end
     cjson[name] = setter(name, fields, settings)

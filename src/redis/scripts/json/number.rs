@@ -3,7 +3,8 @@
 //! Redis's `cjson` is written in C and uses those functions, so scripts get the same results only if this module
 //! follows them. For example, `strtod` also reads `+1`, `0x1.8p3` and `inf`, which JSON forbids.
 
-/// Formats a finite number with `digits` significant digits, as `%.{digits}g` does.
+/// Formats a finite number with `digits` significant digits, as `%.{digits}g` does. With 3 digits, 12.345 becomes
+/// `12.3`, 12345 becomes `1.23e+04`, and 0.5 becomes `0.5`.
 pub(super) fn format_like_printf_g(number: f64, digits: usize) -> String {
     let scientific = format!("{number:.*e}", digits.saturating_sub(1));
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
@@ -84,7 +85,7 @@ fn read_hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
 }
 
 /// Measures the digits at the start of `text`. Returns the length of the whole part, and the length of the fraction
-/// including its point. Returns `None` if neither part has a digit.
+/// including its point: `12.345` gives `(2, 4)`. Returns `None` if neither part has a digit.
 fn mantissa_lengths(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(usize, usize)> {
     let digits = |text: &[u8]| text.iter().take_while(|byte| is_digit(byte)).count();
     let whole = digits(text);
