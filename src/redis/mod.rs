@@ -139,6 +139,7 @@
 // | `options`          | the listener's options and access control                    |
 // | `connection_limit` | the limits on the number of connections                      |
 // | `queues`           | groups the waiting commands by their keys                    |
+// | `evaluation`       | runs the commands of several clients on one draft            |
 // | `scripts`          | Lua scripts; `no_scripts` replaces it without that feature   |
 // | `database`         | the prefixes of numbered databases                           |
 // | `channels`         | `PUBLISH`                                                    |
@@ -157,6 +158,7 @@ mod connection;
 mod connection_limit;
 mod database;
 mod draft;
+mod evaluation;
 mod events;
 mod glob;
 mod handlers;

@@ -47,9 +47,9 @@ use tokio::time::Instant;
 use super::LuaScriptEngine;
 use super::commands::{RedisCommand, RedisCommandKind};
 use super::database::RedisDatabase;
-use super::draft::{EvaluateFn, TransactionDraft};
+use super::draft::TransactionDraft;
+use super::evaluation::{AtomicCommands, Evaluated, Replies, evaluate_in_order};
 use super::queues::{KeyQueueId, KeyQueues};
-use super::reply::RespReply;
 use crate::{Clerk, Error, Result, Transacted, Turn, WithTtl};
 
 /// The least time before a job's deadline in which a commit is still started. A commit that times out has an unknown
@@ -59,8 +59,6 @@ pub(super) const TIME_LEFT_TO_COMMIT_MIN: Duration = Duration::from_millis(300);
 const ROUND_JOBS_MAX: usize = 256;
 /// The most keys that the jobs of one round are known to read. A job with more keys gets a round of its own.
 const ROUND_KEYS_MAX: usize = 256;
-/// How long a round evaluates jobs before it leaves the remaining jobs for the next round.
-const ROUND_TIME_MAX: Duration = Duration::from_millis(50);
 /// How long a key stays hot after a conflict.
 const HOT_KEY_DURATION: Duration = Duration::from_secs(1);
 /// The most keys that are remembered as hot.
@@ -68,20 +66,6 @@ const HOT_KEYS_MAX: usize = 1_024;
 /// The most times that one round reads. A round may need several reads, because a script can compute the name of a key
 /// from a value that it has read.
 const READ_PASSES_MAX: usize = 3;
-
-/// The reply to each command of a job, or `None` if a watched key has changed and nothing was applied.
-pub(super) type Replies = Option<Vec<RespReply>>;
-
-/// The commands of a job, and the conditions under which they may run. This part of a job is shared with the thread
-/// that evaluates scripts.
-struct AtomicCommands {
-    commands: Vec<RedisCommand>,
-    /// The versions that keys had at the client's `WATCH`, and must still have.
-    watched: BTreeMap<Bytes, u64>,
-    /// Identifies the cluster in which the commands must run, or is `None` if any cluster will do. The number counts
-    /// how often the clerk has changed cluster, as it does after a restore.
-    cluster: Option<u64>,
-}
 
 /// A job that waits for its result.
 struct Job {
@@ -111,17 +95,6 @@ enum RoundOutcome {
     },
     /// Nothing was applied, because at least one job has too little time left.
     Late,
-}
-
-/// What the evaluation of one job on a draft has shown.
-enum Evaluated {
-    /// The job has this result, provided that the draft commits.
-    Finished(Result<Replies>),
-    /// The job must be evaluated again once these keys are read.
-    MissingKeys(BTreeSet<Bytes>),
-    /// The job must wait for the next round. It would remove a key that an earlier job of this round stores, or the
-    /// reverse, and watches would then never see the earlier write.
-    Deferred,
 }
 
 /// A round whose jobs have been evaluated, but whose writes have not been committed.
@@ -275,9 +248,10 @@ impl RoundRunner {
 
             // Jobs that arrive in the queue may join this round only if they overtake no older job, and if `jobs_max`
             // is not reduced.
-            let open_to = if jobs.is_empty() && jobs_max >= ROUND_JOBS_MAX { queue } else { None };
+            let joinable_queue = if jobs.is_empty() && jobs_max >= ROUND_JOBS_MAX { queue } else { None };
 
-            let results: JobResults = match self.run_round(clerk, &mut round, turn_length, open_to).await {
+            let outcome = self.run_round(clerk, &mut round, turn_length, joinable_queue).await;
+            let results: JobResults = match outcome {
                 Ok(RoundOutcome::Done(results)) => {
                     jobs_max += 1;
                     results
@@ -317,14 +291,14 @@ impl RoundRunner {
 
     /// Runs one round: reads the jobs' keys, evaluates the jobs in order, and commits their writes.
     ///
-    /// If `turn_length` is given, the round first waits for a turn. Jobs that arrive in the queue `open_to` during that
+    /// If `turn_length` is given, the round first waits for a turn. Jobs that arrive in `joinable_queue` during that
     /// wait are added to `jobs`, provided that they need no other keys.
     async fn run_round(
         &self,
         clerk: &Clerk,
         jobs: &mut Vec<Job>,
         turn_length: Option<Duration>,
-        open_to: Option<KeyQueueId>,
+        joinable_queue: Option<KeyQueueId>,
     ) -> Result<RoundOutcome> {
         // The round must meet the earliest deadline of its jobs.
         let Some(reply_by) = jobs.iter().map(|job| job.reply_by).min() else {
@@ -343,7 +317,7 @@ impl RoundRunner {
             }
             Some(_) | None => None,
         };
-        if let Some(queue) = open_to
+        if let Some(queue) = joinable_queue
             && turn.is_some()
         {
             self.add_waiting_jobs(queue, &keys, jobs);
@@ -455,67 +429,6 @@ impl RoundRunner {
             keys = sorted_keys_of(jobs);
         }
     }
-}
-
-/// Evaluates jobs in order, each on top of the writes of those before it. `run` evaluates one command. Stops early
-/// after a failure, or when the round's time is up. Returns the draft, and an entry for each of the first jobs.
-///
-/// Normally, only a job that gets its replies leaves its writes in the draft. `looks_ahead` is set if the caller can
-/// read again. A job with missing keys then also leaves its writes, as a guess at what it will write. The caller must
-/// then discard the draft and all results, but the later jobs have shown which keys they will need.
-fn evaluate_in_order(
-    mut draft: TransactionDraft,
-    works: &[Arc<AtomicCommands>],
-    looks_ahead: bool,
-    run: &mut EvaluateFn<'_>,
-) -> (TransactionDraft, Vec<Evaluated>) {
-    let mut evaluated = Vec::new();
-    let begun = Instant::now();
-
-    for work in works {
-        // Work on a copy, so that a job without replies leaves no writes behind.
-        let mut job_draft = draft.fork_for_next_client();
-
-        // Look at every watched key, even after a change is found, so that all missing keys are recorded at once.
-        let mut watched_key_changed = false;
-        for (key, version) in &work.watched {
-            watched_key_changed |= job_draft.version(key) != *version || job_draft.has_written(key);
-        }
-
-        let replies: Result<Vec<RespReply>> =
-            work.commands.iter().map(|command| run(&mut job_draft, command)).collect();
-        let replies = match replies {
-            Ok(replies) => replies,
-            Err(error) => {
-                // Only the first job fails. A later job is left for the next round, because the scripts before it
-                // have used a part of its processor time.
-                if evaluated.is_empty() {
-                    evaluated.push(Evaluated::Finished(Err(error)));
-                }
-                break;
-            }
-        };
-
-        if !job_draft.missing_keys.is_empty() {
-            evaluated.push(Evaluated::MissingKeys(std::mem::take(&mut job_draft.missing_keys)));
-            if looks_ahead {
-                draft = job_draft;
-            }
-        } else if watched_key_changed {
-            evaluated.push(Evaluated::Finished(Ok(None)));
-        } else if job_draft.reverts_existence_in(&draft) {
-            evaluated.push(Evaluated::Deferred);
-        } else {
-            evaluated.push(Evaluated::Finished(Ok(Some(replies))));
-            draft = job_draft;
-        }
-
-        if begun.elapsed() > ROUND_TIME_MAX {
-            break;
-        }
-    }
-
-    (draft, evaluated)
 }
 
 /// Returns the results of the evaluated jobs, and adds to each job the keys that it was missing.

@@ -2,7 +2,7 @@
 //!
 //! A node dials for three reasons, each with its own loop:
 //!
-//! - [`dial_until_connected`]: a known peer has no connection. The pauses between attempts grow exponentially.
+//! - [`dial_until_connected`]: a known peer has no connection. The `backoff` module chooses the pauses.
 //! - [`discover_peer_at`]: the node was given an address, but not the id of the node there. This is *discovery*.
 //! - [`dial_while_in_doubt`]: a peer is connected, but may be the wrong one of two processes with the same node id.
 //!
@@ -23,9 +23,7 @@
 //!   any other node.
 
 use std::convert::Infallible;
-use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -33,6 +31,7 @@ use quinn::Connection;
 use raftmap_process::runtime::lookup_host;
 
 use super::PeerTransportState;
+use super::backoff::{DialBackoff, longest_pause};
 use super::greet::{self, EstablishedPeerConnection, PeerHelloError, RemotePeer};
 use super::link::LinkToPeer;
 use crate::identity::{LoopbackOnlyIdentityError, SERVER_NAME};
@@ -108,20 +107,8 @@ fn advice_for_refusal(refusal: &AdmitError) -> &'static str {
 
 /// The pause between two rounds of discovery, and between two rounds for a peer whose connection is in doubt.
 pub(super) const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
-/// The range of the backoff when this node has a larger id than its peer. Jitter at most halves a pause, so the peer
-/// has at least a second to dial first. Handshakes are expensive for both sides, so these extra dials are kept rare.
-const LARGER_NODE_ID_DIAL_BACKOFF: RangeInclusive<Duration> =
-    Duration::from_secs(2)..=Duration::from_secs(16);
-/// The number of nodes, with the next larger ids after a peer's, that dial this peer eagerly: after one second, and
-/// then as often as smaller ids do.
-///
-/// A node with an empty data directory and no known peers listens for three seconds, and then bootstraps a log of its
-/// own. If it has the smallest id, only an eager dial tells it in time that a cluster exists.
-const EAGERLY_DIALLING_LARGER_IDS: usize = 2;
 /// The most socket addresses that are tried for one host name.
 const RESOLVED_ADDRESSES_MAX: usize = 8;
-/// The number of equal steps into which jitter divides the upper half of a pause.
-const JITTER_STEPS: u32 = 1000;
 
 /// Dials an address whose node id is unknown, until the transport stops. The first round begins after `pause`. A round
 /// is skipped if a peer is connected and the handler asks for no more peers.
@@ -142,19 +129,19 @@ pub(super) async fn discover_peer_at(
             continue;
         }
 
-        let mut heard = RoundAnswers::default();
-        let dialled = dial_any(&shared, None, std::slice::from_ref(&address), &mut heard).await;
+        let mut answers = RoundAnswers::default();
+        let dialled = dial_any(&shared, None, std::slice::from_ref(&address), &mut answers).await;
         if let Ok((node, established)) = dialled {
             shared.hand_to_link(node, established);
         }
 
         // Report what is at the address only if the answer is complete: a silent socket address may hide another node.
-        if heard.silence {
+        if answers.is_incomplete {
             continue;
         }
-        if heard.own_id {
+        if answers.found_own_id {
             shared.handler.on_discovery_found_own_node_id(&address);
-        } else if heard.answer {
+        } else if answers.found_node {
             shared.handler.on_discovery_address_answered(&address);
         }
     }
@@ -187,29 +174,29 @@ pub(super) async fn dial_while_in_doubt(shared: &Arc<PeerTransportState>, link: 
 #[derive(Default)]
 struct RoundAnswers {
     /// Whether a node of this cluster has answered at a socket address, or is already connected from there.
-    answer: bool,
+    found_node: bool,
     /// Whether a node with this node's own id has answered.
-    own_id: bool,
+    found_own_id: bool,
     /// Whether a socket address gave no usable answer or was not tried, so that an unknown node may be there.
-    silence: bool,
+    is_incomplete: bool,
 }
 
 impl RoundAnswers {
     /// Records what a failed dial reveals about its socket address.
     fn record_error(&mut self, error: &DialError) {
         match error {
-            DialError::Itself => self.own_id = true,
+            DialError::Itself => self.found_own_id = true,
             DialError::Connected
             | DialError::Greet(
                 PeerHelloError::Refused(_) | PeerHelloError::RefusedByPeer(_) | PeerHelloError::Connected,
-            ) => self.answer = true,
+            ) => self.found_node = true,
             // This node cannot send to that address at all.
             DialError::OutOfReach(_) | DialError::Connect(_) => {}
             DialError::Handshake(_)
             | DialError::Timeout(_)
             | DialError::Refused(_)
             | DialError::Distrusted(_)
-            | DialError::Greet(_) => self.silence = true,
+            | DialError::Greet(_) => self.is_incomplete = true,
         }
     }
 }
@@ -241,51 +228,34 @@ pub(super) async fn dial_until_connected(
     }
 }
 
-/// Returns the cap on the pause before dialling `peer`. There is a cap only if this node is one of the
-/// [`EAGERLY_DIALLING_LARGER_IDS`] after that peer. `has_failed` says whether an earlier round has failed.
-fn longest_pause(shared: &PeerTransportState, peer: u64, has_failed: bool) -> Duration {
-    if shared.node <= peer {
-        return Duration::MAX;
-    }
-
-    // The range includes the peer, so the count is this node's position after it.
-    let position = shared.links.read().range(peer..shared.node).count();
-    if position > EAGERLY_DIALLING_LARGER_IDS {
-        return Duration::MAX;
-    }
-
-    // The first pause leaves the peer the least time that it ever gets to dial first.
-    if has_failed { shared.limits.backoff_max } else { *LARGER_NODE_ID_DIAL_BACKOFF.start() / 2 }
-}
-
 /// Runs one round: dials each socket address of `addresses` in turn, until a connection is established. Expects the
-/// node `peer` or, if that is `None`, any other node. Records in `heard` what has answered.
+/// node `peer` or, if that is `None`, any other node. Records in `answers` what has answered.
 ///
 /// Returns the id of the node and its connection. The error is a text that lists each failure.
 async fn dial_any(
     shared: &PeerTransportState,
     peer: Option<u64>,
     addresses: &[Arc<str>],
-    heard: &mut RoundAnswers,
+    answers: &mut RoundAnswers,
 ) -> Result<(u64, EstablishedPeerConnection), String> {
     let mut tried = Vec::new();
     let mut failures = Vec::new();
 
     for address in addresses {
         // Resolve on every dial: the name may point to another machine by now.
-        let found = match lookup_host(address).await {
-            Ok(found) => found,
+        let resolved = match lookup_host(address).await {
+            Ok(resolved) => resolved,
             Err(error) => {
                 failures.push((address, format!("the name is not resolved: {error}")));
                 continue;
             }
         };
 
-        let mut found = found.take(RESOLVED_ADDRESSES_MAX).peekable();
-        while let Some(addr) = found.next() {
+        let mut untried = resolved.take(RESOLVED_ADDRESSES_MAX).peekable();
+        while let Some(addr) = untried.next() {
             // Skip a socket address that is connected already, or to which an earlier address has resolved too.
             let is_connected = shared.links.is_connected_at(peer, addr);
-            heard.answer |= is_connected;
+            answers.found_node |= is_connected;
             if is_connected || tried.contains(&addr) {
                 continue;
             }
@@ -294,12 +264,12 @@ async fn dial_any(
             match dial(shared, peer, address, addr).await {
                 Ok(established) => {
                     // An unknown node may be at a socket address that is left untried.
-                    heard.answer = true;
-                    heard.silence |= found.peek().is_some();
+                    answers.found_node = true;
+                    answers.is_incomplete |= untried.peek().is_some();
                     return Ok(established);
                 }
                 Err(error) => {
-                    heard.record_error(&error);
+                    answers.record_error(&error);
                     record_failure(shared, peer, addr, &error);
                     failures.push((address, error.to_string()));
                 }
@@ -357,7 +327,8 @@ async fn dial(
 
     // Discovery needs no second connection to a node, but the handler may want to see that node's hello.
     let is_connected = shared.links.connected_process(remote.node).is_some();
-    if peer.is_none() && is_connected && !shared.handler.doubts_connection(remote.node) {
+    let is_discovery = peer.is_none();
+    if is_discovery && is_connected && !shared.handler.doubts_connection(remote.node) {
         if remote.supports_extended_hello() && shared.handler.checks_all_discovery_addresses() {
             let exchange = greet::exchange_hellos(shared, remote, address, &connection);
             greet::greet_peer(limit, connection.clone(), exchange).await?;
@@ -440,94 +411,4 @@ fn refuse_node(shared: &PeerTransportState, connection: &Connection, refusal: Ad
     shared.counters.refused.increment();
     stream::close(connection, CloseCode::Refused, &refusal.to_string());
     DialError::Refused(refusal)
-}
-
-/// Chooses the pause before each round of dials to one peer.
-pub(super) struct DialBackoff {
-    backoff: Backoff,
-    /// Whether this node has the smaller id, and so is the side that normally dials.
-    dials_first: bool,
-    /// Whether the next round is the first to its addresses, and so may skip its pause.
-    is_first_round: bool,
-}
-
-impl DialBackoff {
-    /// Creates the backoff for dialling `peer`. The pauses are much longer if this node has the larger id.
-    pub(super) fn new(shared: &PeerTransportState, peer: u64) -> Self {
-        let dials_first = shared.node < peer;
-        let range = if dials_first {
-            shared.limits.backoff_min..=shared.limits.backoff_max
-        } else {
-            LARGER_NODE_ID_DIAL_BACKOFF
-        };
-        Self { backoff: Backoff::new(range), dials_first, is_first_round: true }
-    }
-
-    /// Marks the next dial as the first to new addresses, which may skip the backoff.
-    pub(super) fn skip_next_backoff(&mut self) {
-        self.is_first_round = true;
-    }
-
-    /// Resets the backoff after a healthy connection.
-    pub(super) fn reset(&mut self) {
-        self.backoff.reset();
-    }
-
-    /// Returns the pause before the next round. `seeks_peers` says whether this node urgently needs peers.
-    ///
-    /// The first round to new addresses has no pause. If both sides dial at once, though, one connection may replace
-    /// the other, so the node with the larger id risks that only while it seeks peers.
-    fn next(&mut self, seeks_peers: bool) -> Duration {
-        let is_first_round = std::mem::take(&mut self.is_first_round);
-        if is_first_round && (self.dials_first || seeks_peers) {
-            return Duration::ZERO;
-        }
-        self.backoff.next()
-    }
-}
-
-/// Capped exponential backoff. Jitter picks from the upper half of each wait, so that nodes do not dial in lockstep.
-struct Backoff {
-    /// The first pause and the longest pause, before jitter.
-    range: RangeInclusive<Duration>,
-    /// The next pause, before jitter.
-    next: Duration,
-}
-
-impl Backoff {
-    fn new(range: RangeInclusive<Duration>) -> Self {
-        Backoff { next: *range.start(), range }
-    }
-
-    fn reset(&mut self) {
-        self.next = *self.range.start();
-    }
-
-    /// Returns the next pause, and doubles the pause that will follow it.
-    fn next(&mut self) -> Duration {
-        let full = self.next;
-        self.next = full.saturating_mul(2).min(*self.range.end());
-
-        // A new `RandomState` has new random keys: good enough for jitter.
-        let step = RandomState::new().hash_one(()) % u64::from(JITTER_STEPS);
-        let jitter = full / (2 * JITTER_STEPS) * u32::try_from(step).unwrap_or(0);
-        full / 2 + jitter
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_dial_backoff_doubles_up_to_its_cap_and_can_be_reset() {
-        let ms = Duration::from_millis;
-        let mut backoff = Backoff::new(ms(50)..=ms(500));
-        for full in [50, 100, 200, 400, 500, 500] {
-            let wait = backoff.next();
-            assert!(wait >= ms(full) / 2 && wait <= ms(full), "{wait:?} for {full}");
-        }
-        backoff.reset();
-        assert!(backoff.next() <= ms(50));
-    }
 }

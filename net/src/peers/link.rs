@@ -6,7 +6,7 @@
 //! 1. Wait for a connection. The task dials the peer, and also watches its *inbox*, a channel through which other tasks
 //!    pass it established connections, such as those that the peer has dialled.
 //! 2. Open the send queues, tell the *handler* (the node's [`PeerHandler`](super::PeerHandler)), and start a task for
-//!    each direction of each stream.
+//!    each direction of each stream (see the `traffic` module).
 //! 3. Serve the connection until it closes, a stream fails, a newer connection replaces it, the peer is removed, or the
 //!    peer's certificate is no longer trusted.
 //! 4. Close the queues, stop the streams' tasks, and tell the handler.
@@ -14,42 +14,28 @@
 //! The other node is a *peer* if this node has listed it, and a *guest* if it has dialled in without being listed. A
 //! *process* is one running instance of that node. Two processes may claim the same node id, for example after a
 //! machine was cloned, and then replace each other's connections. `shared` is the state of this node's transport.
-//!
-//! A connection has these streams:
-//!
-//! | stream                          | opened by       | carries                                             |
-//! |---------------------------------|-----------------|-----------------------------------------------------|
-//! | the first, both ways            | the dialler     | the hellos (see `greet`), then urgent frames        |
-//! | one each way                    | each side       | log frames                                          |
-//! | one for each snapshot, both ways | its sender     | see `snapshot`                                      |
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use quinn::{Connection, RecvStream, SendStream};
-use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::task::JoinSet;
+use quinn::Connection;
+use tokio::sync::{mpsc, watch};
 
-use super::dial::{self, DialBackoff};
+use super::backoff::DialBackoff;
 use super::greet::EstablishedPeerConnection;
 use super::rivals::DuplicateNodeDetector;
-use super::throttle::{BYTES_BETWEEN_PAUSES, RateLimit};
-use super::{PeerProcess, PeerTransportState, TrafficClass, TransportEvent, snapshot};
-use crate::frame::{FIRST_USER_KIND, Frame};
+use super::throttle::RateLimit;
+use super::traffic::{first_error, spawn_streams};
+use super::{PeerProcess, PeerTransportState, TrafficClass, TransportEvent, dial};
 use crate::identity::MemberCertificate;
 use crate::limits::TransportLimits;
 use crate::queue::{SendQueue, SendQueueLimits};
-use crate::quic::STREAM_WINDOW;
-use crate::stream::{self, CloseCode, FrameReader, ReceiveCredit, StreamError, write_queue};
+use crate::stream::{self, CloseCode, StreamError};
 use crate::supervise::lock;
 use crate::tls;
 
-/// The QUIC priority of votes and heartbeats. Streams with a higher priority are sent first.
-const URGENT_STREAM_PRIORITY: i32 = 2;
-/// The QUIC priority of log entries: below urgent frames, and above snapshots.
-const LOG_STREAM_PRIORITY: i32 = 1;
 /// Connections shorter than this may be flapping, so not every one is logged.
 const SHORT_CONNECTION_DURATION: Duration = Duration::from_secs(1);
 /// The close reason after a certificate renewal.
@@ -228,7 +214,7 @@ impl LinkToPeer {
 
     /// Records that `bytes` of log frames were sent, and returns how long to pause. Returns `None` if the log has no
     /// rate limit, or its limit has expired.
-    fn pause_after_log_bytes(&self, bytes: u64) -> Option<Duration> {
+    pub(super) fn pause_after_log_bytes(&self, bytes: u64) -> Option<Duration> {
         let mut pace = lock(&self.log_pace);
         pace.take_if(|pace| pace.is_over(Instant::now()));
         pace.as_mut().map(|pace| pace.pause_after_sending(Instant::now(), bytes))
@@ -273,14 +259,14 @@ pub(super) async fn run_peer_link(
     mut inbox: PeerConnectionReceiver,
 ) {
     // The connection that has replaced the previous connection, and is served next.
-    let mut next = None;
+    let mut replacement = None;
     let mut rivals = DuplicateNodeDetector::default();
     // The unlisted IP address from which the peer last connected, so that it is logged only once.
     let mut last_unlisted_ip = None;
     let mut pauses = DialBackoff::new(&shared, link.peer);
 
     while !shared.tasks.is_stopping() {
-        let established = match next.take() {
+        let established = match replacement.take() {
             Some(established) => Some(established),
             None => wait_for_peer_connection(&shared, &link, &mut inbox, &mut pauses).await,
         };
@@ -295,9 +281,9 @@ pub(super) async fn run_peer_link(
         };
 
         let connection = established.connection.clone();
-        let current = established.process();
-        log_unlisted_address(&link, current.addr, &mut last_unlisted_ip);
-        next = serve_connection(&shared, &link, established, &mut inbox).await;
+        let process = established.process();
+        log_unlisted_address(&link, process.addr, &mut last_unlisted_ip);
+        replacement = serve_connection(&shared, &link, established, &mut inbox).await;
 
         // If the peer has replaced this connection with one that this process did not dial, a second process runs as
         // this node. Keep backing off then, so that the two do not displace each other at full speed.
@@ -306,11 +292,11 @@ pub(super) async fn run_peer_link(
         }
 
         // Detect the reverse case: two processes that run as the peer.
-        let Some(newer) = &next else {
+        let Some(newer) = &replacement else {
             rivals.on_closed();
             continue;
         };
-        let both = rivals.on_replaced(current, &newer.process(), Instant::now());
+        let both = rivals.on_replaced(process, &newer.process(), Instant::now());
         if let Some(both) = both {
             shared.counters.rivals.increment();
             shared.handler.rivals(link.peer, both);
@@ -501,111 +487,6 @@ fn close_after_error(shared: &PeerTransportState, connection: &Connection, error
         | StreamError::Write(_) => {
             stream::close(connection, CloseCode::Done, &error.to_string());
         }
-    }
-}
-
-/// The tasks that read and write the streams of one connection.
-type Streams = JoinSet<Result<(), StreamError>>;
-
-/// Waits until one of the stream tasks fails, and returns its error.
-async fn first_error(streams: &mut Streams) -> StreamError {
-    loop {
-        match streams.join_next().await {
-            Some(Ok(Err(error))) => return error,
-            // The stream tasks only end with an error. A panic has already been reported and stops the transport.
-            Some(Ok(Ok(())) | Err(_)) => {}
-            None => return StreamError::Ended,
-        }
-    }
-}
-
-/// Starts the tasks that read and write a connection's streams. `send` and `frames` are the halves of the first stream,
-/// on which the hellos were exchanged.
-fn spawn_streams(
-    shared: &Arc<PeerTransportState>,
-    link: &Arc<LinkToPeer>,
-    connection: &Connection,
-    send: SendStream,
-    frames: FrameReader,
-) -> Streams {
-    let mut streams = Streams::new();
-    let tasks = &shared.tasks;
-
-    let urgent_writer = write_urgent_stream(link.clone(), send);
-    let urgent_reader = read_peer_frames(shared.clone(), link.peer, TrafficClass::Urgent, frames);
-    streams.spawn(tasks.with_panic_reporting("urgent writer", urgent_writer));
-    streams.spawn(tasks.with_panic_reporting("urgent reader", urgent_reader));
-
-    let log_writer = write_log_stream(link.clone(), connection.clone());
-    let log_reader = accept_log_stream(shared.clone(), link.peer, connection.clone());
-    streams.spawn(tasks.with_panic_reporting("log writer", log_writer));
-    streams.spawn(tasks.with_panic_reporting("log reader", log_reader));
-
-    let snapshot_receiver = snapshot::receive_snapshots(shared.clone(), link.peer, connection.clone());
-    streams.spawn(tasks.with_panic_reporting("snapshot", snapshot_receiver));
-
-    streams
-}
-
-/// Writes the link's urgent frames to `send` until the stream fails.
-async fn write_urgent_stream(link: Arc<LinkToPeer>, mut send: SendStream) -> Result<(), StreamError> {
-    // Fails only on a closed stream, which the first write then reports.
-    let _ = send.set_priority(URGENT_STREAM_PRIORITY);
-    write_queue(&mut send, &link.urgent).await
-}
-
-/// Opens the outgoing log stream, and writes the link's log frames to it until it fails.
-async fn write_log_stream(link: Arc<LinkToPeer>, connection: Connection) -> Result<(), StreamError> {
-    let mut send = connection.open_uni().await.map_err(|_| StreamError::Ended)?;
-    let _ = send.set_priority(LOG_STREAM_PRIORITY);
-
-    let mut pause: Option<Duration> = None;
-    loop {
-        // Under a rate limit, write small batches, so that the pauses are spread evenly.
-        let most = if pause.is_some() { BYTES_BETWEEN_PAUSES } else { STREAM_WINDOW as usize };
-        let mut chunks = link.log.take_up_to(most).await;
-        let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
-        send.write_all_chunks(&mut chunks).await?;
-
-        pause = link.pause_after_log_bytes(bytes);
-        if let Some(pause) = pause
-            && !pause.is_zero()
-        {
-            tokio::time::sleep(pause).await;
-        }
-    }
-}
-
-/// Waits for the peer's log stream, and reads its frames until it fails.
-async fn accept_log_stream(
-    shared: Arc<PeerTransportState>,
-    peer: u64,
-    connection: Connection,
-) -> Result<(), StreamError> {
-    let recv: RecvStream = connection.accept_uni().await.map_err(|_| StreamError::Ended)?;
-    let frames = FrameReader::new(recv, FIRST_USER_KIND..=u8::MAX, shared.limits.log_frame);
-    read_peer_frames(shared, peer, TrafficClass::Log, frames).await
-}
-
-/// Passes each frame of a stream to the handler, until the stream fails or the handler rejects a frame.
-async fn read_peer_frames(
-    shared: Arc<PeerTransportState>,
-    peer: u64,
-    class: TrafficClass,
-    mut frames: FrameReader,
-) -> Result<(), StreamError> {
-    // A frame holds credit until the node has processed it. The stream is not read while the credit is used up.
-    let credit_bytes = match class {
-        TrafficClass::Urgent => shared.limits.urgent_queue,
-        TrafficClass::Log => shared.limits.log_queue,
-    };
-    let free_credit = Arc::new(Semaphore::new(credit_bytes));
-
-    loop {
-        let Frame { kind, payload } = frames.next().await?;
-        let credit = ReceiveCredit::take(&free_credit, None, payload.len()).await;
-        let event = TransportEvent::Frame { peer, class, kind, payload, credit };
-        shared.handler.event(event).map_err(StreamError::Content)?;
     }
 }
 

@@ -39,6 +39,7 @@
 //! stream is read only while its unprocessed frames fit its limit.
 
 mod accept;
+mod backoff;
 mod dial;
 mod failures;
 mod greet;
@@ -48,6 +49,7 @@ mod links;
 mod rivals;
 mod snapshot;
 mod throttle;
+mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;

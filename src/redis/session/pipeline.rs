@@ -129,7 +129,7 @@ impl RedisSession {
         let outcome = self.current_database().execute_batch(&commands, self.reply_by).await;
         let replies = match outcome {
             Ok(replies) => replies,
-            Err(error) if may_spare_some_commands(&error) && !self.is_too_late_to_commit() => {
+            Err(error) if is_worth_running_one_by_one(&error) && !self.is_too_late_to_commit() => {
                 self.unbatched.extend(commands.into_iter().map(Ok));
                 return;
             }
@@ -179,7 +179,7 @@ impl RedisSession {
 
 /// Returns whether a batch that has failed with `error` had no effect, and some of its commands may succeed alone.
 /// These errors can be caused by a single command, or by the size of all commands together.
-fn may_spare_some_commands(error: &Error) -> bool {
+fn is_worth_running_one_by_one(error: &Error) -> bool {
     matches!(
         error,
         Error::TooLarge(_)

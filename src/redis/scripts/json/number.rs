@@ -54,8 +54,8 @@ fn starts_with_ignoring_case(text: &[u8], word: &str) -> bool {
 
 /// Reads an unsigned decimal number such as `1.5e3`. Returns its value and its length in bytes.
 fn read_decimal(text: &[u8]) -> Option<(f64, usize)> {
-    let (whole, fraction) = mantissa_lengths(text, u8::is_ascii_digit)?;
-    let length = whole + fraction + exponent_length(&text[whole + fraction..], "e");
+    let (whole_len, fraction_len) = mantissa_lengths(text, u8::is_ascii_digit)?;
+    let length = whole_len + fraction_len + exponent_length(&text[whole_len + fraction_len..], "e");
     Some((str::from_utf8(&text[..length]).ok()?.parse().ok()?, length))
 }
 
@@ -68,29 +68,29 @@ fn read_hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
     let text = text.get(2..)?;
 
     // Read all digits as one integer, ignoring the point.
-    let (whole, fraction) = mantissa_lengths(text, u8::is_ascii_hexdigit)?;
-    let (digits, rest) = text.split_at(whole + fraction);
+    let (whole_len, fraction_len) = mantissa_lengths(text, u8::is_ascii_hexdigit)?;
+    let (digits, rest) = text.split_at(whole_len + fraction_len);
     let digits = digits.iter().filter_map(|digit| char::from(*digit).to_digit(16));
     let magnitude = digits.fold(0.0, |magnitude, digit| magnitude * 16.0 + f64::from(digit));
 
-    let exponent = exponent_length(rest, "p");
+    let exponent_len = exponent_length(rest, "p");
     let power: f64 =
-        rest.get(1..exponent).and_then(|power| str::from_utf8(power).ok()?.parse().ok()).unwrap_or(0.0);
+        rest.get(1..exponent_len).and_then(|power| str::from_utf8(power).ok()?.parse().ok()).unwrap_or(0.0);
 
     // Each digit after the point divides by 2⁴. Zero stays zero even if the scale is infinite.
-    let fraction_digits = fraction.saturating_sub(1);
+    let fraction_digits = fraction_len.saturating_sub(1);
     let scale = (power - 4.0 * fraction_digits as f64).exp2();
     let value = if magnitude == 0.0 { magnitude } else { magnitude * scale };
-    Some((value, "0x".len() + whole + fraction + exponent))
+    Some((value, "0x".len() + whole_len + fraction_len + exponent_len))
 }
 
 /// Measures the digits at the start of `text`. Returns the length of the whole part, and the length of the fraction
 /// including its point: `12.345` gives `(2, 4)`. Returns `None` if neither part has a digit.
 fn mantissa_lengths(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(usize, usize)> {
     let digits = |text: &[u8]| text.iter().take_while(|byte| is_digit(byte)).count();
-    let whole = digits(text);
-    let fraction = text[whole..].strip_prefix(b".").map_or(0, |rest| 1 + digits(rest));
-    (whole > 0 || fraction > 1).then_some((whole, fraction))
+    let whole_len = digits(text);
+    let fraction_len = text[whole_len..].strip_prefix(b".").map_or(0, |rest| 1 + digits(rest));
+    (whole_len > 0 || fraction_len > 1).then_some((whole_len, fraction_len))
 }
 
 /// Returns the length of the exponent at the start of `text`, including its `letter` and sign, or 0 if there is no
